@@ -18,7 +18,8 @@ reach.py         which members of an object count
 variables.py     the variables of running functions, as a root
 statics.py       state in classes and modules; uses.py finds the global objects that code reads
 setups.py        what a process sets up when it first needs it; flags.py shows which flags may guard that
-nodes.py         notices changes of containers and attributes
+nodes.py         notices changes of a container or an object; sections.py chooses the nodes that a step looks at
+growth.py        carries a growing container by its new tail
 tensor_watch.py  notices changes of tensors
 memory.py        reads their elements in slices, and recognises mapped files
 contents.py      the content of buffers, queues and tables

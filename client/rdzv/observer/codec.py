@@ -13,17 +13,16 @@ import decimal
 import fractions
 import inspect
 import logging
-import operator
 import pathlib
 import pickle
 import sys
 import types
-import zlib
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import torch
@@ -33,12 +32,14 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from rdzv.observer import policy, reach, tables
+from rdzv.observer.growth import Chunk, Logs
 from rdzv.observer.policy import CHUNK, INLINE_BYTES
-from rdzv.state import shards, tensors, torch_private, values
+from rdzv.state import shards, tensors, values
 from rdzv.state.tensors import CONSTANT
 
 KEPT = ("kept",)  # it belongs to the process, like a log file
 GUARD = "guard"  # the tag of a flag that may belong to the process; see setups.py
+PAIRS = "pairs"  # the tag of the `items` of a dictionary
 TOO_LARGE = "too many changes"
 NEW = "*"  # in the key of a new object, which may stand where a named one was
 ADDRESS = 1 << 32  # a greater key may be the `id()` of an object
@@ -46,6 +47,7 @@ _REDUCED = (complex, range, slice, bytearray, decimal.Decimal, fractions.Fractio
 _TIMES = (datetime.date, datetime.datetime, datetime.timedelta, datetime.timezone)
 VALUES = {it.__name__: it for it in (*_REDUCED, *_TIMES)}
 BASES = (OrderedDict, defaultdict, dict, list, deque, set)
+_SEALED = ("dict", "list", "object", "tensor", "array", "view", "kept")  # a chunk notices their changes
 OVER_SEQUENCES: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))
 
 
@@ -65,21 +67,8 @@ class Encoded:
     is_volatile: bool = False  # unless this is set
     has_code: bool = False  # a class, a function, or something of the process
     modules: set[str] = field(default_factory=set)  # that the other process must have imported
-
-
-@dataclass
-class Log:
-    """A list that grows in each step, like one of losses. Its older items are encoded once, in chunks."""
-
-    length: int
-    items: list[Any] = field(default_factory=list)
-    chunks: list[tuple[str, bytes]] = field(default_factory=list)
-    sights: list[reach.Sight] = field(default_factory=list)
-    tensors: list[Tensor] = field(default_factory=list)
-    versions: list[int] = field(default_factory=list)
-
-    def holds(self) -> bool:
-        return all(it.holds() for it in self.sights) and self.versions == list(map(torch_private.version, self.tensors))
+    names: set[str] = field(default_factory=set)  # of the objects that it refers to
+    chunk_bytes: int = 0
 
 
 class Encoder:
@@ -89,8 +78,10 @@ class Encoder:
         self._named, self._names, self._is_large = named, names, is_large
         self.refused: Container[int] = ()  # the ids of objects that are too large
         self.others: dict[int, str] = {}  # the keys of objects that other results define
-        self.logs: dict[str, Log] = {}  # by key; the caller keeps them from step to step
+        self.earlier: Mapping[int, str] = {}  # more of those
+        self.logs: Logs | None = None  # the caller keeps them from step to step
         self.records: dict[str, Callable[[object], Any]] = {}  # by name: see `Columns.rows_with`
+        self._meshes: dict[object, dict[object, str]] = {}  # a named DTensor of each form
         self.result = Encoded()
 
     def another(self) -> Encoder:
@@ -112,8 +103,9 @@ class Encoder:
         # Which names share such a tuple depends on whether the process has loaded a checkpoint.
         is_constant = kind is tuple and len(value) <= CHUNK and CONSTANT.issuperset(map(type, value))
         if (name := self._names.get(id(value))) is not None and not is_constant:
+            result.names.add(name)
             return "named", name
-        if (known := result.keys.get(id(value)) or self.others.get(id(value))) is not None:
+        if known := result.keys.get(id(value)) or self.others.get(id(value)) or self.earlier.get(id(value)):
             result.is_volatile |= id(value) not in result.keys
             return "new", known
         if kind not in (dict, list) and (found := self._immutable(value, key)) is not None:
@@ -123,6 +115,7 @@ class Encoder:
         for owner, rows_with in self.records.items():
             if (rows := rows_with(value)) is not None:
                 result.places.append(rows.basis)
+                result.names.add(owner)
                 mark, (number,) = rows.numbers([value])
                 return "item", owner, mark, number
         return self._new(value, key + NEW * (NEW not in key))
@@ -144,33 +137,39 @@ class Encoder:
         return KEPT if found is KEPT else ("new", key)
 
     def encode_key(self, name: Any, key: str) -> Any:
-        is_id = type(name) is int and name > ADDRESS and name in self._names
-        return ("id", self._names[name]) if is_id else self.encode(name, f"{key} key")
+        if type(name) is not int or name <= ADDRESS or name not in self._names:
+            return self.encode(name, f"{key} key")
+        self.result.names.add(self._names[name])
+        return "id", self._names[name]
 
     def items(self, found: Iterable[Any], key: str) -> list[Any]:
-        if CONSTANT.issuperset(map(type, found := list(found))):
-            return found
-        log = self._sealed(found, key) if len(found) > 2 * CHUNK else Log(0)
-        rest = enumerate(found[len(log.items) :], len(log.items))
-        return [*log.chunks, *(self.encode(it, f"{key}[{at}]") for at, it in rest)]
+        """The items of a dictionary are its keys and values in turns."""
+        is_dict = isinstance(found, dict)
+        if (log := self.logs and self.logs.of(found, key)) is None:
+            return self._some(list(chain(*found.items()) if isinstance(found, dict) else found), key, 0, is_dict)
+        head, chunks, tail = log.split(lambda it: self._chunk(it, key, is_dict))
+        self.result.is_volatile |= bool(chunks)
+        self.result.chunk_bytes += log.nbytes
+        start = len(log.container) - len(tail)
+        return [*self._some(head, key, 0, is_dict), *chunks, *self._some(tail, key, start, is_dict)]
 
-    def _sealed(self, found: list[Any], key: str) -> Log:
-        log = self.logs.get(key)
-        is_valid = log is not None and log.length <= len(found) and all(map(operator.is_, log.items, found))
-        if log is None or not is_valid or not log.holds():
-            log = self.logs[key] = Log(len(found))
-        while log.length < len(found) >= len(log.items) + 2 * CHUNK:
-            items, encoder = found[len(log.items) :][:CHUNK], self.another()
-            data = encoder.items(items, key)
-            if any(it is KEPT for it in data) or encoder.result.large:
-                break
-            log.items += items
-            log.tensors += (inner := [it for it in encoder.result.alive if isinstance(it, Tensor)])
-            log.versions += map(torch_private.version, inner)
-            log.chunks.append(("chunk", zlib.compress(values.encode((data, encoder.result.table)), 1)))
-            log.sights += [reach.Sight(encoder.result.places)] if encoder.result.places else []
-        self.result.is_volatile |= bool(log.chunks)
-        return log
+    def _some(self, found: list[Any], key: str, start: int, is_dict: bool) -> list[Any]:
+        if CONSTANT.issuperset(map(type, found)) and not (is_dict and self._names.keys() & found[::2]):
+            return found
+        if is_dict:
+            return list(chain(*self._pairs(zip(found[::2], found[1::2], strict=True), key)))
+        return [self.encode(it, f"{key}[{at}]") for at, it in enumerate(found, start)]
+
+    def _chunk(self, found: list[Any], key: str, is_dict: bool) -> Chunk | None:
+        data, result = (encoder := self.another())._some(found, key, 0, is_dict), encoder.result
+        if any(it is KEPT for it in data) or result.large or any(it[0] not in _SEALED for it in result.table.values()):
+            return None
+        return Chunk(found, (data, result.table), result.alive, result.places, result.names)
+
+    def _content(self, table: dict[Any, Any], key: str) -> Any:
+        if self.logs is not None and len(table) > 2 * CHUNK and dict in self.logs.kinds:
+            return PAIRS, self.items(table, key)
+        return self._pairs(table.items() if type(table) is dict else _without_hooks(table), key)
 
     def _pairs(self, found: Iterable[tuple[Any, Any]], key: str) -> list[tuple[Any, Any]]:
         names = self._names
@@ -219,7 +218,7 @@ class Encoder:
         kind, result = type(value), self.result
         if kind in (dict, list):
             result.places.append(value)
-            return kind.__name__, self._pairs(value.items(), key) if kind is dict else self.items(value, key)
+            return kind.__name__, self._content(value, key) if kind is dict else self.items(value, key)
         if kind is Uncarried:  # it stands for a member
             raise Uncarried(str(value))
         if isinstance(value, Tensor):
@@ -259,7 +258,7 @@ class Encoder:
         result.modules.add(kind.__module__)
         content: Any = None
         if is_container:
-            content = self._pairs(_without_hooks(value), key) if isinstance(value, dict) else self.items(value, key)
+            content = self._content(value, key) if isinstance(value, dict) else self.items(value, key)
         more = value.maxlen if isinstance(value, deque) else value.default_factory if kind is defaultdict else None
         more = self.encode(more, f"{key} factory")
         return "object", name_of(kind), self._pairs(attributes.items(), key), content, more
@@ -329,16 +328,15 @@ class Encoder:
 
     def _like(self, value: Any) -> tuple[str, Any]:
         """Return a named DTensor with the same mesh, and the form of this one if it has another."""
-        mesh, form = value.device_mesh, (value.shape, value.placements)
-        found = None
-        for name, it in self._named.items():
-            if shards.is_distributed(it) and it.device_mesh == mesh:
-                if (it.shape, it.placements) == form:
-                    return name, None
-                found = found or name
-        if found is None or any(it.is_partial() for it in value.placements):
+        if not self._meshes:
+            for name, it in ((name, it) for name, it in self._named.items() if shards.is_distributed(it)):
+                self._meshes.setdefault(it.device_mesh, {}).setdefault((it.shape, it.placements), name)
+        forms = self._meshes.get(value.device_mesh, {})
+        name = forms.get((value.shape, value.placements))
+        if not forms or (name is None and any(it.is_partial() for it in value.placements)):
             raise Uncarried("a new DTensor")
-        return found, (list(value.shape), [getattr(it, "dim", None) for it in value.placements])
+        self.result.names.add(like := name or next(iter(forms.values())))
+        return like, None if name else (list(value.shape), [getattr(it, "dim", None) for it in value.placements])
 
 
 def _without_hooks(table: dict[Any, Any]) -> list[tuple[Any, Any]]:

@@ -24,7 +24,7 @@ from rdzv.observer.codec import path_of
 from rdzv.observer.columns import Columns
 from rdzv.observer.glances import Glance
 from rdzv.observer.graph import GraphPart, Visit
-from rdzv.observer.nodes import Node, entries_and_table
+from rdzv.observer.nodes import Node
 from rdzv.observer.policy import (
     BYTES_MAX,
     DROPS_MAX,
@@ -37,6 +37,7 @@ from rdzv.observer.policy import (
     SHARED_BYTES,
     SLOW_OBJECTS,
 )
+from rdzv.observer.sections import entries_and_table
 from rdzv.observer.watch import LeftOut, Watch
 from rdzv.state import changes, tensors, values
 from rdzv.state.errors import Refused, reason
@@ -49,7 +50,7 @@ _PART = GraphPart.OBJECTS
 class _DataGraph(Watch):
     """Leaves out the models of the training, and what a forked process cannot read."""
 
-    _collects = _leaves_setups = False
+    _collects = _leaves_setups = _seals_dicts = False
 
     def __init__(self, is_foreign: Callable[[Any], bool], carried: Container[int] | None, *, is_process: bool) -> None:
         super().__init__(self._leave_iterator)

@@ -12,7 +12,7 @@ import sys
 import types
 import zlib
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -75,6 +75,13 @@ class Decoder:
             else:
                 made.append(self.decode(it))
         return made
+
+    def pairs(self, found: Any) -> Iterable[tuple[Any, Any]]:
+        """Return the keys and values of a dictionary."""
+        if type(found) is list:
+            return [(self.decode(name), self.decode(it)) for name, it in found]
+        items = self.items(found[1])
+        return zip(items[::2], items[1::2], strict=True)
 
     def _immutable(self, data: tuple[Any, ...]) -> Any:
         match data:
@@ -146,8 +153,8 @@ class Decoder:
         if base in (deque, defaultdict):
             base.__init__(made, *[()] * (base is deque), more)
         if isinstance(made, dict):
-            for name, it in content:
-                base.__setitem__(made, self.decode(name), self.decode(it))
+            for name, it in self.pairs(content):
+                base.__setitem__(made, name, it)
         elif content is not None:
             (base.update if base is set else base.extend)(made, self.items(content))
         for name, it in attributes:

@@ -26,8 +26,9 @@ from rdzv.observer.codec import Encoder, Uncarried, path_of
 from rdzv.observer.columns import Columns, columns_of
 from rdzv.observer.decoding import Decoder
 from rdzv.observer.digests import is_of_script
-from rdzv.observer.nodes import Node, Section, entries_and_table
-from rdzv.observer.policy import DEPTH, FAMILY, LONG, PARTS_MAX, REGISTRIES, SAMPLED, STATIC_DEPTH
+from rdzv.observer.nodes import ALL, Node
+from rdzv.observer.policy import DEPTH, FAMILY, LAYER_DEPTH, LONG, PARTS_MAX, REGISTRIES, SAMPLED, STATIC_DEPTH
+from rdzv.observer.sections import Section, entries_and_table
 from rdzv.observer.setups import Guards, loads_first
 from rdzv.observer.tensor_watch import Idle, TensorWatch
 from rdzv.state import fsdp, generators, shards, tensors, torch_private, values
@@ -54,6 +55,21 @@ class Visit(NamedTuple):
     is_sleepy: bool = False
     static: object = None
     family: str = ""  # the outermost container of many members that it is in
+    modules: int = 0  # around it, and itself
+
+    @property
+    def is_of_layer(self) -> bool:
+        return self.modules >= LAYER_DEPTH
+
+
+@dataclass
+class _Layers:
+    """What the walks have found in the inner layers of models. Later walks skip the layers that have not changed."""
+
+    own: set[int] = field(default_factory=set)  # the ids of the objects that were first reached there
+    entries: set[int] = field(default_factory=set)  # of those, through which a walk has entered
+    others: dict[int, Visit] = field(default_factory=dict)  # the further objects that they reach
+    users: dict[int, object] = field(default_factory=dict)  # one of their objects for each class or function
 
 
 @dataclass
@@ -77,6 +93,7 @@ class ObjectGraph:
 
     _collects = True  # a capture lets go of the objects that were replaced, after which `put` cannot bring them back
     _leaves_setups = True  # see `Node.leaves_setups`
+    _seals_dicts = True  # see `Logs`
     _rewinds_globals = False  # it follows each global variable that code reads, and `put` undoes later changes
 
     def __init__(
@@ -88,18 +105,18 @@ class ObjectGraph:
         self.names: dict[int, str] = {}
         self.tensors = TensorWatch()
         self._follow, self._hidden = follow, {id(it): it for it in (*hidden, *statics.of_main() * hides_main)}
-        self._sections = {it: Section() for it in GraphPart}
-        self._sweeps = [
-            *(it.sweep for it in self._sections.values()),
-            self.tensors.sweep,
-            self.tensors.sweep_of_weights,
-        ]
+        with_dicts = (GraphPart.OBJECTS, GraphPart.OUTER) if self._seals_dicts else ()
+        self._sections = {it: Section(seals_dicts=it in with_dicts) for it in GraphPart}
+        self._sweeps = [self.tensors.sweep, self.tensors.sweep_of_weights]
+        self._sweeps += (at for it in self._sections.values() for at in (it.sweep, it.logs.sweep))
+        self._layers = _Layers()
+        self._new: list[str] = []  # the names that the last walk has given
+        self._logs: set[int] = set()  # the ids of the containers whose items that walk does not name
         self._roots: list[tuple[str, Any, GraphPart]] = []
         self._declared: set[int] = set()
         self.imported = set(sys.modules)  # by each process, before its training
         self._stateful: dict[GraphPart, dict[str, Any]] = {it: {} for it in GraphPart}
         self._of_stateful: dict[GraphPart, dict[str, Tensor]] = {it: {} for it in GraphPart}  # the large ones
-        self._logs: dict[GraphPart, dict[str, codec.Log]] = {it: {} for it in GraphPart}
         self._unbegun: list[contents.SweptContent] = []  # new ones, until the walk has named all objects
         self.followers: dict[int, object] = {}  # by the id of the iterator, of the last walk
         self.refused: dict[int, object] = {}  # too large to be carried
@@ -113,25 +130,34 @@ class ObjectGraph:
         tag: str = "",
         *,
         with_globals: bool = False,
+        skips_logs: bool = False,
     ) -> list[str]:
         """Name all objects that these roots and the earlier ones reach now. Return the new names, which end with `tag`.
         `declared`: objects whose `state_dict()` has their state. `with_globals`: also the global objects that their
-        code reads. Ask for those only before the training, when each process has the same ones."""
-        before = set(self.named)
+        code reads. Ask for those only before the training, when each process has the same ones.
+        `skips_logs`: the items of containers that have grown get no names. Do not ask for that before a `put`."""
         self._roots += roots
         self._declared |= set(map(id, declared))
+        self._logs = {at for it in self._sections.values() for at in it.logs.containers()} if skips_logs else set()
         self._walk(tag, with_globals=with_globals)
-        self._logs = {it: {} for it in GraphPart}
-        return [it for it in self.named if it not in before]
+        return self._new
 
     def remove(self, roots: list[object], names: Collection[str]) -> None:
         """Take back an `add`. Those of its objects that live on count as new ones."""
         self._roots = [it for it in self._roots if id(it[1]) not in map(id, roots)]
-        self._keep_only(self.named.keys() - set(names))
+        self._drop({it for it in names if it in self.named})
+
+    def carry_members(self, value: object) -> None:
+        """Carry all members of this container or object, whatever they are in the next process."""
+        for section in self._sections.values():
+            if (node := section.nodes.get(self.names.get(id(value), ""))) is not None:
+                node.force()
+                section.look_at([node])
 
     def hide(self, found: Iterable[object]) -> None:
         """Follow these objects no further."""
         self._hidden |= {id(it): it for it in found}
+        self._layers = _Layers()
         self.collect()
 
     def refuse(self, name: str, value: object) -> None:
@@ -145,7 +171,7 @@ class ObjectGraph:
         left_out = set(seen)
         roots = {id(it): it for it in found if id(it) not in seen and type(it) not in CONSTANT}
         seen |= roots
-        self._spread([Visit("", it, GraphPart.OBJECTS) for it in roots.values()], seen, None, with_globals=True)
+        self._spread([Visit("", it, GraphPart.OBJECTS) for it in roots.values()], seen, None, _Layers(), True)
         return {self.names[at] for at in (seen.keys() - left_out) & self.names.keys()}
 
     def node_of(self, value: object) -> Node | None:
@@ -173,10 +199,9 @@ class ObjectGraph:
         """Return the changes of one part as data."""
         section = self._sections[part]
         encoder = Encoder(self.named, self.names, codec.always if part is GraphPart.MOMENTS else codec.is_large)
-        encoder.logs = self._logs[part] = {} if is_audit else self._logs[part]
         encoder.records, encoder.refused = self._sections[GraphPart.OBJECTS].records, self.refused
         found = section.capture(encoder, self.names, is_audit=is_audit)
-        if self._collects and section.has_garbage():
+        if self._collects and section.with_garbage():
             self.collect()
         found["states"] = {}
         for name, it in self._stateful[part].items():
@@ -210,6 +235,10 @@ class ObjectGraph:
             found, sweep.late = found + sweep.late, []
         return found
 
+    def has_compared_all(self) -> bool:
+        """Return whether the last captures have skipped no comparison."""
+        return all(it.is_whole for it in self._sweeps)
+
     def overlooked(self, until: float) -> list[str]:
         """Return the changes in the host's data that the last captures have not looked for; see `Sweep`."""
         return [name for it in self._sweeps for name in it.overlooked(until)]
@@ -219,9 +248,14 @@ class ObjectGraph:
 
     def changes(self) -> dict[tuple[str, Any], object]:
         """Return the members that are not the first ones, by the name of their node and their key."""
-        nodes = (it for it in self._sections[GraphPart.OBJECTS].nodes.values() if type(it.place) is not Columns)
-        changed = ((it, key) for it in nodes for key in it.changed())
-        return {(it.name, key): it.place.get(key) if it.is_mapping else len(it.place) for it, key in changed}
+        (section := self._sections[GraphPart.OBJECTS]).compare_swept()
+        found: dict[tuple[str, Any], object] = {}
+        for it in (it for it in section.awake() if type(it.place) is not Columns and not it.is_long):
+            if ALL in it.dirty or (it.dirty and not it.is_mapping):
+                found[it.name, None] = len(it.place)
+            elif it.dirty or not it.holds():
+                found |= {(it.name, key): it.place.get(key) if it.is_mapping else len(it.place) for key in it.changed()}
+        return found
 
     def put_parts(
         self, captures: Mapping[str, Any], spared: Callable[[Node], Iterable[Any]] | None = None
@@ -257,7 +291,15 @@ class ObjectGraph:
 
     def collect(self) -> None:
         """Let go of the objects that the training has replaced."""
-        self._keep_only(self._walk(None, with_globals=True))
+        if any(it.is_of_layer for section in self._sections.values() for it in section.with_garbage()):
+            self._layers = _Layers()
+        self._logs, skipped = set(), self._layers.entries
+        seen = self._walk(None, with_globals=True)
+        if not skipped <= seen.keys():  # a whole layer is gone
+            self._layers = _Layers()
+            seen = self._walk(None, with_globals=True)
+        gone = (self.names.keys() - self._layers.own - seen.keys()) | (self.names.keys() & self._hidden.keys())
+        self._drop({self.names[it] for it in gone})
 
     def _open_files(self, nodes: Mapping[str, Node], entries: Mapping[str, Any]) -> None:
         """Let a data set load a sample if it has yet to open a file. That may also make objects which a rescue has."""
@@ -273,50 +315,81 @@ class ObjectGraph:
         section.capture(Encoder(self.named, self.names, codec.always), self.names, is_audit=True)
         return section.large
 
-    def _keep_only(self, names: Collection[str]) -> None:
-        for name in self.named.keys() - set(names):
-            self._declared.discard(id(self.named[name]))
-            del self.names[id(self.named.pop(name))]
-        self.tensors.keep_only(self.named)
-        self._unseen &= self.named.keys()
-        self._logs = {it: {} for it in GraphPart}
+    def _drop(self, names: set[str]) -> None:
+        ids = {id(self.named.pop(it)) for it in names}
+        for at in ids:
+            del self.names[at]
+        self._declared -= ids
+        self._unseen -= names
+        if not (ids.isdisjoint(self._layers.own) and ids.isdisjoint(self._layers.others)):
+            self._layers = _Layers()
+        if not names.isdisjoint(self.tensors.all):
+            self.tensors.keep_only(self.named)
         for part, section in self._sections.items():
             self._stateful[part] = {name: it for name, it in self._stateful[part].items() if name in self.named}
-            section.nodes = {name: it for name, it in section.nodes.items() if name in self.named}
-            for node in section.nodes.values():
+            section.remove(names)
+            for node in section.awake():
                 node.forget()
-            section.wake()
+            section.rename((), names)
 
-    def _walk(self, tag: str | None, *, with_globals: bool) -> set[str]:
-        """Return the names of all that the roots reach. With a tag, objects that have no name get one."""
-        seen, self.followers = {id(it[1]): it[1] for it in self._roots} | self._hidden, {}
+    def _walk(self, tag: str | None, *, with_globals: bool) -> dict[int, object]:
+        """Return all that the roots reach, by id, apart from the layers that it skips. With a tag, objects that have
+        no name get one."""
+        seen, self.followers, self._new = {id(it[1]): it[1] for it in self._roots} | self._hidden, {}, []
         # The variables around an epoch are those of its beginning, so a later walk finds nothing new there.
-        roots = (it for it in self._roots if tag is None or it[2] is not GraphPart.OUTER or id(it[1]) not in self.names)
-        self._spread([Visit(*it) for it in roots], seen, tag, with_globals=with_globals)
+        found = (it for it in self._roots if tag is None or it[2] is not GraphPart.OUTER or id(it[1]) not in self.names)
+        roots, layers = [Visit(*it) for it in found], self._layers
+        beside = list(layers.others.values())
+        for part, section in self._sections.items():
+            section.compare_swept()
+            changed = (it for it in section.awake() if it.is_of_layer and id(self.named[it.name]) in layers.own)
+            beside += (Visit(it.name, self.named[it.name], part, 1, modules=LAYER_DEPTH) for it in changed)
+        self._spread(roots, seen, tag, layers, with_globals, beside)
         while self._unbegun:
             self._unbegun.pop().begin(self.names)
+        gained = {id(self.named[it]) for it in self._new}
         for section in self._sections.values() if tag is not None else ():
-            section.wake()
-            for node in section.nodes.values():
-                node.reread()
+            section.settle()
+            section.rename(gained, set())
+            for node in section.awake():
                 node.may_drop_names = bool(node.dirty)
-        return {name for at in seen.keys() - self._hidden if (name := self.names.get(at)) is not None}
+        return seen
 
-    def _spread(self, roots: list[Visit], seen: dict[int, object], tag: str | None, *, with_globals: bool) -> None:
-        """Global objects come last, so that each object keeps the name that a root gives it."""
-        codes, users = set[int](), list[object]()
-        for root in roots:
+    def _spread(
+        self,
+        roots: list[Visit],
+        seen: dict[int, object],
+        tag: str | None,
+        layers: _Layers,
+        with_globals: bool,
+        beside: Iterable[Visit] = (),
+    ) -> None:
+        """Global objects come last, so that each object keeps the name that a root gives it. `beside`: where to go on
+        for the layers that are skipped."""
+        codes, users, skipped = set[int](), list[object](), layers.own.copy()
+        more = [it for it in beside if id(it.value) not in seen]
+        seen |= {id(it.value): it.value for it in more}
+        for root in (roots := [*roots[:1], *more, *roots[1:]]):
             queue = deque([root])
             while queue:
                 for it in (*self._visit(of := queue.popleft(), tag), *_beside(of)):
-                    if type(it.value) not in CONSTANT and id(it.value) not in seen and it.depth < DEPTH:
-                        seen[id(it.value)] = it.value
-                        queue.append(it)
-                if with_globals and of.depth <= STATIC_DEPTH and id(of.value) in self.names:
-                    users.append(of.value)
-            if root is roots[-1]:
+                    if type(it.value) in CONSTANT or it.depth >= DEPTH:
+                        continue
+                    if is_first := (at := id(it.value)) not in seen:
+                        seen[at] = it.value
+                        queue.extend(() if at in skipped else (it,))
+                    if is_first and it.is_of_layer and (tag is not None or at in self.names):
+                        layers.own.add(at)
+                        layers.entries.update(() if of.is_of_layer else (at,))
+                    elif of.is_of_layer and at not in layers.own:
+                        layers.others.setdefault(at, it._replace(modules=0))
+                if of.depth <= STATIC_DEPTH and id(of.value) in self.names:
+                    users += [of.value] * with_globals
+                    if of.is_of_layer:
+                        layers.users.setdefault(id(uses.code_of(of.value)), of.value)
+            if root is roots[-1] and with_globals:
                 declared = {id(it) for part in self._stateful.values() for it in part.values()}
-                users = [it for it in users if id(it) not in declared]
+                users = [it for it in (*layers.users.values(), *users) if id(it) not in declared]
                 found = uses.globals_of(users, codes, with_variables=self._rewinds_globals)
                 for name, value in (it for it in found if id(it[1]) not in seen):
                     seen[id(value)] = value
@@ -335,11 +408,14 @@ class ObjectGraph:
     def _visit(self, it: Visit, tag: str | None) -> list[Visit]:
         """Name a value, and return its members."""
         value, name = it.value, self.names.get(id(it.value))
+        if name is None and id(value) in self._logs:  # it stays a new object
+            return []
         if is_new := name is None and tag is not None:
             name = f"{it.name}{tag}"
             while name in self.named:
                 name += "'"
             self.named[name], self.names[id(value)] = value, name
+            self._new.append(name)
             fsdp.show_shards(value)
         name = it.name if name is None else name
         if (tensor := reach.as_tensor(value, as_bytes=True)) is not None:
@@ -369,13 +445,14 @@ class ObjectGraph:
             is_large = len(members.place) == 1 and contents.size_of(members.place) > LONG
             node = Node(name, members, is_sleepy=it.is_sleepy or is_large)
             node.has_order &= bool(it.depth or it.name)  # the variables of a loop have none
+            node.is_of_layer = it.is_of_layer
             node.static, node.imported, node.leaves_setups = it.static, self.imported, self._leaves_setups
             node.guards = Guards(statics.owner_of(value), name, is_global=it.static is not None)
         found = [] if part is GraphPart.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
         if (flat := fsdp.flat_of(value)) is not None:
             found.append(Visit(f"{it.name}.flat", flat, part))
         if is_new and (not isinstance(node.place, tuple) or node.columns is not None):
-            self._sections[part].nodes[name] = node
+            self._sections[part].add(node)
             node.first = {} if part is GraphPart.MOMENTS else node.first  # so a loaded state counts as a new one
         return found
 
@@ -408,7 +485,7 @@ class ObjectGraph:
             node.columns = columns_of(node.first)
             self._unseen.update([node.name] if is_deepest and reach.leads_to_extension(of.value) else ())
         columns = [] if node.columns is None else [Visit(f"{stem}[]", node.columns, of.part)]
-        if is_long or is_deepest or issubclass(kind, set):
+        if is_long or is_deepest or issubclass(kind, set) or id(of.value) in self._logs:
             return columns
         stem, step = stem.rpartition(".")[0] if is_registry else stem, 1 + count // SAMPLED
         is_uniform = node.place is of.value and not is_registry and of.depth > 0
@@ -425,7 +502,8 @@ class ObjectGraph:
             if issubclass(kind, torch.optim.Optimizer) and key == "state":
                 part = GraphPart.MOMENTS
             is_sleepy = of.is_sleepy or (is_uniform and at % step > 0)
-            found.append(Visit(name, value, part, depth, is_sleepy, of.static, family))
+            modules = of.modules + issubclass(type(value), Module)
+            found.append(Visit(name, value, part, depth, is_sleepy, of.static, family, modules))
         return found
 
     def _followed(self, value: Any, name: str) -> Any:

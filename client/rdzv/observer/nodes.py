@@ -1,47 +1,51 @@
-"""Notice which members of containers and objects are no longer those of the beginning.
-
-A model has thousands of members, and few of them ever change. So one comparison of two lists shows that all *calm*
-nodes are as in the last step, and only the others are read.
-"""
+"""Notice which members of a container or an object are no longer those of the beginning."""
 
 from __future__ import annotations
 
 import os
-import zlib
+import time
 from collections import OrderedDict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from itertools import chain, compress
+from itertools import chain, compress, repeat
 from operator import is_, is_not
 from types import FunctionType
-from typing import Any
+from typing import Any, NamedTuple
 
 from rdzv.observer import contents, policy, reach, setups
-from rdzv.observer.codec import KEPT, Encoded, Encoder, Uncarried, path_of
+from rdzv.observer.codec import KEPT, PAIRS, TOO_LARGE, Encoded, Encoder, Uncarried, path_of
 from rdzv.observer.columns import Columns
-from rdzv.observer.decoding import Decoder, unpacked
+from rdzv.observer.decoding import Decoder
 from rdzv.observer.digests import is_of_script
-from rdzv.observer.policy import GLANCE, LONG, SAMPLED, SWEPT
+from rdzv.observer.policy import CHUNK, CHUNK_BYTES_A_S, GLANCE, LONG, SAMPLED, SWEPT
 from rdzv.observer.rows import Rows
-from rdzv.observer.sweep import Comparison, Sweep
-from rdzv.state import values
+from rdzv.observer.sweep import Comparison
 from rdzv.state.tensors import CONSTANT
 
-ASLEEP = "*"  # the name of the comparison of all sleepy nodes
 ABSENT = ("absent",)
 ORDER = ("order",)  # the key of the entry that has all keys of a dictionary
+ALL = ("all",)  # the key of the only entry of a dictionary that is carried whole
 _ALL_KEPT: tuple[str, Any] = "kept", []  # the entries of a sequence that has a handle
+
+
+class Cost(NamedTuple):
+    """The time that a capture has taken for a container, or for one member of an object."""
+
+    seconds: float
+    node: Node
+    key: object = None
 
 
 class Node:
     """A container, or the attributes of an object, that each process of the script makes by itself.
 
     A member that has changed once stays *dirty*, because the next process may load a checkpoint with any of its values.
-    A sequence is dirty as a whole.
+    A sequence is dirty as a whole, and so is a dictionary that has grown like a log.
     """
 
     def __init__(self, name: str, members: reach.Members, *, is_sleepy: bool) -> None:
         """`is_sleepy`: it is one of many alike, or large, so not each step looks at it."""
         self.name, (self.place, self._counts), self.is_sleepy = name, members, is_sleepy
+        self.is_of_layer = self.was_read = False  # it belongs to an inner layer of a model
         self.is_mapping = isinstance(self.place, Mapping)
         self.has_order = self._counts is None and isinstance(self.place, dict)
         self.begin_anew()
@@ -62,14 +66,24 @@ class Node:
         self.columns: Columns | None = None  # if its members have no nodes
         self._rows: Rows | None = None  # if they cannot change
         self._is_stale = False
+        self._may_be_whole = True  # until one of its members needs its own entry
+        self._refused: set[Any] = set()  # the keys of members that cost too much
+        self._seconds: dict[Any, float] = {}  # by key, since `take_costs`
 
     def begin_anew(self) -> None:
         """Take the present members for the first ones."""
-        self.first: Any = dict(self.pairs()) if self.is_mapping else list(self.place)
+        members = self.place.copy() if type(self.place) is dict and self._counts is None else None
+        self.first: Any = members or (dict(self.pairs()) if self.is_mapping else list(self.place))
+        self._first_pairs: tuple[list[Any], list[Any]] | None = None  # of a long dictionary
 
     @property
     def is_long(self) -> bool:
         return len(self.first) > LONG and not self.dirty
+
+    @property
+    def must_be_read(self) -> bool:
+        """Whether its entries may be out of date although its members stay as they are."""
+        return self._is_stale or (self._sight is None and bool(self.dirty or self.entries))
 
     def pairs(self) -> list[tuple[Any, Any]]:
         found = list(self.place.items() if self.is_mapping else enumerate(self.place))
@@ -117,6 +131,18 @@ class Node:
             self.begin_anew()
         self._sight, self._is_stale = None, True
 
+    def refuse(self, key: Any) -> None:
+        """Leave out this member from now on."""
+        self._refused.add(key)
+        self.reread()
+
+    def take_costs(self, seconds: float) -> dict[str, Cost]:
+        """Return the costs of the last `read`, which has taken this long, by name."""
+        found, self._seconds = self._seconds, {}
+        if self.has_order or not self.is_mapping or isinstance(self.place, contents.SweptContent):
+            return {self.name: Cost(seconds + found.get(None, 0) + self.encoded.chunk_bytes / CHUNK_BYTES_A_S, self)}
+        return {path_of(self.name, key, {}): Cost(it, self, key) for key, it in found.items()}
+
     def forget(self) -> None:
         """Let go of the members that were replaced, and of the last result."""
         if self.is_mapping:
@@ -124,7 +150,6 @@ class Node:
         elif self.dirty and len(self.first) <= LONG and self.columns is None:
             self.first = []
         self.has_garbage = False
-        self.reread()
 
     def reread(self) -> None:
         """Call this when objects have got or lost their names."""
@@ -138,6 +163,10 @@ class Node:
         has_samples = type(self.place) is not list or all(map(is_, self.place[::step], self.first[::step]))
         return len(self.place) == len(self.first) and has_samples
 
+    def differs(self) -> bool:
+        """The opposite of `holds`, also for a node that has never been read."""
+        return self.must_be_read or (self.has_changed() if self._sight is None else not self._sight.holds())
+
     def comparisons(self) -> Iterator[Comparison]:
         """Yield those that may cost too much for each step. After one has found a change, the node does not hold."""
         if isinstance(content := self.place, contents.SweptContent):
@@ -146,17 +175,31 @@ class Node:
             yield Comparison(self.name, content.work, whole, content.slices)
             yield Comparison(f"{self.name}?", GLANCE, glance)
         elif self.is_long:
-            whole = self._finder(lambda _: self.is_long and (self.is_sleepy or self.holds()) and self.has_changed())
-            yield Comparison(self.name, len(self.first), whole)
+            whole = self._finder(lambda at: self.is_long and (self.is_sleepy or self.holds()) and self._differs_in(at))
+            yield Comparison(self.name, len(self.first), whole, -(-len(self.first) // LONG))
 
     def _finder(self, has_changed: Callable[[int], object]) -> Callable[[int], str]:
         def find(at: int) -> str:
+            began = time.thread_time()
             if not has_changed(at):
                 return ""
-            self._is_stale = True
+            self._is_stale, self._seconds[None] = True, time.thread_time() - began
             return self.name
 
         return find
+
+    def _differs_in(self, at: int) -> bool:
+        """Compare a slice of a long list or dictionary, or all of another container in its first slice."""
+        part, place = slice(at * LONG, (at + 1) * LONG), self.place
+        if len(place) != len(self.first):
+            return True
+        if isinstance(place, list):
+            return not all(map(is_, list.__getitem__(place, part), self.first[part]))
+        if not self.has_order or isinstance(place, OrderedDict) or len(place) <= SWEPT:
+            return not at and self.has_changed()
+        keys, members = self._first_pairs = self._first_pairs or (list(self.first), list(self.first.values()))
+        has_members = all(map(is_, map(place.get, keys[part], repeat(ABSENT)), members[part]))
+        return not has_members or next(reversed(place)) is not keys[-1]
 
     def has_changed(self) -> bool:
         return bool(self.changed()) or self._is_reordered()
@@ -177,7 +220,8 @@ class Node:
 
     def read(self, encoder: Encoder, names: Mapping[int, str]) -> None:
         is_stale, self._is_stale = self._is_stale, False
-        if not is_stale and self._read_counters():
+        self.was_read = True
+        if (not is_stale and self._read_counters()) or self._read_whole(encoder):
             return
         if new := [it for it in self.changed() if it not in self.dirty]:
             self.dirty |= dict.fromkeys(new)
@@ -203,6 +247,32 @@ class Node:
         has_names = is_flat and type(self.place) is dict and all(type(it) is str for it in self.place)
         self._seen = dict(self.place) if has_names else None
 
+    def _read_whole(self, encoder: Encoder) -> bool:
+        """Read a dictionary that grows like a log. False: this is none."""
+        first, gain = self.first, len(self.place) - len(self.first)
+        if ALL not in self.dirty:
+            is_log = (
+                self.has_order
+                and self._may_be_whole
+                and gain > (2 * CHUNK if len(first) <= LONG else 0)
+                and not self.accepted
+            )
+            if not is_log or encoder.logs is None or dict not in encoder.logs.kinds:
+                return False
+            self._may_be_whole = len(first) <= SAMPLED or CONSTANT.issuperset(map(type, first.values()))
+        encoder.result = Encoded()
+        try:
+            items = encoder.items(self.place, self.name) if self._may_be_whole else [KEPT]
+        except Uncarried:
+            items = [KEPT]
+        if encoder.result.has_code or any(it is KEPT for it in items):
+            self._may_be_whole, self.dirty = False, dict.fromkeys(first) if ALL in self.dirty else self.dirty
+            return False
+        self.dirty, self.entries, self.uncarried = {ALL: None}, [(ALL, (PAIRS, items))], {}
+        self.encoded, self._seen = encoder.take(), None
+        self._sight = None if self.encoded.is_volatile else reach.Sight([self.place, *self.encoded.places])
+        return True
+
     def _is_reordered(self) -> bool:
         """Return whether the keys have another order than `put` gives them without an entry for that."""
         if not self.has_order:
@@ -227,13 +297,20 @@ class Node:
         is_pid = type(value) is int and type(key) is str and "pid" in key and value == os.getpid()
         if is_pid or self.accepted.get(key, KEPT) is value:
             return encoder.encode_key(key, path), KEPT
+        began, size = time.thread_time(), encoder.result.chunk_bytes
         try:
             if key is ORDER:
                 return ORDER, [encoder.encode_key(it, path) for it in self.place]
+            if key in self._refused:
+                raise Uncarried(TOO_LARGE)  # noqa: TRY301
             return encoder.encode_key(key, path), value if value is ABSENT else encoder.encode(value, path)
         except Uncarried as what:
             self.uncarried[path] = str(what), value
             return key if type(key) in CONSTANT or key is ORDER else None, KEPT
+        finally:
+            if not self.has_order and type(value) not in CONSTANT:
+                copied_s = (encoder.result.chunk_bytes - size) / CHUNK_BYTES_A_S
+                self._seconds[key] = time.thread_time() - began + copied_s
 
     def _encode(self, encoder: Encoder, names: Mapping[int, str]) -> None:
         self.uncarried, encoder.result = {}, Encoded()
@@ -291,6 +368,9 @@ class Node:
             if how == "order":
                 return list(map(self._first_rows().find(items[0]).__getitem__, items[1]))
             return KEPT if how == "kept" else decoder.items(items)
+        if entries and entries[0][0] == ALL:
+            members = dict(decoder.pairs(entries[0][1]))
+            return dict.fromkeys(self.first.keys() - members.keys(), ABSENT) | members | {ORDER: list(members)}
         found: dict[Any, Any] = {}
         for key, it in entries:
             try:
@@ -319,6 +399,7 @@ class Node:
         self._sight, spared = None, set(spared)
         if self.is_mapping:
             undone = {key: self.first.get(key, ABSENT) for key in self.changed() if not _is_handle(self.place.get(key))}
+            self.dirty = dict.fromkeys(self.first) if ALL in self.dirty else self.dirty
             self.dirty |= dict.fromkeys(saved or ())
             for key, it in (undone | (saved or {})).items():
                 if it is ABSENT and key not in spared:
@@ -352,115 +433,3 @@ def _mark(data: Any) -> Any:
 
 def _is_handle(value: object) -> bool:
     return reach.as_tensor(value) is None and (callable(value) or policy.is_foreign(type(value).__module__))
-
-
-class Section:
-    """Nodes that are captured at the same moment."""
-
-    def __init__(self) -> None:
-        self.nodes: dict[str, Node] = {}
-        self._restless: set[Node] = set()  # that have changed since the last audit
-        self._hot: list[Node] = []
-        self._calm: reach.Sight | None = None  # None: all nodes must be looked at
-        self.sweep = Sweep(SWEPT)
-        self.records: dict[str, Callable[[object], Rows | None]] = {}  # for an `Encoder`
-        self._packed, self._keys = b"", dict[int, str]()  # of the calm nodes
-        self._large: dict[str, Any] = {}
-        self.guesses: set[str] = set()  # all results of `Node.guesses`
-        self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
-
-    def wake(self) -> None:
-        """Call this when `nodes` has changed, or their members were set."""
-        self._calm = None
-        self._plan()
-
-    def capture(self, encoder: Encoder, names: Mapping[int, str], *, is_audit: bool) -> dict[str, Any]:
-        """Return the dirty members. Small tensors are copied."""
-        sorts = is_audit or self._calm is None or not self._calm.holds()
-        changed = map(self.nodes.__getitem__, self.sweep.step(is_audit=is_audit))
-        sorts = sorts or any(not it.dirty or it not in self._hot or type(it.place) is Columns for it in changed)
-        nodes = list(self.nodes.values()) if sorts else self._hot
-        stale, opened = {it: it.entries for it in nodes if not it.holds()}, dict[setups.Guards, set[str]]()
-        encoder.others = {} if sorts else dict(self._keys)
-        for node in (it for it in nodes if it not in stale):
-            encoder.others |= node.encoded.keys
-        for node in sorted(stale, key=lambda it: it.columns is None):  # these decide how their rows are numbered
-            node.read(encoder, names)
-            keys = node.missing_handles(node.entries, node.first)
-            if keys and (new := set(keys).difference(node.missing_handles(stale[node], node.first))):
-                opened[node.guards] = node.names_in_code(new)
-        for node, before in stale.items():
-            if node.is_mapping and node.entries:
-                node.entries = node.guards.tag(node.entries, before, node.first, opened)
-                self.guesses.update(node.guesses())
-        self._restless |= stale.keys() if self._calm is not None else set()
-        if sorts:
-            self._sort(is_audit=is_audit)
-        hot, large = _joined(self._hot)
-        self.large = self._large | large if large else self._large
-        return {"calm": self._packed, **hot}
-
-    def uncarried(self) -> dict[str, tuple[str, object]]:
-        return {name: it for node in self._hot for name, it in node.uncarried.items()}
-
-    def costliest(self) -> Node | None:
-        """Return the node for which each step copies the most objects."""
-        return max(self._hot, key=lambda it: len(it.encoded.table), default=None)
-
-    def largest_table(self) -> tuple[int, str]:
-        """Return the bytes and the name of the largest table that each step copies."""
-        found = [(0, "")]
-        for node in (it for it in self.nodes.values() if it.entries):
-            found += [(len(it[1]), key) for key, it in node.encoded.table.items() if it[0] == "table"]
-            if type(node.place) is contents.TableContent:
-                found.append((len(node.entries[0][1] or b""), node.name))
-        return max(found)
-
-    def has_garbage(self) -> bool:
-        return any(it.has_garbage for it in self._hot)
-
-    def _plan(self) -> None:
-        """Once a sleepy node has changed, its like may change in any step."""
-        nodes = self.nodes.values()
-        asleep = [it for it in nodes if it.is_sleepy and not it.dirty and not it.is_long]
-        sight = reach.Sight(it.place for it in asleep) if self._calm is not None else None
-        self.records = {it.name: it.place.rows_with for it in nodes if type(it.place) is Columns}
-        is_wary = any(it.is_sleepy and it.dirty for it in nodes)
-
-        def find(_slice: int) -> str:
-            return "" if sight and sight.holds() else next((it.name for it in asleep if it.has_changed()), "")
-
-        work = 0 if is_wary else sum(contents.size_of(it.place) for it in asleep)
-        self.sweep.plan([Comparison(ASLEEP, work, find), *chain.from_iterable(map(Node.comparisons, nodes))])
-
-    def _sort(self, *, is_audit: bool) -> None:
-        def is_hot(it: Node) -> bool:
-            return it in self._restless or it.encoded.is_volatile or it.is_long or it.has_garbage or bool(it.uncarried)
-
-        awake = [it for it in self.nodes.values() if it.dirty or it.uncarried or not it.is_sleepy]
-        self._hot, calm = list(filter(is_hot, awake)), [it for it in awake if not is_hot(it)]
-        self._calm = reach.Sight(place for it in calm for place in (it.place, *it.encoded.places))
-        data, self._large = _joined(calm)
-        self._packed = zlib.compress(values.encode(data), 1)
-        self._keys = {at: key for it in calm for at, key in it.encoded.keys.items()}
-        self._restless = set() if is_audit else self._restless
-        self._plan()
-
-
-def entries_and_table(captures: Iterable[Mapping[str, Any]]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the entries of all nodes in these results of `Section.capture`, and the new objects behind them."""
-    entries, table = {}, {}
-    for it in captures:
-        calm = unpacked(zlib.decompress(it["calm"]))
-        entries.update(calm["entries"] | it["entries"])
-        table.update(calm["table"] | it["table"])
-    return entries, table
-
-
-def _joined(nodes: Iterable[Node]) -> tuple[dict[str, Any], dict[str, Any]]:
-    entries, table, large = {}, {}, {}
-    for it in (it for it in nodes if it.entries is not None):
-        entries[it.name] = it.entries
-        table.update(it.encoded.table)
-        large.update(it.encoded.large)
-    return {"entries": entries, "table": table}, large

@@ -94,10 +94,13 @@ PARTS_MAX = 4 * LONG  # of a list of records. One with more counts as long
 SAMPLED = 64  # members of a larger container that each step looks at
 WRAPPERS = 8  # around an iterable
 TEXT_MAX = 256  # characters of a variable that is followed although no later line seems to read it
+LAYER_DEPTH = 3  # of modules in modules, from which they are compared in turns and walked once
 KEYS_MAX = 64  # of a container, that may be the flags of set-ups
 
 # The comparisons of a step. Their work is counted in comparisons of two references.
 SWEPT = 1 << 14  # members of long containers, of their items and of sleepy nodes
+NODES_SLICE = 256  # nodes that are compared together
+QUIET_STEPS = 8  # without a change, after which a node is no longer looked at by itself
 GLANCE = 100  # the work of a quick look at a table
 CALL_WORK = 100  # for each object that Python must look at
 PICKLED_BYTES, RAW_BYTES = 4, 128  # in the time of one
@@ -113,9 +116,10 @@ DIGEST_DEPTH = 64  # of objects in a row
 
 # The copies of a step.
 INLINE_BYTES = 1 << 20  # of a new tensor of integers, such as a batch of tokens, which differs between ranks
-CHUNK = 32  # items of a growing list that are encoded together
-SLOW_OBJECTS, SLOW_BYTES = 2048, 8 << 20  # new ones in one place, and of a table, above which a line names them
-TENSORS_MAX, OBJECTS_MAX = 16384, 32768  # new ones in one place, above which it is left out
+CHUNK, CONSTANTS_CHUNK = 32, 128  # objects, or numbers and texts, of a growing container that are encoded together
+SEALED = 2048  # items, above which a container has chunks even if it does not grow
+CHUNK_BYTES_A_S = 1e9  # at which a step copies and sends chunks
+SLOW_OBJECTS = 2048  # new ones in a value, above which it is no small state
 
 # The results of the top of an epoch.
 RECORD_BYTES = 16 << 10  # each point has a record up to this size. A larger one is a file

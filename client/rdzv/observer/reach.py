@@ -71,6 +71,11 @@ class Sight:
         self._views += [it for it in self._places if isinstance(it, dict) and it and not _is_of_layer(it)]
         self._sizes, self._members = list(map(len, self._places)), list(chain.from_iterable(self._views))
 
+    @property
+    def work(self) -> int:
+        """Of `holds`, in comparisons of two references."""
+        return len(self._members) + len(self._places) + 2 * len(self._views)
+
     def holds(self) -> bool:
         has_sizes = self._sizes == list(map(len, self._places))
         return has_sizes and all(map(is_, chain.from_iterable(self._views), self._members))

@@ -19,8 +19,7 @@ def globals_of(found: Iterable[Any], seen: set[int], *, with_variables: bool) ->
     `with_variables`: also each variable itself, as the only member of its module."""
     queue = list(found)
     for value in queue:
-        is_code = type(value) is FunctionType or issubclass(type(value), type)
-        if id(owner := value if is_code else value.__func__ if type(value) is MethodType else type(value)) in seen:
+        if id(owner := code_of(value)) in seen:
             continue
         seen.add(id(owner))
         if issubclass(type(owner), type):
@@ -38,6 +37,12 @@ def globals_of(found: Iterable[Any], seen: set[int], *, with_variables: bool) ->
                     yield from statics.beside(it, name)
                 elif type(it) not in CONSTANT and not issubclass(type(it), ModuleType):
                     yield f"{module}.{name}", it
+
+
+def code_of(value: Any) -> Any:
+    """Return the function or the class that has the code of a value."""
+    is_code = type(value) is FunctionType or issubclass(type(value), type)
+    return value if is_code else value.__func__ if type(value) is MethodType else type(value)
 
 
 def attributes_of(method: MethodType) -> set[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from operator import length_hint
 from typing import Any, NamedTuple
@@ -11,11 +10,9 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from rdzv.observer import codec, contents, policy, reach, tables
-from rdzv.observer.columns import Columns
 from rdzv.observer.graph import GraphPart, ObjectGraph, Restoring, spelled
-from rdzv.observer.policy import OBJECTS_MAX, SLOW_BYTES, SLOW_OBJECTS, TENSORS_MAX
+from rdzv.observer.policy import SLOW_OBJECTS
 from rdzv.state import tensors
-from rendezvousd.common.text import size_text
 
 UNSEEN, OF_SETUP = "memory of a compiled extension", "it seems to belong to a log, a file or a client"
 
@@ -80,24 +77,23 @@ class Watch(ObjectGraph):
 
     def handles(self) -> list[str]:
         """Return the names of the objects that are left to their process without a look, such as loggers and files."""
-        found = [name for it in GraphPart for node in self.section(it).nodes.values() for name in node.new_handles()]
+        found = [name for it in GraphPart for node in self.section(it).dirty() for name in node.new_handles()]
         found += (name for name, it in self.named.items() if self._is_skipped(it))
         return sorted({spelled(it) for it in found}, key=lambda it: (it.count("."), it))
 
-    def limit_cost(self) -> str:
-        """Leave out a place that has too many new objects. Return what else has slowed the last capture, for people."""
-        section = self.section(GraphPart.OBJECTS)
-        node, (size, table) = section.costliest(), section.largest_table()
-        objects = {} if node is None else node.encoded.table
-        if node is None or len(objects) <= SLOW_OBJECTS:
-            return f"{size_text(size)} in {spelled(table)}" * (size > SLOW_BYTES)
-        name = re.split(r"\[\d", middle := list(objects)[len(objects) // 2])[0]
-        if len(objects) <= OBJECTS_MAX and sum(it[0] == "tensor" for it in objects.values()) <= TENSORS_MAX:
-            return f"{len(objects):,} objects in {spelled(name)}"
-        new = (it for it in node.encoded.alive if middle.startswith(node.encoded.keys.get(id(it), "\0")))
-        is_container = node.has_order or not node.is_mapping or type(node.place) is Columns
-        self.refuse(name, self.named[node.name] if is_container else next(new))
-        return ""
+    def costs(self) -> dict[str, float]:
+        """Return the CPU seconds that the last capture has taken for each value, by name."""
+        return {name: it.seconds for name, it in self.section(GraphPart.OBJECTS).costs.items()}
+
+    def leave_out(self, name: str) -> None:
+        """Carry one of the `costs` no further."""
+        _, node, key = (section := self.section(GraphPart.OBJECTS)).costs[name]
+        if key is None:
+            self.refuse(name, self.named[node.name])
+        else:
+            self.refused[id(value)] = (value := node.place.get(key))
+            node.refuse(key)
+            section.look_at([node])
 
     def is_costly(self, value: Any) -> bool:
         """Return whether a step cannot or should not copy this new value. Tensors and lists of numbers are cheap."""

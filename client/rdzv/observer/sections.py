@@ -1,0 +1,304 @@
+"""Find the nodes that have changed since the last capture, and read only those.
+
+A model has thousands of members, and few of them ever change. So one comparison of two lists shows that all *unchanged*
+nodes are as in the last step. The nodes of inner layers and of rows are *swept*: compared in slices, in turns.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+import zlib
+from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import chain
+from operator import is_
+from typing import Any
+
+from rdzv.observer import contents, reach, setups
+from rdzv.observer.codec import Encoder
+from rdzv.observer.columns import Columns
+from rdzv.observer.decoding import unpacked
+from rdzv.observer.growth import Logs
+from rdzv.observer.nodes import Cost, Node
+from rdzv.observer.policy import NODES_SLICE, QUIET_STEPS, SAMPLED, SWEPT
+from rdzv.observer.rows import Rows
+from rdzv.observer.sweep import Comparison, Sweep
+from rdzv.state import values
+
+
+class _Slice:
+    def __init__(self) -> None:
+        self.nodes: dict[Node, None] = {}
+        self.sight: reach.Sight | None = None  # None: its nodes have come or gone
+        self.work = 0
+
+    def accept(self) -> None:
+        """Take the present members for unchanged."""
+        self.sight = reach.Sight(place for it in self.nodes for place in (it.place, *it.encoded.places))
+        self.work = max(self.sight.work, sum(contents.size_of(it.place) for it in self.nodes))
+
+    def changed(self) -> list[Node]:
+        if self.sight is not None and self.sight.holds():
+            return []
+        if not (found := [it for it in self.nodes if it.differs()]):
+            self.accept()  # a framework has assigned an attribute that does not count
+        return found
+
+
+class _SweptNodes:
+    """Many nodes alike. Each slice is a random sample of them, so any slice shows a change that is common to many."""
+
+    def __init__(self, name: str) -> None:
+        self.name, self._slices, self._homes = name, list[_Slice](), dict[Node, _Slice]()
+        self._compared: tuple[set[_Slice], set[_Slice]] = set(), set()  # in the last step, and in this one
+
+    def add(self, nodes: Iterable[Node]) -> None:
+        random.Random(0).shuffle(nodes := list(nodes))
+        for node in nodes:
+            if node not in self._homes and (not self._slices or len(self._slices[-1].nodes) >= NODES_SLICE):
+                self._slices.append(_Slice())
+            home = self._homes.setdefault(node, self._slices[-1])
+            home.nodes[node], home.sight = None, None
+        self.settle()
+
+    def discard(self, node: Node, *, for_good: bool = False) -> None:
+        """Call `settle` after the last one."""
+        if (home := self._homes.pop(node, None) if for_good else self._homes.get(node)) and node in home.nodes:
+            del home.nodes[node]
+            home.sight = None
+
+    def settle(self) -> None:
+        """A slice with a changed node stays open, so that its next comparison finds that."""
+        for it in (it for it in self._slices if it.sight is None):
+            it.changed()
+
+    def comparison(self, *, is_due: bool) -> Comparison:
+        """`is_due`: in each step, whatever that costs."""
+        work = 0 if is_due else sum(it.work for it in self._slices)
+        return Comparison(self.name, work, self._find, max(1, len(self._slices)))
+
+    def next_step(self) -> None:
+        self._compared = self._compared[1], set()
+
+    def were_compared(self, nodes: Iterable[Node]) -> bool:
+        """Return whether the last step has compared one of these."""
+        return not self._compared[0].isdisjoint(map(self._homes.get, nodes))
+
+    def changed(self) -> list[Node]:
+        """Compare all slices."""
+        self._compared[1].update(self._slices)
+        return [node for it in self._slices for node in it.changed()]
+
+    def _find(self, at: int) -> str:
+        self._compared[1].update(found := self._slices[at : at + 1])
+        return next((node.name for it in found for node in it.changed()), "")
+
+
+class Section:
+    """Nodes that are captured at the same moment."""
+
+    def __init__(self, *, seals_dicts: bool) -> None:
+        self.nodes: dict[str, Node] = {}
+        self.sweep, self.logs = Sweep(SWEPT), Logs(with_dicts=seals_dicts)
+        self.records: dict[str, Callable[[object], Rows | None]] = {}  # for an `Encoder`
+        self.guesses: set[str] = set()  # all results of `Node.guesses`
+        self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
+        self.costs: dict[str, Cost] = {}  # of the last capture, by name
+        self._layers, self._rows = _SweptNodes("layers"), _SweptNodes("rows")
+        self._awake: dict[Node, None] = {}  # each step looks at these
+        self._dirty: dict[Node, None] = {}  # all that have entries
+        self._added: list[Node] = []  # since the last `settle`
+        self._changed_at: dict[Node, int] = {}  # the number of the capture; for those that have changed lately
+        self._pinned: set[Node] = set()  # stay awake, because they have changed alone
+        self._changing: list[Node] = []
+        self._unchanged: reach.Sight | None = None  # of the other awake nodes. None: all must be looked at
+        self._joined: list[object] = []  # the entries in `_packed`
+        self._packed, self._keys, self._large = b"", dict[int, str](), dict[str, Any]()
+        self._count = self._sorted_at = 0
+
+    def add(self, node: Node) -> None:
+        """Call `settle` after the last one."""
+        self.nodes[node.name] = node
+        self._added.append(node)
+
+    def settle(self) -> None:
+        """Call this before the script goes on after `add`."""
+        added, self._added = self._added, []
+        self._awake |= dict.fromkeys(it for it in added if not _may_be_swept(it))
+        for swept in (self._layers, self._rows):
+            swept.add(it for it in added if it not in self._awake and self._swept_of(it) is swept)
+        if added:
+            self._plan()
+
+    def remove(self, names: Collection[str]) -> None:
+        if gone := [self.nodes.pop(it) for it in names if it in self.nodes]:
+            for node in gone:
+                self._swept_of(node).discard(node, for_good=True)
+                for found in (self._awake, self._dirty, self._changed_at):
+                    found.pop(node, None)
+            self._pinned.difference_update(gone)
+            self._changing = [it for it in self._changing if it in self._awake]
+            self.look_at(())
+
+    def wake(self) -> None:
+        """Call this when members were set, or `nodes` has lost some."""
+        known = {*self._awake, *self._dirty}
+        self.nodes |= (gone := {it.name: it for it in known if it.name not in self.nodes})
+        self.remove(gone)
+        self.compare_swept()
+        self.look_at([it for it in self.nodes.values() if it.must_be_read])
+
+    def compare_swept(self) -> None:
+        """Wake all swept nodes that have changed."""
+        for swept in (self._layers, self._rows):
+            if found := swept.changed():
+                self._pinned.update(found if len(found) <= SAMPLED else ())
+                self.look_at(found)
+
+    def awake(self) -> list[Node]:
+        """Return the nodes that are not swept. Only these can have new objects."""
+        return list(self._awake)
+
+    def dirty(self) -> list[Node]:
+        """Return the nodes that have entries in the last capture."""
+        return list(self._dirty)
+
+    def rename(self, gained: Collection[int], lost: set[str]) -> None:
+        """Call this when the objects with these ids have got names, and others have lost these."""
+        self.logs.forget(lost)
+        found = [it for it in self._dirty if not it.encoded.names.isdisjoint(lost)]
+        found += (it for it in self._awake if it.uncarried or not it.encoded.keys.keys().isdisjoint(gained))
+        for node in found:
+            node.reread()
+        if found:
+            self.look_at(found)
+
+    def capture(self, encoder: Encoder, names: Mapping[int, str], *, is_audit: bool) -> dict[str, Any]:
+        """Return the dirty members. Small tensors are copied."""
+        self._count, self.costs = self._count + 1, {}
+        self.logs.begin_capture(is_audit=is_audit)
+        self._sweep(is_audit=is_audit)
+        sorts = self._unchanged is None or not self._unchanged.holds()
+        nodes = list(self._awake) if sorts else self._changing
+        stale = {it: it.entries for it in nodes if not it.holds()}
+        kept = [it for it in (self._dirty if sorts else nodes) if it not in stale] if stale else []
+        encoder.others = {at: key for it in kept for at, key in it.encoded.keys.items()}
+        encoder.logs, encoder.earlier = self.logs, {} if sorts else self._keys
+        self._read(stale, encoder, names)
+        if sorts or self._count >= self._sorted_at + QUIET_STEPS:
+            self._sort(is_forced=sorts)
+        changing, large = _joined(self._changing)
+        self.large = self._large | large if large else self._large
+        return {"calm": self._packed, **changing}
+
+    def uncarried(self) -> dict[str, tuple[str, object]]:
+        return {name: it for node in self._changing for name, it in node.uncarried.items()}
+
+    def with_garbage(self) -> list[Node]:
+        return [it for it in self._changing if it.has_garbage]
+
+    def _sweep(self, *, is_audit: bool) -> None:
+        late = len(self.sweep.late)
+        for swept in (self._layers, self._rows):
+            swept.next_step()
+        changed = [self.nodes[it] for it in self.sweep.step(is_audit=is_audit)]
+        if any(it not in self._awake for it in changed):
+            layers = self._layers.changed()
+            if len(layers) > SAMPLED and self._layers.were_compared(layers):  # all have changed at once, as in `eval()`
+                self.sweep.late[late:] = [it for it in self.sweep.late[late:] if not self.nodes[it].is_of_layer]
+            self.compare_swept()
+        if any(not it.dirty or it not in self._changing or type(it.place) is Columns for it in changed):
+            self.look_at(changed)
+
+    def _read(self, stale: Mapping[Node, Any], encoder: Encoder, names: Mapping[int, str]) -> None:
+        opened: dict[setups.Guards, set[str]] = {}
+        for node in sorted(stale, key=lambda it: it.columns is None):  # these decide how their rows are numbered
+            began, was_read = time.thread_time(), node.was_read
+            node.read(encoder, names)
+            self.costs |= node.take_costs(time.thread_time() - began)
+            keys = node.missing_handles(node.entries, node.first)
+            if keys and (new := set(keys).difference(node.missing_handles(stale[node], node.first))):
+                opened[node.guards] = node.names_in_code(new)
+            if was_read or node.dirty:
+                self._changed_at[node] = self._count
+        for node, before in stale.items():
+            if node.is_mapping and node.entries:
+                node.entries = node.guards.tag(node.entries, before, node.first, opened)
+                self.guesses.update(node.guesses())
+            if node.entries is None:
+                self._dirty.pop(node, None)
+            else:
+                self._dirty[node] = None
+
+    def _swept_of(self, node: Node) -> _SweptNodes:
+        return self._rows if node.is_sleepy else self._layers
+
+    def look_at(self, nodes: Collection[Node]) -> None:
+        """Let the next capture look at these nodes."""
+        for node in nodes:
+            self._swept_of(node).discard(node)
+            self._awake[node] = None
+        for swept in (self._layers, self._rows):
+            swept.settle()
+        self._plan()
+
+    def _plan(self) -> None:
+        """Once a row has changed, its like may change in any step."""
+        awake, self._unchanged = self._awake, None
+        self.records = {it.name: it.place.rows_with for it in awake if type(it.place) is Columns}
+        rows_change = any(it.is_sleepy and it.dirty for it in awake)
+        swept = self._layers.comparison(is_due=False), self._rows.comparison(is_due=rows_change)
+        self.sweep.plan([*swept, *chain.from_iterable(map(Node.comparisons, awake))])
+
+    def _sort(self, *, is_forced: bool) -> None:
+        """Tell the changing nodes from the unchanged ones, and let those that have been quiet be swept again."""
+        self._sorted_at, since = self._count, self._count - QUIET_STEPS
+        recent = {it: at for it, at in self._changed_at.items() if at > since}
+        if not is_forced and len(recent) == len(self._changed_at):
+            return
+        self._changed_at = recent
+
+        def is_changing(it: Node) -> bool:
+            is_open = it.encoded.is_volatile or it.has_garbage or bool(it.uncarried)
+            return is_open or it in recent or (it.is_long and not it.is_sleepy)
+
+        quiet = (it for it in self._awake if not (it.is_sleepy or it in self._pinned or is_changing(it)))
+        self._layers.add(swept := list(filter(_may_be_swept, quiet)))
+        for node in swept:
+            del self._awake[node]
+        self._plan()
+        self._changing = list(filter(is_changing, self._awake))
+        unchanged = (it for it in self._awake if not (is_changing(it) or it.is_long))
+        self._unchanged = reach.Sight(place for it in unchanged for place in (it.place, *it.encoded.places))
+        self._pack([it for it in self._dirty if not is_changing(it)])
+
+    def _pack(self, nodes: list[Node]) -> None:
+        entries = [it.entries for it in nodes]
+        if not self._packed or len(entries) != len(self._joined) or not all(map(is_, entries, self._joined)):
+            data, self._large = _joined(nodes)
+            self._joined, self._packed = list[object](entries), zlib.compress(values.encode(data), 1)
+            self._keys = {at: key for it in nodes for at, key in it.encoded.keys.items()}
+
+
+def _may_be_swept(node: Node) -> bool:
+    has_comparisons = node.is_long or isinstance(node.place, contents.SweptContent)
+    return (node.is_sleepy or node.is_of_layer) and not (has_comparisons or node.encoded.table or node.must_be_read)
+
+
+def entries_and_table(captures: Iterable[Mapping[str, Any]]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the entries of all nodes in these results of `Section.capture`, and the new objects behind them."""
+    entries, table = {}, {}
+    for it in captures:
+        calm = unpacked(zlib.decompress(it["calm"]))
+        entries.update(calm["entries"] | it["entries"])
+        table.update(calm["table"] | it["table"])
+    return entries, table
+
+
+def _joined(nodes: Iterable[Node]) -> tuple[dict[str, Any], dict[str, Any]]:
+    entries, table, large = {}, {}, {}
+    for it in (it for it in nodes if it.entries is not None):
+        entries[it.name] = it.entries
+        table.update(it.encoded.table)
+        large.update(it.encoded.large)
+    return {"entries": entries, "table": table}, large
