@@ -329,7 +329,7 @@ class ResumableLoop:
         state, graph = self.run.state, self.run.state.graph
         roots = ("", self._inner.values), (ITERABLE, self._sources), (ARGUMENTS, self._arguments.parts)
         added = [(*it, GraphPart.OBJECTS) for it in roots]
-        self._inner_names = state.add(added, INNER, with_globals=self._outer is None)
+        self._inner_names = state.add(added, INNER, with_globals=self._outer is None, skips_logs=self.way_back is None)
         self._inner.write()
         if self._outer is not None:
             shapes, found = self._made | {it.shape for it in self.declared.weights}, graph.tensors.all

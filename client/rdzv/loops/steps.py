@@ -38,6 +38,7 @@ class StepWatch:
         self.on_forward: Callable[[Any], None] = lambda _: None  # gets the inputs of a training's forward pass
         self.on_update: Callable[[bool], None] = lambda _: None  # before an update with False, and after it with True
         self._declared, self._run, self._stack = declared, run, ExitStack()
+        self._found: object = None  # the modules of the last `find_models`
         self._stepped: list[Any] = []  # optimizers, in this iteration
         self._is_forward_last = self._has_resumed = self._has_reported = False
         self._weights = {*map(id, declared.model.parameters()), *map(id, declared.weights)}
@@ -55,12 +56,14 @@ class StepWatch:
         self.evaluations = Evaluations(stack, self._declared.weights, lambda it: id(it) in self._models)
 
     def close(self) -> None:
-        self.is_open = False
+        self.is_open, self._found = False, None
         self._stack.close()
 
     def find_models(self) -> None:
         """Look at the outermost modules that are trained. Call this when the state has got more objects."""
-        found = self._run.state.of_kind(Module)
+        if (found := self._run.state.of_kind(Module)) is self._found:
+            return
+        self._found = found
         if any("_initialize_hook" in vars(it) for it in found.values()):
             self._run.problem = LAZY
         inner = {

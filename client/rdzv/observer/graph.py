@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import sys
 from collections import deque
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
@@ -55,7 +55,7 @@ class Visit(NamedTuple):
     is_sleepy: bool = False
     static: object = None
     family: str = ""  # the outermost container of many members that it is in
-    modules: int = 0  # around it, and itself
+    modules: int = 0  # around it, and itself. One of many counts as a layer at once
 
     @property
     def is_of_layer(self) -> bool:
@@ -69,7 +69,20 @@ class _Layers:
     own: set[int] = field(default_factory=set)  # the ids of the objects that were first reached there
     entries: set[int] = field(default_factory=set)  # of those, through which a walk has entered
     others: dict[int, Visit] = field(default_factory=dict)  # the further objects that they reach
-    users: dict[int, object] = field(default_factory=dict)  # one of their objects for each class or function
+    codes: dict[int, object] = field(default_factory=dict)  # the classes and functions of their objects
+
+    def note(self, of: Visit, member: Visit, *, is_first: bool) -> None:
+        """Call this for each named member that a walk reaches in a layer. `is_first`: it has not reached it before."""
+        if is_first and member.is_of_layer:
+            self.own.add(id(member.value))
+            self.entries.update(() if of.is_of_layer else [id(member.value)])
+        elif of.is_of_layer and id(member.value) not in self.own:
+            self.others.setdefault(id(member.value), member._replace(modules=0))
+
+    def drop(self, ids: set[int]) -> None:
+        self.own -= ids
+        self.entries -= ids
+        self.others = {at: it for at, it in self.others.items() if at not in ids}
 
 
 @dataclass
@@ -110,6 +123,7 @@ class ObjectGraph:
         self._sweeps = [self.tensors.sweep, self.tensors.sweep_of_weights]
         self._sweeps += (at for it in self._sections.values() for at in (it.sweep, it.logs.sweep))
         self._layers = _Layers()
+        self._kinds: dict[Any, dict[str, Any]] = {}  # the results of `of_kind`
         self._new: list[str] = []  # the names that the last walk has given
         self._logs: set[int] = set()  # the ids of the containers whose items that walk does not name
         self._roots: list[tuple[str, Any, GraphPart]] = []
@@ -140,6 +154,9 @@ class ObjectGraph:
         self._declared |= set(map(id, declared))
         self._logs = {at for it in self._sections.values() for at in it.logs.containers()} if skips_logs else set()
         self._walk(tag, with_globals=with_globals)
+        for kind, found in self._kinds.items():
+            if new := {name: it for name in self._new if issubclass(type(it := self.named[name]), kind)}:
+                self._kinds[kind] = found | new
         return self._new
 
     def remove(self, roots: list[object], names: Collection[str]) -> None:
@@ -173,6 +190,12 @@ class ObjectGraph:
         seen |= roots
         self._spread([Visit("", it, GraphPart.OBJECTS) for it in roots.values()], seen, None, _Layers(), True)
         return {self.names[at] for at in (seen.keys() - left_out) & self.names.keys()}
+
+    def of_kind(self, kind: Any) -> Mapping[str, Any]:
+        """Return the objects of this class by name. The result is the same object until they change."""
+        if kind not in self._kinds:
+            self._kinds[kind] = {name: it for name, it in self.named.items() if issubclass(type(it), kind)}
+        return self._kinds[kind]
 
     def node_of(self, value: object) -> Node | None:
         name = self.names.get(id(value), "")
@@ -250,11 +273,11 @@ class ObjectGraph:
         """Return the members that are not the first ones, by the name of their node and their key."""
         (section := self._sections[GraphPart.OBJECTS]).compare_swept()
         found: dict[tuple[str, Any], object] = {}
-        for it in (it for it in section.awake() if type(it.place) is not Columns and not it.is_long):
-            if ALL in it.dirty or (it.dirty and not it.is_mapping):
+        for it in (it for it in section.awake() if type(it.place) is not Columns and (it.dirty or not it.holds())):
+            if it.is_mapping and ALL not in it.dirty:
+                found |= {(it.name, key): it.place.get(key) for key in it.changed()}
+            elif it.dirty or it.changed():
                 found[it.name, None] = len(it.place)
-            elif it.dirty or not it.holds():
-                found |= {(it.name, key): it.place.get(key) if it.is_mapping else len(it.place) for key in it.changed()}
         return found
 
     def put_parts(
@@ -291,7 +314,8 @@ class ObjectGraph:
 
     def collect(self) -> None:
         """Let go of the objects that the training has replaced."""
-        if any(it.is_of_layer for section in self._sections.values() for it in section.with_garbage()):
+        replaced = (it.name for section in self._sections.values() for it in section.with_garbage())
+        if any(id(self.named[it]) in self._layers.own for it in replaced):
             self._layers = _Layers()
         self._logs, skipped = set(), self._layers.entries
         seen = self._walk(None, with_globals=True)
@@ -321,8 +345,10 @@ class ObjectGraph:
             del self.names[at]
         self._declared -= ids
         self._unseen -= names
-        if not (ids.isdisjoint(self._layers.own) and ids.isdisjoint(self._layers.others)):
-            self._layers = _Layers()
+        self._layers.drop(ids)
+        for kind, found in self._kinds.items():
+            if not found.keys().isdisjoint(names):
+                self._kinds[kind] = {name: it for name, it in found.items() if name not in names}
         if not names.isdisjoint(self.tensors.all):
             self.tensors.keep_only(self.named)
         for part, section in self._sections.items():
@@ -342,7 +368,7 @@ class ObjectGraph:
         beside = list(layers.others.values())
         for part, section in self._sections.items():
             section.compare_swept()
-            changed = (it for it in section.awake() if it.is_of_layer and id(self.named[it.name]) in layers.own)
+            changed = (it for it in section.awake() if id(self.named[it.name]) in layers.own)
             beside += (Visit(it.name, self.named[it.name], part, 1, modules=LAYER_DEPTH) for it in changed)
         self._spread(roots, seen, tag, layers, with_globals, beside)
         while self._unbegun:
@@ -370,32 +396,35 @@ class ObjectGraph:
         more = [it for it in beside if id(it.value) not in seen]
         seen |= {id(it.value): it.value for it in more}
         for root in (roots := [*roots[:1], *more, *roots[1:]]):
-            queue = deque([root])
-            while queue:
-                for it in (*self._visit(of := queue.popleft(), tag), *_beside(of)):
-                    if type(it.value) in CONSTANT or it.depth >= DEPTH:
-                        continue
-                    if is_first := (at := id(it.value)) not in seen:
-                        seen[at] = it.value
-                        queue.extend(() if at in skipped else (it,))
-                    if is_first and it.is_of_layer and (tag is not None or at in self.names):
-                        layers.own.add(at)
-                        layers.entries.update(() if of.is_of_layer else (at,))
-                    elif of.is_of_layer and at not in layers.own:
-                        layers.others.setdefault(at, it._replace(modules=0))
-                if of.depth <= STATIC_DEPTH and id(of.value) in self.names:
-                    users += [of.value] * with_globals
-                    if of.is_of_layer:
-                        layers.users.setdefault(id(uses.code_of(of.value)), of.value)
+            for it in self._below(root, seen, tag, layers, skipped):
+                if it.depth <= STATIC_DEPTH and id(it.value) in self.names and it.is_of_layer:
+                    layers.codes[id(code)] = (code := uses.code_of(it.value))
+                elif it.depth <= STATIC_DEPTH and id(it.value) in self.names:
+                    users.append(it.value)
             if root is roots[-1] and with_globals:
                 declared = {id(it) for part in self._stateful.values() for it in part.values()}
-                users = [it for it in (*layers.users.values(), *users) if id(it) not in declared]
+                users = [*layers.codes.values(), *(it for it in users if id(it) not in declared)]
                 found = uses.globals_of(users, codes, with_variables=self._rewinds_globals)
                 for name, value in (it for it in found if id(it[1]) not in seen):
                     seen[id(value)] = value
                     depth = STATIC_DEPTH if issubclass(type(value), reach.CONTAINERS) else STATIC_DEPTH // 2
                     roots.append(Visit(name, value, GraphPart.OBJECTS, depth, static=value))
                 users = []
+
+    def _below(
+        self, root: Visit, seen: dict[int, object], tag: str | None, layers: _Layers, skipped: set[int]
+    ) -> Iterator[Visit]:
+        """Visit all that a root reaches, the nearest first."""
+        queue = deque([root])
+        while queue:
+            for it in (*self._visit(of := queue.popleft(), tag), *_beside(of)):
+                if type(it.value) not in CONSTANT and it.depth < DEPTH:
+                    if is_first := (at := id(it.value)) not in seen:
+                        seen[at] = it.value
+                        queue.extend(() if at in skipped else (it,))
+                    if (it.is_of_layer or of.is_of_layer) and (tag is not None or at in self.names):
+                        layers.note(of, it, is_first=is_first)
+            yield of
 
     def _is_long(self, node: Node) -> bool:
         """Return whether the members of a node are too many to give each one its own."""
@@ -502,7 +531,7 @@ class ObjectGraph:
             if issubclass(kind, torch.optim.Optimizer) and key == "state":
                 part = GraphPart.MOMENTS
             is_sleepy = of.is_sleepy or (is_uniform and at % step > 0)
-            modules = of.modules + issubclass(type(value), Module)
+            modules = of.modules + issubclass(type(value), Module) * (LAYER_DEPTH if count > FAMILY else 1)
             found.append(Visit(name, value, part, depth, is_sleepy, of.static, family, modules))
         return found
 

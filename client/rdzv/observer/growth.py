@@ -92,7 +92,7 @@ class Log:
         return self.has_grown and not self._is_rewritten and not isinstance(self.container, deque | OrderedDict)
 
     def _has_its_ends(self) -> bool:
-        """A dictionary adds keys only at its end, so the last old key shows whether all old ones are in their places."""
+        """A dictionary adds keys only at its end, so its last old key shows whether all are in their places."""
         items, found = self._items, self.container
         if _length(found) < len(items) or not items:
             return not items

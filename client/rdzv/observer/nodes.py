@@ -371,6 +371,9 @@ class Node:
         if entries and entries[0][0] == ALL:
             members = dict(decoder.pairs(entries[0][1]))
             return dict.fromkeys(self.first.keys() - members.keys(), ABSENT) | members | {ORDER: list(members)}
+        return self._decode_members(entries, decoder, lost)
+
+    def _decode_members(self, entries: list[Any], decoder: Decoder, lost: dict[str, str]) -> dict[Any, Any]:
         found: dict[Any, Any] = {}
         for key, it in entries:
             try:

@@ -58,7 +58,7 @@ class EpochTop:
         encoder.others = {id(it): name for name, it in self._new.items()}
         self._names = older | encoder.others
         self._keys: dict[str, Collection[Any]] = {graph.names[id(variables)]: assigned}  # the only ones that count
-        for node in (it for name, it in graph.section(GraphPart.OBJECTS).nodes.items() if name not in own):
+        for node in (it for it in graph.section(GraphPart.OBJECTS).awake() if it.name not in own):
             keys = node.changed() if len(node.place) <= LONG and type(node.place) is not Columns else []
             members = [(it, node.place.get(it)) for it in keys] if node.is_mapping else node.pairs() if keys else []
             if keys := [key for key, it in members if graph.names.get(id(it)) in own]:  # it refers to these by name

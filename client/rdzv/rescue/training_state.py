@@ -5,7 +5,7 @@ The *small* state of a rank is copied in each step. *Large* tensors are read lat
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from operator import attrgetter
 from typing import Any
 
@@ -62,7 +62,10 @@ class TrainingState:
         self.large = LargeState(self.graph, objects.masters, lambda: self._trained)
         self._trained: set[str] = set()
         self._buffers: set[str] = set()
-        self.hooks, self._has_named_cost = LayerHooks(), False
+        self.hooks = LayerHooks()
+        self._layers: Mapping[str, Module] = {}  # at the last `add`, with the ids of the optimized tensors
+        self._optimized: list[int] = []
+        self._weights = [it for model in models for it in model.parameters()]
         self.add(self._roots(), with_globals=objects.declared is None)  # a loop adds its variables first
         if any(shards.is_borrowed(it) and id(it) not in self._lenders for it in self._parameters.values()):
             raise Refused("it has a model without its outermost wrapper of FSDP1")
@@ -70,51 +73,52 @@ class TrainingState:
         for package in sorted(_UNTESTED.intersection(it.__module__.partition(".")[0] for it in kinds)):
             launcher.name_untested(package)
         left_out = {id(it) for model in models for it in self._below_adapters(model)}
-        self._carry(it for model in models for it in model.parameters() if id(it) not in left_out)
+        self._carry(it for it in self._weights if id(it) not in left_out)
         found = [modules.ModuleTensors(model).buffers(small=it) for model in models for it in (True, False)]
         self._buffers = self._carry(it for buffers in found for it in buffers.values())
         for value in () if objects.declared is None else (objects.declared, *self._declared().values()):
             self._carry([value, *tensors.leaves(value)])
-            if (value is objects.declared or type(value) in (list, dict)) and (node := self.graph.node_of(value)):
-                node.force()
+            if value is objects.declared or type(value) in (list, dict):
+                self.graph.carry_members(value)
         self.graph.tensors.look(is_audit=True)
         self.required = set(self.graph.tensors.large)  # each saved step has these, unless the training replaces them
 
     def add(
-        self, roots: Iterable[tuple[str, Any, GraphPart]], tag: str = "", *, with_globals: bool = False
+        self,
+        roots: Iterable[tuple[str, Any, GraphPart]],
+        tag: str = "",
+        *,
+        with_globals: bool = False,
+        skips_logs: bool = False,
     ) -> list[str]:
         """Follow more objects; see `Watch.add`."""
-        declared = [it for it in self._declared().values() if _declares_state(it)]
-        names = self.graph.add(roots, [*self._stateful, *declared], tag, with_globals=with_globals)
-        self._lenders = fsdp.lenders(self.of_kind(Module).values())
+        graph, declared = self.graph, [*self._stateful, *filter(_declares_state, self._declared().values())]
+        names = graph.add(roots, declared, tag, with_globals=with_globals, skips_logs=skips_logs)
         self.optimizers = [it for it in self.of_kind(torch.optim.Optimizer).values() if "param_groups" in vars(it)]
-        self._trained = self._carry([*self._masters, *modules.optimized(self.optimizers)], as_large=True)
+        self._follow_weights(names)
         for group in (group for it in self.optimizers for group in it.param_groups):
-            if (node := self.graph.node_of(group)) is not None:
-                node.force()
-        self._parameters = self._find_parameters()
-        self.hooks.follow(self.of_kind(Module) | self.of_kind(Parameter))
+            graph.carry_members(group)
         return names
 
     def remove(self, roots: list[object], names: list[str]) -> None:
         """Take back an `add`."""
         self.graph.remove(roots, names)
-        self._parameters = self._find_parameters()
+        if not self._parameters.keys().isdisjoint(names):
+            self._parameters = self._find_parameters()
 
-    def of_kind(self, kind: Any) -> dict[str, Any]:
-        return {name: it for name, it in self.graph.named.items() if issubclass(type(it), kind)}
+    def of_kind(self, kind: Any) -> Mapping[str, Any]:
+        return self.graph.of_kind(kind)
 
     def read_by_passes(self, sources: Iterable[object]) -> set[str]:
         """Return the carried tensors from which a pass may take its order, or that loader processes get a copy of.
         These are those of samplers, and those that loaders or the `sources` reach, except for the models' weights."""
         graph, watch, readers = self.graph, self.graph.tensors, [*self.of_kind(DataLoader).values(), *sources]
-        weights = [it for model in self.objects.models.values() for it in model.parameters()]
-        shapes = {it.shape for it in weights}
+        shapes = {it.shape for it in self._weights}
 
         def may_be_data(it: Tensor) -> bool:
             return tensors.is_plain(it) and (it.is_cpu or (it.shape not in shapes and it.nbytes <= SCORES_BYTES))
 
-        found = graph.reached_by(readers, [*weights, *self.optimizers]) & watch.all.keys()
+        found = graph.reached_by(readers, [*self._weights, *self.optimizers]) & watch.all.keys()
         found = {
             it for it in found - self._trained - (self._buffers & watch.small.keys()) if may_be_data(watch.all[it])
         }
@@ -148,12 +152,6 @@ class TrainingState:
         self, parts: Iterable[GraphPart], *, is_audit: bool, fetch: Callable[[object], object] = id
     ) -> dict[str, Any]:
         """The same for a step that may be saved."""
-        if is_audit and (slow := self.graph.limit_cost()) and not self._has_named_cost:
-            self._has_named_cost = True
-            launcher.log_on_rank_0(
-                f"each step copies {slow}, which slows it down. Keep what changes in one tensor, and a cache in "
-                "functools.cache"
-            )
         return self.small(parts, is_audit=is_audit, fetch=fetch) | {"hooks": self.hooks.read()}
 
     def left_out(self, parts: Collection[GraphPart]) -> dict[str, LeftOut]:
@@ -172,6 +170,17 @@ class TrainingState:
 
     def parts(self, parts: Iterable[GraphPart], *, is_audit: bool) -> dict[str, Any]:
         return {it.value: self.graph.capture_part(it, is_audit=is_audit) for it in parts}
+
+    def _follow_weights(self, new: list[str]) -> None:
+        """Most epochs have the same models and weights as the one before."""
+        layers, weights = self.of_kind(Module), [*self._masters, *modules.optimized(self.optimizers)]
+        has_weights = any(isinstance(self.graph.named[it], Parameter) for it in new if it in self.of_kind(Tensor))
+        if has_weights or layers is not self._layers or list(map(id, weights)) != self._optimized:
+            self._lenders = fsdp.lenders(layers.values())
+            self._trained = self._carry(weights, as_large=True)
+            self._parameters = self._find_parameters()
+            self.hooks.follow({**layers, **self.of_kind(Parameter)})
+            self._layers, self._optimized = layers, list(map(id, weights))
 
     def _find_parameters(self) -> dict[str, Any]:
         """A sharded one has the class DTensor."""
