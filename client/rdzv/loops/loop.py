@@ -32,7 +32,7 @@ from rdzv.loops.saved_counts import SAVES_MAX, SavedCounts
 from rdzv.loops.steps import StepWatch
 from rdzv.loops.way_back import SKIPS_TWICE, WayBack, beginning_file
 from rdzv.observer import Arguments, EpochTop, GraphPart, LeftOut, Variables, beginning, detached
-from rdzv.rescue import launcher, rehearsal, room, torn_saves
+from rdzv.rescue import budget, launcher, rehearsal, room, torn_saves
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.check.steps import INPUT
 from rdzv.rescue.data import batch_marks, samplers
@@ -100,6 +100,7 @@ class ResumableLoop:
 
     # ------------------------------------------------------------------------------------------------ the training
 
+    @budget.metered
     def begin(self, iterable: object, *, has_epochs: bool) -> None:
         """All ranks call this, and then `leave`."""
         run, steps = self.run, self.steps
@@ -191,6 +192,7 @@ class ResumableLoop:
 
     # ------------------------------------------------------------------------------------------ epochs and passes
 
+    @budget.metered
     def begin_epoch(self, number: int, item: int | None) -> None:
         assert self._outer is not None
         self.end_pass(self.present)  # after a `break`, the script may still have its iterator
@@ -209,9 +211,11 @@ class ResumableLoop:
         self._earlier = {"epoch": self._read_small(GraphPart.OUTER), "ends": []}
         self._uncarried = self.run.state.graph.uncarried([*_SMALL, GraphPart.OUTER])
 
+    @budget.metered
     def begin_pass(self, iterable: Any, caller: FrameType) -> Pass:
         """Return a pass that is at its next batch. One that had ended before the rescue has none, if it trains."""
         self.steps.evaluations.end()
+        budget.present.note_epoch()
         self.place.reads_model |= self.steps.has_used_model
         self._follow_variables(caller, iterable)
         way, at = self.way_back, len(self.place.earlier)
@@ -245,6 +249,7 @@ class ResumableLoop:
                 self.run.state.large.watch_until_update()
         return self.present
 
+    @budget.metered
     def fetch(self, present: Pass) -> tuple[int, Any] | None:
         """Return the next batch with its index. None: the pass has ended. Raises SystemExit in a drain."""
         run, steps = self.run, self.steps
@@ -260,7 +265,8 @@ class ResumableLoop:
             self._take(present)
         run.pause()
         before = run.state.graph.changes() if present.index < 3 or (is_point and is_audit(self._points)) else None
-        batch = present.fetch()
+        with budget.present.of_script():
+            batch = present.fetch()
         self._require_batch(present, batch)
         if batch is END:
             run.check.note_pause(ends_step=True)
@@ -279,6 +285,7 @@ class ResumableLoop:
                 self._confirm_point(waits=steps.has_seen_forward and run.is_copied)
         return present.index - 1, batch
 
+    @budget.metered
     def end_pass(self, present: Pass | None) -> None:
         """The pass has ended, or the script has left it."""
         if present is None or present is not self.present:
@@ -288,7 +295,8 @@ class ResumableLoop:
             self.run.taken, self.steps.has_updated = None, True
         self.present, has_trained = None, self._steps_before != self.steps.count
         self.run.release_weights()
-        self.run.look_once_more()
+        budget.present.note_epoch()
+        self.run.look_once_more(budget.present.pause_s / 2)
         self.place.earlier = [*self.place.earlier, has_trained]
         if has_trained and self._outer is not None:
             self._inner.read(may_end=True)
@@ -426,10 +434,12 @@ class ResumableLoop:
         self.run.end_restore()
         rehearsal.after_step(self.steps.count, bool)
 
+    @budget.metered
     def _before_forward(self, inputs: Any) -> None:
         self._confirm_point()
         self.run.check.note_batch(inputs, INPUT)
 
+    @budget.metered
     def _at_update(self, has_ended: bool) -> None:
         self._confirm_point()
         self.run.check.note_update(self.run.state.optimizers)

@@ -8,6 +8,7 @@ The n-th point of each rank meets the n-th one of all others. If these are diffe
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 import weakref
@@ -23,9 +24,10 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from rdzv import worker
 from rdzv.loops.channel import SideChannel, open_channel
 from rdzv.observer import GraphPart
-from rdzv.rescue import launcher, resuming, run
+from rdzv.rescue import budget, launcher, resuming, run
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.large_state import UPDATED
 from rdzv.rescue.replicas import COMPARED_STEPS
@@ -41,6 +43,7 @@ from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import RankStates
 
 PATIENCE_S = 3.0  # of an update, for ranks that have not reached its point. It then goes on without that point
+CHECKED_STEPS = 2  # after a point, that a resume compares
 APART = "its ranks make different updates. Let all of them skip the same ones"
 PARTS = (GraphPart.OBJECTS, *UPDATED)
 
@@ -76,6 +79,7 @@ class LoopRun(run.Run):
         self._weights: list[weakref.ref[Tensor]] = []  # after the loop
         self._common: tuple[object, object, Sampler] = None, None, Sampler([])  # the tensors that all ranks have
         self._stored = 0  # the last step
+        self._skipped = 0  # points in a row, for the sake of the budget
         self._was_own = False  # the restored point was of this job and size
 
     def take(self, step: int, place: tuple[int, ...], remade: Container[str], *, is_audit: bool) -> None:
@@ -84,7 +88,14 @@ class LoopRun(run.Run):
         places = (step, *place), (step, *place[:-1], torch_private.collectives())
         point = self.taken = Point(step=step, places=places, is_audit=is_audit)
         self._processes.mark()
-        self.check.begin_step(step + 1)
+        self._has_skipped = step % self._interval > 0 and not (is_audit or self.must_compare_all)
+        self._skipped = self._skipped + 1 if self._has_skipped else 0
+        if self._skipped < CHECKED_STEPS:
+            self.check.begin_step(step + 1)
+        else:  # its record would replace those of the steps after the last point
+            self.check.note_pause(ends_step=True)
+        if self._has_skipped:
+            return
         if self._submitted is not None and not self._submitted[0].is_read.is_set():
             return  # the ranks are far apart, and points must not pile up
         with self.reading():
@@ -125,6 +136,7 @@ class LoopRun(run.Run):
         if not (isinstance(self.store, EachStep) and self.store.keeper.may_overlap):
             self.release_weights(is_update=True)
 
+    @budget.metered
     def before_update(self) -> None:
         self.submit()
         self.release_weights(is_update=True)
@@ -212,6 +224,9 @@ class LoopRun(run.Run):
         if not self.record.fields.get("has_ended"):
             self._record_end(it for ref in self._weights if (it := ref()) is not None)
         self.record.update(last_point=max(0, self._stored - 1))
+
+    def _may_skip_steps(self) -> bool:
+        return self.is_copied and worker.REHEARSAL not in os.environ
 
     def _arm(self) -> None:
         self._channel: SideChannel = open_channel(self._ranks)

@@ -15,6 +15,7 @@ from rdzv import reporting
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.loops.declared import LAZY, DeclaredTraining
 from rdzv.loops.points import LoopRun
+from rdzv.rescue import budget
 from rdzv.rescue.check.steps import infers_shapes
 from rdzv.rescue.evaluations import Evaluations
 from rdzv.rescue.torch_hooks import TorchHooks
@@ -179,6 +180,7 @@ class StepWatch:
         self._is_forward_last = False
         if self.is_in_body and not self._stepped:
             self.count, self.has_updated, self._has_reported = self.count + 1, True, True
+            budget.present.note_update()
             reporting.report_step(self.count if self.numbers_steps else None)
         elif self._has_reported:
             reporting.report_step(None)

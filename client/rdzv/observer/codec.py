@@ -145,7 +145,7 @@ class Encoder:
     def items(self, found: Iterable[Any], key: str) -> list[Any]:
         """The items of a dictionary are its keys and values in turns."""
         is_dict = isinstance(found, dict)
-        if (log := self.logs and self.logs.of(found, key)) is None:
+        if self.logs is None or (log := self.logs.of(found, key)) is None:
             return self._some(list(chain(*found.items()) if isinstance(found, dict) else found), key, 0, is_dict)
         head, chunks, tail = log.split(lambda it: self._chunk(it, key, is_dict))
         self.result.is_volatile |= bool(chunks)
@@ -332,11 +332,11 @@ class Encoder:
             for name, it in ((name, it) for name, it in self._named.items() if shards.is_distributed(it)):
                 self._meshes.setdefault(it.device_mesh, {}).setdefault((it.shape, it.placements), name)
         forms = self._meshes.get(value.device_mesh, {})
-        name = forms.get((value.shape, value.placements))
-        if not forms or (name is None and any(it.is_partial() for it in value.placements)):
+        same = forms.get((value.shape, value.placements))
+        if not forms or (same is None and any(it.is_partial() for it in value.placements)):
             raise Uncarried("a new DTensor")
-        self.result.names.add(like := name or next(iter(forms.values())))
-        return like, None if name else (list(value.shape), [getattr(it, "dim", None) for it in value.placements])
+        self.result.names.add(like := same or next(iter(forms.values())))
+        return like, None if same else (list(value.shape), [getattr(it, "dim", None) for it in value.placements])
 
 
 def _without_hooks(table: dict[Any, Any]) -> list[tuple[Any, Any]]:

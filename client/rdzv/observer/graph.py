@@ -398,7 +398,8 @@ class ObjectGraph:
         for root in (roots := [*roots[:1], *more, *roots[1:]]):
             for it in self._below(root, seen, tag, layers, skipped):
                 if it.depth <= STATIC_DEPTH and id(it.value) in self.names and it.is_of_layer:
-                    layers.codes[id(code)] = (code := uses.code_of(it.value))
+                    code = uses.code_of(it.value)
+                    layers.codes[id(code)] = code
                 elif it.depth <= STATIC_DEPTH and id(it.value) in self.names:
                     users.append(it.value)
             if root is roots[-1] and with_globals:

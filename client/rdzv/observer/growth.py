@@ -172,7 +172,7 @@ class Logs:
     """The logs of the containers that one part of a graph encodes."""
 
     def __init__(self, *, with_dicts: bool) -> None:
-        self.kinds: tuple[type, ...] = (list, deque, dict) if with_dicts else (list, deque)
+        self.kinds: Any = (list, deque, dict) if with_dicts else (list, deque)
         self.sweep = Sweep(SWEPT)
         self._logs: dict[str, Log] = {}
         self._ends: dict[str, tuple[int, int]] = {}  # the length of each container, and the id of a deque's last item

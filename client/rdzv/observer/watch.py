@@ -91,7 +91,8 @@ class Watch(ObjectGraph):
         if key is None:
             self.refuse(name, self.named[node.name])
         else:
-            self.refused[id(value)] = (value := node.place.get(key))
+            value = node.place.get(key)
+            self.refused[id(value)] = value
             node.refuse(key)
             section.look_at([node])
 

@@ -1,7 +1,7 @@
 """Name a change that a saved step may lack.
 
-Not each step compares all large data, so its first change can be found late. The steps since the last audit are then
-*in doubt*. When a round breaks, the survivors compare what their last step has skipped.
+Not each step compares all large data, so its first change can be found late. The steps since all was last compared
+are then *in doubt*. When a round breaks, the survivors compare what their last step has skipped.
 """
 
 from __future__ import annotations
@@ -23,20 +23,21 @@ class Doubts:
 
     def __init__(self, folder: Folder, graph: Watch) -> None:
         self._folder, self._graph = folder, weakref.ref(graph)  # the script may free its model
-        self._steps = range(0)  # that were read since the last audit
+        self._steps = range(0)  # that were read since all was compared
         self._overlooked: list[str] | None = None  # by the last step. None: that is not known
         self._looking = threading.Lock()
 
-    def after_read(self, step: int, *, is_audit: bool) -> None:
+    def after_read(self, step: int, *, is_whole: bool) -> None:
+        """`is_whole`: that step has compared all data."""
         if (graph := self._graph()) is not None:
             self._write(graph.take_late())
-        self._steps, self._overlooked = range(step + 1 if is_audit else self._steps.start, step + 1), None
+        self._steps, self._overlooked = range(step + 1 if is_whole else self._steps.start, step + 1), None
 
-    def look_once_more(self) -> bool:
+    def look_once_more(self, seconds: float = LAST_LOOK_S) -> bool:
         """Return whether the last step is in doubt. Any thread may call this while the training stands still."""
         with self._looking, suppress(Exception):  # another thread of the script may change a container meanwhile
             if self._overlooked is None and (graph := self._graph()) is not None:
-                self._overlooked = graph.take_late() or graph.overlooked(time.monotonic() + LAST_LOOK_S)
+                self._overlooked = graph.take_late() or graph.overlooked(time.monotonic() + seconds)
                 self._write(self._overlooked)
         return bool(self._overlooked)
 

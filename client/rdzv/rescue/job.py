@@ -28,6 +28,7 @@ class Job:
     adopted: tuple[str, ...] = ()  # the uids of the jobs that `--rescue-from` continues
     write_interval_s: float | None = None  # of `--rescue-write-interval`; None: auto
     is_inexact: bool = False  # `--rescue-inexact`
+    budget: float = 1.0  # of `--rescue-budget`
     lacks_memory: bool = False  # the kernel has killed a worker of this node while its slots were full
 
     @property
@@ -56,6 +57,7 @@ def present() -> Job:
         adopted=tuple(given.get("adopted", ())),
         write_interval_s=given.get("write_interval_s"),
         is_inexact=given.get("is_inexact", False),
+        budget=given.get("budget", 1.0),
         lacks_memory=given.get("lacks_memory", False),
     )
 

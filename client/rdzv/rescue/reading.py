@@ -21,7 +21,7 @@ from rdzv.state import exchange, tensors
 from rdzv.state.errors import Refused
 
 FORMAT = "rdzv.rescue"  # the key of the version
-VERSION = 3
+VERSION = 4
 READERS = 4  # threads that compute checksums
 BLOCK_BYTES = 4 << 20
 READING_NODES = 4  # in a larger job, only rank 0 reads the large tensors

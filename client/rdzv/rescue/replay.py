@@ -31,7 +31,7 @@ from rdzv import reporting
 from rdzv.observer import DataState, GraphPart, Members
 from rdzv.page.layout import RESCUE
 from rdzv.publishing import flush
-from rdzv.rescue import launcher, reading, rehearsal, resuming, room
+from rdzv.rescue import budget, launcher, reading, rehearsal, resuming, room
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.data import samplers
 from rdzv.rescue.data.trainer_data import PARTS, TrainerData
@@ -127,6 +127,7 @@ class TrainerRun(Run):
             self.end = reading.read(self.folder.file(".end"), mmap=True)
         return checkpoint
 
+    @budget.metered
     def begin(self, make_loaders: Callable[[], object] = bool) -> None:
         """`make_loaders` runs before anything is restored, and may call `follow_data` and `put_earlier`."""
         super().begin()
@@ -135,7 +136,8 @@ class TrainerRun(Run):
         if (saved := self.resumed) is not None:
             state = self.state
             self._restore = ReleasedRestore(saved, state.objects) if saved.is_released else Restore(saved, state)
-        make_loaders()
+        with budget.present.of_script():
+            make_loaders()
         if self._restore is not None:
             with self.restoring():
                 self._restore.put_weights()  # for the loss that the replayed step logs
@@ -153,6 +155,7 @@ class TrainerRun(Run):
             if name in large and large[name].shape == it.shape:
                 tensors.writable(it).copy_(large[name])
 
+    @budget.metered
     def follow_data(self, loaders: list[Any], parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS) -> None:
         """Call this after `begin` with the training's loaders, and again when it has made new ones. `parts_of`: see
         `TrainerData.follow`."""
@@ -175,9 +178,11 @@ class TrainerRun(Run):
         """Call this before the trainer replaces them."""
         self._processes.forget(loaders)
 
+    @budget.metered
     def begin_epoch(self) -> bool:
         """Call this after the hooks for that. Return whether they, or earlier steps, have changed the data."""
         self.check.note_pause()
+        budget.present.note_epoch()
         rehearsal.note(rehearsal.EPOCH)
         return self._data is not None and self._data.begin_epoch()
 
@@ -188,6 +193,7 @@ class TrainerRun(Run):
         table, is_cut = self._ranks.table(mine), self.is_copied and self.sharing is not None
         return [table[at] if not is_cut or at in self._copied.replicas else None for at in range(len(table))]
 
+    @budget.metered
     def begin_step(
         self, step: int, batch: str, shared: Callable[[], dict[str, Any]] = dict, trial: Callable[[], Any] | None = None
     ) -> None:
@@ -206,6 +212,7 @@ class TrainerRun(Run):
             with self.reading():
                 self.state.large.watch_until_update()
 
+    @budget.metered
     def begin_update(self) -> None:
         self._skipping.close()
         if self.is_armed:
@@ -228,9 +235,11 @@ class TrainerRun(Run):
             self.check.flush()
             self.left_out.print_new(self._rows)
 
+    @budget.metered
     def end_update(self, step: int) -> None:
         """`step`: the number of finished steps."""
         rows, is_replayed, self._rows, self._update = self._rows, self.is_replaying, None, None
+        budget.present.note_update()
         self.check.begin_step(step + 1)
         if self._restore is not None and is_replayed:
             with self.restoring():
@@ -243,6 +252,7 @@ class TrainerRun(Run):
         self._stage, self._refreshes = _Stage.RESTORING if is_replayed else _Stage.REFRESHING, 0
         self.after_hooks()
 
+    @budget.metered
     def after_hooks(self) -> None:
         """Take the large state again, because hooks may have changed it since the update."""
         if self._stage in (_Stage.RESTORING, _Stage.REFRESHING):
@@ -251,6 +261,7 @@ class TrainerRun(Run):
                 self._restore_large(is_last=self._refreshes >= self.resumed.refreshes)
             self._offer(is_first=self._refreshes == 1)
 
+    @budget.metered
     def end_step(self) -> None:
         if self._stage is _Stage.RESTORING:
             self._restore_large(is_last=True)

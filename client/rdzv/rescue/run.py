@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,13 +19,14 @@ from rdzv import reporting, stopping, worker
 from rdzv.observer import GraphPart, LeftOut, spelled
 from rdzv.page import sigterm
 from rdzv.page.layout import RESCUE
-from rdzv.rescue import fingerprints, job, launcher, reading, rehearsal, resuming, room, sharing, unshared
+from rdzv.rescue import budget, fingerprints, job, launcher, reading, rehearsal, resuming, room, sharing, unshared
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.check import left_out, records
 from rdzv.rescue.check.steps import StepCheck
+from rdzv.rescue.costly_values import CostlyValues
 from rdzv.rescue.data.iterators import Iterators
 from rdzv.rescue.data.processes import ProcessStates
-from rdzv.rescue.doubts import Doubts
+from rdzv.rescue.doubts import LAST_LOOK_S, Doubts
 from rdzv.rescue.folder import HIDDEN, NO_PLACE, Folder
 from rdzv.rescue.gpu import Gpu
 from rdzv.rescue.recognition import SHARDED, Identity
@@ -48,6 +49,11 @@ from rdzv.state.exchange import Exchange
 from rendezvousd.common.text import listed
 
 SENT_BYTES = 3 << 20  # of a rank's small state in each step. A larger one stays in the slots of its rank
+TOO_SLOW = (
+    "a copy of {} takes {:.0f} ms, and the budget of a step is {:.0f} ms. If that goes on, {}. Keep it in one tensor, "
+    "keep a cache in functools.cache, or raise --rescue-budget"
+)
+LEFT_OUT = "it is left out"
 
 _calls: Counter[object] = Counter()  # of this process, by the shapes of the model, and by the name of release 0.4
 _running: list[None] = []
@@ -88,6 +94,9 @@ class Run:
         self.must_compare_all = False  # in the next step, also if that is no audit
         self._has_put_off = False  # a stop
         self._may_be_set_aside = False
+        self._costly, self._interval = CostlyValues(), 1  # steps from one capture to the next
+        self._has_skipped = False  # the capture of the last step
+        budget.present = budget.Budget(self._job.budget, compares_all=worker.REHEARSAL in os.environ)
         self.check, self.left_out = StepCheck(self._on_difference), left_out.LeftOutValues()
 
     @property
@@ -99,6 +108,7 @@ class Run:
         """Whether each step is copied into slots."""
         return isinstance(self.store, EachStep)
 
+    @budget.metered
     def resume(self, asked: str | None, *, asks_newest: bool, advice: str) -> str | None:
         """Return the regular checkpoint to resume from, or set `resumed`. `asked`: the checkpoint that the script has
         chosen. `advice`: how a script asks for the newest."""
@@ -264,14 +274,14 @@ class Run:
         """Return whether the ranks make one more step, because this one may lack a change. All ranks call this."""
         if self._has_put_off or not self.is_armed:
             return False
-        has_doubt = self._doubts.look_once_more()
+        has_doubt = self._has_skipped or self._doubts.look_once_more()
         self.must_compare_all = self._has_put_off = self._in_store(lambda: any(self._ranks.greatest([has_doubt])))
         return self._has_put_off
 
-    def look_once_more(self) -> None:
+    def look_once_more(self, seconds: float = LAST_LOOK_S) -> None:
         """Call this when no further step may follow; see rdzv.rescue.doubts."""
         if self.is_armed:
-            self._doubts.look_once_more()
+            self._doubts.look_once_more(seconds)
 
     def close(self) -> None:
         self.look_once_more()
@@ -327,11 +337,29 @@ class Run:
     ) -> dict[str, Any]:
         """See `TrainingState.of_step`. `remade`: the names of members that the next round gets by skipping to it."""
         is_audit, self.must_compare_all = is_audit or self.must_compare_all, False
-        small = self.state.of_step(parts, is_audit=is_audit, fetch=fetch)
-        self._doubts.after_read(step, is_audit=is_audit)
+        with budget.present.audit() if is_audit else nullcontext():
+            small = self.state.of_step(parts, is_audit=is_audit, fetch=fetch)
+        self._doubts.after_read(step, is_whole=is_audit and self.state.graph.has_compared_all())
+        self._keep_to_budget()
         found = self.state.left_out(parts) | self._processes.left_out()
         self.left_out.note({name: it for name, it in found.items() if name not in remade})
         return small
+
+    def _keep_to_budget(self) -> None:
+        limits, graph, may_pace = budget.present, self.state.graph, self._may_skip_steps()
+        decision = self._costly.note(
+            graph.costs(), limits.step_s, limits.pause_s, may_pace=may_pace, is_kept=self.state.is_declared
+        )
+        self._interval = decision.interval
+        for name, seconds in decision.named.items():
+            is_carried = self.state.is_declared(name) or (may_pace and seconds <= limits.pause_s)
+            result = ("the loop saves fewer steps" if may_pace else "each step is slower") if is_carried else LEFT_OUT
+            launcher.log_on_rank_0(TOO_SLOW.format(spelled(name), 1e3 * seconds, 1e3 * limits.step_s, result))
+        for name in decision.left_out:
+            graph.leave_out(name)
+
+    def _may_skip_steps(self) -> bool:
+        return False
 
     def _keep(self) -> bool:
         """Later checkpoints are not recorded, so the next round takes this step."""

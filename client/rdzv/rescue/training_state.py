@@ -5,6 +5,7 @@ The *small* state of a rank is copied in each step. *Large* tensors are read lat
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from operator import attrgetter
 from typing import Any
@@ -65,6 +66,7 @@ class TrainingState:
         self.hooks = LayerHooks()
         self._layers: Mapping[str, Module] = {}  # at the last `add`, with the ids of the optimized tensors
         self._optimized: list[int] = []
+        self._parameters: dict[str, Any] = {}
         self._weights = [it for model in models for it in model.parameters()]
         self.add(self._roots(), with_globals=objects.declared is None)  # a loop adds its variables first
         if any(shards.is_borrowed(it) and id(it) not in self._lenders for it in self._parameters.values()):
@@ -135,6 +137,11 @@ class TrainingState:
 
     def trained(self) -> list[Tensor]:
         return locals_of(it for name, it in self.graph.tensors.large.items() if name in self._trained)
+
+    def is_declared(self, name: str) -> bool:
+        """Return whether this is a part of the script's `rdzv.State`, but none that a model or a loader has."""
+        own = (key for key, it in self._declared().items() if not isinstance(it, Module | DataLoader))
+        return self.objects.declared is not None and re.split(r"[^\w]", name + ".")[:2] in (["state", it] for it in own)
 
     def per_rank_names(self) -> list[str]:
         return [] if self.objects.declared is None else [f"state.{it}" for it in per_rank_of(self.objects.declared)]

@@ -248,6 +248,13 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             ours=True,
         ),
         Argument(
+            "rescue-budget",
+            "FACTOR",
+            "multiply the time that --rescue may take, such as 1 % of a step or 3 ms (1)",
+            whole(1, 1000),
+            ours=True,
+        ),
+        Argument(
             "rehearse",
             None,
             "train a few steps with --rescue, kill the workers, resume, and exit with 0 if the training is the same",

@@ -84,6 +84,7 @@ class Options(NodeOptions):
     rescue_dir: str = ""  # absolute; empty: the workers choose
     rescue_from: str = ""  # absolute
     rescue_inexact: bool = False
+    rescue_budget: int = 1
     rescue_write_interval_s: float | None = None  # None: auto
     rescue_command: str = ""  # see JobClaim in rdzv.node.launcher.leftovers
     rehearse: bool = False
@@ -280,7 +281,7 @@ def _rescue(line: CommandLine) -> bool:
         raise UsageError(
             "--rescue and --recovery=inprocess exclude each other: survivors keep their state with the second"
         )
-    for name in ("rescue_dir", "rescue_from", "rescue_write_interval", "rescue_inexact"):
+    for name in ("rescue_dir", "rescue_from", "rescue_write_interval", "rescue_inexact", "rescue_budget"):
         if (line.flag(name) if name == "rescue_inexact" else line.text(name)) and not rescue:
             line.given[name].refuse("it is for --rescue; add that option")
     return rescue

@@ -88,6 +88,7 @@ class Rescues:
         job = {"launcher": self._node_uid, "dir": it.rescue_dir, "lineage": it.lineage, "continues": it.continues}
         job |= {"adopted": list(self._adopted.values()), "lacks_memory": self.slots.lacks_memory}
         job |= {"write_interval_s": it.rescue_write_interval_s, "is_inexact": it.rescue_inexact}
+        job |= {"budget": it.rescue_budget}
         # All ranks or none must know of rescue points, and an old daemon does not pass them to a new node.
         is_common = it.max_nodes == 1 or not self._has_old_daemon
         trainings = [path for path in self._of_job if is_common or not Path(path).name.startswith(POINTS)]

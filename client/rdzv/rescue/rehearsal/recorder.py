@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from itertools import compress
 from pathlib import Path
 from typing import Any, TypeVar
@@ -22,7 +23,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.utils._python_dispatch import _disable_current_modes
 
 from rdzv import reporting
-from rdzv.rescue import rehearsal
+from rdzv.rescue import budget, rehearsal
 from rdzv.rescue.check.steps import kernels
 from rdzv.rescue.rehearsal import loads
 from rdzv.rescue.rehearsal.census import census, variables
@@ -170,6 +171,7 @@ class StepRecorder:
         elif plan.task == "rescue" and not self._records and made and self._steps >= plan.after and self._is_due():
             callers = " ".join(f"{it.frame.f_globals.get('__name__')}:{it.function}" for it in inspect.stack(0))
             take.style = "point" if ":rescue_point" in callers else "loop" if ".loops." in callers else "trainer"
+            take.spent = replace(budget.present.spent)
             with self._aside() as now:
                 take.step, take.updates, self._records, self._called = step, made, keep(), {}
                 take.save_s, take.handles = time.monotonic() - now, list(rehearsal.handles)
@@ -213,6 +215,7 @@ class StepRecorder:
     def _finish(self, problem: Any = "") -> None:
         """Hand the record in, and wait for the next plan."""
         take = self._take
+        take.spent = replace(budget.present.spent) if problem else take.spent
         take.kernels, take.problem, take.events = kernels(), problem, self._events
         (new := self._folder / f"{os.getpid()}.new").write_bytes(pickle.dumps(take))
         new.rename(self._folder / os.environ["RANK"])

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from rdzv.rescue.check.sketches import Kernels, Sketches
+from rdzv.rescue.spent import Spent
 
 # In a temporary folder of the launcher. A worker's record has its rank as its name.
 PLAN, WRITES = "plan", "writes"
@@ -83,6 +84,7 @@ class Take:
     followed_s: list[float] = field(default_factory=list)  # between updates, without the time to record them
     alone_s: list[float] = field(default_factory=list)  # the same after the rescue
     save_s: float = 0.0
+    spent: Spent = field(default_factory=Spent)  # by the rescue, while it has followed the training
 
     def note(self, load: LoadRecord, *, is_earlier: bool) -> None:
         """An entry that only appears is no change, because a cache gains entries."""

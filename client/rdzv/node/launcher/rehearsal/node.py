@@ -30,6 +30,7 @@ from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.rescue.folder import OF_REHEARSAL
 from rdzv.rescue.rehearsal import CHECKPOINT, EPOCH
 from rdzv.rescue.rehearsal.records import PLAN, WRITES, Plan, Take
+from rdzv.rescue.spent import Spent
 from rdzv.worker import REHEARSAL
 from rendezvousd.common.model import HUNG
 from rendezvousd.common.text import one_line
@@ -84,6 +85,7 @@ class RehearsalNode(Launcher):
         self._events: set[str] = set()  # that this node's workers have seen
         self._verdict: verdict.Verdict | None = None
         self._costs: list[str] = []
+        self._spent: list[list[Spent]] = []  # by round and rank
         self._discarded: set[str] = set()
         super().__init__(options, {**environ, REHEARSAL: self._scratch.path}, *more)
 
@@ -95,10 +97,13 @@ class RehearsalNode(Launcher):
             self._scratch.remove()
         found = self._verdict or self._without_comparison(end)
         self._console.close()
-        text = "\n  ".join(map(one_line, (*found.lines, *self._costs, written)))
+        text = "\n  ".join(map(one_line, (*found.lines, *self._costs, *self._budget(), written)))
         os.write(1, f"{text}\n".encode(errors="replace"))
         is_own = self._verdict is not None or end.is_outcome
         return msgspec.structs.replace(end, code=int(not found.is_same) if is_own else end.code or 1)
+
+    def _budget(self) -> list[str]:
+        return verdict.budget(self._spent, self._options.rescue_budget) if self._costs else []
 
     def _print_end(self, end: orders.Exit, notes: list[str]) -> None:
         """The job also succeeds if the training differs."""
@@ -197,6 +202,7 @@ class RehearsalNode(Launcher):
     async def _kill_all(self, seat: Assignment, takes: dict[int, Take]) -> Plan | None:
         """Kill the workers when all nodes have their records, unless there is no rescue."""
         self._before, self._killed_at, self._kills = takes, time.monotonic(), self._kills + 1  # as above
+        self._spent.append([it.spent for it in takes.values()])
         if problem := max(await self._gather(seat, "saved", [str(it.problem) for it in takes.values()], str)):
             self._verdict = self._passed if problem == "nothing new" else verdict.without_rescue(problem)
             return Plan(task="exit")

@@ -8,8 +8,10 @@ from dataclasses import dataclass
 from statistics import median
 
 from rdzv.node.launcher.rehearsal.comparison import Difference
+from rdzv.rescue import spent
 from rdzv.rescue.rehearsal import RESUME
 from rdzv.rescue.rehearsal.records import BATCHES, COMPARED, LENGTH, Take
+from rdzv.rescue.spent import Spent
 from rendezvousd.common.text import listed
 
 SHOWN = 4  # names in a line
@@ -174,6 +176,29 @@ def costs(then: Take, now: Take, killed_at: float) -> str:
         f"a step takes {step} with --rescue and {alone} without; a rescue takes {_duration(then.save_s)}, "
         f"and a restart {_duration(now.moments[0].at - killed_at)} until the next update"
     )
+
+
+def budget(rounds: Sequence[Sequence[Spent]], factor: int) -> list[str]:
+    """Return the most that a rank of this node has spent. Only the first round begins without a restore."""
+    every = [it for ranks in rounds for it in ranks]
+    stepped = max(every, key=lambda it: (it.steps, it.steps_s))
+    step_s = stepped.steps_s / stepped.steps if stepped.steps else None
+    loaders = [it.loader for it in every if it.loader is not None]
+    figures = {
+        "a step": (step_s, spent.step_limit_s(stepped.script_s)),
+        "the longest pause": (max(it.pause_s for it in every), spent.PAUSE_S),
+        "the start of an epoch": (max(filter(None, (it.epoch_s for it in every)), default=None), spent.EPOCH_S),
+        "before the second step": (max(it.start_s for it in rounds[0]), spent.START_S),
+        "a loader process": (max((it[0] for it in loaders), default=None), spent.LOADER_S),
+    }
+    texts = {
+        name: "not seen" if seconds is None else f"{_duration(seconds)} of {_duration(factor * limit)}"
+        for name, (seconds, limit) in figures.items()
+    }
+    if loaders:
+        used, limit = max(it[1] for it in loaders), factor * spent.LOADER_BYTES
+        texts["a loader process"] += f", and {used / 1e6:.0f} MB of {limit / 1e6:.0f} MB"
+    return ["the CPU time of --rescue, and its budget:", *(f"  {name}: {it}" for name, it in texts.items())]
 
 
 def written(paths: Sequence[str]) -> str:
