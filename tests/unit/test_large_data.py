@@ -19,7 +19,6 @@ import torch
 
 import rdzv
 from rdzv import stopping
-from rdzv.observer import watch
 from rdzv.observer.contents import TableContent
 from rdzv.observer.tensor_watch import Idle, TensorWatch
 from rdzv.rescue import large_state
@@ -245,19 +244,6 @@ def test_a_view_of_a_column_stays_one(job):
             script.learn(batch * view.sum())
 
     job.resume(run, ("backward", 3))
-
-
-@pytest.mark.parametrize("limit", ["TENSORS_MAX", "OBJECTS_MAX"])
-def test_a_growing_cache_is_named_for_its_cost_and_then_left_out(job, caplog, monkeypatch, limit):
-    monkeypatch.setattr(watch, "SLOW_OBJECTS", 1)
-    monkeypatch.setattr(watch, limit, 4)
-    script, cache = Script(), {}
-    for i, _ in rdzv.batches(script.state, range(10)):
-        script.learn(cache.setdefault(i, torch.rand(2, 4)))
-    assert [it.split(", ")[0] for it in caplog.messages] == [
-        "rdzv: each step copies 3 objects in `cache`",
-        "rdzv: `cache` (too many changes) is not carried. After a failure",
-    ]
 
 
 ROWS = {

@@ -29,7 +29,7 @@ from rdzv.observer.digests import is_of_script
 from rdzv.observer.nodes import ALL, Node
 from rdzv.observer.policy import DEPTH, FAMILY, LAYER_DEPTH, LONG, PARTS_MAX, REGISTRIES, SAMPLED, STATIC_DEPTH
 from rdzv.observer.sections import Section, entries_and_table
-from rdzv.observer.setups import Guards, loads_first
+from rdzv.observer.setups import loads_first
 from rdzv.observer.tensor_watch import Idle, TensorWatch
 from rdzv.state import fsdp, generators, shards, tensors, torch_private, values
 from rdzv.state.errors import reason
@@ -446,21 +446,28 @@ class ObjectGraph:
                 name += "'"
             self.named[name], self.names[id(value)] = value, name
             self._new.append(name)
+        it = it if name is None or name == it.name else it._replace(name=name)
+        if type(value) is dict:  # most objects of a model
+            return self._visit_node(it, reach.Members(value, None), tag, is_new=is_new)
+        return self._visit_object(it, tag, is_new=is_new)
+
+    def _visit_object(self, it: Visit, tag: str | None, *, is_new: bool) -> list[Visit]:
+        value = it.value
+        if is_new:
             fsdp.show_shards(value)
-        name = it.name if name is None else name
         if (tensor := reach.as_tensor(value, as_bytes=True)) is not None:
-            inner = self._visit_tensor(it._replace(name=name), tensor, is_new=is_new)
+            inner = self._visit_tensor(it, tensor, is_new=is_new)
             if (members := statics.of_weight(value)) is None:
                 return inner
         elif self._has_own_state(value):
-            self._stateful[it.part] |= {name: value} if is_new else {}
+            self._stateful[it.part] |= {it.name: value} if is_new else {}
             return []
         else:
             if is_new and reach.has_compiled_state(cast(Hashable, type(value))):
-                self._unseen.add(name)
+                self._unseen.add(it.name)
             if (members := contents.members_of(value) or reach.members_of(value)) is None:
                 return []
-        return self._visit_node(it._replace(name=name), members, tag, is_new=is_new)
+        return self._visit_node(it, members, tag, is_new=is_new)
 
     def _has_own_state(self, value: object) -> bool:
         """Return whether a call reads the state of a value, in the place of its members."""
@@ -469,17 +476,18 @@ class ObjectGraph:
     def _visit_node(self, it: Visit, members: reach.Members, tag: str | None, *, is_new: bool) -> list[Visit]:
         name, value = it.name, it.value
         part = GraphPart.SETTINGS if issubclass(type(value), torch.optim.Optimizer) else it.part
-        if (node := self.node_of(value)) is None:
-            if name.endswith(f"._parameters{tag}") and shards.is_sharded(_without_none(value)):
+        if is_new or (node := self.node_of(value)) is None:
+            if members.place and name.endswith(f"._parameters{tag}") and shards.is_sharded(_without_none(value)):
                 members = reach.Members(dict(value), None)  # FSDP puts whole weights there while it needs them
             is_large = len(members.place) == 1 and contents.size_of(members.place) > LONG
             node = Node(name, members, is_sleepy=it.is_sleepy or is_large)
             node.has_order &= bool(it.depth or it.name)  # the variables of a loop have none
             node.is_of_layer = it.is_of_layer
             node.static, node.imported, node.leaves_setups = it.static, self.imported, self._leaves_setups
-            node.guards = Guards(statics.owner_of(value), name, is_global=it.static is not None)
-        found = [] if part is GraphPart.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
-        if (flat := fsdp.flat_of(value)) is not None:
+            node.owner = statics.owner_of(value)
+        it, is_empty = it if part is it.part else it._replace(part=part), type(node.place) is dict and not node.place
+        found = [] if part is GraphPart.MOMENTS or is_empty else self._members(node, it, tag, is_new=is_new)
+        if type(value) is not dict and (flat := fsdp.flat_of(value)) is not None:
             found.append(Visit(f"{it.name}.flat", flat, part))
         if is_new and (not isinstance(node.place, tuple) or node.columns is not None):
             self._sections[part].add(node)
@@ -521,7 +529,7 @@ class ObjectGraph:
         is_uniform = node.place is of.value and not is_registry and of.depth > 0
         handles, family = node.handles(), of.family or stem * (is_uniform and count > FAMILY)
         depth, found = 1 if issubclass(kind, Module) else of.depth + 1, columns
-        for at, (key, value) in enumerate(node.pairs()):
+        for at, (key, value) in enumerate(list(node.first.items()) if is_new and node.is_mapping else node.pairs()):
             if not _enters(of, value) or (key in handles and id(value) not in self.names):
                 continue
             name, part = path_of(stem, key, self.names), GraphPart.OBJECTS if of.part is GraphPart.OUTER else of.part
@@ -580,7 +588,7 @@ def _has_iterator(value: Any) -> bool:
 
 
 def _beside(of: Visit) -> list[Visit]:
-    found = statics.beside(of.value, of.name) if of.depth <= STATIC_DEPTH else []
+    found = statics.beside(of.value, of.name) if of.depth <= STATIC_DEPTH and type(of.value) is not dict else []
     return [Visit(name, it, GraphPart.OBJECTS, STATIC_DEPTH, static=it) for name, it in found]
 
 
@@ -612,6 +620,8 @@ def _is_of_weights(place: Any) -> bool:
 
 
 def _has_hidden_state(value: object) -> bool:
+    if issubclass(type(value), Module):
+        return False
     with suppress(Exception):  # `isinstance` runs the code of a proxy
         return reach.is_generator(value) or isinstance(value, reach.Positioned) or reach.is_input_file(value)
     return False

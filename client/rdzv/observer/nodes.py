@@ -6,9 +6,10 @@ import os
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from itertools import chain, compress, repeat
+from functools import cached_property
+from itertools import chain, compress, repeat, starmap
 from operator import is_, is_not
-from types import FunctionType
+from types import FunctionType, MappingProxyType
 from typing import Any, NamedTuple
 
 from rdzv.observer import contents, policy, reach, setups
@@ -24,6 +25,7 @@ from rdzv.state.tensors import CONSTANT
 ABSENT = ("absent",)
 ORDER = ("order",)  # the key of the entry that has all keys of a dictionary
 ALL = ("all",)  # the key of the only entry of a dictionary that is carried whole
+_NOTHING: Mapping[Any, Any] = MappingProxyType({})
 _ALL_KEPT: tuple[str, Any] = "kept", []  # the entries of a sequence that has a handle
 
 
@@ -42,39 +44,50 @@ class Node:
     A sequence is dirty as a whole, and so is a dictionary that has grown like a log.
     """
 
+    # Most nodes never change, and a model may have 100,000. So they share these until `_open`.
+    dirty: Any = _NOTHING  # the keys
+    entries: Any = None  # of the last `read`, with `encoded` and `uncarried`
+    encoded = Encoded()
+    uncarried: Any = _NOTHING  # by name: what it is, and the value
+    accepted: Any = _NOTHING  # members that belong to the process, by key
+    static: object = None  # the class or module through which it was found; see statics.py
+    imported: Container[str] = ()  # the modules of the training's beginning
+    owner: type | str | None = None  # see `Guards`
+    leaves_setups = False  # in attributes that were empty. A static node does so everywhere
+    is_of_layer = False  # it belongs to an inner layer of a model
+    was_read = has_garbage = False
+    may_drop_names = False  # its dirty members have got names, which are garbage once they are replaced
+    columns: Columns | None = None  # if its members have no nodes
+    _left: Any = _NOTHING  # to the process, by the last `read`
+    _sight: reach.Sight | None = None
+    _seen: dict[str, Any] | None = None  # all members at that sight, if none has brought new objects along
+    _rows: Rows | None = None  # if its members cannot change
+    _first_pairs: tuple[list[Any], list[Any]] | None = None  # of a long dictionary
+    _is_stale = False
+    _may_be_whole = True  # until one of its members needs its own entry
+    _refused: frozenset[Any] = frozenset()  # the keys of members that cost too much
+    _seconds: Any = _NOTHING  # by key, since `take_costs`
+
     def __init__(self, name: str, members: reach.Members, *, is_sleepy: bool) -> None:
         """`is_sleepy`: it is one of many alike, or large, so not each step looks at it."""
         self.name, (self.place, self._counts), self.is_sleepy = name, members, is_sleepy
-        self.is_of_layer = self.was_read = False  # it belongs to an inner layer of a model
-        self.is_mapping = isinstance(self.place, Mapping)
+        self.is_mapping = isinstance(self.place, dict | Mapping)
         self.has_order = self._counts is None and isinstance(self.place, dict)
         self.begin_anew()
-        self.dirty: dict[Any, None] = {}
-        self.entries: Any = None  # of the last `read`, with `encoded` and `uncarried`
-        self.encoded = Encoded()
-        self.uncarried: dict[str, tuple[str, object]] = {}  # by name: what it is, and the value
-        self.accepted: dict[Any, object] = {}  # members that belong to the process, by key
-        self.static: object = None  # the class or module through which it was found; see statics.py
-        self.imported: Container[str] = ()  # the modules of the training's beginning
-        self.leaves_setups = False  # in attributes that were empty. A static node does so everywhere
-        self._left: dict[Any, object] = {}  # to the process, by the last `read`
-        self.guards = setups.Guards(None, name, is_global=False)
-        self.has_garbage = False
-        self.may_drop_names = False  # its dirty members have got names, which are garbage once they are replaced
-        self._sight: reach.Sight | None = None
-        self._seen: dict[str, Any] | None = None  # all members at that sight, if none has brought new objects along
-        self.columns: Columns | None = None  # if its members have no nodes
-        self._rows: Rows | None = None  # if they cannot change
-        self._is_stale = False
-        self._may_be_whole = True  # until one of its members needs its own entry
-        self._refused: set[Any] = set()  # the keys of members that cost too much
-        self._seconds: dict[Any, float] = {}  # by key, since `take_costs`
+
+    @cached_property
+    def guards(self) -> setups.Guards:
+        return setups.Guards(self.owner, self.name, is_global=self.static is not None)
+
+    def _open(self) -> None:
+        if self._seconds is _NOTHING:
+            self.dirty, self.uncarried, self.accepted, self._seconds = {}, {}, {}, {}
 
     def begin_anew(self) -> None:
         """Take the present members for the first ones."""
-        members = self.place.copy() if type(self.place) is dict and self._counts is None else None
-        self.first: Any = members or (dict(self.pairs()) if self.is_mapping else list(self.place))
-        self._first_pairs: tuple[list[Any], list[Any]] | None = None  # of a long dictionary
+        is_plain = type(self.place) is dict and self._counts is None
+        self.first: Any = self.place.copy() if is_plain else dict(self.pairs()) if self.is_mapping else list(self.place)
+        self._first_pairs = None
 
     @property
     def is_long(self) -> bool:
@@ -87,7 +100,7 @@ class Node:
 
     def pairs(self) -> list[tuple[Any, Any]]:
         found = list(self.place.items() if self.is_mapping else enumerate(self.place))
-        return found if self._counts is None else [it for it in found if self._counts(*it)]
+        return found if self._counts is None else list(compress(found, starmap(self._counts, found)))
 
     def handles(self) -> set[Any]:
         """Return the keys at which steps have put something that the next process does not get, such as a log file."""
@@ -119,11 +132,13 @@ class Node:
 
     def force(self) -> None:
         """Carry all members, whatever they are in the next process."""
+        self._open()
         self.dirty |= dict.fromkeys(self.first if self.is_mapping else [None])
         self._sight, self.may_drop_names = None, True
 
     def accept(self, handles: Mapping[Any, object]) -> None:
         """Leave these members to the process, until they are replaced. A sequence does so with all present ones."""
+        self._open()
         if self.is_mapping:
             self.accepted |= handles
         else:
@@ -133,7 +148,7 @@ class Node:
 
     def refuse(self, key: Any) -> None:
         """Leave out this member from now on."""
-        self._refused.add(key)
+        self._refused |= {key}
         self.reread()
 
     def take_costs(self, seconds: float) -> dict[str, Cost]:
@@ -163,10 +178,6 @@ class Node:
         has_samples = type(self.place) is not list or all(map(is_, self.place[::step], self.first[::step]))
         return len(self.place) == len(self.first) and has_samples
 
-    def differs(self) -> bool:
-        """The opposite of `holds`, also for a node that has never been read."""
-        return self.must_be_read or (self.has_changed() if self._sight is None else not self._sight.holds())
-
     def comparisons(self) -> Iterator[Comparison]:
         """Yield those that may cost too much for each step. After one has found a change, the node does not hold."""
         if isinstance(content := self.place, contents.SweptContent):
@@ -183,6 +194,7 @@ class Node:
             began = time.thread_time()
             if not has_changed(at):
                 return ""
+            self._open()
             self._is_stale, self._seconds[None] = True, time.thread_time() - began
             return self.name
 
@@ -221,6 +233,7 @@ class Node:
     def read(self, encoder: Encoder, names: Mapping[int, str]) -> None:
         is_stale, self._is_stale = self._is_stale, False
         self.was_read = True
+        self._open()
         if (not is_stale and self._read_counters()) or self._read_whole(encoder):
             return
         if new := [it for it in self.changed() if it not in self.dirty]:
@@ -399,6 +412,9 @@ class Node:
 
     def put(self, saved: Any, spared: Iterable[Any] = ()) -> None:
         """Set the members of `decode`, and undo all other changes. None: nothing had changed."""
+        if saved is None and not (self.dirty or self.has_changed()):
+            return
+        self._open()
         self._sight, spared = None, set(spared)
         if self.is_mapping:
             undone = {key: self.first.get(key, ABSENT) for key in self.changed() if not _is_handle(self.place.get(key))}

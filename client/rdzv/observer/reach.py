@@ -66,7 +66,7 @@ class Sight:
 
     def __init__(self, places: Iterable[Any]) -> None:
         self._places = list(places)
-        self._views = [it.values() if isinstance(it, Mapping) else it for it in self._places if it]
+        self._views = [it.values() if isinstance(it, dict | Mapping) else it for it in self._places if it]
         # A new key may have the same value as one that is gone.
         self._views += [it for it in self._places if isinstance(it, dict) and it and not _is_of_layer(it)]
         self._sizes, self._members = list(map(len, self._places)), list(chain.from_iterable(self._views))

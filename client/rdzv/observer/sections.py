@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 import time
 import zlib
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from operator import is_
 from typing import Any
@@ -28,21 +28,35 @@ from rdzv.state import values
 
 class _Slice:
     def __init__(self) -> None:
-        self.nodes: dict[Node, None] = {}
-        self.sight: reach.Sight | None = None  # None: its nodes have come or gone
+        self._seen: dict[Node, Sequence[object]] = {}
+        self._sight: reach.Sight | None = None  # of all of them. None: it must be made again
         self.work = 0
 
-    def accept(self) -> None:
-        """Take the present members for unchanged."""
-        self.sight = reach.Sight(place for it in self.nodes for place in (it.place, *it.encoded.places))
-        self.work = max(self.sight.work, sum(contents.size_of(it.place) for it in self.nodes))
+    def add(self, node: Node) -> None:
+        """Take its present members for unchanged."""
+        self._seen[node], self._sight = _members_of(node), None
+        self.work += _work_of(node, self._seen[node])
+
+    def discard(self, node: Node) -> None:
+        if node in self._seen:
+            self.work, self._sight = self.work - _work_of(node, self._seen.pop(node)), None
 
     def changed(self) -> list[Node]:
-        if self.sight is not None and self.sight.holds():
+        if self._sight is not None and self._sight.holds():
             return []
-        if not (found := [it for it in self.nodes if it.differs()]):
-            self.accept()  # a framework has assigned an attribute that does not count
+        pairs = ((node, seen, _members_of(node)) for node, seen in self._seen.items())
+        found = [node for node, seen, now in pairs if len(seen) != len(now) or not all(map(is_, seen, now))]
+        self._sight = None if found else reach.Sight(it.place for it in self._seen)
         return found
+
+
+def _members_of(node: Node) -> Sequence[object]:
+    return (*node.place.values(), *node.place) if node.is_mapping else tuple(node.place)
+
+
+def _work_of(node: Node, members: Sequence[object]) -> int:
+    """A large buffer is one member, and its comparison copies it."""
+    return 2 + (contents.size_of(node.place) if len(members) == 2 else len(members) // (1 + node.is_mapping))
 
 
 class _SweptNodes:
@@ -53,24 +67,22 @@ class _SweptNodes:
         self._compared: tuple[set[_Slice], set[_Slice]] = set(), set()  # in the last step, and in this one
 
     def add(self, nodes: Iterable[Node]) -> None:
-        random.Random(0).shuffle(nodes := list(nodes))
+        """Take the present members of these nodes for unchanged."""
+        new = []
         for node in nodes:
-            if node not in self._homes and (not self._slices or len(self._slices[-1].nodes) >= NODES_SLICE):
+            self._homes[node].add(node) if node in self._homes else new.append(node)
+        random.Random(0).shuffle(new)
+        for node in new:
+            if not len(self._homes) % NODES_SLICE or not self._slices:
                 self._slices.append(_Slice())
-            home = self._homes.setdefault(node, self._slices[-1])
-            home.nodes[node], home.sight = None, None
-        self.settle()
+            self._homes[node] = self._slices[-1]
+            self._slices[-1].add(node)
 
     def discard(self, node: Node, *, for_good: bool = False) -> None:
-        """Call `settle` after the last one."""
-        if (home := self._homes.pop(node, None) if for_good else self._homes.get(node)) and node in home.nodes:
-            del home.nodes[node]
-            home.sight = None
-
-    def settle(self) -> None:
-        """A slice with a changed node stays open, so that its next comparison finds that."""
-        for it in (it for it in self._slices if it.sight is None):
-            it.changed()
+        if home := self._homes.pop(node, None) if for_good else self._homes.get(node):
+            home.discard(node)
+        if not self._homes:
+            self._slices = []
 
     def comparison(self, *, is_due: bool) -> Comparison:
         """`is_due`: in each step, whatever that costs."""
@@ -108,13 +120,14 @@ class Section:
         self._awake: dict[Node, None] = {}  # each step looks at these
         self._dirty: dict[Node, None] = {}  # all that have entries
         self._added: list[Node] = []  # since the last `settle`
-        self._changed_at: dict[Node, int] = {}  # the number of the capture; for those that have changed lately
+        self._changed_at: dict[Node, tuple[int, int]] = {}  # of those that have lately: the capture, and how often
         self._pinned: set[Node] = set()  # stay awake, because they have changed alone
         self._changing: list[Node] = []
         self._unchanged: reach.Sight | None = None  # of the other awake nodes. None: all must be looked at
         self._joined: list[object] = []  # the entries in `_packed`
         self._packed, self._keys, self._large = b"", dict[int, str](), dict[str, Any]()
         self._count = self._sorted_at = 0
+        self._is_planned = False
 
     def add(self, node: Node) -> None:
         """Call `settle` after the last one."""
@@ -125,10 +138,11 @@ class Section:
         """Call this before the script goes on after `add`."""
         added, self._added = self._added, []
         self._awake |= dict.fromkeys(it for it in added if not _may_be_swept(it))
+        self.records |= {it.name: it.place.rows_with for it in added if type(it.place) is Columns}
         for swept in (self._layers, self._rows):
             swept.add(it for it in added if it not in self._awake and self._swept_of(it) is swept)
         if added:
-            self._plan()
+            self.look_at(())
 
     def remove(self, names: Collection[str]) -> None:
         if gone := [self.nodes.pop(it) for it in names if it in self.nodes]:
@@ -137,6 +151,7 @@ class Section:
                 for found in (self._awake, self._dirty, self._changed_at):
                     found.pop(node, None)
             self._pinned.difference_update(gone)
+            self.records = {name: it for name, it in self.records.items() if name in self.nodes}
             self._changing = [it for it in self._changing if it in self._awake]
             self.look_at(())
 
@@ -148,12 +163,13 @@ class Section:
         self.compare_swept()
         self.look_at([it for it in self.nodes.values() if it.must_be_read])
 
-    def compare_swept(self) -> None:
-        """Wake all swept nodes that have changed."""
-        for swept in (self._layers, self._rows):
-            if found := swept.changed():
-                self._pinned.update(found if len(found) <= SAMPLED else ())
-                self.look_at(found)
+    def compare_swept(self) -> list[Node]:
+        """Wake all swept nodes that have changed. Return those of layers."""
+        layers, rows = self._layers.changed(), self._rows.changed()
+        if layers or rows:
+            self._pinned.update(layers if len(layers) <= SAMPLED else ())
+            self.look_at([*layers, *rows])
+        return layers
 
     def awake(self) -> list[Node]:
         """Return the nodes that are not swept. Only these can have new objects."""
@@ -198,15 +214,16 @@ class Section:
         return [it for it in self._changing if it.has_garbage]
 
     def _sweep(self, *, is_audit: bool) -> None:
+        if not self._is_planned:
+            self._plan()
         late = len(self.sweep.late)
         for swept in (self._layers, self._rows):
             swept.next_step()
         changed = [self.nodes[it] for it in self.sweep.step(is_audit=is_audit)]
         if any(it not in self._awake for it in changed):
-            layers = self._layers.changed()
+            layers = self.compare_swept()
             if len(layers) > SAMPLED and self._layers.were_compared(layers):  # all have changed at once, as in `eval()`
-                self.sweep.late[late:] = [it for it in self.sweep.late[late:] if not self.nodes[it].is_of_layer]
-            self.compare_swept()
+                self.sweep.late[late:] = [it for it in self.sweep.late[late:] if self.nodes[it].is_sleepy]
         if any(not it.dirty or it not in self._changing or type(it.place) is Columns for it in changed):
             self.look_at(changed)
 
@@ -220,7 +237,7 @@ class Section:
             if keys and (new := set(keys).difference(node.missing_handles(stale[node], node.first))):
                 opened[node.guards] = node.names_in_code(new)
             if was_read or node.dirty:
-                self._changed_at[node] = self._count
+                self._changed_at[node] = self._count, self._changed_at.get(node, (0, 0))[1] + 1
         for node, before in stale.items():
             if node.is_mapping and node.entries:
                 node.entries = node.guards.tag(node.entries, before, node.first, opened)
@@ -238,14 +255,11 @@ class Section:
         for node in nodes:
             self._swept_of(node).discard(node)
             self._awake[node] = None
-        for swept in (self._layers, self._rows):
-            swept.settle()
-        self._plan()
+        self._unchanged, self._is_planned = None, False
 
     def _plan(self) -> None:
         """Once a row has changed, its like may change in any step."""
-        awake, self._unchanged = self._awake, None
-        self.records = {it.name: it.place.rows_with for it in awake if type(it.place) is Columns}
+        awake, self._is_planned = self._awake, True
         rows_change = any(it.is_sleepy and it.dirty for it in awake)
         swept = self._layers.comparison(is_due=False), self._rows.comparison(is_due=rows_change)
         self.sweep.plan([*swept, *chain.from_iterable(map(Node.comparisons, awake))])
@@ -253,14 +267,16 @@ class Section:
     def _sort(self, *, is_forced: bool) -> None:
         """Tell the changing nodes from the unchanged ones, and let those that have been quiet be swept again."""
         self._sorted_at, since = self._count, self._count - QUIET_STEPS
-        recent = {it: at for it, at in self._changed_at.items() if at > since}
+        recent = {it: at for it, at in self._changed_at.items() if at[0] > since}
         if not is_forced and len(recent) == len(self._changed_at):
             return
         self._changed_at = recent
 
         def is_changing(it: Node) -> bool:
             is_open = it.encoded.is_volatile or it.has_garbage or bool(it.uncarried)
-            return is_open or it in recent or (it.is_long and not it.is_sleepy)
+            # Two changes of many layers are those of an evaluation.
+            is_recent = recent.get(it, (0, 0))[1] > 2 * (it.is_of_layer and it not in self._pinned)
+            return is_open or is_recent or (it.is_long and not it.is_sleepy)
 
         quiet = (it for it in self._awake if not (it.is_sleepy or it in self._pinned or is_changing(it)))
         self._layers.add(swept := list(filter(_may_be_swept, quiet)))
@@ -282,7 +298,8 @@ class Section:
 
 def _may_be_swept(node: Node) -> bool:
     has_comparisons = node.is_long or isinstance(node.place, contents.SweptContent)
-    return (node.is_sleepy or node.is_of_layer) and not (has_comparisons or node.encoded.table or node.must_be_read)
+    has_objects = node.encoded.table or node.encoded.places
+    return (node.is_sleepy or node.is_of_layer) and not (has_comparisons or has_objects or node.must_be_read)
 
 
 def entries_and_table(captures: Iterable[Mapping[str, Any]]) -> tuple[dict[str, Any], dict[str, Any]]:
