@@ -67,6 +67,11 @@ class Sweep:
         self._turns = deque(sorted(planned[end:], key=lambda it: places.get(it.name, -1)))
         self._next = {it.name: self._next.get(it.name, 0) % it.slices for it in self._turns}
 
+    @property
+    def is_whole(self) -> bool:
+        """Whether the last step has compared everything."""
+        return self._compared is None or not self._turns
+
     def skip(self) -> list[str]:
         """Call this in the place of `step` for a step that compares nothing."""
         self._compared = {}

@@ -71,7 +71,7 @@ class Watch(ObjectGraph):
 
     def unread(self) -> dict[str, float]:
         """Return the data that lacks a part of its first reading, by name, with the seconds of a whole comparison."""
-        nodes = (it for part in GraphPart for it in self.section(part).nodes.values())
+        nodes = (it for part in GraphPart for it in self.section(part).awake())
         found = {it.name: it.place.unread() for it in nodes if isinstance(it.place, contents.SweptContent)}
         return self.tensors.unread() | {name: it for name, it in found.items() if it}
 

@@ -383,6 +383,9 @@ class TrainerRun(Run):
         self._processes.mark()
         return found
 
+    def _unread(self) -> dict[str, float]:
+        return super()._unread() | ({} if self._data is None else self._data.state.unread())
+
     def _close_data(self) -> None:
         self._processes.close()
         if self._data is not None:

@@ -54,6 +54,10 @@ TOO_SLOW = (
     "keep a cache in functools.cache, or raise --rescue-budget"
 )
 LEFT_OUT = "it is left out"
+TOO_LARGE = (
+    "a comparison of {} would take about {:.1f} s, so it is spread over the steps. If the training changes a few "
+    "elements there, a rescue may lack that. --rehearse compares all"
+)
 
 _calls: Counter[object] = Counter()  # of this process, by the shapes of the model, and by the name of release 0.4
 _running: list[None] = []
@@ -95,6 +99,7 @@ class Run:
         self._has_put_off = False  # a stop
         self._may_be_set_aside = False
         self._costly, self._interval = CostlyValues(), 1  # steps from one capture to the next
+        self._has_named_unread = False
         self._has_skipped = False  # the capture of the last step
         budget.present = budget.Budget(self._job.budget, compares_all=worker.REHEARSAL in os.environ)
         self.check, self.left_out = StepCheck(self._on_difference), left_out.LeftOutValues()
@@ -341,6 +346,8 @@ class Run:
             small = self.state.of_step(parts, is_audit=is_audit, fetch=fetch)
         self._doubts.after_read(step, is_whole=is_audit and self.state.graph.has_compared_all())
         self._keep_to_budget()
+        if is_audit and not self._has_named_unread:
+            self._name_unread()
         found = self.state.left_out(parts) | self._processes.left_out()
         self.left_out.note({name: it for name, it in found.items() if name not in remade})
         return small
@@ -357,6 +364,14 @@ class Run:
             launcher.log_on_rank_0(TOO_SLOW.format(spelled(name), 1e3 * seconds, 1e3 * limits.step_s, result))
         for name in decision.left_out:
             graph.leave_out(name)
+
+    def _name_unread(self) -> None:
+        if found := self._unread():
+            self._has_named_unread, names = True, sorted(found, key=found.__getitem__, reverse=True)
+            launcher.log_on_rank_0(TOO_LARGE.format(listed(list(map(spelled, names)), 3), sum(found.values())))
+
+    def _unread(self) -> dict[str, float]:
+        return self.state.graph.unread()
 
     def _may_skip_steps(self) -> bool:
         return False

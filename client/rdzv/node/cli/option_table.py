@@ -250,7 +250,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "rescue-budget",
             "FACTOR",
-            "multiply the time that --rescue may take, such as 1 % of a step or 3 ms (1)",
+            "multiply the time that --rescue may take, such as a hundredth of each step (1)",
             whole(1, 1000),
             ours=True,
         ),
