@@ -217,7 +217,8 @@ class ResumableLoop:
         self.steps.evaluations.end()
         budget.present.note_epoch()
         self.place.reads_model |= self.steps.has_used_model
-        self._follow_variables(caller, iterable)
+        with budget.present.new_data():
+            self._follow_variables(caller, iterable)
         way, at = self.way_back, len(self.place.earlier)
         is_earlier = way is not None and at < len(way.place.earlier)
         self._began, self._steps_before = {}, self.steps.count

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, 
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Any, NamedTuple, NoReturn, cast
 
 import torch
@@ -429,10 +429,15 @@ class ObjectGraph:
 
     def _is_long(self, node: Node) -> bool:
         """Return whether the members of a node are too many to give each one its own."""
-        if type(rows := node.place) is list and SAMPLED < len(rows) <= LONG and type(rows[0]) is dict:
+        if (
+            issubclass(type(rows := node.place), list | dict)
+            and SAMPLED < len(rows) <= LONG
+            and (node.has_order or not node.is_mapping)
+        ):
             if self.node_of(rows) is node:  # a shuffle must not change the answer
                 return node.columns is not None
-            return sum(map(_parts_in, rows)) > PARTS_MAX
+            parts = accumulate(map(_parts_in, rows.values() if node.is_mapping else rows))
+            return not _is_of_weights(rows) and any(it > PARTS_MAX for it in parts)
         return len(rows) > LONG and not _is_of_weights(rows)
 
     def _visit(self, it: Visit, tag: str | None) -> list[Visit]:

@@ -12,7 +12,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from statistics import median
 from typing import ParamSpec, TypeVar
 
@@ -79,6 +79,11 @@ class Budget:
         with allowance.within(seconds or self._for_comparisons(), may_exceed=self._compares_all):
             yield
 
+    def new_data(self) -> AbstractContextManager[None]:
+        """Give the first readings of what an epoch has made their time, whatever else it has cost."""
+        seconds = max(self._for_comparisons(), self._factor * EPOCH_S / 3)
+        return allowance.within(seconds, may_exceed=self._compares_all)
+
     def note_epoch(self) -> None:
         """Count all work from the last update to the next one for the start of an epoch."""
         self._is_epoch = True
@@ -105,7 +110,7 @@ class Budget:
         if self._is_step():
             return min(self.step_s / 4, self.pause_s / 4)
         is_start = self._updates < START_STEPS
-        whole_s = self._factor * (START_S / 2 if is_start else EPOCH_S / 3)
+        whole_s = self._factor * (START_S / 2 if is_start else EPOCH_S / 4)
         return max(whole_s - self._own_s - self.spent.start_s * is_start, whole_s / 20)
 
     def _end_pause(self) -> None:
