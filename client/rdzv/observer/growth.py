@@ -37,7 +37,7 @@ class Chunk:
         self._tensors = [it for it in made if isinstance(it, Tensor)]
         self._arrays: list[Any] = [it for it in made if type(it).__name__ == "ndarray"]
         self._stamps = self._read_stamps()
-        self.work = CALL_WORK + len(items) + self._sight.work + 8 * len(made)
+        self.work = 3 * CALL_WORK + 2 * len(items) + self._sight.work + 8 * len(made)
 
     def holds(self) -> bool:
         return not self.objects or (self._sight.holds() and self._stamps == self._read_stamps())

@@ -116,7 +116,7 @@ DIGEST_DEPTH = 64  # of objects in a row
 
 # The copies of a step.
 INLINE_BYTES = 1 << 20  # of a new tensor of integers, such as a batch of tokens, which differs between ranks
-CHUNK, CONSTANTS_CHUNK = 32, 128  # objects, or numbers and texts, of a growing container that are encoded together
+CHUNK, CONSTANTS_CHUNK = 32, 512  # objects, or numbers and texts, of a growing container that are encoded together
 SEALED = 2048  # items, above which a container has chunks even if it does not grow
 CHUNK_BYTES_A_S = 1e9  # at which a step copies and sends chunks
 SLOW_OBJECTS = 2048  # new ones in a value, above which it is no small state

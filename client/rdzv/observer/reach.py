@@ -20,7 +20,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Mut
 from contextlib import suppress
 from enum import Enum
 from itertools import chain, islice
-from operator import is_
+from operator import attrgetter, is_
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -89,7 +89,8 @@ class _Fields(MutableMapping[str, Any]):
     """Attributes that are in no dictionary, such as slots."""
 
     def __init__(self, owner: object, names: tuple[str, ...]) -> None:
-        self._owner, self._names = owner, names
+        self._owner, self._names, self._has_dict = owner, names, hasattr(owner, "__dict__")
+        self._read = attrgetter(*names, names[0])  # of one name it would return no tuple
 
     def __getitem__(self, name: str) -> Any:
         try:
@@ -104,10 +105,30 @@ class _Fields(MutableMapping[str, Any]):
         object.__delattr__(self._owner, name)
 
     def __iter__(self) -> Iterator[str]:
-        return (it for it in (*self._names, *getattr(self._owner, "__dict__", ())) if it in self)
+        return iter(self.present())
 
     def __len__(self) -> int:
-        return sum(1 for _ in self)
+        return len(self.present())
+
+    def values(self) -> Any:
+        return _FieldValues(self)
+
+    def present(self) -> dict[str, Any]:
+        try:
+            found = dict(zip(self._names, self._read(self._owner), strict=False))
+        except (AttributeError, ValueError):
+            found = {it: self[it] for it in self._names if it in self}
+        return found | vars(self._owner) if self._has_dict else found
+
+
+class _FieldValues:
+    """A `Sight` reads these in each step, and the view of a Mapping is ten times as slow."""
+
+    def __init__(self, fields: _Fields) -> None:
+        self._fields = fields
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._fields.present().values())
 
 
 def members_of(value: Any) -> Members | None:

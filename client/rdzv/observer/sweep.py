@@ -32,9 +32,10 @@ class Readings:
         return None not in self.first
 
     def begin(self, read: Callable[[int], object], has_time: Callable[[], bool]) -> None:
-        """Read the last slice, and others while there is time. A sweep starts at the other end."""
-        for at in (at for at in reversed(range(len(self.first))) if self.first[at] is None):
-            self.first[at] = read(at)
+        """Read the first slice, where a script begins to fill an array, and others while there is time. A sweep goes
+        forwards, so these go backwards."""
+        for at in (-at for at in range(len(self.first)) if self.first[-at] is None):
+            self.first[at] = read(at % len(self.first))
             if not has_time():
                 return
 

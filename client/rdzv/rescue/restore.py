@@ -12,7 +12,6 @@ tensors  in a file, the large ones. A snapshot has them in its shards, and "copi
 
 from __future__ import annotations
 
-import io
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
@@ -246,7 +245,7 @@ class Restore:
             return
         rows = dict(enumerate(saved.fields["ranks"]))
         for it in () if saved.snapshot is None else saved.snapshot.images():
-            rows |= reading.read(io.BytesIO(it.small))["ranks"]
+            rows |= image.unpacked_small(it.small)["ranks"]
         found = [small_in(rows[at])["resized"] for at in range(saved.size)]
         for name, resize in wanted.items():
             content = resize([attached(it[name]) for it in found], exchange.rank(), exchange.size())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import sys
 import time
 from collections.abc import Iterator
@@ -10,10 +9,10 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from rdzv.rescue import launcher, reading
+from rdzv.rescue import launcher
 from rdzv.rescue.check import records
 from rdzv.rescue.folder import stamp_of
-from rdzv.rescue.shards import choice, generations, pressure, slots
+from rdzv.rescue.shards import choice, generations, image, pressure, slots
 from rdzv.rescue.shards.choice import Found, Generations, Plan
 from rdzv.rescue.shards.files import Files, label_at
 from rdzv.rescue.shards.image import Image
@@ -201,7 +200,7 @@ class Search:
                 self._files.verify(it)
                 _open(self._files, it).require_finite()
             own = _open(self._files, shard)
-        saved = reading.read(io.BytesIO(own.small))
+        saved = image.unpacked_small(own.small)
         saved["ranks"] = [saved["ranks"].get(at, {}) for at in range(shard.world_size)]  # a shard has only its own
         return Resumed(plan=plan, files=self._files, own=own, slot=slot, saved=saved)
 

@@ -2,22 +2,24 @@
 
 tensors   the elements of each, at a multiple of ALIGN
 table     JSON: a list of `Entry`
-small     `torch.save` of all other state, which is read with `weights_only=True`
+small     `torch.save` of all other state, which is read with `weights_only=True`. Long bytes are tensors there
 """
 
 from __future__ import annotations
 
+import io
 import json
 import math
 import mmap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import groupby
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from rdzv.rescue import reading
 from rdzv.rescue.shards.chunks import BYTES_MAX
 from rdzv.rescue.shards.label import HEAD, Label
 from rdzv.rescue.shards.parts import OTHER, Key, locals_of
@@ -25,6 +27,7 @@ from rdzv.state import shards, tensors
 from rdzv.state.errors import Refused
 
 ALIGN = 64
+LONG_BYTES, _BYTES = 16 << 10, "rdzv bytes"
 
 
 class Entry(NamedTuple):
@@ -112,3 +115,29 @@ def fill(targets: Mapping[Key, Tensor], images: Iterable[Image]) -> None:
     for key, place in places.items():
         if sum(map(shards.volume, filled[key])) != math.prod(place.shape):
             raise Refused(f"its {key[0]} is sharded in another way")
+
+
+def packed_small(small: dict[str, Any]) -> bytes:
+    """`torch.save` takes ten times as long for bytes as for a tensor."""
+
+    def row(found: dict[str, Any]) -> dict[str, Any]:
+        long = {name: it for name, it in found.items() if type(it) is bytes and len(it) >= LONG_BYTES}
+        return found | {name: (_BYTES, torch.frombuffer(bytearray(it), dtype=torch.uint8)) for name, it in long.items()}
+
+    torch.save(_with_rows(small, row), file := io.BytesIO())
+    return file.getvalue()
+
+
+def unpacked_small(data: bytes) -> dict[str, Any]:
+    def row(found: dict[str, Any]) -> dict[str, Any]:
+        long = {name: it[1] for name, it in found.items() if type(it) is tuple and it[:1] == (_BYTES,)}
+        return found | {name: bytes(tensors.bytes_of(it)) for name, it in long.items()}
+
+    return _with_rows(reading.read(io.BytesIO(data)), row)
+
+
+def _with_rows(small: dict[str, Any], change: Callable[[dict[str, Any]], dict[str, Any]]) -> dict[str, Any]:
+    rows = small.get("ranks")
+    if type(rows) is not dict:
+        return small
+    return small | {"ranks": {at: change(it) if type(it) is dict else it for at, it in rows.items()}}

@@ -8,7 +8,6 @@ the snapshot before. All decisions use agreed values only, so all ranks copy and
 
 from __future__ import annotations
 
-import io
 import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -18,10 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
-import torch
-
 from rdzv.rescue import launcher, room
-from rdzv.rescue.shards import choice, pace, pressure
+from rdzv.rescue.shards import choice, image, pace, pressure
 from rdzv.rescue.shards.copier import Copier, Mark
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.label import Label, Name
@@ -217,8 +214,7 @@ class SlotKeeper:
             raise mark
         if self.is_spoiled:
             return None
-        torch.save(small, file := io.BytesIO())
-        copied = self._copier.copy(mark, file.getvalue(), slot, label)
+        copied = self._copier.copy(mark, image.packed_small(small), slot, label)
         self._copy_s = 0.0 if self._step_at is None else time.monotonic() - self._step_at
         return copied
 

@@ -15,7 +15,7 @@ from typing import Any
 from rdzv.state.errors import Refused
 
 MAGIC = b"rdzvshrd"
-VERSION = 1
+VERSION = 2  # 1 has no long bytes as tensors, and no chunks of dictionaries
 HEAD = 1 << 16
 _PREFIX = struct.Struct("<8sIII")
 
@@ -68,7 +68,7 @@ def decode(head: bytes) -> Label | None:
     _, version, length, checksum = _PREFIX.unpack_from(head)
     if zlib.crc32(text := head[_PREFIX.size : _PREFIX.size + length]) != checksum or not text:
         return None
-    if version != VERSION:
+    if not 1 <= version <= VERSION:
         raise Refused(f"it has version {version} of the format, and this rendezvousd reads {VERSION}")
     return from_fields(json.loads(text))
 
