@@ -84,8 +84,7 @@ class _DataGraph(Watch):
             self.refuse(node.name, self.named[node.name])
         else:
             self._dropped |= {path_of(node.name, key, {}): what for key in node.dirty}
-            del nodes[node.name]
-            self.section(_PART).wake()
+            self.section(_PART).remove([node.name])
 
     def _leave_iterator(self, iterator: Any, name: str) -> Any:
         self._dropped[name] = "the position of an iterator"

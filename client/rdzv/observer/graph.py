@@ -7,11 +7,12 @@ It names large tensors, but does not have their elements.
 
 from __future__ import annotations
 
+import gc
 import re
 import sys
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import accumulate, islice
@@ -124,6 +125,7 @@ class ObjectGraph:
         self._sweeps += (at for it in self._sections.values() for at in (it.sweep, it.logs.sweep))
         self._layers = _Layers()
         self._kinds: dict[Any, dict[str, Any]] = {}  # the results of `of_kind`
+        self._skipped: set[int] = set()  # by the present walk
         self._new: list[str] = []  # the names that the last walk has given
         self._logs: set[int] = set()  # the ids of the containers whose items that walk does not name
         self._roots: list[tuple[str, Any, GraphPart]] = []
@@ -153,7 +155,8 @@ class ObjectGraph:
         self._roots += roots
         self._declared |= set(map(id, declared))
         self._logs = {at for it in self._sections.values() for at in it.logs.containers()} if skips_logs else set()
-        self._walk(tag, with_globals=with_globals)
+        with _without_collections():
+            self._walk(tag, with_globals=with_globals)
         for kind, found in self._kinds.items():
             if new := {name: it for name in self._new if issubclass(type(it := self.named[name]), kind)}:
                 self._kinds[kind] = found | new
@@ -392,11 +395,11 @@ class ObjectGraph:
     ) -> None:
         """Global objects come last, so that each object keeps the name that a root gives it. `beside`: where to go on
         for the layers that are skipped."""
-        codes, users, skipped = set[int](), list[object](), layers.own.copy()
+        codes, users, self._skipped = set[int](), list[object](), layers.own.copy()
         more = [it for it in beside if id(it.value) not in seen]
         seen |= {id(it.value): it.value for it in more}
         for root in (roots := [*roots[:1], *more, *roots[1:]]):
-            for it in self._below(root, seen, tag, layers, skipped):
+            for it in self._below(root, seen, tag, layers):
                 if it.depth <= STATIC_DEPTH and id(it.value) in self.names and it.is_of_layer:
                     code = uses.code_of(it.value)
                     layers.codes[id(code)] = code
@@ -412,9 +415,7 @@ class ObjectGraph:
                     roots.append(Visit(name, value, GraphPart.OBJECTS, depth, static=value))
                 users = []
 
-    def _below(
-        self, root: Visit, seen: dict[int, object], tag: str | None, layers: _Layers, skipped: set[int]
-    ) -> Iterator[Visit]:
+    def _below(self, root: Visit, seen: dict[int, object], tag: str | None, layers: _Layers) -> Iterator[Visit]:
         """Visit all that a root reaches, the nearest first."""
         queue = deque([root])
         while queue:
@@ -422,7 +423,7 @@ class ObjectGraph:
                 if type(it.value) not in CONSTANT and it.depth < DEPTH:
                     if is_first := (at := id(it.value)) not in seen:
                         seen[at] = it.value
-                        queue.extend(() if at in skipped else (it,))
+                        queue.extend(() if at in self._skipped else (it,))
                     if (it.is_of_layer or of.is_of_layer) and (tag is not None or at in self.names):
                         layers.note(of, it, is_first=is_first)
             yield of
@@ -509,7 +510,7 @@ class ObjectGraph:
             is_weight = isinstance(it.value, Parameter) or (tensor.requires_grad and tensor.is_leaf)
             if own.layout is torch.strided:
                 own = own if own.grad_fn is None else own.detach()
-                idle = Idle() if is_weight else Idle(it.is_sleepy, it.family, not isinstance(it.value, Tensor))
+                idle = Idle() if is_weight else Idle(it.is_sleepy, it.family)
                 self.tensors.add(it.name, own, idle, is_weight=is_weight)
                 self.tensors.flat |= {it.name: it.value} if shards.is_flat(it.value) else {}
         return []
@@ -533,8 +534,11 @@ class ObjectGraph:
         stem, step = stem.rpartition(".")[0] if is_registry else stem, 1 + count // SAMPLED
         is_uniform = node.place is of.value and not is_registry and of.depth > 0
         handles, family = node.handles(), of.family or stem * (is_uniform and count > FAMILY)
+        inner, entries = self._skipped, self._layers.entries
         depth, found = 1 if issubclass(kind, Module) else of.depth + 1, columns
         for at, (key, value) in enumerate(list(node.first.items()) if is_new and node.is_mapping else node.pairs()):
+            if id(value) in inner and id(value) not in entries:  # such as the weights of an optimizer
+                continue
             if not _enters(of, value) or (key in handles and id(value) not in self.names):
                 continue
             name, part = path_of(stem, key, self.names), GraphPart.OBJECTS if of.part is GraphPart.OUTER else of.part
@@ -556,6 +560,18 @@ class ObjectGraph:
         if reach.is_iterator(value) and id(value) not in self.followers:
             self.followers[id(value)] = self._follow(value, name)
         return self.followers.get(id(value), value)
+
+
+@contextmanager
+def _without_collections() -> Iterator[None]:
+    """A walk makes objects that all live on, and each full collection on its way would read the whole heap."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def _take_guards(nodes: Mapping[str, Node], entries: Mapping[str, Any], decoded: Mapping[str, Any]) -> None:

@@ -156,10 +156,7 @@ class Section:
             self.look_at(())
 
     def wake(self) -> None:
-        """Call this when members were set, or `nodes` has lost some."""
-        known = {*self._awake, *self._dirty}
-        self.nodes |= (gone := {it.name: it for it in known if it.name not in self.nodes})
-        self.remove(gone)
+        """Call this when members were set."""
         self.compare_swept()
         self.look_at([it for it in self.nodes.values() if it.must_be_read])
 

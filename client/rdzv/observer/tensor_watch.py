@@ -28,7 +28,6 @@ class Idle:
 
     is_sleepy: bool = False  # one of many, whose stamp and sample no step reads
     family: str = ""  # the container that has those
-    is_array: bool = False
     is_mapped: bool = False
     stamp: tuple[int, int] | None = None  # None: it has not had memory yet
     form: object = None  # which decides on its slices

@@ -88,6 +88,11 @@ class Budget:
         """Count all work from the last update to the next one for the start of an epoch."""
         self._is_epoch = True
 
+    def note_loader(self, seconds: float, size: int) -> None:
+        """Record what a loader's process has spent so far. Any thread may call this."""
+        most_s, most_size = self.spent.loader or (0, 0)
+        self.spent.loader = max(most_s, seconds), max(most_size, size)
+
     def note_update(self) -> None:
         """Call this once in each step."""
         spent, own_s, before = self.spent, self._own_s, self._updated_at

@@ -5,16 +5,17 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import chain, repeat
-from operator import attrgetter, gt, mul
+from itertools import chain, compress, repeat
+from operator import attrgetter, gt, mul, not_
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from rdzv.rescue.shards.parts import locals_of
-from rdzv.state import shards, tensors
+from rdzv.state import shards, tensors, torch_private
 
+JOINED, JOINED_BYTES = 64, 16 << 10
 _KIND = attrgetter("dtype", "device", "layout")
 
 
@@ -38,6 +39,7 @@ class Norms:
         with torch.no_grad():
             for device, found in _by_device(given).items():
                 # The greatest magnitude cannot overflow. On a CPU, it would take several times as long.
+                found = _joined(found) if device.type == "cpu" else found
                 norms = torch.stack(torch._foreach_norm(found, 2 if device.type == "cpu" else torch.inf))
                 self._norms.append(norms.to("cpu", non_blocking=device.type == "cuda"))
                 self._events += [torch.cuda.current_stream(device).record_event()] if device.type == "cuda" else []
@@ -74,6 +76,15 @@ def _readable(given: Iterable[Tensor]) -> Iterator[Tensor]:
         is_inexact = dense.is_floating_point() or dense.is_complex()
         if tensors.is_readable(dense) and is_inexact and dense.itemsize > 1 and dense.numel():
             yield dense
+
+
+def _joined(found: list[Tensor]) -> list[Tensor]:
+    """A CPU has no fused norm, and copies a small tensor faster than it computes a norm of it."""
+    if len(found) <= JOINED:
+        return found
+    is_small = list(map(gt, repeat(JOINED_BYTES), map(attrgetter("nbytes"), found)))
+    small, large = list(compress(found, is_small)), list(compress(found, map(not_, is_small)))
+    return large + [torch_private.flattened(small[at : at + JOINED]) for at in range(0, len(small), JOINED)]
 
 
 def _by_device(given: list[Tensor]) -> dict[torch.device, list[Tensor]]:

@@ -7,6 +7,7 @@ include a retry.
 
 from __future__ import annotations
 
+import weakref
 from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -32,6 +33,7 @@ class OwnGradients:
         self._sums: deque[Tensor] = deque(maxlen=SUMS_MAX)
         self._of_step: int | None = None
         self._hooks = ExitStack()
+        self._kept: Callable[[], Tensor | None] = lambda: None
 
     def watch(self, *, all_weights: bool, is_first: bool = False) -> None:
         """Replace the hooks. FSDP2 has the weights for them only after its first forward pass, and FSDP1 computes
@@ -46,6 +48,9 @@ class OwnGradients:
 
         self.close()
         with suppress(Exception):  # a script may have any kind of tensor; the origin is then unknown
+            if not all_weights and (kept := self._kept()) is not None:
+                self._hooks.enter_context(kept.register_hook(unserializable_hook(note)))
+                return
             model = torch_private.sharded_layers() if self._model is None else self._model
             gathered = torch_private.gathered_weights(model) | fsdp.lenders(model.modules())
             weights = [gathered.get(id(it), it) for it in model.parameters() if it.requires_grad]
@@ -53,7 +58,8 @@ class OwnGradients:
                 hooks = TorchHooks(self._hooks)
                 hooks.before(torch.autograd, "backward", lambda *_, **__: self.watch(all_weights=True))
             weights = [it for it in dict.fromkeys(weights) if not shards.is_distributed(it)]
-            for it in weights if all_weights else [min(weights[:FIRST_WEIGHTS], key=Tensor.numel)]:
+            self._kept = weakref.ref(kept := min(weights[:FIRST_WEIGHTS], key=Tensor.numel))
+            for it in weights if all_weights else [kept]:
                 self._hooks.enter_context(it.register_hook(unserializable_hook(note)))
 
     def sums(self) -> list[Tensor]:

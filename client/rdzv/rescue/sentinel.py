@@ -25,7 +25,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
-from rdzv.rescue import divergence, launcher, numbers, replicas
+from rdzv.rescue import budget, divergence, launcher, numbers, replicas
 from rdzv.rescue.late_checks import LateChecks
 from rdzv.rescue.own_gradients import OwnGradients
 from rdzv.rescue.speed_probe import SpeedProbe
@@ -114,6 +114,7 @@ class Sentinel:
     def _before(self, optimizer: Optimizer, args: tuple[Any, ...], options: dict[str, Any]) -> updates.Arguments | None:
         return updates.before_step(partial(self._check, optimizer, options), optimizer, args, options)
 
+    @budget.metered
     def _check(self, optimizer: Optimizer, options: dict[str, Any]) -> None:
         step, self._is_doubtful = self._guarded.step(), False
         if numbers.is_capturing():
@@ -153,6 +154,7 @@ class Sentinel:
         if self._is_doubtful and applies_all:
             self.refuse(step, _weights(optimizer), is_untouched=step != self._last)
 
+    @budget.metered
     def _after(self, optimizer: Optimizer, *_: object) -> None:
         if self._is_doubtful and self._last is not None and not numbers.are_finite(_weights(optimizer)):
             self.refuse(self._last, _weights(optimizer), is_untouched=False)

@@ -11,15 +11,19 @@ from __future__ import annotations
 import functools
 import itertools
 import json
+import mmap
 import os
+import resource
+import time
 import weakref
 from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 from rdzv.observer import DataState, Uncarried, allowance, attached, detached, policy, unpacked
+from rdzv.rescue import budget
 from rdzv.state import generators, tensors, values
 from rdzv.state.generators import States
 from rdzv.state.loader_private import Load, around_ends, around_loads
@@ -57,7 +61,8 @@ class _OnArrival:
         return self._call
 
 
-def _note(token: int | None, states: States, batch: object) -> object:
+def _note(token: int | None, states: States, batch: object, spent: tuple[float, int] = (0, 0)) -> object:
+    budget.present.note_loader(*spent)
     if token is not None and (awaited := _awaited.get(token)) is not None:
         awaited.states = states
     return batch
@@ -80,6 +85,7 @@ class _Process:
         self.order: tuple[int | None, States] | None = None  # the arguments of `_begin` for the next batch
         self._first, self._setup = generators.of_host(), States()
         self._data: DataState | None = None
+        self._spent = 0.0, 0  # CPU seconds and bytes
         self._ends: deque[tuple[int | None, States]] = deque()  # of a stream, until another thread sends them
         around_loads(self._load)
         around_ends(lambda end: (_note, (*self._ends.popleft(), _OnArrival(end[0], *end[1]))) if self._ends else end)
@@ -102,12 +108,21 @@ class _Process:
         _share(batch)
         if self._data is None:
             self._watch(load, _packed(indexes))
-        return _OnArrival(_note, token, self._read(), batch)
+        return _OnArrival(_note, token, self._read(), batch, self._spent)
 
     def _watch(self, load: Load, setup: bytes | None) -> None:
         self._setup = {} if setup is None else {SETUP: setup}
-        with allowance.within(policy.PROCESS_S):
+        with self._within(policy.PROCESS_S):
             self._data = DataState({"dataset": load.data, "collate_fn": load.collator}, is_process=True)
+
+    @contextmanager
+    def _within(self, seconds: float) -> Iterator[None]:
+        """Each page that the process copies from the worker, or takes for itself, is a fault."""
+        began, faults = time.thread_time(), resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+        with allowance.within(seconds):
+            yield
+        size = (resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - faults) * mmap.PAGESIZE
+        self._spent = self._spent[0] + time.thread_time() - began, self._spent[1] + size
 
     def _put(self, load: Load, given: States) -> None:
         if CHANGES in given and self._data is not None:
@@ -121,7 +136,7 @@ class _Process:
         if (data := self._data) is None:
             return found
         # Later loads only sweep large data, because each epoch may start new processes.
-        with allowance.within(policy.PROCESS_S * (data.loads == 1)):
+        with self._within(policy.PROCESS_S * (data.loads == 1)):
             found[CHANGES] = data.read(is_audit=data.loads == 1)
         return found | {LEFT_OUT: json.dumps(data.left_out).encode()} if data.left_out else found
 

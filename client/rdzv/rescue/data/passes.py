@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from rdzv import reporting
 from rdzv.observer import DataState, Members, Positioned
+from rdzv.rescue import budget
 from rdzv.rescue.data import cursors, iterations, samplers
 from rdzv.rescue.data.batch_marks import LEAVES, sample_of
 from rdzv.rescue.data.draws import Draws
@@ -226,7 +227,8 @@ class Pass:
         self._inner = None if isinstance(loader.dataset, IterableDataset) else batches
         if not last and self._is_wrapper and self._inner is not None and not loader.num_workers:
             sources = {"dataset": loader.dataset, "collate_fn": loader.collate_fn}
-            self._data = DataState(sources, is_foreign=lambda it: type(it) is Members)  # the loop's variables
+            with budget.present.metered():  # Members has the loop's variables
+                self._data = DataState(sources, is_foreign=lambda it: type(it) is Members)
         return batches
 
     def open(self) -> Iterator[Any]:
@@ -238,6 +240,7 @@ class Pass:
                 fetching.remove(self)
         return self._batches
 
+    @budget.metered
     def _read_data(self, data: DataState) -> None:
         if not self.index:
             return

@@ -21,7 +21,11 @@ def train(cell, model, data, _folder):
     dist.init_process_group("gloo")
     marks.begin(cell)
     wrapped = _shard(model) if cell.is_sharded else torch.nn.parallel.DistributedDataParallel(model)
-    optimizer = torch.optim.AdamW([it for it in model.parameters() if it.requires_grad], 1e-4, fused=True)
+    weights = [it for it in model.parameters() if it.requires_grad]
+    # The first fused update of DTensors takes torch a time that grows with the square of a group's size.
+    size = 400 if cell.is_sharded else len(weights)
+    groups = [{"params": weights[at : at + size]} for at in range(0, len(weights), size)]
+    optimizer = torch.optim.AdamW(groups, 1e-4, fused=True)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step))
     # The share of one rank in a job that is large enough for an epoch of `cell.steps`.
     ranks = max(dist.get_world_size(), len(data) // (cell.steps * cell.batch))
