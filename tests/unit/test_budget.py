@@ -37,7 +37,8 @@ def test_each_figure_has_the_work_of_its_part_of_the_training_and_none_of_the_sc
     step(2, is_epoch=True)
     step(1)
     step(0.01, 0.02)
-    step(0.2, is_epoch=True)
+    step(0.15, is_epoch=True)
+    step(0.05)
     step(0.01)
     spent = budget.spent
     assert (spent.start_s, spent.epoch_s, spent.pause_s, spent.steps_s) == pytest.approx((3, 0.2, 0.02, 0.04))
@@ -61,7 +62,7 @@ def test_a_rehearsal_compares_all_and_does_not_count_the_excess(monkeypatch):
         for clock.now in range(1, 60):
             assert has_time()
     budget.note_update()
-    assert budget.spent.start_s == pytest.approx(1.25)
+    assert budget.spent.start_s == pytest.approx(5 / 6)
 
 
 def decide(costs, *, may_pace, kept=()):

@@ -21,7 +21,7 @@ import rdzv
 from rdzv import stopping
 from rdzv.observer.contents import TableContent
 from rdzv.observer.tensor_watch import Idle, TensorWatch
-from rdzv.rescue import large_state
+from rdzv.rescue import large_state, launcher
 from rdzv.rescue.shards import copier
 from tests.slow import mostly_slow, slow
 from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
@@ -68,8 +68,13 @@ def test_a_first_change_of_one_element_is_carried_between_two_audits(job, make):
 def test_a_survivor_finds_the_change_that_a_rescue_lacks(job, caplog, kind):
     job.fail(run := with_change(LARGE[kind], 9), Script(("backward", 10)))
     with suppress(SystemExit):  # if the check fails
-        run(Script())
-    assert "(its first change was found too late)" in caplog.text or job.said("unfit")
+        run(second := Script())
+    if "(its first change was found too late)" not in caplog.text and not job.said("unfit"):  # its turn was in time
+        found = second.result()
+        job.restart()
+        with mock.patch.object(launcher, "is_open", bool):
+            run(plain := Script())
+        assert found == plain.result()
 
 
 @pytest.mark.slow

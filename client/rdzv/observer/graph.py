@@ -122,7 +122,7 @@ class ObjectGraph:
         with_dicts = (GraphPart.OBJECTS, GraphPart.OUTER) if self._seals_dicts else ()
         self._sections = {it: Section(seals_dicts=it in with_dicts) for it in GraphPart}
         self._sweeps = [self.tensors.sweep, self.tensors.sweep_of_weights]
-        self._sweeps += (at for it in self._sections.values() for at in (it.sweep, it.logs.sweep))
+        self._sweeps += (at for it in self._sections.values() for at in it.sweeps)
         self._layers = _Layers()
         self._kinds: dict[Any, dict[str, Any]] = {}  # the results of `of_kind`
         self._skipped: set[int] = set()  # by the present walk

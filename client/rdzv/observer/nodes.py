@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import cached_property
 from itertools import chain, compress, repeat, starmap
@@ -17,7 +17,7 @@ from rdzv.observer.codec import KEPT, PAIRS, TOO_LARGE, Encoded, Encoder, Uncarr
 from rdzv.observer.columns import Columns
 from rdzv.observer.decoding import Decoder
 from rdzv.observer.digests import is_of_script
-from rdzv.observer.policy import CHUNK, CHUNK_BYTES_A_S, GLANCE, LONG, SAMPLED, SWEPT
+from rdzv.observer.policy import CHUNK, CHUNK_BYTES_A_S, GLANCE, KEYS_SLICE, LIST_ITEMS, LONG, SAMPLED, SWEPT
 from rdzv.observer.rows import Rows
 from rdzv.observer.sweep import Comparison
 from rdzv.state.tensors import CONSTANT
@@ -85,9 +85,10 @@ class Node:
 
     def begin_anew(self) -> None:
         """Take the present members for the first ones."""
-        is_plain = type(self.place) is dict and self._counts is None
-        self.first: Any = self.place.copy() if is_plain else dict(self.pairs()) if self.is_mapping else list(self.place)
-        self._first_pairs = None
+        is_plain = type(self.place) in (dict, defaultdict) and self._counts is None
+        self.first: Any = dict(self.place) if is_plain else dict(self.pairs()) if self.is_mapping else list(self.place)
+        if len(self.first) > SWEPT and self.has_order and not isinstance(self.place, OrderedDict):
+            self._first_pairs = list(self.first), list(self.first.values())
 
     @property
     def is_long(self) -> bool:
@@ -187,7 +188,8 @@ class Node:
             yield Comparison(f"{self.name}?", GLANCE, glance)
         elif self.is_long:
             whole = self._finder(lambda at: self.is_long and (self.is_sleepy or self.holds()) and self._differs_in(at))
-            yield Comparison(self.name, len(self.first), whole, -(-len(self.first) // LONG))
+            work = len(self.first) // (LIST_ITEMS if isinstance(self.place, list) else 1)
+            yield Comparison(self.name, work, whole, -(-work // KEYS_SLICE) if self._first_pairs else 1)
 
     def _finder(self, has_changed: Callable[[int], object]) -> Callable[[int], str]:
         def find(at: int) -> str:
@@ -201,15 +203,20 @@ class Node:
         return find
 
     def _differs_in(self, at: int) -> bool:
-        """Compare a slice of a long list or dictionary, or all of another container in its first slice."""
-        part, place = slice(at * LONG, (at + 1) * LONG), self.place
+        """Compare a slice of a long dictionary, or all of another container."""
+        part, place = slice(at * KEYS_SLICE, (at + 1) * KEYS_SLICE), self.place
         if len(place) != len(self.first):
             return True
         if isinstance(place, list):
-            return not all(map(is_, list.__getitem__(place, part), self.first[part]))
-        if not self.has_order or isinstance(place, OrderedDict) or len(place) <= SWEPT:
-            return not at and self.has_changed()
-        keys, members = self._first_pairs = self._first_pairs or (list(self.first), list(self.first.values()))
+            # Only this comparison leaves the items alone, whose pages a loader's process shares. An item that was
+            # replaced by an equal one counts as unchanged.
+            try:
+                return list.__ne__(place, self.first)
+            except Exception:  # noqa: BLE001  such as the comparison of two tensors
+                return True
+        if self._first_pairs is None:
+            return self.has_changed()
+        keys, members = self._first_pairs
         has_members = all(map(is_, map(place.get, keys[part], repeat(ABSENT)), members[part]))
         return not has_members or next(reversed(place)) is not keys[-1]
 

@@ -111,7 +111,12 @@ class Section:
 
     def __init__(self, *, seals_dicts: bool) -> None:
         self.nodes: dict[str, Node] = {}
-        self.sweep, self.logs = Sweep(SWEPT), Logs(with_dicts=seals_dicts)
+        self.logs, self._of_data, self._of_layers = (
+            Logs(with_dicts=seals_dicts),
+            Sweep(SWEPT, is_timed=True),
+            Sweep(SWEPT),
+        )
+        self.sweeps = self.logs.sweep, self._of_data, self._of_layers
         self.records: dict[str, Callable[[object], Rows | None]] = {}  # for an `Encoder`
         self.guesses: set[str] = set()  # all results of `Node.guesses`
         self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
@@ -213,14 +218,15 @@ class Section:
     def _sweep(self, *, is_audit: bool) -> None:
         if not self._is_planned:
             self._plan()
-        late = len(self.sweep.late)
+        late = len(self._of_layers.late)
         for swept in (self._layers, self._rows):
             swept.next_step()
-        changed = [self.nodes[it] for it in self.sweep.step(is_audit=is_audit)]
+        names = self._of_layers.step(is_audit=is_audit) + self._of_data.step(is_audit=is_audit)
+        changed = [self.nodes[it] for it in names]
         if any(it not in self._awake for it in changed):
             layers = self.compare_swept()
             if len(layers) > SAMPLED and self._layers.were_compared(layers):  # all have changed at once, as in `eval()`
-                self.sweep.late[late:] = [it for it in self.sweep.late[late:] if self.nodes[it].is_sleepy]
+                del self._of_layers.late[late:]
         if any(not it.dirty or it not in self._changing or type(it.place) is Columns for it in changed):
             self.look_at(changed)
 
@@ -258,8 +264,8 @@ class Section:
         """Once a row has changed, its like may change in any step."""
         awake, self._is_planned = self._awake, True
         rows_change = any(it.is_sleepy and it.dirty for it in awake)
-        swept = self._layers.comparison(is_due=False), self._rows.comparison(is_due=rows_change)
-        self.sweep.plan([*swept, *chain.from_iterable(map(Node.comparisons, awake))])
+        self._of_layers.plan([self._layers.comparison(is_due=False)])
+        self._of_data.plan([self._rows.comparison(is_due=rows_change), *chain(*map(Node.comparisons, awake))])
 
     def _sort(self, *, is_forced: bool) -> None:
         """Tell the changing nodes from the unchanged ones, and let those that have been quiet be swept again."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from bisect import bisect
 from collections import deque
@@ -10,6 +11,7 @@ from itertools import accumulate
 from typing import Any, NamedTuple
 
 from rdzv.observer import allowance
+from rdzv.observer.policy import TURNS_MIN_S
 
 
 class Comparison(NamedTuple):
@@ -50,9 +52,11 @@ class Sweep:
     """Each step compares the smallest data whole. The rest takes turns, one slice at a time: for as much work again,
     and then while the allowance lasts. A change is *late* if the step before has not compared all of its data."""
 
-    def __init__(self, affordable: int) -> None:
-        """`affordable`: the work of the data that each step compares whole."""
-        self._affordable = affordable
+    def __init__(self, affordable: int, *, is_timed: bool = False) -> None:
+        """`affordable`: the work of the data that each step compares whole. `is_timed`: the clock also limits the
+        first turns, because work does not predict their time."""
+        self._affordable, self._is_timed = affordable, is_timed
+        self._owed_s = 0.0  # by turns that have taken too long
         self._next: dict[str, int] = {}  # the slice whose turn it is, by name
         self._turns: deque[Comparison] = deque()
         self._compared: dict[str, int] | None = None  # the number of slices in the last step. None: all
@@ -84,9 +88,10 @@ class Sweep:
     def step(self, *, is_audit: bool = False) -> list[str]:
         """Return what has changed. Without an allowance an audit compares everything, and another step the least."""
         changed = {it.name: name for it in self._smallest if (name := _first_change(it))}
-        has_time = allowance.share() if is_audit or allowance.is_limited() else bool
+        has_time = allowance.share() if is_audit or (allowance.is_limited() and not self._owed_s) else bool
         compared, ended, work = dict[str, int](), list[Comparison](), 0.0
-        while self._turns and (work < self._affordable or has_time()):
+        until = self._least_until()
+        while self._turns and ((work < self._affordable and time.thread_time() < until) or has_time()):
             it = self._turns.popleft()
             at, compared[it.name] = self._next[it.name], compared.get(it.name, 0) + 1
             self._next[it.name], work = (at + 1) % it.slices, work + it.work / it.slices
@@ -94,9 +99,14 @@ class Sweep:
             if (name := it.find(at)) and changed.get(it.name) != name:
                 changed[it.name] = name
                 self.late += [name] * self.has_skipped(it)
+        self._owed_s = max(0, time.thread_time() - until) if until < math.inf and not is_audit else 0
         self._compared = compared if self._turns else None
         self._turns += ended
         return list(changed.values())
+
+    def _least_until(self) -> float:
+        is_timed = self._is_timed and self._turns and allowance.is_limited()
+        return time.thread_time() + TURNS_MIN_S - self._owed_s if is_timed else math.inf
 
     def overlooked(self, until: float) -> list[str]:
         """Return what has changed of that which the last step has skipped. No slice begins after this time."""

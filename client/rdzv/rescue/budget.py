@@ -37,9 +37,10 @@ class Budget:
         self.spent, self._factor, self._compares_all, self._clock = Spent(), factor, compares_all, clock
         self._thread = os.getpid(), threading.get_ident()
         self._began: float | None = None  # the present pause
-        self._own_s = 0.0  # since the last update
+        self._own_s = 0.0  # of the present step, or of the start of an epoch
         self._updates = self._audited = 0
-        self._is_epoch = False  # one has begun or ended since the last update
+        self._epoch_steps = 0  # that are left of the start of an epoch
+        self._last_s = 0.0  # of the last step
         self._updated_at, self._steps_s = time.monotonic(), deque[float](maxlen=TIMED_STEPS)
         self.step_s = factor * step_limit_s(0)  # what a step may cost
 
@@ -75,8 +76,10 @@ class Budget:
     def audit(self) -> Iterator[None]:
         """Give the comparisons of the block a quarter of the budget of all steps since the last audit."""
         saved_s, self._audited = (self._updates - self._audited) * self.step_s / 4, self._updates
-        seconds = min(max(saved_s, self._factor * AUDIT_MIN_S), self.pause_s / 2) if self._is_step() else None
-        with allowance.within(seconds or self._for_comparisons(), may_exceed=self._compares_all):
+        seconds = min(max(saved_s, self._factor * AUDIT_MIN_S), self.pause_s / 2)
+        if not self._is_step():  # the first step of an epoch has made the first changes of its new data
+            seconds = max(self._for_comparisons(), self._factor * EPOCH_S / 4 * (self._epoch_steps == 1))
+        with allowance.within(seconds, may_exceed=self._compares_all):
             yield
 
     def new_data(self) -> AbstractContextManager[None]:
@@ -85,8 +88,8 @@ class Budget:
         return allowance.within(seconds, may_exceed=self._compares_all)
 
     def note_epoch(self) -> None:
-        """Count all work from the last update to the next one for the start of an epoch."""
-        self._is_epoch = True
+        """Count all work since the last update for the start of an epoch, until its second update."""
+        self._epoch_steps = START_STEPS
 
     def note_loader(self, seconds: float, size: int) -> None:
         """Record what a loader's process has spent so far. Any thread may call this."""
@@ -95,27 +98,29 @@ class Budget:
 
     def note_update(self) -> None:
         """Call this once in each step."""
-        spent, own_s, before = self.spent, self._own_s, self._updated_at
-        self._updated_at = time.monotonic()
-        if self._updates < START_STEPS:
+        spent, own_s, before, is_step = self.spent, self._own_s, self._updated_at, self._is_step()
+        self._updated_at, self._updates = time.monotonic(), self._updates + 1
+        self._epoch_steps = max(0, self._epoch_steps - 1)
+        if self._updates <= START_STEPS:
             spent.start_s += own_s
-        elif self._is_epoch:
+        elif not is_step:
             spent.epoch_s = max(spent.epoch_s or 0, own_s)
         else:
             self._steps_s.append(self._updated_at - before - own_s)
             spent.steps, spent.steps_s, spent.script_s = spent.steps + 1, spent.steps_s + own_s, median(self._steps_s)
-            self.step_s = self._factor * step_limit_s(spent.script_s)
-        self._updates, self._own_s, self._is_epoch = self._updates + 1, 0.0, False
+            self.step_s, self._last_s = self._factor * step_limit_s(spent.script_s), own_s
+        if self._updates <= START_STEPS or not self._epoch_steps:
+            self._own_s = 0.0
 
     def _is_step(self) -> bool:
-        return self._updates >= START_STEPS and not self._is_epoch
+        return self._updates >= START_STEPS and not self._epoch_steps
 
     def _for_comparisons(self) -> float:
         """The rest of the budget is for the work that cannot be left out."""
         if self._is_step():
-            return min(self.step_s / 4, self.pause_s / 4)
+            return min(self.step_s, self.pause_s) / 4 * (self._last_s < self.step_s)
         is_start = self._updates < START_STEPS
-        whole_s = self._factor * (START_S / 2 if is_start else EPOCH_S / 4)
+        whole_s = self._factor * (START_S / 3 if is_start else EPOCH_S / 4)
         return max(whole_s - self._own_s - self.spent.start_s * is_start, whole_s / 20)
 
     def _end_pause(self) -> None:

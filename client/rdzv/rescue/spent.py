@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 STEP_SHARE, STEP_MIN_S = 0.01, 0.003  # of a step on average, audits included
 PAUSE_S = 0.1  # in a step
-EPOCH_S = 0.3  # from the last update of an epoch to the first of the next
+EPOCH_S = 0.3  # from the last update of an epoch to the second of the next
 START_S = 5.0  # until the second update
 LOADER_S, LOADER_BYTES = 0.1, 30e6  # of a loader's process in an epoch
 
