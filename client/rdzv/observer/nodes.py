@@ -17,7 +17,17 @@ from rdzv.observer.codec import KEPT, PAIRS, TOO_LARGE, Encoded, Encoder, Uncarr
 from rdzv.observer.columns import Columns
 from rdzv.observer.decoding import Decoder
 from rdzv.observer.digests import is_of_script
-from rdzv.observer.policy import CHUNK, CHUNK_BYTES_A_S, GLANCE, KEYS_SLICE, LIST_ITEMS, LONG, SAMPLED, SWEPT
+from rdzv.observer.policy import (
+    CHUNK,
+    CHUNK_BYTES_A_S,
+    GLANCE,
+    GLANCED_ITEMS,
+    KEYS_SLICE,
+    LIST_ITEMS,
+    LONG,
+    SAMPLED,
+    SWEPT,
+)
 from rdzv.observer.rows import Rows
 from rdzv.observer.sweep import Comparison
 from rdzv.state.tensors import CONSTANT
@@ -175,7 +185,7 @@ class Node:
         """Return whether the result of the last `read` is still right, apart from its `comparisons`."""
         if self._is_stale or not self.is_long:
             return not self._is_stale and self._sight is not None and self._sight.holds()
-        step = len(self.first) // SAMPLED
+        step = len(self.first) // GLANCED_ITEMS
         has_samples = type(self.place) is not list or all(map(is_, self.place[::step], self.first[::step]))
         return len(self.place) == len(self.first) and has_samples
 

@@ -100,6 +100,7 @@ KEYS_MAX = 64  # of a container, that may be the flags of set-ups
 # The comparisons of a step. Their work is counted in comparisons of two references.
 SWEPT = 1 << 14  # members of long containers, of their items and of sleepy nodes
 NODES_SLICE, KEYS_SLICE = 256, 1024  # nodes, and keys of a long dictionary, that are compared together
+GLANCED_ITEMS = 8  # of a long list, that each step compares
 LIST_ITEMS = 16  # of a long list, in the time of one comparison
 TURNS_MIN_S = 0.0005  # for the turns of a step, also if the budget has nothing left
 QUIET_STEPS = 8  # without a change, after which a node is no longer looked at by itself

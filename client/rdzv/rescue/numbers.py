@@ -84,7 +84,7 @@ def _joined(found: list[Tensor]) -> list[Tensor]:
         return found
     is_small = list(map(gt, repeat(JOINED_BYTES), map(attrgetter("nbytes"), found)))
     small, large = list(compress(found, is_small)), list(compress(found, map(not_, is_small)))
-    return large + [torch_private.flattened(small[at : at + JOINED]) for at in range(0, len(small), JOINED)]
+    return large + [torch_private.flat_copy(small[at : at + JOINED]) for at in range(0, len(small), JOINED)]
 
 
 def _by_device(given: list[Tensor]) -> dict[torch.device, list[Tensor]]:

@@ -39,11 +39,6 @@ def stamps(tensors: Sequence[torch.Tensor]) -> tuple[list[int], list[int]]:
     return list(map(torch.Tensor.data_ptr, tensors)), versions(tensors)
 
 
-def flattened(tensors: list[torch.Tensor]) -> torch.Tensor:
-    """Return the elements of all in one tensor, without a call of Python for each."""
-    return torch._C._nn.flatten_dense_tensors(tensors)
-
-
 def versions(tensors: Sequence[torch.Tensor]) -> list[int]:
     try:
         return list(map(_VERSION, tensors))
