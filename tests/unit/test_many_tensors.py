@@ -12,8 +12,9 @@ import torch.distributed as dist
 from rdzv.rescue import layer_hooks, numbers, sharing
 from rdzv.rescue.shards import image
 from rdzv.rescue.shards.copier import Copier
-from rdzv.rescue.shards.parts import MOMENT, WEIGHT, ShardTensors
+from rdzv.rescue.shards.parts import ShardTensors
 from rdzv.rescue.shards.samples import Views
+from rdzv.rescue.tensor_keys import MOMENT, WEIGHT
 from rdzv.state import changes, shards
 from rdzv.state.exchange import Exchange
 

@@ -16,7 +16,7 @@ import torch
 
 import rdzv
 from rdzv.bare.wire import RESCUE_SOCKET, Channel
-from rdzv.rescue import launcher, reading, resuming, run
+from rdzv.rescue import first_update, launcher, reading, resuming, run
 from rdzv.rescue.adapter import Description
 from rdzv.rescue.folder import Folder
 from rdzv.rescue.points import driver
@@ -49,7 +49,7 @@ class Worker:
             saved = torch.load(self.path)
             self.model.load_state_dict(saved["model"])
             self.step = saved["step"]
-        launcher.note_first_update(self.optimizer)
+        first_update.note_first_update(self.optimizer)
 
     def forward(self):
         self.model(torch.randn(8, 4)).square().mean().backward()
@@ -293,7 +293,7 @@ def rescued(worker, steps):
 def test_steps_without_an_update_after_a_rescue_are_no_jump(worker, caplog):
     rescued(worker, 5)
     worker.restart()
-    launcher._worker.first_weights.clear()
+    first_update._first_weights.clear()
     for worker.step in (6, 7):  # a GradScaler skips them
         rdzv.rescue_point(worker.path, model=worker.model, optimizer=worker.optimizer, step=worker.step)
     worker.train(2)
@@ -532,8 +532,8 @@ def test_a_trainer_of_only_some_workers_is_left_alone(worker, monkeypatch, caplo
 
 def test_an_optimizer_need_not_have_a_hash(worker):
     optimizer = type("Compared", (torch.optim.SGD,), {"__hash__": None})(worker.model.parameters(), 0.1)
-    launcher.note_first_update(optimizer)
-    assert launcher.first_weights(optimizer) is None
+    first_update.note_first_update(optimizer)
+    assert first_update.first_weights(optimizer) is None
 
 
 def test_a_wrong_call_is_an_error(worker):

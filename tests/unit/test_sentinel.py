@@ -20,7 +20,7 @@ from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import divergence, last_weights, launcher, numbers, replicas, sentinel, speed_probe
 from rdzv.rescue.late_checks import LateChecks
 from rdzv.rescue.sentinel import Guarded, Sentinel
-from rdzv.rescue.shards.parts import WEIGHT
+from rdzv.rescue.tensor_keys import WEIGHT
 from rdzv.state import tensors
 from rdzv.state.changes import checksums
 from rdzv.state.guard import StepGuard
@@ -247,9 +247,10 @@ def test_odd_tensors_are_read():
 
 @pytest.mark.parametrize(("value", "kinds"), [(1.0, []), (math.nan, ["weights"])])
 @pytest.mark.parametrize("is_freed", [False, True])
-def test_the_last_weights_are_checked_once(value, kinds, is_freed):
+def test_the_last_weights_are_checked_once(value, kinds, is_freed, monkeypatch):
     optimizer, found = torch.optim.SGD([torch.full((2,), value, requires_grad=True)], 0.1), []
-    last_weights.follow(optimizer, lambda kind, _: found.append(kind))
+    monkeypatch.setattr(last_weights.launcher, "alert", lambda kind, _: found.append(kind))
+    last_weights.follow(optimizer)
     assert optimizer.state_dict()
     if not is_freed:
         last_weights.check_all()

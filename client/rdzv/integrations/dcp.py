@@ -26,10 +26,12 @@ from rdzv.rescue import fingerprints, reading
 from rdzv.rescue.points.continuation import PointCounters, position_in
 from rdzv.rescue.points.offer import Offer, packed, unpacked
 from rdzv.rescue.shards.finding import POLL_S, Resumed
-from rdzv.rescue.shards.parts import WEIGHT, ShardTensors, locals_of
+from rdzv.rescue.shards.parts import ShardTensors
+from rdzv.rescue.tensor_keys import WEIGHT
 from rdzv.state import exchange, shards, tensors
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange, RankStates
+from rdzv.state.shards import locals_of
 
 NAME = "dcp"
 _NO_POSITION = ("last_epoch", "_step_count", "_growth_tracker", "num_batches_tracked")  # no script resumes by these

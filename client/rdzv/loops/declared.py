@@ -13,10 +13,11 @@ from torch.nn.parameter import is_lazy
 
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.rescue.adapter import Objects
-from rdzv.rescue.shards.parts import locals_of, reshard
 from rdzv.state import modules, tensors, values
 from rdzv.state.changes import Samples
 from rdzv.state.declared import State
+from rdzv.state.fsdp import reshard
+from rdzv.state.shards import locals_of
 
 LAZY = "it has lazy layers. Make one forward pass before the training"
 

@@ -34,13 +34,14 @@ from rdzv.rescue.replicas import COMPARED_STEPS
 from rdzv.rescue.restore import packed_row
 from rdzv.rescue.shards import slots
 from rdzv.rescue.shards.files import Files
-from rdzv.rescue.shards.parts import Key, locals_of
 from rdzv.rescue.stores.each_step import EachStep
 from rdzv.rescue.stores.store import FinishedStep
+from rdzv.rescue.tensor_keys import Key
 from rdzv.state import exchange, nccl, torch_private, values
 from rdzv.state.changes import Probe, Sampler
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import RankStates
+from rdzv.state.shards import locals_of
 
 PATIENCE_S = 3.0  # of an update, for ranks that have not reached its point. It then goes on without that point
 CHECKED_STEPS = 2  # after a point, that a resume compares

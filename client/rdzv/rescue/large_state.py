@@ -16,9 +16,10 @@ from torch import Tensor
 
 from rdzv.observer import GraphPart, Watch
 from rdzv.rescue.adapter import Masters
-from rdzv.rescue.shards.parts import MOMENT, OTHER, WEIGHT, Key, locals_of
+from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
 from rdzv.state import shards, tensors, torch_private
 from rdzv.state.changes import Probe, Sampler, checksums
+from rdzv.state.shards import locals_of
 
 UPDATED = (GraphPart.SETTINGS, GraphPart.MOMENTS)
 CALM_STEPS = 8  # between two looks at the addresses, while no tensor moves or is replaced

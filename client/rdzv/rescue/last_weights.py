@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from rdzv.rescue import launcher
 from rendezvousd.common.vitals import WEIGHTS
 
 if TYPE_CHECKING:
@@ -23,9 +24,9 @@ at_end: list[Callable[[], None]] = []  # `check_all` calls these first
 class _LastWeights:
     """It lives as long as its optimizer, which a script may free long before its end."""
 
-    def __init__(self, optimizer: Optimizer, alert: Callable[[str, str], None]) -> None:
+    def __init__(self, optimizer: Optimizer) -> None:
         self.weights = [it for group in optimizer.param_groups for it in group["params"] if it.requires_grad]
-        self._alert, self._owner = alert, os.getpid()
+        self._owner = os.getpid()
 
     def __call__(self, *_: object) -> None:
         """As a hook it is neither saved nor copied with its optimizer."""
@@ -40,12 +41,12 @@ class _LastWeights:
 
         weights, self.weights = self.weights, []
         if weights and not numbers.is_capturing() and not numbers.are_finite(weights, may_mask=True):
-            self._alert(WEIGHTS, "a training has ended with weights that are not finite")
+            launcher.alert(WEIGHTS, "a training has ended with weights that are not finite")
 
 
-def follow(optimizer: Optimizer, alert: Callable[[str, str], None]) -> None:
-    """Check the weights of this optimizer when it is freed, or at `check_all`. `alert` gets a kind and a text."""
-    _unchecked.add(last := _LastWeights(optimizer, alert))
+def follow(optimizer: Optimizer) -> None:
+    """Check the weights of this optimizer when it is freed, or at `check_all`."""
+    _unchecked.add(last := _LastWeights(optimizer))
     optimizer.register_state_dict_pre_hook(last)
 
 
@@ -63,3 +64,6 @@ def check_all() -> None:
     for last in list(_unchecked):
         with suppress(Exception):  # a script may have any kind of tensor
             last.check()
+
+
+launcher.at_success.append(check_all)

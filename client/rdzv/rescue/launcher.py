@@ -12,15 +12,13 @@ import os
 import sys
 import threading
 import traceback
-import weakref
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from rdzv.bare.wire import RESCUE_SOCKET
 from rdzv.page import mine
 from rdzv.page.layout import Word
-from rdzv.rescue import last_weights
 from rdzv.state.link import Link, inherited, is_secondary
 from rendezvousd.common.text import cut, one_line
 
@@ -53,10 +51,10 @@ class _Worker:
         self.holder: Holding | None = None
         self.steps = 0
         self.said: set[str] = set()
-        self.first_weights: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
 
 
 _worker = _Worker()
+at_success: list[Callable[[], None]] = []  # `script_ends` calls these
 
 
 def _forget() -> None:
@@ -176,23 +174,6 @@ def disarm(holder: Holding, *, has_given_up: bool = False) -> None:
         send("disarmed", int(has_given_up))
 
 
-def note_first_update(optimizer: Any) -> None:
-    """Record the weights with which an optimizer begins. rdzv.bare.hooks calls this before each of its steps."""
-    with suppress(Exception):  # a script may have any kind of optimizer or tensor, and must train on
-        if optimizer not in _worker.first_weights:
-            from rdzv.rescue.fingerprints import of_optimizer
-
-            _worker.first_weights[optimizer] = ""
-            last_weights.follow(optimizer, alert)
-            _worker.first_weights[optimizer] = of_optimizer(optimizer)
-
-
-def first_weights(optimizer: Any) -> str | None:
-    """Return the fingerprint of the weights before the first step of an optimizer. None: it has made none."""
-    inner = getattr(optimizer, "optimizer", optimizer)
-    return _worker.first_weights.get(inner) if isinstance(inner, Hashable) else None
-
-
 def note_optimizer_step(_: object) -> None:
     """Name a script that trains without a known trainer or a rescue point. rdzv.bare.hooks calls this."""
     _worker.steps += 1
@@ -235,7 +216,8 @@ def script_ends(error: BaseException | None) -> None:
     rdzv.bare.script calls this. Up to here the exception has taken its usual way, so a script can still handle it.
     """
     if error is None or (isinstance(error, SystemExit) and not error.code):
-        last_weights.check_all()
+        for call in at_success:
+            call()
     if (holder := _worker.holder) is None:
         return
     if error is None or not is_secondary(error):

@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from rdzv.rescue.shards.parts import locals_of
 from rdzv.state import shards, tensors, torch_private
+from rdzv.state.shards import locals_of
 
 JOINED, JOINED_BYTES = 64, 16 << 10
 _KIND = attrgetter("dtype", "device", "layout")

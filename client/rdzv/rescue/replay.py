@@ -41,8 +41,8 @@ from rdzv.rescue.released import ReleasedRestore
 from rdzv.rescue.replicas import COMPARED_STEPS
 from rdzv.rescue.restore import Restore, packed_row
 from rdzv.rescue.run import Run
-from rdzv.rescue.shards.parts import Key
 from rdzv.rescue.stores.store import FinishedStep
+from rdzv.rescue.tensor_keys import Key
 from rdzv.rescue.writer import Contents
 from rdzv.state import exchange, loader_private, tensors, values
 from rdzv.state.changes import is_audit

@@ -21,7 +21,7 @@ from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import launcher
 from rdzv.rescue.fingerprints import digest
-from rdzv.rescue.shards.parts import OTHER, WEIGHT, Key
+from rdzv.rescue.tensor_keys import OTHER, WEIGHT, Key
 from rdzv.state import exchange, torch_private
 from rdzv.state.exchange import Exchange
 from rendezvousd.common.text import listed

@@ -26,7 +26,7 @@ from rdzv.observer import GraphPart, LeftOut, Positioned, Restoring, attached, s
 from rdzv.rescue import job, reading, sharing
 from rdzv.rescue.shards import image
 from rdzv.rescue.shards.finding import Resumed
-from rdzv.rescue.shards.parts import MOMENT, OTHER, WEIGHT, Key
+from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
 from rdzv.rescue.training_state import TrainingState
 from rdzv.state import exchange, fsdp, generators, tensors, values
 from rdzv.state.declared import per_rank_of

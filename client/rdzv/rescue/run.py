@@ -37,10 +37,11 @@ from rdzv.rescue.sentinel import Guarded, Sentinel
 from rdzv.rescue.shards import slots
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.keeper import SlotKeeper, Start
-from rdzv.rescue.shards.parts import MOMENT, OTHER, WEIGHT, Key, ShardTensors
+from rdzv.rescue.shards.parts import ShardTensors
 from rdzv.rescue.stores.at_failure import AtFailure
 from rdzv.rescue.stores.each_step import EachStep
 from rdzv.rescue.stores.store import StepStore
+from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
 from rdzv.rescue.training_state import TrainingState
 from rdzv.rescue.writer import Contents
 from rdzv.state import exchange, shards, values

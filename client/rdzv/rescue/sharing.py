@@ -14,10 +14,11 @@ from torch import Tensor
 
 from rdzv.rescue import fingerprints
 from rdzv.rescue.replicas import ReplicaVote
-from rdzv.rescue.shards.parts import OTHER, WEIGHT, Key, locals_of
+from rdzv.rescue.tensor_keys import OTHER, WEIGHT, Key
 from rdzv.state import exchange, shards
 from rdzv.state.changes import checksums
 from rdzv.state.exchange import Exchange
+from rdzv.state.shards import locals_of
 
 
 @dataclass(frozen=True, kw_only=True)

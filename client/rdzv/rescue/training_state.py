@@ -21,10 +21,12 @@ from rdzv.rescue import launcher
 from rdzv.rescue.adapter import Objects
 from rdzv.rescue.large_state import LargeState
 from rdzv.rescue.layer_hooks import LayerHooks
-from rdzv.rescue.shards.parts import COPIES, locals_of, reshard
+from rdzv.rescue.tensor_keys import COPIES
 from rdzv.state import fsdp, generators, modules, shards, tensors, values
 from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
+from rdzv.state.fsdp import reshard
+from rdzv.state.shards import locals_of
 
 SCORES_BYTES = 64 << 20  # of a tensor on a GPU from which a pass may take its order
 _LEARNS = attrgetter("requires_grad")

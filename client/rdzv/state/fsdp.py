@@ -46,3 +46,8 @@ def _class(name: str) -> Any:
     """Before torch 2.6, FSDP2 is in a private package."""
     packages = map(sys.modules.get, ("torch.distributed.fsdp", "torch.distributed._composable.fsdp"))
     return next((vars(it)[name] for it in packages if it is not None and name in vars(it)), ())
+
+
+def reshard(model: Module) -> None:
+    for it in model.modules():
+        show_shards(it)

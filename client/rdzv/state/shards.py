@@ -118,3 +118,7 @@ def cut(local: Tensor, held: Region, wanted: Region) -> Tensor:
     if wanted == held:
         return local
     return local[tuple(slice(begin - at, end - at) for (begin, end), (at, _) in zip(wanted, held, strict=True))]
+
+
+def locals_of(found: Iterable[Tensor]) -> list[Tensor]:
+    return [it if type(it) is Tensor else local_of(it) for it in found]

@@ -23,7 +23,7 @@ from rdzv.integrations.lightning.datamodule import parts_of
 from rdzv.integrations.lightning.private import NAMES
 from rdzv.observer import GraphPart, LeftOut, attached, detached, digest_of, has_digest, unpacked
 from rdzv.rescue.replay import TrainerRun
-from rdzv.rescue.shards.parts import OTHER
+from rdzv.rescue.tensor_keys import OTHER
 from rdzv.state import exchange, generators, tensors, values
 
 LARGE_BYTES = 64 << 20  # of the tensors that are kept for a call

@@ -92,7 +92,7 @@ STEP_HOOKS = ("step=rdzv.reporting:report_optimizer_step",)
 DRAIN_HOOKS = ("multiprocessing.process:BaseProcess.start=rdzv.page.loaders:start_process",)
 RESCUE_HOOKS = (
     f"socket={RESCUE_SOCKET}",
-    "before=rdzv.rescue.launcher:note_first_update",
+    "before=rdzv.rescue.first_update:note_first_update",
     "step=rdzv.rescue.launcher:note_optimizer_step",
     "end=rdzv.rescue.launcher:script_ends",
     "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers=rdzv.page.evidence:prepare_loader",

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from rdzv.rescue import fingerprints, job, launcher, places, sharing, unshared
+from rdzv.rescue import fingerprints, first_update, job, launcher, places, sharing, unshared
 from rdzv.rescue.folder import NO_PLACE, Folder
 from rdzv.rescue.gpu import Gpu
 from rdzv.rescue.points import outbox
@@ -21,9 +21,9 @@ from rdzv.rescue.points.checks import EarlyChecks, obstacle_of
 from rdzv.rescue.points.continuation import PointCounters
 from rdzv.rescue.points.formats import Format
 from rdzv.rescue.replicas import ReplicaVote
-from rdzv.rescue.shards.parts import COPIES, WEIGHT
 from rdzv.rescue.stores.at_failure import AtFailure
 from rdzv.rescue.stores.store import FinishedStep, StepStore
+from rdzv.rescue.tensor_keys import COPIES, WEIGHT
 from rdzv.rescue.writer import Contents
 from rdzv.state import exchange, modules, tensors, updates
 from rdzv.state.errors import Refused
@@ -97,7 +97,7 @@ class WholeCheckpoint:
                 raise Refused("its weights change without the step of a torch optimizer")
             return
         self._steps += 1
-        weights = [it for it in map(launcher.first_weights, self.kind.optimizers) if it is not None]
+        weights = [it for it in map(first_update.first_weights, self.kind.optimizers) if it is not None]
         has_updated = bool(weights) or self._steps > 1
         weights = weights if has_updated else list(map(fingerprints.of_optimizer, self.kind.optimizers))
         facts = self._file.note_step(position, weights, has_updated=has_updated)

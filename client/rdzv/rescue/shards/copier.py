@@ -23,11 +23,13 @@ from torch import Tensor
 from rdzv.rescue.gpu import HIGH_PRIORITY, allow_captures
 from rdzv.rescue.shards import chunks, image
 from rdzv.rescue.shards.label import Label
-from rdzv.rescue.shards.parts import Key, ShardTensors, locals_of, sampled
+from rdzv.rescue.shards.parts import ShardTensors
 from rdzv.rescue.shards.samples import Views, by_kind
 from rdzv.rescue.shards.slots import Slot
+from rdzv.rescue.tensor_keys import Key, sampled
 from rdzv.state import torch_private
 from rdzv.state.changes import Samples
+from rdzv.state.shards import locals_of
 
 SPARE_BYTES = 1 << 20  # behind the tensors, so that a small state that grows seldom makes a slot be mapped again
 

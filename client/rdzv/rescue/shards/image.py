@@ -22,9 +22,10 @@ from torch import Tensor
 from rdzv.rescue import reading
 from rdzv.rescue.shards.chunks import BYTES_MAX
 from rdzv.rescue.shards.label import HEAD, Label
-from rdzv.rescue.shards.parts import OTHER, Key, locals_of
+from rdzv.rescue.tensor_keys import OTHER, Key
 from rdzv.state import shards, tensors
 from rdzv.state.errors import Refused
+from rdzv.state.shards import locals_of
 
 ALIGN = 64
 LONG_BYTES, _BYTES = 16 << 10, "rdzv bytes"

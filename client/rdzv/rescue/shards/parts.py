@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from torch import Tensor
-from torch.nn import Module
 
-from rdzv.state import fsdp, shards, tensors
+from rdzv.rescue.tensor_keys import COPIES, Key
+from rdzv.state import tensors
 from rdzv.state.errors import Refused
-
-Key: TypeAlias = tuple[str, str]  # the name of a tensor, and its kind. Release 0.5 has the optimizer's key as the kind
-WEIGHT, MOMENT, OTHER = "", "a moment", "another tensor"  # only another tensor, such as a mask, need not be finite
-SAMPLED_MOMENTS = 16  # about
-COPIES = 3  # of the trained weights in a checkpoint, with Adam
+from rdzv.state.shards import locals_of
 
 
 @dataclass(kw_only=True)
@@ -41,18 +36,3 @@ class ShardTensors:
             raise Refused(f"its shards are no plain tensors ({', '.join(sorted({type(it).__name__ for it in odd}))})")
         if kinds := {it.device.type for it in found} - {"cpu", "cuda"}:
             raise Refused(f"the device {kinds.pop()} is not tested")
-
-
-def reshard(model: Module) -> None:
-    for it in model.modules():
-        fsdp.show_shards(it)
-
-
-def locals_of(found: Iterable[Tensor]) -> list[Tensor]:
-    return [it if type(it) is Tensor else shards.local_of(it) for it in found]
-
-
-def sampled(keys: Collection[Key]) -> list[Key]:
-    """Return the tensors whose elements each step compares. An optimizer changes all of its moments or none."""
-    moments = [it for it in keys if it[1] == MOMENT]
-    return [*(it for it in keys if it[1] != MOMENT), *moments[:: len(moments) // SAMPLED_MOMENTS | 1]]
