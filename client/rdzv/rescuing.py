@@ -8,14 +8,14 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from rdzv.rescue import job, launcher
-from rdzv.rescue.folder import Folder
+from rdzv.rescue import job, launcher_link
+from rdzv.rescue.files.folder import Folder
 from rdzv.state.declared import State
 
 if TYPE_CHECKING:
-    from rdzv.rescue.points.driver import ScriptCheckpoint
-    from rdzv.rescue.points.formats import Format
-    from rdzv.rescue.points.sharded import ShardedFormat
+    from rdzv.rescue.drivers.script_checkpoint.driver import ScriptCheckpoint
+    from rdzv.rescue.drivers.script_checkpoint.formats import Format
+    from rdzv.rescue.drivers.script_checkpoint.sharded import ShardedFormat
     from rdzv.state.snapshot import Source
 
 T = TypeVar("T")
@@ -32,9 +32,9 @@ def epochs(state: State, iterable: Iterable[T], /) -> Iterable[T]:
     `rdzv.State`.
     """
     _require_state(state, "epochs")
-    if not launcher.is_open():
+    if not launcher_link.is_open():
         return iterable
-    from rdzv.loops import calls
+    from rdzv.rescue.drivers.loop import calls
 
     return calls.Epochs(state, iterable, sys._getframe(1))
 
@@ -50,9 +50,9 @@ def batches(state: State, iterable: Iterable[T], /) -> Iterator[tuple[int, T]]:
     SystemExit(0). Raises TypeError if `state` is no `rdzv.State`.
     """
     _require_state(state, "batches")
-    if not launcher.is_open():
+    if not launcher_link.is_open():
         return enumerate(iterable)
-    from rdzv.loops import calls
+    from rdzv.rescue.drivers.loop import calls
 
     return calls.batches(state, iterable, sys._getframe(1))
 
@@ -86,10 +86,10 @@ def rescue_point(path: str | os.PathLike[str], state: Any = None, /, **values: A
     Unless the script does these itself, it also reports progress, and in a drain it saves and raises SystemExit(0).
     Raises TypeError if `state` is something else, or if there is no value.
     """
-    if not launcher.is_open():
+    if not launcher_link.is_open():
         return
-    from rdzv.loops import calls
-    from rdzv.rescue.points import driver
+    from rdzv.rescue.drivers.loop import calls
+    from rdzv.rescue.drivers.script_checkpoint import driver
 
     if calls.is_followed():
         _name_both_calls()
@@ -99,12 +99,14 @@ def rescue_point(path: str | os.PathLike[str], state: Any = None, /, **values: A
 
 @functools.cache
 def _name_both_calls() -> None:
-    launcher.log_on_rank_0("rdzv.rescue_point() does nothing inside rdzv.batches(), which rescues this loop. Remove it")
+    launcher_link.log_on_rank_0(
+        "rdzv.rescue_point() does nothing inside rdzv.batches(), which rescues this loop. Remove it"
+    )
 
 
 def _checkpoint_of(state: Any, values: dict[str, Any]) -> ScriptCheckpoint:
-    from rdzv.rescue.points.sharded import ShardedCheckpoint
-    from rdzv.rescue.points.whole import WholeCheckpoint
+    from rdzv.rescue.drivers.script_checkpoint.sharded import ShardedCheckpoint
+    from rdzv.rescue.drivers.script_checkpoint.whole import WholeCheckpoint
 
     kind = _sharded_kind(state) if values.keys() <= {"step"} else None
     return WholeCheckpoint(_format_of(state, values)) if kind is None else ShardedCheckpoint(kind(state))
@@ -113,14 +115,14 @@ def _checkpoint_of(state: Any, values: dict[str, Any]) -> ScriptCheckpoint:
 def init_process_group(stock: Callable[..., T], *args: Any, **named: Any) -> T:
     """Stands for torch's function; see rdzv.bare.hooks. It offers the state of a rescue point to the script."""
     result = stock(*args, **named)
-    if (stem := job.present().outbox) is not None and launcher.is_open():
-        from rdzv.rescue.points import outbox
+    if (stem := job.present().outbox) is not None and launcher_link.is_open():
+        from rdzv.rescue.drivers.script_checkpoint import outbox
 
         outbox.begin_round(Folder(stem))
-    if (stem := job.present().points) is not None and launcher.is_open():
+    if (stem := job.present().points) is not None and launcher_link.is_open():
         from rdzv.integrations import dcp
         from rdzv.integrations.accelerate import shards
-        from rdzv.rescue.points import offer
+        from rdzv.rescue.drivers.script_checkpoint import offer
 
         offer.make(Folder(stem), {it.NAME: it.serve for it in (dcp, shards)})
     return result
@@ -145,7 +147,7 @@ def _is_accelerator(state: object) -> bool:
 def _format_of(state: Any, values: dict[str, Any]) -> Format:
     """Raises TypeError."""
     from rdzv.integrations.accelerate.rescue import OfAccelerator
-    from rdzv.rescue.points.formats import Format, OfState
+    from rdzv.rescue.drivers.script_checkpoint.formats import Format, OfState
 
     if state is None and values:
         return Format(state, values)

@@ -16,8 +16,8 @@ from itertools import count
 
 import pytest
 
-from rdzv.rescue.shards import choice
-from rdzv.rescue.shards.label import Label, Name
+from rdzv.rescue.stores.slots import choice
+from rdzv.rescue.stores.slots.label import Label, Name
 from tests.sim.test_mutations import mutated
 from tests.slow import HUNT, SEED
 

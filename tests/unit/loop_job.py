@@ -13,13 +13,14 @@ import torch
 from torch.utils.data import DataLoader
 
 import rdzv
-from rdzv.loops import calls
 from rdzv.page.layout import BadNumbers, Word
-from rdzv.rescue import launcher, resuming, run, sentinel
+from rdzv.rescue import launcher_link, resuming, run
 from rdzv.rescue.check import records
-from rdzv.rescue.folder import Folder
-from rdzv.rescue.shards import pace, slots
-from rdzv.rescue.shards.files import Files
+from rdzv.rescue.drivers.loop import calls
+from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.guards import non_finite
+from rdzv.rescue.stores.slots import pace, slots
+from rdzv.rescue.stores.slots.files import Files
 from rendezvousd.common.memory_file import memory_file
 
 BATCHES = 6
@@ -110,7 +111,7 @@ class Job:
         monkeypatch.setattr(records, "of_this_worker", lambda: self.records)
 
     def restart(self):
-        if (holder := launcher._worker.holder) is not None:
+        if (holder := launcher_link._worker.holder) is not None:
             holder.close()
         for module, name, value in (
             (calls, "_inside", []),
@@ -143,7 +144,7 @@ class Job:
         """Run a script until it breaks, and rescue it."""
         with pytest.raises(Broken):  # as a module, or a test's `for` over rounds would count as one of the script
             exec("run(script)", {"run": run, "script": script})
-        if (holder := launcher._worker.holder) is not None:
+        if (holder := launcher_link._worker.holder) is not None:
             holder.arrive()
             holder.answer("hold")
             self.answer = self._messages()[-1]
@@ -157,7 +158,7 @@ class Job:
     def resume(self, run, breaks_at, make=Script, later=()):
         """Return the script of the last round, which has ended as one without --rescue. `later`: more breaks."""
         with self._monkeypatch.context() as patch:
-            patch.setattr(launcher, "is_open", lambda: False)
+            patch.setattr(launcher_link, "is_open", lambda: False)
             run(plain := make())
         wanted = plain.result()
         for it in (breaks_at, *later):
@@ -173,14 +174,14 @@ class Job:
 def gradients(monkeypatch):
     """The launcher has asked for the check of the gradients."""
     page = SimpleNamespace(words=defaultdict(int, {Word.BAD_NUMBERS: BadNumbers.RETRY}))
-    monkeypatch.setattr(sentinel, "mine", SimpleNamespace(page=lambda: page))
+    monkeypatch.setattr(non_finite, "mine", SimpleNamespace(page=lambda: page))
 
 
 @pytest.fixture
 def job(worker, monkeypatch, caplog):
     monkeypatch.chdir(worker.path.parent)
     monkeypatch.setattr(pace, "FREE_S", 60)  # each step is copied, also on a busy machine
-    monkeypatch.setattr(launcher, "end_worker", sys.exit)
+    monkeypatch.setattr(launcher_link, "end_worker", sys.exit)
     threads = torch.get_num_threads()
     torch.set_num_threads(1)  # beside other tests, more take ten times as long
     made = Job(worker.messages, monkeypatch, caplog)

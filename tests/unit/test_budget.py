@@ -7,8 +7,8 @@ import torch
 
 import rdzv
 from rdzv.observer import Watch, allowance
-from rdzv.rescue.budget import Budget
-from rdzv.rescue.costly_values import GRACE_S, SLOW_CAPTURES, CostlyValues
+from rdzv.rescue.budget.costly_values import GRACE_S, SLOW_CAPTURES, CostlyValues
+from rdzv.rescue.budget.meter import Budget
 from tests.unit.loop_job import job  # noqa: F401
 from tests.unit.test_rescue_worker import worker  # noqa: F401
 

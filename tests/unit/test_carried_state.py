@@ -25,9 +25,9 @@ import torch
 from omegaconf import OmegaConf
 
 import rdzv
-from rdzv.loops.place import Loaded, LoopPlace, is_later
 from rdzv.observer import codec, decoding, reach, statics, tables
 from rdzv.observer.variables import Variables
+from rdzv.rescue.drivers.loop.place import Loaded, LoopPlace, is_later
 from rdzv.rescue.sharing import divide
 from rdzv.state import values
 from rdzv.state.changes import checksums

@@ -21,7 +21,7 @@ from tqdm import tqdm
 
 import rdzv
 from rdzv.observer import results_codec
-from rdzv.rescue import launcher
+from rdzv.rescue import launcher_link
 from rdzv.worker import JOB_UID, RESCUE_JOB
 from tests.slow import mostly_slow, slow
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
@@ -310,7 +310,7 @@ def test_a_later_job_with_more_data_goes_on_and_never_drops_the_rescue(job, capl
     monkeypatch.setenv(JOB_UID, "second")
     monkeypatch.setenv(RESCUE_JOB, json.dumps({"adopted": ["first"]}))
     words = []
-    monkeypatch.setattr(launcher, "send", lambda word, *_, **__: words.append(word))
+    monkeypatch.setattr(launcher_link, "send", lambda word, *_, **__: words.append(word))
     run(second := Script(), 7)
     assert (second.trained[0], "resumes" in words) == (8, False)
     assert "the iterable of batches() (the top of its epoch has made another)" in caplog.text

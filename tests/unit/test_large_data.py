@@ -21,8 +21,9 @@ import rdzv
 from rdzv import stopping
 from rdzv.observer.contents import TableContent
 from rdzv.observer.tensor_watch import Idle, TensorWatch
-from rdzv.rescue import large_state, launcher
-from rdzv.rescue.shards import copier
+from rdzv.rescue import launcher_link
+from rdzv.rescue.capture import large_state
+from rdzv.rescue.stores.slots import copier
 from tests.slow import mostly_slow, slow
 from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
@@ -72,7 +73,7 @@ def test_a_survivor_finds_the_change_that_a_rescue_lacks(job, caplog, kind):
     if "(its first change was found too late)" not in caplog.text and not job.said("unfit"):  # its turn was in time
         found = second.result()
         job.restart()
-        with mock.patch.object(launcher, "is_open", bool):
+        with mock.patch.object(launcher_link, "is_open", bool):
             run(plain := Script())
         assert found == plain.result()
 

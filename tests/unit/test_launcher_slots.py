@@ -9,10 +9,10 @@ import pytest
 
 from rdzv.node.launcher import delivery
 from rdzv.node.launcher.slots import Slots
-from rdzv.rescue.shards import leaving, memory
-from rdzv.rescue.shards.files import Files
-from rdzv.rescue.shards.label import Label, Name
-from rdzv.rescue.shards.slots import Slot
+from rdzv.rescue.stores.slots import leaving, memory
+from rdzv.rescue.stores.slots.files import Files
+from rdzv.rescue.stores.slots.label import Label, Name
+from rdzv.rescue.stores.slots.slots import Slot
 
 SIZE = 1 << 20
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, Subset
 
-from rdzv.rescue import launcher
+from rdzv.rescue import launcher_link
 from tests.unit.data_sets import end_loader_processes
 from tests.unit.loop_job import Broken, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
@@ -217,14 +217,14 @@ def train(make, breaks_at=None, *, every=1, workers=0, variant="", more=(), **op
 
 @pytest.fixture(autouse=True)
 def _broken_is_of_a_peer(monkeypatch):
-    monkeypatch.setattr("rdzv.rescue.replay.is_secondary", lambda error: isinstance(error, Broken))
+    monkeypatch.setattr("rdzv.rescue.drivers.trainer.run.is_secondary", lambda error: isinstance(error, Broken))
 
 
 @pytest.fixture
 def resumes_exactly(job, monkeypatch, caplog):
     def check(kind, steps=(2, 6, 9, 12, 14), **named):
         with monkeypatch.context() as patch:
-            patch.setattr(launcher, "is_open", lambda: False)
+            patch.setattr(launcher_link, "is_open", lambda: False)
             wanted = train(MAKERS[kind], **named)
         for step in steps:
             job.fail(lambda at: train(MAKERS[kind], at, **named), step)

@@ -9,13 +9,14 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from rdzv.rescue import layer_hooks, numbers, sharing
-from rdzv.rescue.shards import image
-from rdzv.rescue.shards.copier import Copier
-from rdzv.rescue.shards.parts import ShardTensors
-from rdzv.rescue.shards.samples import Views
+from rdzv.rescue import sharing
+from rdzv.rescue.capture import layer_hooks
+from rdzv.rescue.stores.slots import image
+from rdzv.rescue.stores.slots.copier import Copier
+from rdzv.rescue.stores.slots.parts import ShardTensors
+from rdzv.rescue.stores.slots.samples import Views
 from rdzv.rescue.tensor_keys import MOMENT, WEIGHT
-from rdzv.state import changes, shards
+from rdzv.state import changes, finite, shards
 from rdzv.state.exchange import Exchange
 
 
@@ -100,12 +101,12 @@ def test_a_copy_has_the_samples_of_its_source_with_any_strides():
 def test_gradients_that_are_alike_take_no_call_for_each():
     found = [torch.ones(3) for _ in range(500)] + [torch.ones(0)]
     with counted() as calls:
-        assert numbers.Norms(found).is_finite()
+        assert finite.Norms(found).is_finite()
     assert len(calls) < 200
     found.append(torch.full([8], torch.nan)[4:])
-    assert not numbers.Norms(found).is_finite()
+    assert not finite.Norms(found).is_finite()
     found[-1].untyped_storage().resize_(0)
-    assert numbers.Norms(found).is_finite()
+    assert finite.Norms(found).is_finite()
 
 
 def test_checksums_in_a_batch_are_those_of_release_0_6(monkeypatch):

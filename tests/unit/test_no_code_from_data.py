@@ -30,7 +30,7 @@ ALLOWED = {
     ("client/rdzv/rescue/rehearsal/recorder.py", "pickle"),
     ("client/rdzv/node/launcher/rehearsal/node.py", "pickle"),
     # Only for its exception. A rescue is read with weights_only=True.
-    ("client/rdzv/rescue/reading.py", "pickle"),
+    ("client/rdzv/rescue/files/reading.py", "pickle"),
     # state.restore() loads the file that the script names, with the same values. Its documentation says so.
     ("client/rdzv/inprocess/saving.py", "pickle"),
     # Checkpoints are read with an unpickler that replaces every class and function with one that does nothing.

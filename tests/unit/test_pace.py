@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from rdzv.rescue.shards import pace
+from rdzv.rescue.stores.slots import pace
 
 
 def run(pacer, steps, *, step_s, costs_s, copy_s, noise_s=0.0):

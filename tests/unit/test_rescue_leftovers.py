@@ -11,8 +11,9 @@ import pytest
 
 from rdzv import worker
 from rdzv.node.launcher import leftovers
-from rdzv.rescue import deletion, job
-from rdzv.rescue.folder import Folder
+from rdzv.rescue import job
+from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.identity import deletion
 
 
 @pytest.fixture

@@ -16,9 +16,9 @@ from torch.utils.data import DataLoader
 
 import rdzv
 from rdzv import reporting
-from rdzv.loops.place import LoopPlace
-from rdzv.rescue import launcher
-from rdzv.rescue.evaluations import Evaluations
+from rdzv.rescue import launcher_link
+from rdzv.rescue.drivers.evaluations import Evaluations
+from rdzv.rescue.drivers.loop.place import LoopPlace
 from tests.slow import slow
 from tests.unit.loop_job import BATCHES, Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
@@ -654,7 +654,7 @@ def test_a_script_without_epochs_that_loads_its_checkpoint_gets_no_earlier_epoch
         return script.result()
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(launcher, "is_open", lambda: False)
+        patch.setattr(launcher_link, "is_open", lambda: False)
         wanted = run(Script())
     job.fail(run, Script(breaks_at))
     assert run(Script()) == wanted

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from rdzv import worker
-from rdzv.rescue import places, room
-from rdzv.rescue.folder import Folder
+from rdzv.rescue.files import places, room
+from rdzv.rescue.files.folder import Folder
 from rdzv.state.exchange import Exchange
 from tests import needs
 

@@ -16,12 +16,13 @@ import torch
 
 import rdzv
 from rdzv.bare.wire import RESCUE_SOCKET, Channel
-from rdzv.rescue import first_update, launcher, reading, resuming, run
+from rdzv.rescue import first_update, launcher_link, resuming, run
 from rdzv.rescue.adapter import Description
-from rdzv.rescue.folder import Folder
-from rdzv.rescue.points import driver
-from rdzv.rescue.replay import TrainerRun
-from rdzv.rescue.stores import at_failure
+from rdzv.rescue.drivers.script_checkpoint import driver
+from rdzv.rescue.drivers.trainer.run import TrainerRun
+from rdzv.rescue.files import reading
+from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.stores.survivor import store
 from rdzv.state import exchange
 from rdzv.state.errors import Refused
 from rdzv.state.tensors import SMALL, is_finite
@@ -64,8 +65,8 @@ class Worker:
 
     def ask(self, what):
         """Return the last message after `hold` or `write`."""
-        launcher._worker.holder.arrive()
-        launcher._worker.holder.answer(what)
+        launcher_link._worker.holder.arrive()
+        launcher_link._worker.holder.answer(what)
         return self.messages()[-1]
 
     def messages(self):
@@ -81,7 +82,7 @@ def worker(tmp_path, monkeypatch):
     monkeypatch.setenv(RESCUE_SOCKET, f"{theirs.fileno()}:{os.fstat(theirs.fileno()).st_ino}:{os.getpid()}")
     for name, value in {"RENDEZVOUSD_JOB_UID": "job", "RENDEZVOUSD_ROUND_UID": "round", "WORLD_SIZE": "1"}.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr(launcher, "_worker", launcher._Worker())
+    monkeypatch.setattr(launcher_link, "_worker", launcher_link._Worker())
     monkeypatch.setattr(run, "before_next", [])
     monkeypatch.setattr(resuming, "_used", [])
     monkeypatch.setattr(resuming, "_trained", [])
@@ -93,7 +94,7 @@ def worker(tmp_path, monkeypatch):
     for thread in threading._enumerate():
         if thread.name == "rdzv-rescue":
             thread.join()
-    launcher._worker.link and launcher._worker.link.close()
+    launcher_link._worker.link and launcher_link._worker.link.close()
     theirs.close()
 
 
@@ -238,7 +239,7 @@ def test_a_failed_rescue_says_why_and_leaves_the_earlier_checkpoint(worker, monk
 
 
 def test_a_rescue_is_skipped_if_repeating_is_quicker(worker, monkeypatch):
-    monkeypatch.setattr(at_failure, "BYTES_A_S", 1.0)
+    monkeypatch.setattr(store, "BYTES_A_S", 1.0)
     worker.train(2)
     assert "repeating the steps is quicker" in worker.ask("hold")[2]
 
@@ -525,8 +526,8 @@ def test_a_folder_with_other_files_is_never_replaced(worker, request, kind):
 
 def test_a_trainer_of_only_some_workers_is_left_alone(worker, monkeypatch, caplog):
     monkeypatch.setenv("WORLD_SIZE", "2")
-    assert (launcher.has_all_workers(2), caplog.text) == (True, "")
-    assert not launcher.has_all_workers(1)
+    assert (launcher_link.has_all_workers(2), caplog.text) == (True, "")
+    assert not launcher_link.has_all_workers(1)
     assert "it has 1 of the job's 2 workers" in caplog.text
 
 

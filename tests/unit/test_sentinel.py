@@ -17,11 +17,12 @@ import torch
 
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
-from rdzv.rescue import divergence, last_weights, launcher, numbers, replicas, sentinel, speed_probe
-from rdzv.rescue.late_checks import LateChecks
-from rdzv.rescue.sentinel import Guarded, Sentinel
+from rdzv.rescue import launcher_link
+from rdzv.rescue.guards import divergence, last_weights, non_finite, replicas, speed_probe
+from rdzv.rescue.guards.late_checks import LateChecks
+from rdzv.rescue.guards.non_finite import Guarded, Sentinel
 from rdzv.rescue.tensor_keys import WEIGHT
-from rdzv.state import tensors
+from rdzv.state import finite, tensors
 from rdzv.state.changes import checksums
 from rdzv.state.guard import StepGuard
 
@@ -51,7 +52,7 @@ def guarded(monkeypatch):
         it = SimpleNamespace(step=1, sent=[], words=defaultdict(int, {Word.BAD_NUMBERS: mode}))
         monkeypatch.setenv("WORLD_SIZE", "2")
         monkeypatch.setattr(mine, "page", lambda: it)
-        monkeypatch.setattr(launcher, "report", lambda word, _="", **fields: it.sent.append((word, fields)))
+        monkeypatch.setattr(launcher_link, "report", lambda word, _="", **fields: it.sent.append((word, fields)))
         it.model = torch.nn.Sequential(*(torch.nn.Linear(2, 2) for _ in range(3)))
         it.optimizer = kind(it.model.parameters(), 0.01, **options)
         it.loss = lambda factor=1.0: it.model(torch.ones(2)).sum() * factor
@@ -159,7 +160,7 @@ def test_checksums_come_early_and_at_intervals_and_the_probe_draws_nothing(guard
 
 def spoil(it, monkeypatch):
     """Make the retried update, whose gradients are not finite again."""
-    monkeypatch.setattr(sentinel, "_halt", Mock(side_effect=Halted))
+    monkeypatch.setattr(non_finite, "_halt", Mock(side_effect=Halted))
     train(it, 2)
     good = {name: weight.clone() for name, weight in it.model.state_dict().items()}
     it.words |= {Word.REFUSED: it.step, Word.IS_RETRY: 1}
@@ -187,7 +188,7 @@ def test_own_cure_a_script_that_goes_on_with_a_nan_halts_and_keeps_its_files(gua
     spoil(it := guarded(), monkeypatch)
     with pytest.raises(Halted):
         GOES_ON[how](it, path)
-    assert sentinel._halt.call_args.args[1] == 3
+    assert non_finite._halt.call_args.args[1] == 3
     assert (path.read_text(), os.listdir(tmp_path)) == ("good", ["checkpoint"])
 
 
@@ -201,7 +202,7 @@ def test_own_cure_a_script_may_roll_back_again_and_again(guarded, monkeypatch, t
         last_weights.check_all()
         it.loss(math.nan).backward()
         train(it, 1)
-    assert not sentinel._halt.called
+    assert not non_finite._halt.called
 
 
 @pytest.mark.parametrize("is_last", [False, True])
@@ -216,7 +217,7 @@ def test_own_cure_a_trial_of_a_sweep_may_diverge(guarded, monkeypatch, tmp_path,
         train(other := guarded(), 1)
         torch.save(other.model.state_dict(), tmp_path / "best")
     last_weights.check_all()
-    assert not sentinel._halt.called
+    assert not non_finite._halt.called
 
 
 def test_only_the_retried_step_shows_that_a_retry_has_passed(guarded):
@@ -240,16 +241,16 @@ def test_a_scaler_that_skips_all_updates_is_named(guarded, bad, alerts):
 
 
 def test_odd_tensors_are_read():
-    finite = [torch.full((9,), 6e4, dtype=torch.float16), torch.eye(2).to_sparse(), torch.ones(0), torch.ones(9)[::2]]
-    assert numbers.are_finite(finite)
-    assert not numbers.are_finite([*finite, (torch.eye(2) / 0).to_sparse()])
+    good = [torch.full((9,), 6e4, dtype=torch.float16), torch.eye(2).to_sparse(), torch.ones(0), torch.ones(9)[::2]]
+    assert finite.are_finite(good)
+    assert not finite.are_finite([*good, (torch.eye(2) / 0).to_sparse()])
 
 
 @pytest.mark.parametrize(("value", "kinds"), [(1.0, []), (math.nan, ["weights"])])
 @pytest.mark.parametrize("is_freed", [False, True])
 def test_the_last_weights_are_checked_once(value, kinds, is_freed, monkeypatch):
     optimizer, found = torch.optim.SGD([torch.full((2,), value, requires_grad=True)], 0.1), []
-    monkeypatch.setattr(last_weights.launcher, "alert", lambda kind, _: found.append(kind))
+    monkeypatch.setattr(last_weights.launcher_link, "alert", lambda kind, _: found.append(kind))
     last_weights.follow(optimizer)
     assert optimizer.state_dict()
     if not is_freed:
@@ -265,7 +266,7 @@ def voting(monkeypatch, mode=BadNumbers.RETRY, *, is_written=False):
     """Return a vote, its one weight, and the texts of its alerts."""
     monkeypatch.setattr(mine, "page", lambda: SimpleNamespace(words={Word.BAD_NUMBERS: mode, Word.IS_RETRY: 1}))
     vote, weight, texts = replicas.ReplicaVote(), torch.ones(2), []
-    monkeypatch.setattr(launcher, "alert", lambda _, text: texts.append(text))
+    monkeypatch.setattr(launcher_link, "alert", lambda _, text: texts.append(text))
     for _ in range(2):
         vote.writes.before_update("optimizer")
         vote.writes.after_update("optimizer", [weight.add_(1)])
@@ -304,8 +305,8 @@ def test_only_a_minority_in_a_weight_of_ddp_is_outvoted(monkeypatch, history, ho
 @pytest.mark.parametrize(("value", "is_sound"), [(-math.inf, True), (math.inf, True), (math.nan, False)])
 def test_a_mask_in_the_weights_is_no_bad_number(value, is_sound):
     weight = torch.tensor([1.0, -math.inf, value])
-    assert tensors.is_finite(weight) == numbers.are_finite([weight], may_mask=True) == is_sound
-    assert not numbers.are_finite([weight])
+    assert tensors.is_finite(weight) == finite.are_finite([weight], may_mask=True) == is_sound
+    assert not finite.are_finite([weight])
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,8 @@ from rdzv.checkpoints import placeholder
 from rdzv.integrations.accelerate.shards import OfShardedAccelerator
 from rdzv.integrations.dcp import OfDcp
 from rdzv.node.launcher.rescues import Rescues
-from rdzv.rescue.folder import Folder
-from rdzv.rescue.points import offer
+from rdzv.rescue.drivers.script_checkpoint import offer
+from rdzv.rescue.files.folder import Folder
 from rdzv.state import generators
 from tests.unit.test_trainings import options
 

@@ -16,13 +16,25 @@ import torch
 
 from rdzv import worker
 from rdzv.node.launcher.slots import Slots
-from rdzv.rescue import room
-from rdzv.rescue.folder import Folder
-from rdzv.rescue.shards import copier, finding, generations, image, keeper, label, memory, pace, pressure, slots, writes
-from rdzv.rescue.shards.choice import Generations
-from rdzv.rescue.shards.files import Files
-from rdzv.rescue.shards.keeper import SlotKeeper, Start
-from rdzv.rescue.shards.parts import ShardTensors
+from rdzv.rescue.files import room
+from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.stores.slots import (
+    copier,
+    finding,
+    generations,
+    image,
+    keeper,
+    label,
+    memory,
+    pace,
+    pressure,
+    slots,
+    writes,
+)
+from rdzv.rescue.stores.slots.choice import Generations
+from rdzv.rescue.stores.slots.files import Files
+from rdzv.rescue.stores.slots.keeper import SlotKeeper, Start
+from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.state.errors import NoRoom, Refused
 from rdzv.state.exchange import Exchange
 from tests.e2e.harness import until

@@ -11,7 +11,7 @@ from rdzv import reporting, stopping
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.page import mine
 from rdzv.page.layout import PATH
-from rdzv.rescue import launcher
+from rdzv.rescue import launcher_link
 from tests.unit.loop_job import BATCHES, Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import Worker, worker  # noqa: F401  a fixture
 
@@ -77,7 +77,7 @@ def test_each_batch_of_a_pass_without_updates_is_progress(job, read):
 def test_no_drain_waits_for_a_refused_rescue_point(read, worker):
     worker.train(3)
     assert read().calls
-    launcher._worker.holder.give_up("for a reason")
+    launcher_link._worker.holder.give_up("for a reason")
     worker.train(2)
     assert (read().calls, read().step) == (0, 5)
 

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from rdzv.layer_attributes import Attributes
-from rdzv.rescue import reading
+from rdzv.rescue.files import reading
 from rdzv.state import plain
 from rdzv.state.changes import Probe
 from rdzv.state.errors import Refused

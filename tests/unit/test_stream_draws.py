@@ -7,7 +7,7 @@ import torch
 from torch.utils.data import IterableDataset
 
 from rdzv.rescue.data.draws import Draws
-from rdzv.rescue.folder import Folder
+from rdzv.rescue.files.folder import Folder
 from rdzv.state import generators
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from rdzv.loops import calls
-from rdzv.rescue import torn_saves
+from rdzv.rescue.drivers.loop import calls
+from rdzv.rescue.files import torn_saves
 from rdzv.worker import ROUND_UID
 from tests.unit.loop_job import Broken, Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture

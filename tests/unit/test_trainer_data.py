@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler, Subset
 
 from rdzv import stopping
 from rdzv.observer.data_state import DataState
-from rdzv.rescue import launcher
+from rdzv.rescue import launcher_link
 from rdzv.rescue.data.trainer_data import SAMPLERS
 from tests.unit.data_sets import CACHES, CARRIED, KINDS, LEFT_OUT, ROWS, Curriculum, end_loader_processes, stacked
 from tests.unit.loop_job import Broken, job  # noqa: F401  a fixture
@@ -235,7 +235,7 @@ class Script:
 
 @pytest.fixture(params=["transformers", "lightning"])
 def framework(request, monkeypatch):
-    monkeypatch.setattr("rdzv.rescue.replay.is_secondary", lambda error: isinstance(error, Broken))
+    monkeypatch.setattr("rdzv.rescue.drivers.trainer.run.is_secondary", lambda error: isinstance(error, Broken))
     return request.param
 
 
@@ -245,7 +245,7 @@ def lines(caplog):
 
 def resumes_exactly(job, monkeypatch, caplog, framework, *more, steps=(9, 15), **named):
     with monkeypatch.context() as patch:
-        patch.setattr(launcher, "is_open", lambda: False)
+        patch.setattr(launcher_link, "is_open", lambda: False)
         wanted = Script(*more, **named).train(framework)
     for step in steps:
         job.fail(lambda it: it.train(framework), Script(*more, **named, breaks_at=step))
@@ -323,7 +323,7 @@ def test_a_stop_waits_for_a_step_that_is_not_in_doubt(job, monkeypatch, caplog, 
             return stopping._state.stopped
 
         patch.setattr(f"rdzv.integrations.{framework}.should_stop", should_stop)
-        patch.setattr("rdzv.rescue.doubts.Doubts.look_once_more", lambda _: len(steps) == 4)
+        patch.setattr("rdzv.rescue.check.stale_steps.Doubts.look_once_more", lambda _: len(steps) == 4)
         with pytest.raises(SystemExit):
             Script("opened", 0).train(framework)
     job.restart()

@@ -19,7 +19,7 @@ from rdzv.node.cli.options import UsageError, parse
 from rdzv.node.connection import convert as of_node
 from rdzv.node.launcher.lineage_file import LineageFile
 from rdzv.node.launcher.rescues import Rescues
-from rdzv.rescue.folder import Folder
+from rdzv.rescue.files.folder import Folder
 from rendezvousd.common.model import SPAWN, Outcome
 from rendezvousd.common.trainings import BYTES_MAX, COUNT_MAX, remember
 from rendezvousd.core.rules import trainings

@@ -13,7 +13,7 @@ from rdzv.integrations.private_names import PrivateNames
 from rdzv.node.agent import hardware
 from rdzv.node.cli import devices
 from rdzv.node.launcher.health.checks import HealthChecks
-from rdzv.rescue import launcher
+from rdzv.rescue import launcher_link
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -28,7 +28,7 @@ def test_a_version_is_refused_only_for_a_missing_name(worker, caplog, version, l
 
 
 def test_a_trainer_that_has_moved_is_named_at_its_first_update(worker, caplog):
-    module = {"__package__": "torchtitan.moved", "update": launcher.note_optimizer_step}
+    module = {"__package__": "torchtitan.moved", "update": launcher_link.note_optimizer_step}
     exec("class Trainer:\n def train(self): update(None)\nTrainer().train()", module)
     assert "the hook for the trainer of torchtitan" in caplog.text
 

@@ -22,11 +22,12 @@ from torch.distributed.checkpoint.planner import LoadItemType
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.integrations.private_names import wrap_method
-from rdzv.rescue import fingerprints, reading
-from rdzv.rescue.points.continuation import PointCounters, position_in
-from rdzv.rescue.points.offer import Offer, packed, unpacked
-from rdzv.rescue.shards.finding import POLL_S, Resumed
-from rdzv.rescue.shards.parts import ShardTensors
+from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters, position_in
+from rdzv.rescue.drivers.script_checkpoint.offer import Offer, packed, unpacked
+from rdzv.rescue.files import reading
+from rdzv.rescue.identity import fingerprints
+from rdzv.rescue.stores.slots.finding import POLL_S, Resumed
+from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.tensor_keys import WEIGHT
 from rdzv.state import exchange, shards, tensors
 from rdzv.state.errors import Refused
@@ -86,7 +87,7 @@ def _is_large(value: object) -> bool:
 
 
 class OfDcp:
-    """A `ShardedFormat` of rdzv.rescue.points.sharded."""
+    """A `ShardedFormat` of rdzv.rescue.drivers.script_checkpoint.sharded."""
 
     name = NAME
     files = r"__\d+(_\d+\.distcp|\.metadata(\.tmp)?)"

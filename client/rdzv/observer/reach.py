@@ -174,7 +174,9 @@ def is_iterator(value: object) -> bool:
     if not hasattr(kind, "__next__") or issubclass(kind, Positioned | io.IOBase):
         return False
     if isinstance(value, types.GeneratorType):  # not one that has ended, or that runs the loop itself
-        is_ours = value.gi_frame is None or value.gi_frame.f_globals.get("__name__", "").startswith("rdzv.loops")
+        is_ours = value.gi_frame is None or value.gi_frame.f_globals.get("__name__", "").startswith(
+            "rdzv.rescue.drivers.loop"
+        )
         return not (is_ours or value.gi_running)
     return kind.__module__.partition(".")[0] in ("builtins", "torchdata", *FOREIGN)
 

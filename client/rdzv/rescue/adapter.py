@@ -14,7 +14,7 @@ from rdzv.state.declared import State
 
 @dataclass(frozen=True, kw_only=True)
 class Description:
-    """What is known of a training before it begins. rdzv.rescue.recognition explains the fingerprints."""
+    """What is known of a training before it begins. rdzv.rescue.identity.recognition explains the fingerprints."""
 
     model: Module
     output: str  # the folder of its checkpoints

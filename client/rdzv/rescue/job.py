@@ -14,7 +14,7 @@ from typing import Any
 from rdzv import worker
 
 POINTS = "points-"  # begins the name of the stem of a sharded loop with `rdzv.rescue_point()`
-OUTBOX = f"{POINTS}outbox-"  # the same for rdzv.rescue.points.outbox
+OUTBOX = f"{POINTS}outbox-"  # the same for rdzv.rescue.drivers.script_checkpoint.outbox
 
 
 @dataclass(frozen=True, kw_only=True)

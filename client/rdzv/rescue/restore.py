@@ -23,11 +23,12 @@ import torch.distributed as dist
 from torch import Tensor
 
 from rdzv.observer import GraphPart, LeftOut, Positioned, Restoring, attached, spelled, unpacked
-from rdzv.rescue import job, reading, sharing
-from rdzv.rescue.shards import image
-from rdzv.rescue.shards.finding import Resumed
+from rdzv.rescue import job, sharing
+from rdzv.rescue.capture.training_state import TrainingState
+from rdzv.rescue.files import reading
+from rdzv.rescue.stores.slots import image
+from rdzv.rescue.stores.slots.finding import Resumed
 from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
-from rdzv.rescue.training_state import TrainingState
 from rdzv.state import exchange, fsdp, generators, tensors, values
 from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
@@ -67,7 +68,7 @@ class SavedStep:
 
     @property
     def is_released(self) -> bool:
-        """Whether it has a format of rdzv.rescue.released."""
+        """Whether it has a format of rdzv.rescue.formats.v05_restore."""
         return "modules" in self.fields
 
     @property

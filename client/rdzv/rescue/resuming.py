@@ -1,6 +1,6 @@
 """Find what a trainer could resume from, and let all ranks agree on it.
 
-rdzv.rescue.recognition decides which training this is, and rdzv.rescue.choice which of its states it gets. Rank 0
+identity/recognition.py decides which training this is, and identity/choice.py which of its states it gets. Rank 0
 collects the facts for both, because a file server may show others an older state.
 """
 
@@ -17,14 +17,16 @@ from typing import Any
 
 from rdzv.checkpoints import latest, layouts
 from rdzv.checkpoints.files import Incomplete
-from rdzv.rescue import choice, deletion, job, launcher, places, privacy, reading, recognition
-from rdzv.rescue.choice import Asked, Saved
-from rdzv.rescue.doubts import take_doubt
-from rdzv.rescue.folder import HIDDEN, Folder, stamp_of
-from rdzv.rescue.recognition import Identity, Known, Match
-from rdzv.rescue.record import checkpoints_in
-from rdzv.rescue.shards.files import ASIDE
-from rdzv.rescue.shards.finding import Resumed, Search
+from rdzv.rescue import job, launcher_link
+from rdzv.rescue.check.stale_steps import take_doubt
+from rdzv.rescue.files import places, privacy, reading
+from rdzv.rescue.files.folder import HIDDEN, Folder, stamp_of
+from rdzv.rescue.identity import choice, deletion, recognition
+from rdzv.rescue.identity.choice import Asked, Saved
+from rdzv.rescue.identity.recognition import Identity, Known, Match
+from rdzv.rescue.identity.record import checkpoints_in
+from rdzv.rescue.stores.slots.files import ASIDE
+from rdzv.rescue.stores.slots.finding import Resumed, Search
 from rdzv.state import exchange
 from rdzv.state.errors import reason
 from rdzv.state.exchange import Exchange
@@ -91,7 +93,7 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
             folder = places.agree_on_own_disks(ranks, stems)
     if folder is None:
         return Chosen(folder=None, checkpoint=request.path)
-    launcher.send("uses", 1, str(folder.stem))  # see `TrainingUsed.is_read_next`
+    launcher_link.send("uses", 1, str(folder.stem))  # see `TrainingUsed.is_read_next`
     search = Search(str(folder.stem), ranks, is_local=is_local, were_dropped=were_dropped) if has_shards else None
     snapshot = None if search is None else search.newest
     chosen: Chosen = ranks.values(found and _decide(folder, request, found, launchers, snapshot))[0]
@@ -136,7 +138,7 @@ def _is_deleted(stem: Path, fields: dict[str, Any], identity: Identity) -> bool:
         with suppress(OSError):
             Folder(stem).write(**fields)
         if Folder(stem).state_bytes():
-            launcher.log_on_rank_0(
+            launcher_link.log_on_rank_0(
                 f"{identity.output} was deleted or has lost its checkpoints, so its earlier rescue is not used; "
                 f"--rescue-from={stem} would use it"
             )
@@ -197,7 +199,7 @@ def _decide(
     fields |= {"births": deletion.births([folder.stem.parent, request.home, request.output])}
     old.pop("is_deleted", None)
     if old.pop("is_refused", False):
-        launcher.send("not resumed", text="--rescue could not save this training, as the last round has printed")
+        launcher_link.send("not resumed", text="--rescue could not save this training, as the last round has printed")
     fields |= {"has_shards": True} if "has_shards" in old else {}
     with suppress(OSError):
         has_ended = chosen is not None and chosen.is_final
@@ -214,7 +216,7 @@ def _decide(
 def unfit(stem: Path, why: str, *, is_own: bool) -> RuntimeError:
     """Return the error of a worker that cannot go on from a rescue. `is_own`: the launchers then set that aside."""
     if is_own:
-        launcher.send("unfit", text=why)
+        launcher_link.send("unfit", text=why)
     advice = "The next round goes on without it" if is_own else "Remove it to go on without it"
     return RuntimeError(f"rdzv: cannot resume from {stem}: {why}. {advice}")
 
@@ -225,7 +227,7 @@ def _take_unfit(folder: Folder, step: int | None) -> bool:
         is_unfit = folder.file(".unfit").read_text() == f"{job.present().uid} {step}"
         folder.file(".unfit").unlink()
         if is_unfit:
-            launcher.not_resumed(f"the rescue of step {step} did not fit in the last round, so it is not used")
+            launcher_link.not_resumed(f"the rescue of step {step} did not fit in the last round, so it is not used")
             folder.drop()
         return is_unfit
     return False
@@ -242,29 +244,33 @@ def _explain(
     match, does = found.match, f"has chosen {request.path}" if request.path else "starts afresh"
     if not match.is_same and match.known is not None and (match.known.is_of_this_job or match.known.has_rescue):
         why = match.difference or "it is of another job, or of another part of the script"
-        launcher.not_resumed(f"this is another training than that of {match.known.name}.json: {why}. The script {does}")
+        launcher_link.not_resumed(
+            f"this is another training than that of {match.known.name}.json: {why}. The script {does}"
+        )
     if not saved and found.fields.get("job") in job.present().adopted:
-        launcher.not_resumed(f"the job of --rescue-from has left no usable rescue, so the script {does}")
+        launcher_link.not_resumed(f"the job of --rescue-from has left no usable rescue, so the script {does}")
     if match.is_own and found.fields.get("has_ended") and not (chosen and chosen.is_final):
-        launcher.not_resumed("this training had ended, but its end is not saved, so steps of it are repeated")
+        launcher_link.not_resumed("this training had ended, but its end is not saved, so steps of it are repeated")
     if (unused := choice.unused(asked, saved)) is not None:
         edited = f"{match.difference}, and " if match.difference else ""
         rescue = f"the rescue of step {unused.step} in {unused.path}"
-        launcher.not_resumed(f"{edited}the script {does}, so {rescue} is not used; {request.advice}")
+        launcher_link.not_resumed(f"{edited}the script {does}, so {rescue} is not used; {request.advice}")
         if unused.is_of_this_job and snapshot is None:  # it has gone back on purpose, and those steps are void
             Path(unused.path).unlink(missing_ok=True)
     if (bad := choice.not_finite(asked, saved, chosen)) is not None:
         is_asked = chosen is None and bad.path == asked.path
-        launcher.not_resumed(f"the weights in {bad.path} are not finite" + ", and the script has chosen it" * is_asked)
+        launcher_link.not_resumed(
+            f"the weights in {bad.path} are not finite" + ", and the script has chosen it" * is_asked
+        )
     if chosen is not None and not chosen.is_rescue:
-        launcher.log_on_rank_0(
+        launcher_link.log_on_rank_0(
             f"resuming from {chosen.path}, the last {'finite ' * bool(bad)}checkpoint of this training"
         )
     elif chosen is not None:
         end = ", at which this training had ended" * chosen.is_final
         differs = f". The rescue's values count where the script's differ: {match.difference}" * bool(match.difference)
         kind, source = ("rescue", "") if snapshot is None else ("snapshot", f" {snapshot.source}")
-        launcher.log_on_rank_0(f"resuming from the {kind} of step {chosen.step}{source}{end}{differs}")
+        launcher_link.log_on_rank_0(f"resuming from the {kind} of step {chosen.step}{source}{end}{differs}")
 
 
 def _asked(request: Request, *, is_needed: bool) -> Asked:
@@ -320,7 +326,7 @@ def _rescue(folder: Folder, owner: str) -> list[Saved]:
     except (FileNotFoundError, NotADirectoryError):
         return []
     except Exception as error:  # noqa: BLE001  a damaged archive raises many kinds
-        launcher.not_resumed(f"cannot read the rescue {path}, so it is not used: {reason(error)}")
+        launcher_link.not_resumed(f"cannot read the rescue {path}, so it is not used: {reason(error)}")
         return []
     known = {"is_of_this_job": is_own, "is_final": is_final, "place": saved.get("place", "")}
     return [Saved(path=str(path), step=step, written_ns=written_ns, is_rescue=True, **known)]
@@ -329,7 +335,9 @@ def _rescue(folder: Folder, owner: str) -> list[Saved]:
 def _snapshot(found: Resumed, owner: str, fields: dict[str, Any]) -> list[Saved]:
     saved, (loaded, written_ns) = found.saved, fields.get("loaded") or ("", 0)
     if saved["is_final"] and loaded and written_ns_of(loaded) != written_ns:
-        launcher.not_resumed(f"this training had ended with the weights in {loaded}, which have been replaced since")
+        launcher_link.not_resumed(
+            f"this training had ended with the weights in {loaded}, which have been replaced since"
+        )
         return []
     is_final = saved["is_final"] or fields.get("last_point", sys.maxsize) <= saved["step"]
     known = {"is_of_this_job": saved["job"] == owner, "is_final": is_final, "place": saved["place"]}
@@ -343,6 +351,6 @@ def _is_whole(folder: Folder) -> bool:
         try:
             reading.verify(path)
         except Exception as error:  # noqa: BLE001  as above
-            launcher.not_resumed(f"cannot read the rescue {path}, so it is not used: {reason(error)}")
+            launcher_link.not_resumed(f"cannot read the rescue {path}, so it is not used: {reason(error)}")
             return False
     return True

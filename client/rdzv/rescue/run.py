@@ -1,7 +1,6 @@
 """One training under `--rescue`: what it resumes from, which store keeps its steps, and what a saved step has.
 
-A subclass decides at which moment of a step the state is read: rdzv.rescue.replay for trainers, and rdzv.loops.points
-for hand-written loops.
+A driver has a subclass, which decides at which moment of a step the state is read.
 """
 
 from __future__ import annotations
@@ -19,31 +18,34 @@ from rdzv import reporting, stopping, worker
 from rdzv.observer import GraphPart, LeftOut, spelled
 from rdzv.page import sigterm
 from rdzv.page.layout import RESCUE
-from rdzv.rescue import budget, fingerprints, job, launcher, reading, rehearsal, resuming, room, sharing, unshared
+from rdzv.rescue import job, launcher_link, rehearsal, resuming, sharing
 from rdzv.rescue.adapter import Adapter
+from rdzv.rescue.budget import meter
+from rdzv.rescue.budget.costly_values import CostlyValues
+from rdzv.rescue.capture.training_state import TrainingState
 from rdzv.rescue.check import left_out, records
+from rdzv.rescue.check.stale_steps import LAST_LOOK_S, Doubts
 from rdzv.rescue.check.steps import StepCheck
-from rdzv.rescue.costly_values import CostlyValues
-from rdzv.rescue.data.iterators import Iterators
 from rdzv.rescue.data.processes import ProcessStates
-from rdzv.rescue.doubts import LAST_LOOK_S, Doubts
-from rdzv.rescue.folder import HIDDEN, NO_PLACE, Folder
-from rdzv.rescue.gpu import Gpu
-from rdzv.rescue.recognition import SHARDED, Identity
-from rdzv.rescue.record import Record
-from rdzv.rescue.replicas import ReplicaVote
+from rdzv.rescue.data.script_iterators import Iterators
+from rdzv.rescue.files import reading, room, unshared
+from rdzv.rescue.files.folder import HIDDEN, NO_PLACE, Folder
+from rdzv.rescue.files.writer import Contents
+from rdzv.rescue.guards.non_finite import Guarded, Sentinel
+from rdzv.rescue.guards.replicas import ReplicaVote
+from rdzv.rescue.identity import fingerprints
+from rdzv.rescue.identity.recognition import SHARDED, Identity
+from rdzv.rescue.identity.record import Record
 from rdzv.rescue.restore import SavedStep
-from rdzv.rescue.sentinel import Guarded, Sentinel
-from rdzv.rescue.shards import slots
-from rdzv.rescue.shards.files import Files
-from rdzv.rescue.shards.keeper import SlotKeeper, Start
-from rdzv.rescue.shards.parts import ShardTensors
-from rdzv.rescue.stores.at_failure import AtFailure
-from rdzv.rescue.stores.each_step import EachStep
+from rdzv.rescue.stores.gpu import Gpu
+from rdzv.rescue.stores.slots import slots
+from rdzv.rescue.stores.slots.files import Files
+from rdzv.rescue.stores.slots.keeper import SlotKeeper, Start
+from rdzv.rescue.stores.slots.parts import ShardTensors
+from rdzv.rescue.stores.slots.store import EachStep
 from rdzv.rescue.stores.store import StepStore
+from rdzv.rescue.stores.survivor.store import AtFailure
 from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
-from rdzv.rescue.training_state import TrainingState
-from rdzv.rescue.writer import Contents
 from rdzv.state import exchange, shards, values
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import Exchange
@@ -102,7 +104,7 @@ class Run:
         self._costly, self._interval = CostlyValues(), 1  # steps from one capture to the next
         self._has_named_unread = False
         self._has_skipped = False  # the capture of the last step
-        budget.present = budget.Budget(self._job.budget, compares_all=worker.REHEARSAL in os.environ)
+        meter.present = meter.Budget(self._job.budget, compares_all=worker.REHEARSAL in os.environ)
         self.check, self.left_out = StepCheck(self._on_difference), left_out.LeftOutValues()
 
     @property
@@ -114,7 +116,7 @@ class Run:
         """Whether each step is copied into slots."""
         return isinstance(self.store, EachStep)
 
-    @budget.metered
+    @meter.metered
     def resume(self, asked: str | None, *, asks_newest: bool, advice: str) -> str | None:
         """Return the regular checkpoint to resume from, or set `resumed`. `asked`: the checkpoint that the script has
         chosen. `advice`: how a script asks for the newest."""
@@ -164,7 +166,7 @@ class Run:
         is_named = self._job.adopted and (self.resumed is None or self.resumed.writer != self._job.uid)
         self._may_be_set_aside = is_ours and not is_named
         if self._may_be_set_aside:
-            launcher.send("resumes", int(self.resumed is not None), str(self.folder.stem))
+            launcher_link.send("resumes", int(self.resumed is not None), str(self.folder.stem))
         self._processes.begin(None if self.resumed is None else self.resumed.drawn)
         return chosen.checkpoint
 
@@ -190,7 +192,7 @@ class Run:
             if self.resumed is not None:
                 with self.restoring():
                     raise
-            launcher.name_obstacle(str(why))
+            launcher_link.name_obstacle(str(why))
             self._processes.close()
             return
         self._begin_check()
@@ -223,7 +225,7 @@ class Run:
             yield
         except Exception as error:  # noqa: BLE001
             self.problem = str(error) if isinstance(error, Refused) else f"its state cannot be read ({reason(error)})"
-            launcher.log.debug("rdzv: %s", self.problem, exc_info=True)
+            launcher_link.log.debug("rdzv: %s", self.problem, exc_info=True)
 
     @contextmanager
     def restoring(self) -> Iterator[None]:
@@ -285,7 +287,7 @@ class Run:
         return self._has_put_off
 
     def look_once_more(self, seconds: float = LAST_LOOK_S) -> None:
-        """Call this when no further step may follow; see rdzv.rescue.doubts."""
+        """Call this when no further step may follow; see rdzv.rescue.check.stale_steps."""
         if self.is_armed:
             self._doubts.look_once_more(seconds)
 
@@ -315,7 +317,9 @@ class Run:
                 self.left_out.note({self._chosen.doubt: LeftOut("its first change was found too late")})
             if not earlier and not saved.is_final:
                 is_resized = saved.size != self._size
-                launcher.not_checked("the job has another size" if is_resized else "no later step has left a record")
+                launcher_link.not_checked(
+                    "the job has another size" if is_resized else "no later step has left a record"
+                )
         self.check.begin(training, earlier, origin)
 
     def _on_difference(self, difference: str) -> None:
@@ -323,9 +327,9 @@ class Run:
         self.left_out.note(self._processes.left_out())
         text = f"the resume differs: {difference}. {self.left_out.as_cause()}"
         if self.left_out.has_changed and self._may_be_set_aside and not self._job.is_inexact:
-            launcher.send("unfit", text="its resume differs")
-            launcher.end_worker(f"{text}. The job goes back to its checkpoint; --rescue-inexact would train on")
-        launcher.send("differs", text=text)
+            launcher_link.send("unfit", text="its resume differs")
+            launcher_link.end_worker(f"{text}. The job goes back to its checkpoint; --rescue-inexact would train on")
+        launcher_link.send("differs", text=text)
 
     def _at_break(self) -> None:
         with suppress(Exception):  # such as a sticky error of CUDA
@@ -343,7 +347,7 @@ class Run:
     ) -> dict[str, Any]:
         """See `TrainingState.of_step`. `remade`: the names of members that the next round gets by skipping to it."""
         is_audit, self.must_compare_all = is_audit or self.must_compare_all, False
-        with budget.present.audit() if is_audit else nullcontext():
+        with meter.present.audit() if is_audit else nullcontext():
             small = self.state.of_step(parts, is_audit=is_audit, fetch=fetch)
         self._doubts.after_read(step, is_whole=is_audit and self.state.graph.has_compared_all())
         self._keep_to_budget()
@@ -354,7 +358,7 @@ class Run:
         return small
 
     def _keep_to_budget(self) -> None:
-        limits, graph, may_pace = budget.present, self.state.graph, self._may_skip_steps()
+        limits, graph, may_pace = meter.present, self.state.graph, self._may_skip_steps()
         decision = self._costly.note(
             graph.costs(), limits.step_s, limits.pause_s, may_pace=may_pace, is_kept=self.state.is_declared
         )
@@ -362,14 +366,14 @@ class Run:
         for name, seconds in decision.named.items():
             is_carried = self.state.is_declared(name) or (may_pace and seconds <= limits.pause_s)
             result = ("the loop saves fewer steps" if may_pace else "each step is slower") if is_carried else LEFT_OUT
-            launcher.log_on_rank_0(TOO_SLOW.format(spelled(name), 1e3 * seconds, 1e3 * limits.step_s, result))
+            launcher_link.log_on_rank_0(TOO_SLOW.format(spelled(name), 1e3 * seconds, 1e3 * limits.step_s, result))
         for name in decision.left_out:
             graph.leave_out(name)
 
     def _name_unread(self) -> None:
         if found := self._unread():
             self._has_named_unread, names = True, sorted(found, key=found.__getitem__, reverse=True)
-            launcher.log_on_rank_0(TOO_LARGE.format(listed(list(map(spelled, names)), 3), sum(found.values())))
+            launcher_link.log_on_rank_0(TOO_LARGE.format(listed(list(map(spelled, names)), 3), sum(found.values())))
 
     def _unread(self) -> dict[str, float]:
         return self.state.graph.unread()
@@ -450,7 +454,7 @@ class Run:
                 raise Refused(f"its ranks differ in {names}, and {why}") from None
         is_sharded = self.state.objects.masters is not None or any(kind == WEIGHT for _, kind in found.own)
         if (before is None or before.is_uniform) and not is_sharded and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
-            launcher.log_on_rank_0(
+            launcher_link.log_on_rank_0(
                 f"the ranks differ in {names}, so each one copies its own. A host that dies costs the steps since the "
                 "last write to the folder"
             )
@@ -491,13 +495,13 @@ class Run:
         settings = fingerprints.settings_of(getattr(objects.optimizers[0], "defaults", {}))
         saved = set() if self.resumed is None else self.resumed.names()
         if names := [name for name, it in frozen.items() if before.get(name, it) != it and name not in saved]:
-            launcher.log_on_rank_0(
+            launcher_link.log_on_rank_0(
                 f"the frozen weights {listed(names)} differ from those of the last round. No rescue or checkpoint has "
                 "them: set a seed before the script makes them"
             )
         names = [name for name, it in settings.items() if old.get("optimizer", {}).get(name, it) != it]
         if names and self._chosen.is_exact:
-            launcher.log_on_rank_0(
+            launcher_link.log_on_rank_0(
                 f"the script has given its optimizer another {listed(names)}, and the saved value counts"
             )
         self.record.update(at_begin={"frozen": frozen, "size": exchange.size(), "optimizer": settings})

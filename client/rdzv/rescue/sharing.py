@@ -12,8 +12,8 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from rdzv.rescue import fingerprints
-from rdzv.rescue.replicas import ReplicaVote
+from rdzv.rescue.guards.replicas import ReplicaVote
+from rdzv.rescue.identity import fingerprints
 from rdzv.rescue.tensor_keys import OTHER, WEIGHT, Key
 from rdzv.state import exchange, shards
 from rdzv.state.changes import checksums

@@ -10,8 +10,8 @@ import torch.distributed as dist
 import transformers
 
 import rdzv
-from rdzv.loops.loop import ResumableLoop
-from rdzv.loops.steps import StepWatch
+from rdzv.rescue.drivers.loop.loop import ResumableLoop
+from rdzv.rescue.drivers.loop.steps import StepWatch
 
 STEPS, TIMED = 15, 6  # the last ones, which have no audit
 

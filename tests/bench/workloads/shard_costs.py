@@ -13,8 +13,8 @@ import torch
 import torch.distributed.checkpoint as dcp
 import transformers
 
-from rdzv.rescue.replay import TrainerRun
-from rdzv.rescue.shards import copier, keeper, slots
+from rdzv.rescue.drivers.trainer.run import TrainerRun
+from rdzv.rescue.stores.slots import copier, keeper, slots
 from tests.e2e.workers import sharding_on_cpu
 
 SHARDING, MODEL, FOLDER = sys.argv[1], sys.argv[2], Path(sys.argv[3]).parent

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 
 import rdzv
-from rdzv.rescue.shards import keeper, pace, writes
+from rdzv.rescue.stores.slots import keeper, pace, writes
 
 (LAYERS, ROWS, STEPS), FOLDER, WARM = map(int, sys.argv[1:4]), Path(sys.argv[4]).parent, 8
 costs, copied, begun = {"with": [], "without": [], "gb_an_hour": []}, set(), []

@@ -7,8 +7,8 @@ import torch
 
 from rdzv.page import mine
 from rdzv.page.layout import Word
-from rdzv.rescue import speed_probe
-from rdzv.rescue.sentinel import Guarded, Sentinel
+from rdzv.rescue.guards import speed_probe
+from rdzv.rescue.guards.non_finite import Guarded, Sentinel
 from rdzv.state.guard import StepGuard
 from tests.cuda import kernels
 

@@ -15,16 +15,16 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from rdzv.rescue import launcher
-from rdzv.rescue.folder import Folder
-from rdzv.rescue.shards import slots
-from rdzv.rescue.shards.files import Files
-from rdzv.rescue.shards.finding import Search
-from rdzv.rescue.shards.keeper import SlotKeeper
-from rdzv.rescue.shards.parts import ShardTensors
-from rdzv.rescue.stores.each_step import EachStep
+from rdzv.rescue import launcher_link
+from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.files.writer import Contents
+from rdzv.rescue.stores.slots import slots
+from rdzv.rescue.stores.slots.files import Files
+from rdzv.rescue.stores.slots.finding import Search
+from rdzv.rescue.stores.slots.keeper import SlotKeeper
+from rdzv.rescue.stores.slots.parts import ShardTensors
+from rdzv.rescue.stores.slots.store import EachStep
 from rdzv.rescue.stores.store import FinishedStep
-from rdzv.rescue.writer import Contents
 from rdzv.state.changes import Probe
 from rdzv.state.exchange import Exchange
 
@@ -35,7 +35,7 @@ group = dist.new_group() if "subgroup" in sys.argv else dist.group.WORLD
 
 
 model, ranks, done = torch.nn.ParameterDict({"weights": torch.zeros(4).to(gpu)}), Exchange(), 0
-launcher.send("uses", text=training)
+launcher_link.send("uses", text=training)
 search = Search(training, ranks)
 if search.newest is not None:
     done = search.newest.plan.name.step

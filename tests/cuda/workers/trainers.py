@@ -16,8 +16,8 @@ import torch.distributed as dist
 from torch import nn
 
 import rdzv
-from rdzv.rescue.shards import pace
-from rdzv.rescue.speed_probe import SpeedProbe
+from rdzv.rescue.guards.speed_probe import SpeedProbe
+from rdzv.rescue.stores.slots import pace
 from tests.cuda import kernels
 
 KIND, WORDS = sys.argv[1], dict(it.partition("=")[::2] for it in sys.argv[3:])

@@ -1,4 +1,4 @@
-"""Workers under `--rescue`: their end of the socket to the launcher, as in rdzv.rescue.launcher.
+"""Workers under `--rescue`: their end of the socket to the launcher, as in rdzv.rescue.launcher_link.
 
 The launcher's end is the real `rdzv.node.launcher.rescues`.
 """

@@ -12,8 +12,8 @@ from typing import Any
 import torch
 
 from rdzv.integrations.accelerate.private import NAMES
-from rdzv.rescue.points.formats import Format, Offer
-from rdzv.rescue.writer import Contents
+from rdzv.rescue.drivers.script_checkpoint.formats import Format, Offer
+from rdzv.rescue.files.writer import Contents
 from rdzv.state.exchange import Exchange, RankStates
 from rendezvousd.common.text import listed
 

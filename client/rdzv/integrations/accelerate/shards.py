@@ -12,16 +12,16 @@ from rdzv.integrations.accelerate.private import NAMES
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.private_names import wrap_method
 from rdzv.observer import GraphPart
-from rdzv.rescue import launcher, sharing
+from rdzv.rescue import launcher_link, sharing
 from rdzv.rescue.adapter import Objects
-from rdzv.rescue.large_state import UPDATED
-from rdzv.rescue.points.continuation import PointCounters
-from rdzv.rescue.points.offer import Offer, packed, unpacked
-from rdzv.rescue.released import ReleasedRestore
+from rdzv.rescue.capture.large_state import UPDATED
+from rdzv.rescue.capture.training_state import TrainingState
+from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
+from rdzv.rescue.drivers.script_checkpoint.offer import Offer, packed, unpacked
+from rdzv.rescue.formats.v05_restore import ReleasedRestore
 from rdzv.rescue.restore import Restore, SavedStep, packed_row
-from rdzv.rescue.shards.finding import Resumed
-from rdzv.rescue.shards.parts import ShardTensors
-from rdzv.rescue.training_state import TrainingState
+from rdzv.rescue.stores.slots.finding import Resumed
+from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.state import tensors, values
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange, RankStates
@@ -35,7 +35,7 @@ def is_sharded(accelerator: Any) -> bool:
 
 
 class OfShardedAccelerator:
-    """A `ShardedFormat` of rdzv.rescue.points.sharded."""
+    """A `ShardedFormat` of rdzv.rescue.drivers.script_checkpoint.sharded."""
 
     name = NAME
     files = (
@@ -54,7 +54,7 @@ class OfShardedAccelerator:
     def begin(self, stack: ExitStack, before_update: Callable[[], None]) -> ShardTensors:
         self._state = self._follow()
         if self._state.graph.tensors.flat:
-            launcher.name_untested("FSDP1 in rdzv.rescue_point()")
+            launcher_link.name_untested("FSDP1 in rdzv.rescue_point()")
         if self._engine is not None:
             deepspeed.around_updates(self._engine, stack, before_update)
         self.read(self._accelerator, Path())

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from rdzv.integrations.deepspeed.private import COUNTERS, NAMES, SCALERS
-from rdzv.rescue import launcher
+from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Objects
 from rdzv.state import tensors
 from rdzv.state.errors import Refused
@@ -124,14 +124,14 @@ def with_engine(objects: Objects, engine: Any) -> Objects:
     optimizer, kind = engine.optimizer, type(engine.optimizer).__name__
     schedulers = [engine.lr_scheduler] if not objects.stateful and hasattr(engine.lr_scheduler, "state_dict") else []
     if type(getattr(optimizer, "optimizer", None)).__name__ == "DeepSpeedCPUAdam":
-        launcher.log_on_rank_0("DeepSpeed's CPU Adam can round its bias correction differently after a restart")
+        launcher_link.log_on_rank_0("DeepSpeed's CPU Adam can round its bias correction differently after a restart")
     untested = {
         "tensor or sequence parallelism": engine.mpu is not None,
         "mixture of experts": engine.has_moe_layers,
         "torch_autocast": engine.torch_autocast_enabled(),
     }
     for name in filter(untested.get, untested):
-        launcher.name_untested(f"DeepSpeed's {name}")
+        launcher_link.name_untested(f"DeepSpeed's {name}")
     return replace(
         objects,
         optimizers=[optimizer.optimizer if kind in (*_ZERO, _MIXED) else optimizer],

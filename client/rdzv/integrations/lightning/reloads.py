@@ -22,7 +22,7 @@ from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.datamodule import parts_of
 from rdzv.integrations.lightning.private import NAMES
 from rdzv.observer import GraphPart, LeftOut, attached, detached, digest_of, has_digest, unpacked
-from rdzv.rescue.replay import TrainerRun
+from rdzv.rescue.drivers.trainer.run import TrainerRun
 from rdzv.rescue.tensor_keys import OTHER
 from rdzv.state import exchange, generators, tensors, values
 

@@ -24,11 +24,12 @@ from rdzv.integrations.lightning.private import NAMES, OF_SAVER
 from rdzv.integrations.lightning.reloads import Reloads
 from rdzv.integrations.lightning.validation import ValidationData
 from rdzv.observer import SanityChanges
-from rdzv.rescue import fingerprints, launcher
+from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Description, Objects
-from rdzv.rescue.replay import TrainerRun, start_workers
+from rdzv.rescue.drivers.trainer.run import TrainerRun, start_workers
+from rdzv.rescue.files.writer import WithoutCollectives
+from rdzv.rescue.identity import fingerprints
 from rdzv.rescue.run import outermost
-from rdzv.rescue.writer import WithoutCollectives
 from rdzv.state import shards, tensors
 from rdzv.state.errors import Refused
 from rdzv.state.values import snapshot
@@ -50,10 +51,10 @@ def fit(stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
 
 def _fit(stock: Callable[..., Any], trainer: Any, model: Any, *more: Any, **named: Any) -> Any:
     package = stock.__module__.removesuffix(".trainer.trainer")
-    if not launcher.is_open() or not launcher.has_all_workers(trainer.world_size):
+    if not launcher_link.is_open() or not launcher_link.has_all_workers(trainer.world_size):
         return stock(trainer, model, *more, **named)
     if any(type(it).__name__.endswith("Finder") for it in trainer.callbacks):  # it trains and takes that back
-        launcher.name_obstacle("it searches for its learning rate or its batch size")
+        launcher_link.name_obstacle("it searches for its learning rate or its batch size")
         return stock(trainer, model, *more, **named)
     base = importlib.import_module(package).Callback
     added = []
@@ -61,7 +62,7 @@ def _fit(stock: Callable[..., Any], trainer: Any, model: Any, *more: Any, **name
         added.append(callback := _subclass(RendezvousCallback, base)())
     with ExitStack() as stack:
         if why := _untested(trainer, package):
-            launcher.name_obstacle(why)
+            launcher_link.name_obstacle(why)
         else:
             asks_newest = named.get("ckpt_path", more[3] if len(more) > 3 else None) == "last"
             added.append(_subclass(LightningAdapter, base)(trainer, callback, stack, package, asks_newest=asks_newest))
@@ -207,7 +208,7 @@ class LightningAdapter:
 
     def on_train_epoch_end(self, *_: Any) -> None:
         if self._sums:
-            launcher.log_on_rank_0(f"the rescue does not have this epoch's value of {listed(sorted(self._sums))}")
+            launcher_link.log_on_rank_0(f"the rescue does not have this epoch's value of {listed(sorted(self._sums))}")
             self._sums.clear()
 
     def on_exception(self, _: Any, __: Any, error: BaseException) -> None:
@@ -293,7 +294,7 @@ class LightningAdapter:
             raise Refused(why)
         callbacks = ((type(it).__name__, it) for it in trainer.callbacks)
         if _STRATEGIES.isdisjoint(it.__name__ for it in type(trainer.strategy).__mro__):
-            launcher.name_untested(type(trainer.strategy).__name__)
+            launcher_link.name_untested(type(trainer.strategy).__name__)
         wrappers = [("wrapper", trainer.model)] if shards.has_private_shards(trainer.model) else []
         data: list[tuple[str, object]] = []
         if self._reloads is not None:  # a loader's data leaves out a root, which may have its collator

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from rdzv.integrations.lightning.datamodule import parts_of
 from rdzv.observer import DataState, Watch, policy
 from rdzv.rescue.data.trainer_data import PARTS
-from rdzv.rescue.replay import TrainerRun
+from rdzv.rescue.drivers.trainer.run import TrainerRun
 from rdzv.state.exchange import Exchange
 
 

@@ -11,9 +11,10 @@ from typing import Any
 
 from rdzv import reporting
 from rdzv.integrations.torchtitan.private import NAMES
-from rdzv.rescue import fingerprints, launcher
+from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Description, Objects
-from rdzv.rescue.replay import TrainerRun
+from rdzv.rescue.drivers.trainer.run import TrainerRun
+from rdzv.rescue.identity import fingerprints
 from rdzv.state import exchange, values
 
 ADVICE = "--checkpoint.enable would use it"
@@ -25,10 +26,10 @@ def load(stock: Callable[..., bool], manager: Any, step: int = -1) -> bool:
     may be in the main module."""
     caller = sys._getframe(2)  # above the wrapper of the hook
     trainer = caller.f_locals.get("self") if caller.f_code.co_name == "train" else None
-    if getattr(trainer, "checkpointer", None) is not manager or not launcher.is_open():
+    if getattr(trainer, "checkpointer", None) is not manager or not launcher_link.is_open():
         return stock(manager, step)
     if why := _obstacle(manager, trainer):
-        launcher.name_obstacle(why)
+        launcher_link.name_obstacle(why)
         return stock(manager, step)
     _name_untested(trainer)
     return TitanAdapter(manager, trainer).begin(stock, step)
@@ -53,7 +54,7 @@ def _name_untested(trainer: Any) -> None:
         "offload": _config_of(trainer).training.enable_cpu_offload,
     }
     for name in filter(untested.get, untested):
-        launcher.name_untested(f"torchtitan's {name}")
+        launcher_link.name_untested(f"torchtitan's {name}")
 
 
 def _config_of(trainer: Any) -> Any:

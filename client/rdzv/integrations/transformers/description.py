@@ -10,8 +10,8 @@ from typing import Any
 import transformers
 from torch import Tensor
 
-from rdzv.rescue import fingerprints
 from rdzv.rescue.adapter import Description
+from rdzv.rescue.identity import fingerprints
 
 # Of TrainingArguments. The others choose what is logged, evaluated and saved, or only change the speed.
 _SHAPING = re.compile(

@@ -27,12 +27,12 @@ from rdzv.integrations.transformers.fetches import Fetches, skip_first_batches
 from rdzv.integrations.transformers.old_logs import OldLogs, with_old_logs
 from rdzv.integrations.transformers.old_loop import OldLoop, is_old, running_loop
 from rdzv.integrations.transformers.private import NAMES, OLD_NAMES, SUMS
-from rdzv.rescue import launcher
+from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.data import samplers
 from rdzv.rescue.data.draws import Draws
-from rdzv.rescue.folder import HIDDEN
-from rdzv.rescue.replay import TrainerRun, start_workers
+from rdzv.rescue.drivers.trainer.run import TrainerRun, start_workers
+from rdzv.rescue.files.folder import HIDDEN
 from rdzv.rescue.run import outermost
 from rdzv.state import generators, loader_private
 from rdzv.state.errors import Refused
@@ -51,7 +51,7 @@ def train(stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
 def _train(
     stock: Callable[..., Any], trainer: Any, resume_from_checkpoint: Any = None, *more: Any, **named: Any
 ) -> Any:
-    if not launcher.is_open() or not launcher.has_all_workers(trainer.args.world_size):
+    if not launcher_link.is_open() or not launcher_link.has_all_workers(trainer.args.world_size):
         return train_with_callback(stock, trainer, resume_from_checkpoint, *more, **named)
     handler, checkpoint = trainer.callback_handler, resume_from_checkpoint or None
     with ExitStack() as stack:
@@ -60,7 +60,7 @@ def _train(
             handler.callbacks.append(callback)
             stack.callback(handler.remove_callback, callback)
         if why := _untested(trainer, named.get("trial", more[0] if more else None)):
-            launcher.name_obstacle(why)
+            launcher_link.name_obstacle(why)
             if is_implicit:
                 stack.enter_context(recording_in(None))
             return train_with_callback(stock, trainer, checkpoint, *more, **named)

@@ -100,7 +100,7 @@ class Options(NodeOptions):
     event_log_handler: str = "null"  # torch's name of the handler that gets its events
     monitor_interval_s: float = 0.1  # without effect, like others that `notes` names
     worker_cpus: tuple[tuple[int, ...], ...] = ()  # that each local rank may use (--numa-binding); empty: all of them
-    ended_launches: str = ""  # under --wrap, the path of that list; see rdzv.rescue.ended_launches
+    ended_launches: str = ""  # under --wrap, the path of that list; see rdzv.rescue.files.ended_launches
     replaces: Literal["", "torch", "deepspeed"] = ""  # under --wrap, whose launcher the command wanted to start
 
     @property

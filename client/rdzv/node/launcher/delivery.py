@@ -10,11 +10,11 @@ from pathlib import Path
 
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
-from rdzv.rescue.folder import Folder
-from rdzv.rescue.shards import generations, leaving
-from rdzv.rescue.shards.files import Files
-from rdzv.rescue.shards.label import Label, Name
-from rdzv.rescue.shards.slots import Slot
+from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.stores.slots import generations, leaving
+from rdzv.rescue.stores.slots.files import Files
+from rdzv.rescue.stores.slots.label import Label, Name
+from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.state.errors import Refused, reason
 
 PROMISES_S = 1.0  # for those of other nodes, whose workers end at about the same time

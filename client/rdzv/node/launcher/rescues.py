@@ -1,6 +1,6 @@
 """The sockets to workers under `--rescue`, and the removal of rescues. Messages become facts, and orders messages.
 
-rdzv.node.agent.rescue has the decisions, and rdzv.rescue.launcher the other end.
+rdzv.node.agent.rescue has the decisions, and rdzv.rescue.launcher_link the other end.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from rdzv.node.launcher.checks import Checks
 from rdzv.node.launcher.lineage_file import LineageFile
 from rdzv.node.launcher.slots import Slots
 from rdzv.node.launcher.worker_links import WorkerLinks
-from rdzv.rescue import ended_launches, torn_saves
-from rdzv.rescue.folder import HIDDEN, OF_REHEARSAL, Folder
+from rdzv.rescue.files import ended_launches, torn_saves
+from rdzv.rescue.files.folder import HIDDEN, OF_REHEARSAL, Folder
 from rdzv.rescue.job import POINTS
 from rendezvousd.common import aio
 from rendezvousd.common.model import Progress, Snapshots

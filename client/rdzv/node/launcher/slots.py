@@ -1,7 +1,8 @@
 """The slots of this node's workers under `--rescue`. They stay empty unless a model is sharded.
 
 After each round the launcher promises its shards in the shared folder. If its workers are in the next round, they
-bring the shards along. Otherwise the launcher writes them, and the next round waits for that. See rdzv.rescue.shards.
+bring the shards along. Otherwise the launcher writes them, and the next round waits for that.
+See rdzv.rescue.stores.slots.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.node.launcher.delivery import Delivery
 from rdzv.node.launcher.worker_links import PLACE
-from rdzv.rescue.shards import choice, memory, pace
-from rdzv.rescue.shards.files import Files
-from rdzv.rescue.shards.label import Label
-from rdzv.rescue.shards.slots import Slot
+from rdzv.rescue.stores.slots import choice, memory, pace
+from rdzv.rescue.stores.slots.files import Files
+from rdzv.rescue.stores.slots.label import Label
+from rdzv.rescue.stores.slots.slots import Slot
 from rendezvousd.common.memory_file import memory_file
 
 FILES_S = 5.0  # the file system may hang

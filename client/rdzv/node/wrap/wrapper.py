@@ -57,7 +57,7 @@ def wrap(line: CommandLine, environ: Mapping[str, str], warn: Callable[[str], No
 def _end_launches(path: str, warn: Callable[[str], None], *, has_succeeded: bool) -> None:
     if not os.path.getsize(path):
         return
-    from rdzv.rescue import ended_launches
+    from rdzv.rescue.files import ended_launches
 
     for it in ended_launches.read(path):
         if has_succeeded:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rdzv.observer import LeftOut, spelled
-from rdzv.rescue import launcher
+from rdzv.rescue import launcher_link
 from rdzv.state import exchange
 from rendezvousd.common.text import listed
 
@@ -58,7 +58,7 @@ class LeftOutValues:
         if new:
             names = listed([f"{it} ({self._found[it].what})" for it in new], SHOWN)
             verb, they, them = ("are", "they are", "them") if new[1:] else ("is", "it is", "it")
-            launcher.log.warning(LINE, names, verb, f" on rank {rank}" * bool(rank), they, them)
+            launcher_link.log.warning(LINE, names, verb, f" on rank {rank}" * bool(rank), they, them)
 
     def as_cause(self) -> str:
         """Return the likely causes of a difference, for people."""

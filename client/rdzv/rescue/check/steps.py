@@ -24,13 +24,13 @@ import torch
 from torch import Tensor
 
 from rdzv import worker
-from rdzv.rescue import launcher, numbers
+from rdzv.rescue import launcher_link
 from rdzv.rescue.check import records
 from rdzv.rescue.check.records import StepRecord
 from rdzv.rescue.check.sketches import Kernels, Sketch, is_same, rounding_gap
 from rdzv.rescue.data import batch_marks
 from rdzv.rescue.torch_hooks import TorchHooks
-from rdzv.state import exchange, shards, tensors
+from rdzv.state import exchange, finite, shards, tensors
 
 BATCH, INPUT, LOSS, SETTINGS, GRADIENTS = "batch", "input", "loss", "settings", "gradients"
 EACH_MAX = 4  # of a kind in one step, such as the losses of its micro-batches
@@ -100,7 +100,7 @@ class StepCheck:
             self._record.has_updated = True
             self._note(SETTINGS, None, lambda: Sketch("other", f"{rate} {zlib.crc32(text.encode())}"))
 
-    def note_gradients(self, norms: numbers.Norms) -> None:
+    def note_gradients(self, norms: finite.Norms) -> None:
         if self._wants(GRADIENTS, EACH_MAX):
             self._note(GRADIENTS, norms, lambda: _folded(norms.values()))
 
@@ -137,7 +137,7 @@ class StepCheck:
             self._conclude()
 
     def _wants(self, kind: str, at_most: int) -> bool:
-        return self._record is not None and self._counts[kind] < at_most and not numbers.is_capturing()
+        return self._record is not None and self._counts[kind] < at_most and not finite.is_capturing()
 
     def _before_backward(self, *args: Any, **named: Any) -> None:
         if self._wants(LOSS, EACH_MAX) and not (self._earlier and infers_shapes()):
@@ -167,7 +167,7 @@ class StepCheck:
                 self._is_rounded, now = True, then
         if not is_same(then, now):
             self._earlier, self._compared = {}, {}
-            launcher.send("checked", -1)
+            launcher_link.send("checked", -1)
             self._on_difference(f"step {step} on rank {exchange.rank()} {_difference(kind, int(number), then, now)}")
             return
         self._compared.setdefault(step, []).append(kind)
@@ -178,12 +178,14 @@ class StepCheck:
         steps, kinds = sorted(self._compared), list(dict.fromkeys(it for at in self._compared.values() for it in at))
         self._earlier, self._compared = {}, {}
         if not steps:
-            launcher.not_checked("the repeated step had not begun")
+            launcher_link.not_checked("the repeated step had not begun")
             return
         which = f"step {steps[0]} is" if len(steps) == 1 else f"steps {steps[0]} and {steps[-1]} are"
         parts = "" if GRADIENTS in kinds else f" (compared: {', '.join(kinds)})"
         rounded = ", within rounding" * self._is_rounded
-        launcher.send("checked", len(kinds) + len(steps), f"{which} the same as before the failure{rounded}{parts}")
+        launcher_link.send(
+            "checked", len(kinds) + len(steps), f"{which} the same as before the failure{rounded}{parts}"
+        )
 
 
 def _floats_in(value: Any) -> list[float]:

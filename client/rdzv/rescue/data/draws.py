@@ -12,7 +12,7 @@ import json
 from contextlib import suppress
 from pathlib import Path
 
-from rdzv.rescue.folder import Folder
+from rdzv.rescue.files.folder import Folder
 from rdzv.state import exchange, generators
 from rdzv.state.generators import States
 

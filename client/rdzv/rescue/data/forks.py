@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from rdzv.observer import DataState, LeftOut, Members
-from rdzv.rescue import budget
+from rdzv.rescue.budget import meter
 
 
 class Forks:
@@ -16,7 +16,7 @@ class Forks:
         self._states: dict[int, DataState] = {}  # by the id of the data set
         self._present: list[tuple[DataState, bytes]] = []  # while processes start with an earlier state
 
-    @budget.metered
+    @meter.metered
     def watch(self, loader: Any, is_foreign: Callable[[Any], bool] = lambda _: False) -> None:
         """Call this at the same place in each round. Shared memory and whole modules are left out."""
         if loader.num_workers and id(loader.dataset) not in self._states:
@@ -26,13 +26,13 @@ class Forks:
                 is_for_forks=True,
             )
 
-    @budget.metered
+    @meter.metered
     def read(self, data_set: object) -> bytes | None:
         """None: it is not watched."""
         state = self._states.get(id(data_set))
         return None if state is None else state.read(is_audit=True, may_be_late=True)
 
-    @budget.metered
+    @meter.metered
     def lend(self, data_set: object, saved: bytes | None) -> None:
         """Give the data a result of `read` until `take_back`."""
         if saved is None or (state := self._states.get(id(data_set))) is None:
@@ -44,7 +44,7 @@ class Forks:
     def left_out(self) -> dict[str, LeftOut]:
         return {name: it for state in self._states.values() for name, it in state.left_out.items() if it.has_changed}
 
-    @budget.metered
+    @meter.metered
     def take_back(self) -> None:
         while self._present:
             state, present = self._present.pop()

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rdzv.observer import DataState, Uncarried, allowance, attached, detached, policy, unpacked
-from rdzv.rescue import budget
+from rdzv.rescue.budget import meter
 from rdzv.state import generators, tensors, values
 from rdzv.state.generators import States
 from rdzv.state.loader_private import Load, around_ends, around_loads
@@ -62,7 +62,7 @@ class _OnArrival:
 
 
 def _note(token: int | None, states: States, batch: object, spent: tuple[float, int] = (0, 0)) -> object:
-    budget.present.note_loader(*spent)
+    meter.present.note_loader(*spent)
     if token is not None and (awaited := _awaited.get(token)) is not None:
         awaited.states = states
     return batch

@@ -18,7 +18,7 @@ from typing import NamedTuple, TypedDict
 from torch.utils.data import IterableDataset
 
 from rdzv.observer import LeftOut, unpacked
-from rdzv.rescue import launcher
+from rdzv.rescue import launcher_link
 from rdzv.rescue.data.forks import Forks
 from rdzv.rescue.data.loader_process import CHANGES, LEFT_OUT, SETUP, ProcessState, order
 from rdzv.rescue.data.samplers import length_of
@@ -130,7 +130,7 @@ class ProcessStates:
             return lambda at: at
         if not self._has_warned and any(at.keys() - {SETUP, CHANGES, LEFT_OUT} for at in states):
             self._has_warned = True
-            launcher.log_on_rank_0(
+            launcher_link.log_on_rank_0(
                 f"the {count} loader processes of this job draw random numbers, and a rescue has those of at most "
                 f"{PROCESSES_MAX}. After a failure, the same samples get another augmentation"
             )

@@ -15,7 +15,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from rdzv.observer import DataState, LeftOut, unpacked
-from rdzv.rescue import budget
+from rdzv.rescue.budget import meter
 from rdzv.state import loader_private, values
 
 SAMPLERS = ("sampler", "batch_sampler")
@@ -77,7 +77,7 @@ class TrainerData:
         number = next((at for at, it in enumerate(self._data_sets) if it is load.data), None)
         if number is None or self._is_read_again:
             return load(indexes)
-        with budget.present.metered():
+        with meter.present.metered():
             self._put(key := (number, zlib.crc32(repr(indexes).encode())))
             self._loads.append((key, self.state.read(is_audit=False)))
         return self.state.load(load, indexes)

@@ -23,7 +23,8 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.utils._python_dispatch import _disable_current_modes
 
 from rdzv import reporting
-from rdzv.rescue import budget, rehearsal
+from rdzv.rescue import rehearsal
+from rdzv.rescue.budget import meter
 from rdzv.rescue.check.steps import kernels
 from rdzv.rescue.rehearsal import loads
 from rdzv.rescue.rehearsal.census import census, variables
@@ -170,8 +171,8 @@ class StepRecorder:
                 take.moments, self._next, self._called = [], Moment(), {}
         elif plan.task == "rescue" and not self._records and made and self._steps >= plan.after and self._is_due():
             callers = " ".join(f"{it.frame.f_globals.get('__name__')}:{it.function}" for it in inspect.stack(0))
-            take.style = "point" if ":rescue_point" in callers else "loop" if ".loops." in callers else "trainer"
-            take.spent = replace(budget.present.spent)
+            take.style = "point" if ":rescue_point" in callers else "loop" if ".drivers.loop." in callers else "trainer"
+            take.spent = replace(meter.present.spent)
             with self._aside() as now:
                 take.step, take.updates, self._records, self._called = step, made, keep(), {}
                 take.save_s, take.handles = time.monotonic() - now, list(rehearsal.handles)
@@ -215,7 +216,7 @@ class StepRecorder:
     def _finish(self, problem: Any = "") -> None:
         """Hand the record in, and wait for the next plan."""
         take = self._take
-        take.spent = replace(budget.present.spent) if problem else take.spent
+        take.spent = replace(meter.present.spent) if problem else take.spent
         take.kernels, take.problem, take.events = kernels(), problem, self._events
         (new := self._folder / f"{os.getpid()}.new").write_bytes(pickle.dumps(take))
         new.rename(self._folder / os.environ["RANK"])

@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass, field
 from typing import Literal
 
+from rdzv.rescue.budget.spent import Spent
 from rdzv.rescue.check.sketches import Kernels, Sketches
-from rdzv.rescue.spent import Spent
 
 # In a temporary folder of the launcher. A worker's record has its rank as its name.
 PLAN, WRITES = "plan", "writes"

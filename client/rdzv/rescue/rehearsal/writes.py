@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from rdzv.rescue import rehearsal
-from rdzv.rescue.folder import OF_REHEARSAL
+from rdzv.rescue.files.folder import OF_REHEARSAL
 from rdzv.rescue.rehearsal.records import WRITES
 from rdzv.worker import REHEARSAL
 

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from rdzv.rescue import launcher
-from rdzv.rescue.folder import Folder
-from rdzv.rescue.writer import Contents
+from rdzv.rescue import launcher_link
+from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.files.writer import Contents
 from rdzv.state import exchange
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange, RankStates
@@ -40,10 +40,10 @@ class StepStore(ABC):
         self.last: FinishedStep | None = None  # None: the worker has nothing that its checkpoint lacks
         self._folder, self._ranks, self._writing = folder, ranks, threading.Lock()
         self._has_advanced = self._has_given_up = False
-        self.look_once_more: Callable[[], object] = bool  # see rdzv.rescue.doubts
+        self.look_once_more: Callable[[], object] = bool  # see rdzv.rescue.check.stale_steps
         self.is_odd = False  # this rank's weights differ from those of the majority
         self._checkpoint: tuple[float, float | None] = time.monotonic(), None  # when, and how long it took
-        launcher.arm(self, str(folder.stem))
+        launcher_link.arm(self, str(folder.stem))
 
     def gather(self, read: Callable[[bool], Any], is_flagged: Callable[[], bool] = bool) -> RankStates:
         """Return what `read` returns on all ranks. Its argument is False if it must leave out the buffers of its rank.
@@ -53,7 +53,7 @@ class StepStore(ABC):
     def _gather(self, read: Callable[[bool], Any], is_flagged: Callable[[], bool], more: Sequence[int]) -> RankStates:
         had_buffers, ranks = self._ranks.has_optional, self._ranks.gather(read, is_flagged, more)
         if had_buffers and not self._ranks.has_optional:
-            launcher.log_on_rank_0(
+            launcher_link.log_on_rank_0(
                 f"the small state of {len(ranks)} ranks has more than {exchange.TABLE_BYTES >> 20} MB, so a rescue "
                 "gives all of them the buffers of one rank, such as the statistics of BatchNorm"
             )
@@ -78,7 +78,7 @@ class StepStore(ABC):
             self.guard.begin_update()
         if step is not None and not self._has_advanced:
             self._has_advanced = True
-            launcher.send("advanced")
+            launcher_link.send("advanced")
         self.last = step
         self.guard.finish_step()
 
@@ -118,11 +118,11 @@ class StepStore(ABC):
 
     def give_up(self, why: str) -> None:
         """Print why this training cannot be rescued, and follow it no further. All ranks do this at the same step."""
-        launcher.name_obstacle(why)
+        launcher_link.name_obstacle(why)
         self._has_given_up = True
         self.close()
 
     def close(self) -> None:
         with self._writing:
-            launcher.disarm(self, has_given_up=self._has_given_up)
+            launcher_link.disarm(self, has_given_up=self._has_given_up)
             self.is_armed, self.last = False, None

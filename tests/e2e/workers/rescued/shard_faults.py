@@ -4,7 +4,7 @@ import time
 from contextlib import ExitStack
 from unittest.mock import patch
 
-from rdzv.rescue.shards import copier, files, image, pace
+from rdzv.rescue.stores.slots import copier, files, image, pace
 
 pace.FREE_S = 60.0  # each step is copied, also on a busy machine
 pace.rest_s = lambda *_: 0

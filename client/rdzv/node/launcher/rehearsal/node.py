@@ -27,10 +27,10 @@ from rdzv.node.launcher.rehearsal import comparison, verdict
 from rdzv.node.launcher.rehearsal.comparison import Difference
 from rdzv.node.processes.scratch import PREFIX, Scratch, location
 from rdzv.node.processes.spawner_process import SpawnError
-from rdzv.rescue.folder import OF_REHEARSAL
+from rdzv.rescue.budget.spent import Spent
+from rdzv.rescue.files.folder import OF_REHEARSAL
 from rdzv.rescue.rehearsal import CHECKPOINT, EPOCH
 from rdzv.rescue.rehearsal.records import PLAN, WRITES, Plan, Take
-from rdzv.rescue.spent import Spent
 from rdzv.worker import REHEARSAL
 from rendezvousd.common.model import HUNG
 from rendezvousd.common.text import one_line

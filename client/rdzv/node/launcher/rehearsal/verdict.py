@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from statistics import median
 
 from rdzv.node.launcher.rehearsal.comparison import Difference
-from rdzv.rescue import spent
+from rdzv.rescue.budget import spent
+from rdzv.rescue.budget.spent import Spent
 from rdzv.rescue.rehearsal import RESUME
 from rdzv.rescue.rehearsal.records import BATCHES, COMPARED, LENGTH, Take
-from rdzv.rescue.spent import Spent
 from rendezvousd.common.text import listed
 
 SHOWN = 4  # names in a line

@@ -1,0 +1,61 @@
+"""Name a change that a saved step may lack.
+
+Not each step compares all large data, so its first change can be found late. The steps since all was last compared
+are then *in doubt*. When a round breaks, the survivors compare what their last step has skipped.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+import weakref
+from contextlib import suppress
+
+from rdzv.observer import Watch, spelled
+from rdzv.rescue.files.folder import Folder
+
+LAST_LOOK_S = 2.0  # the launcher waits 10 s for an answer
+
+
+class Doubts:
+    """Writes a line of `NAME.doubts` for each late change: the first and the last step in doubt, and its name."""
+
+    def __init__(self, folder: Folder, graph: Watch) -> None:
+        self._folder, self._graph = folder, weakref.ref(graph)  # the script may free its model
+        self._steps = range(0)  # that were read since all was compared
+        self._overlooked: list[str] | None = None  # by the last step. None: that is not known
+        self._looking = threading.Lock()
+
+    def after_read(self, step: int, *, is_whole: bool) -> None:
+        """`is_whole`: that step has compared all data."""
+        if (graph := self._graph()) is not None:
+            self._write(graph.take_late())
+        self._steps, self._overlooked = range(step + 1 if is_whole else self._steps.start, step + 1), None
+
+    def look_once_more(self, seconds: float = LAST_LOOK_S) -> bool:
+        """Return whether the last step is in doubt. Any thread may call this while the training stands still."""
+        with self._looking, suppress(Exception):  # another thread of the script may change a container meanwhile
+            if self._overlooked is None and (graph := self._graph()) is not None:
+                self._overlooked = graph.take_late() or graph.overlooked(time.monotonic() + seconds)
+                self._write(self._overlooked)
+        return bool(self._overlooked)
+
+    def _write(self, names: list[str]) -> None:
+        if names and self._steps:
+            with suppress(OSError), self._folder.file(".doubts").open("a") as file:
+                file.write(json.dumps([self._steps[0], self._steps[-1], spelled(names[0])]) + "\n")
+
+
+def take_doubt(folder: Folder, step: int | None) -> str:
+    """Return the name of a change that the saved state of this step may lack, and forget all doubts. Empty: none."""
+    lines = []
+    with suppress(OSError):
+        lines = folder.file(".doubts").read_bytes().splitlines()
+        folder.file(".doubts").unlink()
+    for line in lines:
+        with suppress(ValueError, TypeError):
+            first, last, name = json.loads(line)
+            if first <= step <= last:
+                return str(name).strip("`")
+    return ""

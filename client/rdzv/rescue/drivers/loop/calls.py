@@ -1,0 +1,204 @@
+"""The iterators of `rdzv.epochs()` and `rdzv.batches()` under `--rescue`. The outermost one is a training."""
+
+from __future__ import annotations
+
+import gc
+import os
+import traceback
+import weakref
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from itertools import chain, count, islice
+from types import FrameType
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from rdzv.observer import outer_counters
+from rdzv.rescue import launcher_link
+from rdzv.rescue.adapter import Description
+from rdzv.rescue.drivers.loop.declared import DeclaredTraining
+from rdzv.rescue.drivers.loop.loop import ResumableLoop
+from rdzv.rescue.drivers.script_checkpoint.driver import all_ranks_come
+from rdzv.rescue.identity import fingerprints
+from rdzv.rescue.identity.recognition import COUNTER
+from rdzv.rescue.run import outermost
+from rdzv.state import exchange
+from rdzv.state.declared import State
+
+_inside: list[ResumableLoop] = []  # the training whose outermost iterator the script is in
+_numbers: defaultdict[str, Iterator[int]] = defaultdict(count)  # of the loops in a working directory
+os.register_at_fork(after_in_child=_inside.clear)
+
+
+def is_followed() -> bool:
+    """Return whether the script is inside a loop that would be rescued."""
+    return any(it.run.is_armed for it in _inside)
+
+
+class Epochs:
+    """Without `--rescue` the script gets its iterable, so it may use its length, or the methods of a progress bar."""
+
+    def __init__(self, state: State, iterable: Any, caller: FrameType) -> None:
+        self._state, self._iterable, self._caller = state, iterable, caller
+
+    def __iter__(self) -> Iterator[Any]:
+        return _epochs(self._state, self._iterable, self._caller)
+
+    def __len__(self) -> int:
+        return len(self._iterable)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_iterable"), name)
+
+
+def _epochs(state: State, iterable: Iterable[Any], caller: FrameType) -> Iterator[Any]:
+    with _training(state, iterable, caller, has_epochs=True) as loop:
+        if loop is None:
+            yield from iterable
+            return
+        number, steps = -1, loop.steps.count
+        for number, item in _from_epoch(loop, iterable):
+            if loop.run.is_armed:
+                with loop.declared.on_device():
+                    loop.begin_epoch(number, item if type(item) is int else None)
+            elif loop.steps.is_open:
+                loop.unfollow()
+                loop.end_pass(loop.present)
+                loop.steps.end_pass()
+            yield item
+        if number >= 0 and loop.run.is_armed and not steps and not loop.steps.count:
+            launcher_link.name_obstacle("it has made no update inside rdzv.batches()")
+
+
+def batches(state: State, iterable: Iterable[Any], caller: FrameType) -> Iterator[tuple[int, Any]]:
+    made = _batches(state, iterable, caller, lambda: _counter_around(weak()))
+    weak = weakref.ref(made)  # a `break` must free it at once
+    return made
+
+
+def _batches(
+    state: State, iterable: Iterable[Any], caller: FrameType, find_counter: Callable[[], str]
+) -> Iterator[tuple[int, Any]]:
+    with _training(state, iterable, caller, has_epochs=False):
+        loop = next((it for it in _inside if it.declared.state is state and it.steps.is_open), None)
+        if loop is None or loop.present is not None or loop.steps.is_in_body:  # such as an evaluation inside a step
+            yield from enumerate(iterable)
+            return
+        if not loop.run.is_armed:
+            loop.unfollow()
+            yield from loop.steps.reported(enumerate(iterable))
+            return
+        with loop.declared.on_device():
+            present = loop.begin_pass(iterable, caller)
+        is_checked, steps = exchange.rank() > 0 or loop.place.passes > 0 or present.index > 0, loop.steps.count
+        try:
+            while True:
+                if not is_checked and loop.steps.count > steps:
+                    is_checked, loop.run.problem = True, loop.run.problem or find_counter()
+                with loop.declared.on_device():
+                    if (found := loop.fetch(present)) is None:
+                        return
+                yield found
+        finally:
+            with loop.declared.on_device():
+                loop.end_pass(present)
+
+
+@contextmanager
+def _training(state: State, iterable: object, caller: FrameType, *, has_epochs: bool) -> Iterator[ResumableLoop | None]:
+    """Yield a new training. None: the script is inside another one, or this one cannot be followed."""
+    if _inside and _inside[0].is_abandoned([it for it, _ in traceback.walk_stack(None)]):
+        _inside.pop().leave()
+    if _inside or (loop := _choose(state, iterable, caller)) is None:
+        yield None
+        return
+    _inside.append(loop)
+    has_run_out = False
+    try:
+        with loop.declared.on_device():
+            loop.begin(iterable, has_epochs=has_epochs)
+        yield loop
+        has_run_out = True
+    finally:
+        if loop in _inside:
+            _inside.pop().leave(has_run_out=has_run_out)
+
+
+def _from_epoch(loop: ResumableLoop, iterable: Iterable[Any]) -> Iterator[tuple[int, Any]]:
+    """Return the epochs from that of the point on, with their numbers. The script may begin after its checkpoint."""
+    items = iter(iterable)
+    if loop.way_back is None:
+        return enumerate(items)
+    number, wanted = loop.way_back.place.epoch, loop.way_back.place.epoch_item
+    if wanted is None:
+        return enumerate(islice(items, number, None), number)
+    if (numbers := loop.numbers) is not None and numbers.start > wanted:
+        return enumerate(chain(range(wanted, numbers.start, numbers.step), items), number)
+    skipped = []
+    for item in items:
+        if item == wanted:
+            return enumerate(chain([item], items), number)
+        skipped.append(item)
+        if len(skipped) > number and (numbers is None or wanted not in numbers):
+            break
+    return enumerate(chain(skipped, items), number + 1)
+
+
+def _choose(state: State, iterable: object, caller: FrameType) -> ResumableLoop | None:
+    with outermost() as is_outermost:
+        if not is_outermost:
+            return None
+    if not all_ranks_come():
+        launcher_link.name_obstacle("not all ranks call rdzv.epochs() or rdzv.batches()")
+        return None
+    declared = DeclaredTraining(state)
+    if why := launcher_link.UNEVEN if launcher_link.has_joined() else declared.obstacle():
+        launcher_link.name_obstacle(why)
+        return None
+    return ResumableLoop(declared, _describe(declared, iterable, caller), caller)
+
+
+def _describe(declared: DeclaredTraining, iterable: object, caller: FrameType) -> Description:
+    """Other jobs and other loops have the same working directory, so each loop gets a made-up folder in it."""
+    name = f"{fingerprints.digest(os.environ.get('TORCHELASTIC_RUN_ID'))}/loop-{next(_numbers[os.getcwd()])}"
+    settings = {"the trainer": "a loop", "the state": declared.outline}
+    for at, optimizer in enumerate(declared.optimizers):
+        settings |= fingerprints.settings_of(getattr(optimizer, "defaults", {}), f"optimizer{at or ''}.")
+    return Description(
+        model=declared.model,
+        output=os.path.join(os.getcwd(), name),
+        home=os.getcwd(),
+        settings=settings,
+        details=_details_of(caller, iterable) | {COUNTER + name: it for name, it in outer_counters(caller).items()},
+        has_loaded_end=isinstance(iterable, range) and not iterable,
+    )
+
+
+def _details_of(frame: FrameType, iterable: object) -> dict[str, str]:
+    """Return what tells a training from one of the same script that has ended, such as another fold.
+
+    `rdzv.epochs()` gets no loader, so this looks at the variables of its caller. A difference without a meaning only
+    repeats a training.
+    """
+    known = dict(frame.f_locals)
+    found = {"places in its script": f"{frame.f_code.co_name}:{frame.f_lineno}"}
+    if frame.f_locals is not frame.f_globals:  # those of a module include the results of earlier trainings
+        arguments = frame.f_code.co_varnames[: frame.f_code.co_argcount + frame.f_code.co_kwonlyargcount]
+        found |= fingerprints.settings_of({it: known.get(it) for it in arguments}, "values of ")
+    for name, value in (known | {"its loader": iterable}).items():
+        if isinstance(value, DataLoader):
+            found |= {f"data in {name}": it for it in fingerprints.of_data(value).values()}
+    return found
+
+
+def _counter_around(made: object) -> str:
+    """Return an obstacle if the script counts an iterator of `rdzv.batches()` by wrapping it."""
+    found = gc.get_referrers(made)
+    kinds = set(map(type, found))
+    if tuples := [it for it in found if type(it) is tuple]:  # of the iterators of a zip
+        kinds |= set(map(type, gc.get_referrers(*tuples)))
+    for name in (it.__name__ for it in kinds & {islice, zip, enumerate}):
+        return f"{name}() around rdzv.batches() would begin again. Put it inside: rdzv.batches(state, {name}(...))"
+    return ""

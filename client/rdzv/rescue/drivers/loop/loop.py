@@ -1,0 +1,508 @@
+"""One training of a hand-written loop: its epochs and passes, and the way back to a point.
+
+The next round runs the beginning of the point's epoch again, with the small state that it had then. So the script makes
+the same samplers and meters. The loop skips to its batch, and then gets all that had changed up to the point.
+
+A pass without an update is an evaluation, and the next round repeats it as it is.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+import inspect
+import os
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from itertools import islice
+from types import FrameType
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from rdzv import reporting
+from rdzv.observer import Arguments, EpochTop, GraphPart, LeftOut, Variables, beginning, detached
+from rdzv.rescue import launcher_link, rehearsal
+from rdzv.rescue.adapter import Description, Objects
+from rdzv.rescue.budget import meter
+from rdzv.rescue.check.steps import INPUT
+from rdzv.rescue.data import batch_marks, samplers
+from rdzv.rescue.data.draws import Draws
+from rdzv.rescue.data.resumable_iterable import END, Pass, fetching, sources_of
+from rdzv.rescue.drivers.loop.declared import DeclaredTraining
+from rdzv.rescue.drivers.loop.place import Loaded, LoopPlace, is_later, may_be_later, range_in
+from rdzv.rescue.drivers.loop.resumer import SKIPS_TWICE, WayBack, beginning_file
+from rdzv.rescue.drivers.loop.run import LoopRun
+from rdzv.rescue.drivers.loop.saved_counts import SAVES_MAX, SavedCounts
+from rdzv.rescue.drivers.loop.steps import StepWatch
+from rdzv.rescue.drivers.loop.v05_resumer import ReleasedWayBack
+from rdzv.rescue.files import room, torn_saves
+from rdzv.rescue.run import outermost
+from rdzv.rescue.torch_hooks import TorchHooks
+from rdzv.state import exchange, loader_private, tensors, values
+from rdzv.state.changes import is_audit
+from rdzv.state.errors import Refused
+from rdzv.state.exchange import Exchange
+
+ADVICE = "--rescue-from would use it"
+OUTER, INNER = "^", "@"  # the ends of the names of objects that the variables of a training, and of a pass, reach
+ITERABLE = EpochTop.ITERABLE
+ARGUMENTS = "batches()"  # the beginning of the names of objects that only the iterable has
+SAVES_EARLY = (
+    "the script saves at the beginning of an epoch that resumes in its middle, so this checkpoint has later weights. "
+    "Save at the end of the epoch"
+)
+_SMALL = (GraphPart.OBJECTS, GraphPart.SETTINGS)
+
+
+class ResumableLoop:
+    """Tracks the epoch and the batch of a loop, and skips to them after a restart. The `Adapter` of its run."""
+
+    def __init__(self, declared: DeclaredTraining, description: Description, caller: FrameType) -> None:
+        self.declared, self.caller, self._description = declared, caller, description
+        self.run, self.place, self._stack = LoopRun(self), LoopPlace(), ExitStack()
+        self.steps = StepWatch(declared, self.run)
+        self.way_back: WayBack | None = None  # until the loop is at its point again
+        self.present: Pass | None = None
+        self._outer: Variables | None = None  # None: it has no epochs
+        self._orders, self._processes = samplers.Orders(), samplers.Processes()
+        self._earlier: dict[str, Any] = {"epoch": None, "ends": []}  # small states: at its beginning; after its passes
+        self._began: dict[str, Any] = {}  # those, with the beginning of the present pass
+        self._uncarried: dict[str, tuple[str, object]] = {}  # at the beginning of the epoch, which may make these again
+        self._position: dict[str, Any] = {}  # of the last point
+        self._fetched: set[tuple[str, str]] = set()  # the members that fetches change
+        self._expected: list[Any] | None = None  # a sample of the batch that this round begins with
+        self._has_beginning = False
+        self._points = self._steps_before = 0  # of this round; before the present pass
+
+    def identity(self) -> Description:
+        return self._description
+
+    def objects(self) -> Objects:
+        return self.declared.objects()
+
+    def position(self) -> dict[str, Any]:
+        assert self.present is not None
+        self._began = self._began or self._earlier | {"pass": self.present.began | {"orders": self._orders.found}}
+        return self._position | {
+            "began": self._began,
+            "place": vars(replace(self.place, length=self.present.length)),
+            "can_skip": self.present.can_skip,
+            "fetched": sorted(self._fetched),
+            "processes": [*self._processes.started, *self._processes.earlier],
+            "buckets": self.steps.read_buckets(),
+        }
+
+    def seek(self, position: dict[str, Any]) -> None:
+        self._expected, self._fetched = position.get("batch"), set(position["fetched"])
+        self.steps.put_back(position["buckets"])
+
+    # ------------------------------------------------------------------------------------------------ the training
+
+    @meter.metered
+    def begin(self, iterable: object, *, has_epochs: bool) -> None:
+        """All ranks call this, and then `leave`."""
+        run, steps = self.run, self.steps
+        run.resume(None, asks_newest=False, advice=ADVICE)
+        self.numbers, self._first = range_in(iterable), Variables([self.caller]).frames[-1]
+        loaded = self._choose(self.numbers, has_epochs=has_epochs)
+        run.begin()
+        self._counts = SavedCounts(run.record, run.iterators)
+        if run.resumed is not None and run.resumed.size == exchange.size():
+            run.iterators.has_checkpoint = bool(loaded.step or loaded.updates) or (loaded.start or 0) > 1
+            run.iterators.at_checkpoint = loaded.taken
+        if not run.is_armed:
+            return
+        self._stack.enter_context(outermost())
+        self._outer = Variables([self.caller]) if has_epochs else None
+        with run.reading():
+            run.state.add([("gradients", steps.gradients, GraphPart.OBJECTS)], OUTER)
+            if self._outer is not None:
+                run.state.add([("", self._outer.values, GraphPart.OUTER)], OUTER, with_globals=True)
+                self._outer.write()
+                run.watch_loaders()
+        self._hooks = TorchHooks(self._stack)
+        self._hooks.replace(DataLoader, "__iter__", self._iterate)
+        self._hooks.replace(torch, "save", self._save)
+        steps.on_forward, steps.on_update = self._before_forward, self._at_update
+        steps.begin()
+        self._stack.callback(run.sentinel(lambda: None if self.way_back else steps.present(), self._batch).close)
+        if (way := self.way_back) is not None:
+            self.place, self._processes.earlier = replace(way.place, earlier=[]), list(way.position["processes"])
+            self._orders = samplers.Orders(way.began["pass"]["orders"])
+
+    def _batch(self) -> str:
+        index = self.place.index if self.present is None else self.present.index - 1
+        return f"batch {index}" + f" of epoch {self.place.epoch}" * (self._outer is not None)
+
+    def is_abandoned(self, stack: Sequence[FrameType]) -> bool:
+        """Return whether the loop's function has returned, while one of its variables still has the iterator."""
+        return self._first not in stack and not self._first.f_code.co_flags & inspect.CO_GENERATOR
+
+    def leave(self, *, has_run_out: bool = False) -> None:
+        """The script has left the loop, maybe with an exception."""
+        self.end_pass(self.present)
+        if has_run_out or _breaks(self.caller):
+            rehearsal.note(rehearsal.END)
+            self.run.check.note_pause()
+        if has_run_out:
+            self._drop_way_back()
+        self._stack.close()
+        self.steps.close()
+        self.run.leave(has_run_out=has_run_out)
+        del self.steps.on_forward, self.steps.on_update  # a cycle would keep the model until a collection
+        reporting.report_step(None, done=True)
+
+    def unfollow(self) -> None:
+        """The run has given up. Steps and evaluations are still reported, or the launcher would see a hang."""
+        self._stack.close()
+        self.steps.is_followed = False
+        self.run.stops.withdraw()
+
+    def _choose(self, numbers: range | None, *, has_epochs: bool) -> Loaded:
+        """Choose between the rescue and the state that the script has loaded, and return the latter."""
+        run, saved, declared = self.run, self.run.resumed, self.declared
+        step = run.record.fields.get("saves", {}).get(declared.fingerprint())
+        start, taken = None if numbers is None else numbers.start, run.record.fields.get("taken", {}).get(str(step), {})
+        loaded = Loaded(step=step, updates=declared.counted_updates(), start=start, taken=taken)
+        way = None if saved is None else (ReleasedWayBack if saved.is_released else WayBack)(run, saved, declared)
+        wins = way is not None and is_later(loaded, way.place, way.step, has_epochs=has_epochs)
+        rows: list[tuple[Loaded, bool, bool]]
+        rows = Exchange().values((loaded, wins, way is not None and way.place.reads_model))
+        if any(is_ahead or (way is None and (it.step or it.updates or it.start)) for it, is_ahead, _ in rows):
+            torn_saves.require_whole(run.folder)
+        loaded, wins, _ = rows[0]
+        self.steps.count, self.steps.updates = loaded.step or loaded.updates, loaded.updates
+        if wins:
+            run.forget_rescue("the script has loaded a later state")
+        elif way is not None:
+            self.way_back, way.place.reads_model = way, any(it[2] for it in rows)
+            way.has_later_values = may_be_later(loaded, way.place, way.step)
+            self.steps.numbers_steps = not any(Exchange().values(run.record.fields.get("has_ended")))
+        return loaded
+
+    def _drop_way_back(self) -> None:
+        """The script has passed over the epoch of the point."""
+        if (way := self.way_back) is not None:
+            torn_saves.require_whole(self.run.folder)
+            self.way_back = None
+            way.undo(self._outer)
+            self.run.forget_rescue("the script has passed over its epoch")
+
+    # ------------------------------------------------------------------------------------------ epochs and passes
+
+    @meter.metered
+    def begin_epoch(self, number: int, item: int | None) -> None:
+        assert self._outer is not None
+        self.end_pass(self.present)  # after a `break`, the script may still have its iterator
+        if self.way_back is not None and number != self.way_back.place.epoch:
+            self._drop_way_back()
+        self.place = replace(self.place, epoch=number, epoch_item=item, earlier=[], reads_model=False)
+        self.steps.has_used_model = False
+        self._outer.read()
+        self._keep_beginning(self._outer)
+        rehearsal.note(rehearsal.EPOCH)
+        if (way := self.way_back) is not None:
+            way.put_epoch(self._outer, self._read_small(GraphPart.OUTER))
+        else:
+            self._orders = samplers.Orders()
+            self._counts.at_boundary(self.steps.count, is_epoch=True)
+        self._earlier = {"epoch": self._read_small(GraphPart.OUTER), "ends": []}
+        self._uncarried = self.run.state.graph.uncarried([*_SMALL, GraphPart.OUTER])
+
+    @meter.metered
+    def begin_pass(self, iterable: Any, caller: FrameType) -> Pass:
+        """Return a pass that is at its next batch. One that had ended before the rescue has none, if it trains."""
+        self.steps.evaluations.end()
+        meter.present.note_epoch()
+        self.place.reads_model |= self.steps.has_used_model
+        with meter.present.new_data():
+            self._follow_variables(caller, iterable)
+        way, at = self.way_back, len(self.place.earlier)
+        is_earlier = way is not None and at < len(way.place.earlier)
+        self._began, self._steps_before = {}, self.steps.count
+        if way is not None and is_earlier and way.place.earlier[at]:
+            self.present, self._steps_before = Pass((), None), -1
+            way.put_end(sum(self.place.earlier), self._inner)
+            return self.present
+        if not is_earlier and self._outer is not None:
+            self._keep_start()
+        if way is not None and not is_earlier:
+            iterable = way.begin_pass(iterable)
+        self.run.at_top()
+        self.run.check.note_pause()
+        draws, numbers = Draws(self.run.folder), range_in(iterable)
+        draws.begin_epoch(self.place.passes, is_replayed=way is not None)
+        self.place.index, self.place.start = 0, None if numbers is None else numbers.start
+        self.present = Pass(iterable, draws)
+        if self._outer is None:
+            self.run.iterators.passes.add(self.present)
+        if way is not None and not is_earlier:
+            self.steps.count, self.steps.updates, self._steps_before = way.step, way.place.updates, -1
+            way.skip(self.present, self._inner)
+            self.place.index = self.present.index
+            if not isinstance(way, ReleasedWayBack):
+                self.seek(way.position)
+                self._arrive()
+        if not self._points:
+            with self.run.reading():
+                self.run.state.large.watch_until_update()
+        return self.present
+
+    @meter.metered
+    def fetch(self, present: Pass) -> tuple[int, Any] | None:
+        """Return the next batch with its index. None: the pass has ended. Raises SystemExit in a drain."""
+        run, steps = self.run, self.steps
+        if present is not self.present and run.is_armed:
+            run.give_up("one rdzv.batches() is used in several epochs. Call it in each one, or leave out rdzv.epochs()")
+        if not run.is_armed or present is not self.present:
+            self.unfollow()
+            steps.begin_body()
+            return None if (batch := present.fetch()) is END else (present.index - 1, batch)
+        self._end_body(present)
+        is_point = steps.has_updated and run.taken is None
+        if is_point:
+            self._take(present)
+        run.pause()
+        before = run.state.graph.changes() if present.index < 3 or (is_point and is_audit(self._points)) else None
+        with meter.present.of_script():
+            batch = present.fetch()
+        self._require_batch(present, batch)
+        if batch is END:
+            run.check.note_pause(ends_step=True)
+            return None
+        if before is not None:
+            after = run.state.graph.changes()
+            self._fetched |= {(key[0], str(key[1])) for key, it in after.items() if before.get(key, END) is not it}
+        if self.way_back is None:
+            run.after_fetch(is_point=is_point)
+        steps.begin_body()
+        if is_point:
+            self._position["batch"] = batch_marks.sample_of(batch)
+        if self._steps_before != steps.count:  # otherwise this pass may be an evaluation of one rank
+            run.check.note_batch(batch)
+            if is_point:
+                self._confirm_point(waits=steps.has_seen_forward and run.is_copied)
+        return present.index - 1, batch
+
+    @meter.metered
+    def end_pass(self, present: Pass | None) -> None:
+        """The pass has ended, or the script has left it."""
+        if present is None or present is not self.present:
+            return
+        self._end_body(present)
+        if self.run.taken is not None:  # the next pass takes it again
+            self.run.taken, self.steps.has_updated = None, True
+        self.present, has_trained = None, self._steps_before != self.steps.count
+        self.run.release_weights()
+        meter.present.note_epoch()
+        self.run.look_once_more(meter.present.pause_s / 2)
+        self.place.earlier = [*self.place.earlier, has_trained]
+        if has_trained and self._outer is not None:
+            self._inner.read(may_end=True)
+            self._earlier = self._earlier | {"ends": [*self._earlier["ends"], self._read_small(is_audit=False)]}
+            self.place.passes += self.way_back is None
+            self._orders = samplers.Orders(() if self.way_back is None else self.way_back.began["pass"]["orders"])
+        self.run.state.remove([self._inner.values, self._sources], self._inner_names)
+        del self._inner, self._sources
+        self.steps.end_pass()
+
+    def _follow_variables(self, caller: FrameType, iterable: object) -> None:
+        """What the epoch has made so far, the next round makes too. But it has other weights then."""
+        run, state, graph = self.run, self.run.state, self.run.state.graph
+        self._inner, self._inner_names = Variables([caller, self.caller]), list[str]()
+        self._sources, run.iterators.epoch = tuple[object, ...](), self.place.passes
+        self._arguments = Arguments(None, {})
+        with run.reading():
+            self._sources = tuple(sources_of(iterable))
+            self._arguments = Arguments(None if self._outer is None else iterable, self._inner.values)
+            self._made = {it.shape for part in GraphPart for it in graph.new_large(part).values()}
+            self._name_variables()
+            kept = graph.names.keys() | graph.followers.keys()  # the top has not made these again
+            run.left_out.note({name: LeftOut(what) for name, (what, it) in self._uncarried.items() if id(it) in kept})
+            self.steps.find_models()
+            if self._outer is None:
+                run.watch_loaders()
+            for loader in state.of_kind(DataLoader).values():
+                if type(loader).__iter__ is not DataLoader.__iter__:
+                    self._hooks.replace(type(loader), "__iter__", self._follow_iterator)
+            for loader in filter(loader_private.keeps_iterator, () if self._outer is None else self._sources):
+                raise Refused(f"its {type(loader).__name__} keeps one iterator for all epochs. Use a plain DataLoader")
+        self._uncarried = {}
+        if self._outer is None:  # an iterable that the script has cut at its checkpoint counts from there
+            self._keep_beginning(self._inner, with_variables=range_in(iterable) is not None)
+        self._keep_top()
+
+    def _name_variables(self) -> None:
+        state, graph = self.run.state, self.run.state.graph
+        roots = ("", self._inner.values), (ITERABLE, self._sources), (ARGUMENTS, self._arguments.parts)
+        added = [(*it, GraphPart.OBJECTS) for it in roots]
+        self._inner_names = state.add(added, INNER, with_globals=self._outer is None, skips_logs=self.way_back is None)
+        self._inner.write()
+        if self._outer is not None:
+            shapes, found = self._made | {it.shape for it in self.declared.weights}, graph.tensors.all
+            names = [it for it in self._inner_names if it in found]
+            shapes.add(torch.Size([sum(it.numel() for it in self.declared.weights)]))
+            graph.tensors.carry(it for it in names if found[it].shape in shapes)
+            own = {graph.names.get(id(it)) for it in self._inner.values.values()}
+            graph.tensors.carry(it for it in names if it in own and _may_be_result(found[it]))
+
+    def _keep_beginning(self, variables: Variables, *, with_variables: bool = True) -> None:
+        """Record the beginning that all points are differences from, or go back to it."""
+        run, has_beginning, self._has_beginning = self.run, self._has_beginning, True
+        if not has_beginning and self.way_back is not None:
+            self.way_back.put_beginning(variables, with_variables=with_variables)
+        elif not has_beginning:
+            with run.reading(), suppress(OSError):
+                beginning_file(run.folder).write_bytes(values.encode(beginning.read(run.state.graph)))
+
+    def _keep_top(self) -> None:
+        def read() -> EpochTop:
+            assert self._outer is not None
+            assigned = inner.assigned_since(self._outer)
+            early = run.state.read_by_passes([*arguments.held, *arguments.used])
+            return EpochTop(run.state.graph, self._inner_names, inner.values, assigned, arguments.held, early=early)
+
+        def again() -> EpochTop:
+            arguments.write()
+            run.state.remove([inner.values, self._sources, arguments.parts], self._inner_names)
+            self._name_variables()
+            return read()
+
+        run, way, inner, arguments = self.run, self.way_back, self._inner, self._arguments
+        top, path = None, run.folder.file(f".draws-{exchange.rank()}-{self.place.passes % 2}top")
+        if self._outer is not None and (way is None or len(self.place.earlier) >= len(way.place.earlier)):
+            with run.reading():
+                top = read()
+        record = None if way is None or top is None else way.put_top(top, path, again)
+        with run.reading():
+            inner.write()
+            run.state.hooks.read()  # no restart adds those of the first step again
+            run.state.graph.tensors.look(is_audit=False)
+            if top is not None:
+                self._earlier = self._earlier | {"top": top.record(path) if record is None else record}
+            # The skip changes these as the last round has, so no point needs them.
+            run.state.remove([arguments.parts], [it for it in self._inner_names if it.startswith(ARGUMENTS)])
+        del self._arguments
+
+    def _keep_start(self) -> None:
+        """The top may have changed older objects too, on which the order and the loader's processes depend."""
+        if self.way_back is not None:
+            self.way_back.put_start(self._inner)
+        self._earlier = self._earlier | {"start": self._read_small()}
+
+    def _read_small(self, *more: GraphPart, is_audit: bool = True) -> dict[str, Any]:
+        """Return what the beginning of an epoch's body can depend on, apart from the weights."""
+        small = {}
+        with self.run.reading():
+            small, large = self.run.state.small([*_SMALL, *more], is_audit=is_audit), self.run.state.graph.tensors.large
+            orders = {name: it for name, it in large.items() if it.is_cpu and it.dtype in (torch.int32, torch.int64)}
+            small |= {"buffers": tensors.pack(orders), "resized": {}}
+        return small
+
+    # ------------------------------------------------------------------------------------------------------ points
+
+    def _take(self, present: Pass) -> None:
+        run, steps, place = self.run, self.steps, self.place
+        self._points += 1
+        self._counts.at_boundary(steps.count)
+        place.span = max(place.span, present.index - place.index)
+        place.index, place.updates = present.index, steps.updates
+        with run.reading():
+            self._inner.read()
+            steps.read_gradients()
+            self._position = {"pass": detached(present.position())}
+        run.must_compare_all |= steps.count == self._steps_before + 1  # the top of the epoch has made new objects
+        remade = {f"{name}.{key}" for name, key in self._fetched}
+        run.take(steps.count, (place.epoch, place.passes, place.index), remade, is_audit=is_audit(self._points))
+
+    def _confirm_point(self, *, waits: bool = False) -> None:
+        """The iteration of the point that was taken trains. `waits`: its copy begins with the forward pass."""
+        if self.run.taken is not None and self.steps.has_updated:
+            self.steps.has_updated = self.steps.has_seen_forward = False
+            self.run.between_steps(self.steps.count)
+        if not waits:
+            self.run.submit()
+
+    def _end_body(self, present: Pass) -> None:
+        self.steps.is_in_body = False
+        if isinstance(way := self.way_back, ReleasedWayBack) and way.end_body(present.index - 1):
+            self._arrive()
+
+    def _arrive(self) -> None:
+        self.way_back = None
+        self.run.end_restore()
+        rehearsal.after_step(self.steps.count, bool)
+
+    @meter.metered
+    def _before_forward(self, inputs: Any) -> None:
+        self._confirm_point()
+        self.run.check.note_batch(inputs, INPUT)
+
+    @meter.metered
+    def _at_update(self, has_ended: bool) -> None:
+        self._confirm_point()
+        self.run.check.note_update(self.run.state.optimizers)
+        if isinstance(way := self.way_back, ReleasedWayBack) and self.present is not None:
+            way.at_update(self.present.index - 1, has_ended=has_ended)
+
+    def _require_batch(self, present: Pass, batch: object) -> None:
+        """Raises RuntimeError if the script has skipped to its own checkpoint, and the round has skipped again."""
+        before, self._expected = self._expected, None
+        if before is not None and self.run.iterators.has_checkpoint:
+            is_cut = type(present.iterable) in (zip, islice, enumerate)
+            if batch is END or (is_cut and not batch_marks.is_sample_of(before, batch)):
+                self.run.reject(SKIPS_TWICE)
+
+    # ------------------------------------------------------------------------------------- stand-ins for torch's
+
+    def _iterate(self, stock: Callable[..., Any], loader: Any) -> Any:
+        if not fetching and _calls_iter(sys._getframe(2)):
+            return self.run.iterators.follow(loader, "")
+        begin, starts = functools.partial(stock, loader), loader_private.starts_for_good(loader)
+        had_started = starts and self._processes.note_start(loader)
+        # Before a pass, `islice(loader, 100)` begins an iteration.
+        is_of_pass = self.present in fetching if fetching else self.present is None
+        is_first = is_of_pass and self._orders.begin(loader, starts=starts and not had_started)
+        if had_started and not is_first and (is_of_pass or not fetching or fetching[-1].loaders):
+            samplers.start_processes(loader, begin)
+        return fetching[-1].iterate(loader, begin) if fetching else begin()
+
+    def _follow_iterator(self, stock: Callable[..., Any], loader: Any) -> Any:
+        is_kept = not fetching and _calls_iter(sys._getframe(2))
+        return self.run.iterators.follow(loader, "") if is_kept else stock(loader)
+
+    def _save(self, stock: Callable[..., None], obj: Any, f: Any, *more: Any, **named: Any) -> None:
+        """Record the weights of a checkpoint. On the way back, keep the one that the epoch's beginning has written."""
+        if self.way_back is not None and self.present is None:
+            if isinstance(f, str | os.PathLike) and os.path.exists(f):
+                return
+            launcher_link.log.warning("rdzv: %s", SAVES_EARLY)
+        elif self.run.record.is_kept and not hasattr(f, "getvalue"):
+            room.give_way()
+            saves = self.run.record.fields.get("saves", {})
+            if self.steps.count not in saves.values():
+                last = dict(list(saves.items())[-SAVES_MAX:])
+                self.run.record.update(saves=last | {self.declared.fingerprint(): self.steps.count})
+            self._counts.at_save(self.steps.count)
+        self.run.check.note_pause(more=1)  # an iterator that reads ahead cannot go back to its checkpoint
+        with torn_saves.noted(self.run.folder, f):
+            stock(obj, f, *more, **named)
+
+
+def _may_be_result(tensor: torch.Tensor) -> bool:
+    """Indexes and large tables are data, which the top of an epoch must split again at another size."""
+    return bool(tensor.is_floating_point() and tensors.is_small(tensor))
+
+
+def _breaks(frame: FrameType) -> bool:
+    """Return whether the script leaves its loop with `break` or `return`, and not with an exception."""
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]].startswith(("POP_", "RETURN_"))
+
+
+def _calls_iter(frame: FrameType) -> bool:
+    """Return whether the script may keep the iterator that it is making."""
+    return "iter" in frame.f_code.co_names and frame.f_code.co_code[frame.f_lasti] != dis.opmap["GET_ITER"]

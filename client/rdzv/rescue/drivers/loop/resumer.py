@@ -1,0 +1,186 @@
+"""Bring a loop back to the point of an earlier round."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from rdzv.observer import EpochTop, GraphPart, LeftOut, Variables, attached, beginning, unpacked
+from rdzv.rescue import launcher_link
+from rdzv.rescue.data import loader_restart
+from rdzv.rescue.data.cursors import bounds_of
+from rdzv.rescue.data.resumable_iterable import Pass
+from rdzv.rescue.data.script_iterators import ITERABLE
+from rdzv.rescue.drivers.loop.declared import DeclaredTraining
+from rdzv.rescue.drivers.loop.place import LoopPlace, range_in
+from rdzv.rescue.drivers.loop.run import LoopRun
+from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.restore import Restore, SavedStep, small_in
+from rdzv.state import exchange, generators
+from rdzv.state.errors import Refused
+
+OF_TOP = LeftOut("the top of its epoch has made another")
+LOADED = LeftOut("it may have the values of a later checkpoint", has_changed=False)
+SKIPS_TWICE = (
+    "its iterable begins at another batch after the script's checkpoint. Give rdzv.batches() the whole loader, or "
+    "range(start, n) with next() in the loop"
+)
+
+
+def beginning_file(folder: Folder) -> Path:
+    return folder.file(f".draws-{exchange.rank()}-begin")
+
+
+class WayBack:
+    """The loop calls `put_epoch`, `put_end` for each pass that had ended, `put_top`, `put_start`, `begin_pass` and
+    `skip`. All ranks do so. These raise RuntimeError if the saved state does not fit."""
+
+    def __init__(self, run: LoopRun, saved: SavedStep, declared: DeclaredTraining) -> None:
+        self._run, self._saved, self._declared, self.step = run, saved, declared, saved.step
+        self._before: dict[str, Any] | None = None
+        self._loaded: dict[str, Any] | None = None  # the beginning of this round
+        self.has_later_values = False  # from the script's checkpoint
+        self.position, self.began = self._read()
+        self.place = LoopPlace(**self.position["place"])
+
+    def put_beginning(self, variables: Variables, *, with_variables: bool) -> None:
+        """Take back what the script has loaded from its checkpoint, as far as the point would not replace it."""
+        if not self.has_later_values or self._saved.size != exchange.size():
+            return
+        graph = self._run.state.graph
+        try:
+            saved = unpacked(beginning_file(self._run.folder).read_bytes())
+        except Exception:  # noqa: BLE001  release 0.6 has no such file, and a kill may have torn it
+            return
+        self._loaded = beginning.read(graph)
+        other = beginning.put(graph, saved, () if with_variables else {id(variables.values)})
+        self._run.left_out.note(dict.fromkeys(sorted(set(other) - self._saved.names()), LOADED))
+        variables.write()
+
+    def put_epoch(self, variables: Variables, before: dict[str, Any]) -> None:
+        """`before`: the present small state."""
+        self._before = before
+        self._put(self.began["epoch"], variables)
+        if self.place.reads_model:
+            with self._run.restoring():
+                Restore(self._saved, self._run.state).put_weights()
+
+    def undo(self, variables: Variables | None) -> None:
+        if self._before is not None and variables is not None:
+            with self._run.restoring():
+                if self.place.reads_model:
+                    raise Refused("the script passes over its epoch")
+            self._put(self._before, variables)
+            if self._loaded is not None:
+                beginning.put(self._run.state.graph, self._loaded)
+                variables.write()
+
+    def put_top(self, top: EpochTop, path: Path, again: Callable[[], EpochTop]) -> bytes | int | None:
+        """Put back what the top of the epoch had computed, and return its record. None: the present results count."""
+        record: bytes | int | None = self.began.get("top") if self._saved.size == exchange.size() else None
+        if record is None or not (other := top.put(record, path, again, may_resize=self._saved.is_of_this_job)):
+            return record
+        # A script that skips to its own checkpoint has another iterable, and the check shows whether that is right.
+        is_skip = other == [EpochTop.ITERABLE] and self._run.iterators.has_checkpoint
+        self._run.left_out.note(dict.fromkeys(other, OF_TOP), is_quiet=is_skip)
+        return None
+
+    def put_start(self, variables: Variables) -> None:
+        """Put back the state with which the pass of the point began."""
+        if "start" in self.began and self._saved.is_of_this_job:
+            self._put(self.began["start"], variables)
+        elif "start" in self.began and self._saved.size != exchange.size():  # no record of the top has its large data
+            with self._run.restoring():
+                Restore(self._saved, self._run.state).put_others()
+
+    def put_end(self, number: int, variables: Variables) -> None:
+        variables.read(may_end=True)
+        self._put(self.began["ends"][number], variables)
+
+    def begin_pass(self, iterable: Any) -> Any:
+        """Return the iterable as it was. The script may have loaded its own checkpoint, and begin a range later."""
+        if exchange.rank() < self._saved.size:
+            generators.put(self.began["pass"]["random"])
+        if self.place.start is None or (steps := range_in(iterable)) is None:
+            return iterable
+        whole = range(self.place.start, steps.stop, steps.step)
+        if self._before is not None and self._saved.is_of_this_job and self.place.length:  # the top has computed it
+            whole = range(whole.start, whole.start + self.place.length * whole.step, whole.step)
+        if whole == steps:
+            return iterable
+        if iterable is steps or isinstance(iterable, count):
+            return whole
+        vars(iterable).update(iterable=whole, total=len(whole))
+        return iterable
+
+    def skip(self, present: Pass, variables: Variables) -> None:
+        small = small_in(self._saved.row)
+
+        def put_meters() -> None:
+            """A generator that logs reads what the body has changed. It changes its own members by itself."""
+            self._run.state.graph.put_parts({GraphPart.OBJECTS.value: small["parts"][GraphPart.OBJECTS.value]}, spared)
+            variables.write()
+
+        def spared(node: Any) -> Iterable[Any]:
+            if node.place is variables.values:
+                return [key for name, key in self.position["fetched"] if name == node.name]
+            stems = tuple(stem for name, _ in self.position["fetched"] if (stem := name.rstrip("@^")))
+            if not node.name.startswith(stems):
+                return []
+            return [None, *node.place] if node.is_mapping else [None]
+
+        self._skip(present, attached(self.position["pass"]), put_meters)
+        variables.read()
+        with self._run.restoring():
+            restore = Restore(self._saved, self._run.state)
+            restore.put_small(small)
+            restore.put_optimizer()
+            restore.put_large(is_last=True)
+        variables.write()
+
+    def _read(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        return unpacked(self._saved.position), unpacked(self._saved.row["began"])
+
+    def _skip(self, present: Pass, position: dict[str, Any], after_first: Any = bool) -> None:
+        place, sizes = self.place, (self._saved.size, exchange.size())
+        position = position if sizes[0] == sizes[1] else {"state": None, "previous": {}}
+        if self._catches_up(present, position, after_first):
+            return
+        can_skip, first_at = self.position["can_skip"], partial(place.index_at, sizes=sizes)
+        with self._run.restoring():
+            present.resume(self.began["pass"], position, first_at, after_first, can_skip=can_skip)
+        if sizes[0] != sizes[1]:
+            self.position |= {"batch": None}
+            places = (place.index, place.length), (present.index, present.length)
+            old, new = (f"batch {at}" + (f" of {length}" if length and at < length else "") for at, length in places)
+            launcher_link.log_on_rank_0(
+                f"the world size was {sizes[0]} and is {sizes[1]}, so the loop resumes at {new} for {old}. This epoch "
+                "may repeat or leave out some samples. The global batch and the schedule change too, unless the script "
+                "adapts them"
+            )
+
+    def _catches_up(self, present: Pass, position: dict[str, Any], put_meters: Callable[[], object]) -> bool:
+        """Return whether the script has skipped batches up to its checkpoint. Its indexes then count from there."""
+        before = self._run.iterators.at_checkpoint.get(ITERABLE)
+        has_skipped = bounds_of(present.iterable)[0] or any(it[0] for it in loader_restart.read(present.iterable))
+        if not (before and position.get("iterations") and (has_skipped or position["has_caught_up"])):
+            return False
+        index = position["left_out"] + self.place.index - before
+        if not (position["has_caught_up"] or self.began["pass"]["cursor"] != present.began["cursor"]):
+            return False  # each round leaves out the same batches
+        with self._run.restoring():
+            put_meters()
+            if index < 0 or not present.catch_up(position, index):
+                raise Refused(SKIPS_TWICE)
+        present.left_out = before
+        return True
+
+    def _put(self, small: dict[str, Any], variables: Variables) -> None:
+        self._run.iterators.is_before_point = True
+        with self._run.restoring():
+            Restore(self._saved, self._run.state).put_earlier(small)
+        self._run.iterators.is_before_point = False
+        variables.write()

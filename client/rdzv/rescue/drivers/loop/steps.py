@@ -1,0 +1,199 @@
+"""Notice the forward passes and the updates of a hand-written loop, and what they leave behind for the next step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
+
+from rdzv import reporting
+from rdzv.integrations.deepspeed import rescue as deepspeed
+from rdzv.rescue.budget import meter
+from rdzv.rescue.check.steps import infers_shapes
+from rdzv.rescue.drivers.evaluations import Evaluations
+from rdzv.rescue.drivers.loop.declared import LAZY, DeclaredTraining
+from rdzv.rescue.drivers.loop.run import LoopRun
+from rdzv.rescue.torch_hooks import TorchHooks
+from rdzv.state import modules, torch_private
+
+T = TypeVar("T")
+
+
+class StepWatch:
+    """Counts the steps of one rank, and tells its run when the weights are about to change."""
+
+    def __init__(self, declared: DeclaredTraining, run: LoopRun) -> None:
+        self.count = self.updates = 0  # iterations with an update; calls of optimizers
+        self.is_in_body = False  # of an iteration of `rdzv.batches()`
+        self.has_updated = self.has_used_model = self.has_seen_forward = False  # until the loop resets them
+        self.is_open = False  # from `begin` until `close`
+        self.numbers_steps = True
+        self.is_followed = True  # False: the rescue is off, and steps are only reported to the launcher
+        self.gradients: dict[str, Tensor] = {}  # at the last point: those that no optimizer has used, by their weight
+        self.buckets: dict[str, list[list[int]]] = {}  # of each DDP wrapper that has sorted them
+        self.on_forward: Callable[[Any], None] = lambda _: None  # gets the inputs of a training's forward pass
+        self.on_update: Callable[[bool], None] = lambda _: None  # before an update with False, and after it with True
+        self._declared, self._run, self._stack = declared, run, ExitStack()
+        self._found: object = None  # the modules of the last `find_models`
+        self._stepped: list[Any] = []  # optimizers, in this iteration
+        self._is_forward_last = self._has_resumed = self._has_reported = False
+        self._weights = {*map(id, declared.model.parameters()), *map(id, declared.weights)}
+
+    def begin(self) -> None:
+        stack, self.is_open = self._stack, True
+        hooks = self._hooks = TorchHooks(stack)
+        if (engine := self._declared.engine) is None:
+            hooks.around_updates(self._before_step, self._after_step)
+        else:
+            deepspeed.around_updates(engine, stack, self._before_update, lambda: self._after_update(engine))
+        hooks.before(Module, "train", self._before_mode)
+        hooks.before(Module, "state_dict", self._note_use)
+        self.find_models()
+        self.evaluations = Evaluations(stack, self._declared.weights, lambda it: id(it) in self._models)
+
+    def close(self) -> None:
+        self.is_open, self._found = False, None
+        self._stack.close()
+
+    def find_models(self) -> None:
+        """Look at the outermost modules that are trained. Call this when the state has got more objects."""
+        if (found := self._run.state.of_kind(Module)) is self._found:
+            return
+        self._found = found
+        if any("_initialize_hook" in vars(it) for it in found.values()):
+            self._run.problem = LAZY
+        inner = {
+            id(child) for it in found.values() if type(it).forward is not Module.forward for child in it.children()
+        }
+        inner |= {id(part) for it in found.values() if id(it) in inner for part in it.children()}
+        outer = [it for it in found.values() if id(it) not in inner and self._trains(it.parameters())]
+        self._models = set(map(id, (*outer, *self._declared.model.children())))
+        wrappers = ((name, it) for name, it in found.items() if isinstance(it, DistributedDataParallel))
+        # The sum of two gradients does not depend on their order.
+        self._wrappers = {name: it for name, it in wrappers if it.process_group.size() > 2}
+        for it in outer:
+            self._hooks.before(type(it), "__call__", self._before_forward)
+
+    def present(self) -> int:
+        """Return the number of the step in progress."""
+        return self.count + (not self._stepped)
+
+    def begin_body(self) -> None:
+        if self._has_reported and not self._stepped:  # a batch without an update is progress too
+            reporting.report_step(None)
+        self.is_in_body, self._stepped = True, []
+        self.evaluations.next_iteration()
+
+    def end_pass(self) -> None:
+        self.is_in_body = False
+        if self.is_open:
+            self.evaluations.begin()
+
+    def reported(self, batches: Iterable[T]) -> Iterator[T]:
+        """Yield the batches of a pass that no rescue follows."""
+        try:
+            for it in batches:
+                self.begin_body()
+                yield it
+        finally:
+            self.end_pass()
+
+    def read_gradients(self) -> None:
+        """An optimizer may collect gradients over several updates of another one, or make its step before the backward
+        pass."""
+        optimizers, names = self._run.state.optimizers, self._run.state.graph.names
+        self.gradients.clear()
+        if self._declared.engine is None and (optimizers[1:] or self._is_forward_last):
+            used = set() if self._is_forward_last else set(map(id, modules.optimized(self._stepped)))
+            left = (it for it in modules.optimized(optimizers) if id(it) not in used and it.grad is not None)
+            self.gradients |= {names[id(it)]: it.grad.detach() for it in left if id(it) in names}
+            self._run.state.large.stage(f"gradients^.{name}*" for name in self.gradients)
+
+    def read_buckets(self) -> dict[str, list[list[int]]]:
+        for name, it in self._wrappers.items():
+            if name not in self.buckets and torch_private.has_sorted_buckets(it):
+                self.buckets = self.buckets | {name: torch_private.bucket_layout(it)}
+        return self.buckets
+
+    def put_back(self, buckets: dict[str, list[list[int]]]) -> None:
+        """Give the model the restored `gradients`, and DDP its buckets, on which the rounding of its sums depends."""
+        self.buckets, self._has_resumed = buckets, True
+        for name in sorted(buckets.keys() & self._wrappers.keys()):
+            torch_private.put_bucket_layout(self._wrappers[name], buckets[name])
+        for name, it in self.gradients.items():
+            self._run.state.graph.named[name].grad = it
+
+    def _trains(self, weights: Any) -> bool:
+        return not self._weights.isdisjoint(map(id, weights))
+
+    def _updates_model(self, optimizer: Any) -> bool:
+        return any(self._trains(it["params"]) for it in optimizer.param_groups)
+
+    def _note_use(self, module: Module, /, *_: object, **__: object) -> None:
+        self.has_used_model |= id(module) in self._models
+
+    def _before_mode(self, module: Module, mode: bool = True) -> None:
+        if self.is_in_body and id(module) in self._models and module.training and not mode:
+            self._run.release_weights()
+            self._run.check.note_pause()
+
+    def _before_forward(self, module: Module, /, *args: Any, **named: Any) -> None:
+        if id(module) not in self._models or not self.is_followed:
+            return
+        self.has_used_model = True
+        if self._has_resumed and isinstance(wrapper := getattr(module, "_orig_mod", module), DistributedDataParallel):
+            _sort_before_evaluation(wrapper)
+        if self.is_in_body and torch.is_grad_enabled() and module.training and not infers_shapes():
+            if (wrapper := getattr(module, "_orig_mod", module)) in self._wrappers.values():
+                torch_private.sort_buckets(wrapper)  # as this very call would
+            with self._declared.on_device():
+                self.on_forward((args, named))
+            self.has_seen_forward = self._is_forward_last = True
+
+    def _before_step(self, optimizer: Any) -> None:
+        is_known = id(modules.innermost(optimizer)) in self._run.state.graph.names
+        if self._updates_model(optimizer):
+            if not is_known and self.is_in_body:
+                self._run.problem = "an optimizer that is not in its rdzv.State changes its model"
+            self._before_update()
+        elif is_known:
+            self._run.release_weights(is_update=True)
+
+    def _after_step(self, optimizer: Any) -> None:
+        if self._updates_model(optimizer):
+            self._after_update(optimizer)
+
+    def _before_update(self) -> None:
+        if self.is_followed:
+            with self._declared.on_device():
+                if self.is_in_body:
+                    self.on_update(False)
+                self._run.before_update()
+
+    def _after_update(self, optimizer: Any) -> None:
+        self.updates += optimizer not in self._stepped or self._is_forward_last
+        self._is_forward_last = False
+        if self.is_in_body and not self._stepped:
+            self.count, self.has_updated, self._has_reported = self.count + 1, True, True
+            meter.present.note_update()
+            reporting.report_step(self.count if self.numbers_steps else None)
+        elif self._has_reported:
+            reporting.report_step(None)
+        if self.is_in_body:
+            self._stepped.append(optimizer)
+            if self.is_followed:
+                self.on_update(True)
+
+
+def _sort_before_evaluation(wrapper: DistributedDataParallel) -> None:
+    """DDP sorts its buckets in the second step of each round, with a collective before its broadcast of the buffers. A
+    rank that evaluates alone in that step would begin with the broadcast."""
+    is_due = not (torch.is_grad_enabled() or torch_private.has_sorted_buckets(wrapper))
+    if is_due and wrapper.will_sync_module_buffers():
+        with torch.inference_mode(False):
+            torch_private.sort_buckets(wrapper)

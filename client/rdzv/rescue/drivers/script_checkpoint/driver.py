@@ -1,0 +1,165 @@
+"""Follow a hand-written loop from one `rdzv.rescue_point()` to the next. There is no replayed step, because the
+script's own code resumes."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from typing import Any, Protocol
+
+import torch
+from torch.nn import Module
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from rdzv import reporting, stopping
+from rdzv.page import sigterm
+from rdzv.page.layout import RESCUE
+from rdzv.rescue import launcher_link, rehearsal, run
+from rdzv.rescue.drivers.evaluations import Evaluations
+from rdzv.rescue.drivers.script_checkpoint import offer
+from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
+from rdzv.rescue.guards import last_weights
+from rdzv.rescue.guards.non_finite import Guarded, Sentinel
+from rdzv.rescue.guards.replicas import COMPARED_STEPS, ReplicaVote
+from rdzv.rescue.stores.store import StepStore
+from rdzv.state import exchange, torch_private
+from rdzv.state.changes import is_audit
+from rdzv.state.errors import Refused
+
+MEET_S = 30.0  # for all ranks to reach their first rescue point
+
+
+class ScriptCheckpoint(Protocol):
+    """The script's own kind of checkpoint. All ranks get the same calls, and Refused is raised on all of them."""
+
+    has_updated: bool  # since the last `offer`; otherwise the script only accumulates gradients
+    replica: Module | None  # the model, if each rank has all of it
+
+    def take(self, state: Any, values: dict[str, Any]) -> PointCounters | None:
+        """Take the arguments of a rescue point, and return their counters. None: they are of another training."""
+
+    def on_device(self) -> AbstractContextManager[object]: ...
+
+    def begin(self, target: Path, position: PointCounters, stack: ExitStack, *, follows: bool) -> StepStore:
+        """`follows`: this process has trained another model before."""
+
+    def before_step(self, optimizer: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        """A hook before the step of any optimizer."""
+
+    def offer(self, target: Path, position: PointCounters, vote: ReplicaVote | None, *, stops: bool) -> None:
+        """Give the store the state of this moment, if there was an update. `stops`: `save` follows. With a `vote`,
+        compare the replicas too."""
+
+    def save(self, target: Path, position: PointCounters) -> None:
+        """Save that state for a drain."""
+
+
+class PointDriver:
+    """The rescue points of one training."""
+
+    def __init__(self, kind: ScriptCheckpoint, target: Path, position: PointCounters, *, follows: bool) -> None:
+        self.kind, self._stack, self._stops = kind, ExitStack(), stopping.StopCaller(stopping.calls() if follows else 0)
+        self._store: StepStore | None = None
+        self._vote, self._steps = ReplicaVote(), 0
+        try:
+            if launcher_link.has_joined() or not all_ranks_come():
+                offer.withdraw()
+                raise Refused(  # noqa: TRY301
+                    launcher_link.UNEVEN if launcher_link.has_joined() else "not all ranks call rdzv.rescue_point()"
+                )
+            while run.before_next:
+                run.before_next.pop()()
+            self._store = kind.begin(target, position, self._stack, follows=follows)
+        except Refused as why:
+            self.close()
+            launcher_link.name_obstacle(str(why))
+        self._evaluations = Evaluations(self._stack)
+        if self._store is None:
+            return
+
+        def before_step(optimizer: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
+            if kind.replica is not None and len(args) == 1 and not options:  # a closure would make other gradients
+                sentinel.look_ahead()
+            return kind.before_step(optimizer, args, options)
+
+        self._stack.callback(register_optimizer_step_pre_hook(torch.compiler.disable(before_step)).remove)
+        self._stack.callback(self._store.close)
+        self._step = position.step or 0  # the last finished one
+        guarded = Guarded(model=kind.replica, step=lambda: self._step + 1, store=lambda: self._store)
+        sentinel = Sentinel(replace(guarded, writes=self._vote.writes))
+        self._stack.callback(sentinel.close)
+        if sentinel.retries and not follows and (spoiled := last_weights.spoiled()):  # as in a retry
+            sentinel.refuse(self._step, spoiled, is_untouched=False)
+
+    def reach(self, target: Path, position: PointCounters) -> None:
+        """Make the state of this moment the one that a rescue saves. Raises SystemExit in a drain."""
+        store = self._store
+        self._evaluations.next_iteration()
+        is_step = store is not None and store.is_armed and self.kind.has_updated
+        if store is not None:
+            self._step = self._step + 1 if position.step is None else position.step
+        stops = is_step and self._stops.should_stop()
+        self._steps += is_step
+        is_due = is_step and (is_audit(self._steps) or self._steps % COMPARED_STEPS == 0)
+        vote = self._vote if is_due else None
+        try:
+            if store is not None:
+                self.kind.offer(target, position, vote, stops=stops or bool(rehearsal.listeners))
+            if vote is not None:
+                vote.report(self._step)
+        except Refused as why:
+            assert store is not None
+            store.give_up(str(why))
+        reporting.report_step(position.step)
+        if store is not None and is_step:
+            if stops:
+                with reporting.phase(RESCUE):
+                    self.kind.save(target, position)
+                if sigterm.has_handler():
+                    self.close()
+                stopping.hand_over()
+                return
+            store.guard.pause()
+            rehearsal.after_step(position.step, store.keep)
+        if store is not None and not store.is_armed:
+            self._stops.withdraw()
+
+    def close(self) -> None:
+        self._stack.close()
+
+
+_drivers: list[PointDriver] = []
+
+
+def reach(path: str, state: Any, values: dict[str, Any], kind_of: Callable[[], ScriptCheckpoint]) -> None:
+    """See rdzv.rescue_point."""
+    folder, name = os.path.split(path.rstrip("/"))
+    target = Path(os.path.realpath(folder), name)  # a link is replaced, and not the older checkpoint that it names
+    if (position := _drivers[0].kind.take(state, values) if _drivers else None) is None:
+        kind, follows = kind_of(), bool(_drivers)
+        while _drivers:
+            _drivers.pop().close()
+        position = kind.take(state, values) or PointCounters(step=None)
+        with kind.on_device():
+            _drivers.append(PointDriver(kind, target, position, follows=follows))
+    with _drivers[0].kind.on_device():
+        _drivers[0].reach(target, position)
+
+
+@cache
+def all_ranks_come() -> bool:
+    """Return whether all ranks have a rescue point. A collective of only some would break the training, so this asks
+    the store of the process group. The first answer counts for all."""
+    if exchange.size() == 1:
+        return int(os.environ.get("WORLD_SIZE", "1")) == 1
+    store, until = torch_private.default_store(), time.monotonic() + MEET_S
+    if store.add("rdzv/rescue/ranks", 1) == exchange.size():
+        store.compare_set("rdzv/rescue/all", "", "yes")
+    while not store.check(["rdzv/rescue/all"]) and time.monotonic() < until:
+        time.sleep(0.002)
+    return bool(store.compare_set("rdzv/rescue/all", "", "no") == b"yes")

@@ -1,0 +1,494 @@
+"""When the state of a trainer is read, and the replayed step with which the next round resumes from it.
+
+A rescue has the weights after update N, and the position of the loop before step N. The next round makes step N again,
+as a *replayed step*: the saved state then overwrites all that the step has computed. So the framework's own loop does
+what follows an update, such as an evaluation, a checkpoint or the end of an epoch. DDP also orders its buckets in that
+step, on which the rounding of its sums depends.
+
+    begin_step → begin_update → end_update → after_hooks, after each group of hooks → end_step
+
+Hooks may change large state, like an average of the weights. It is saved as it was after the last group, and put back
+after each one up to there. After `end_step`, which precedes an evaluation or a save, it must not change: the repeated
+evaluation would see other values.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader
+
+from rdzv import reporting
+from rdzv.observer import DataState, GraphPart, Members
+from rdzv.page.layout import RESCUE
+from rdzv.publishing import flush
+from rdzv.rescue import launcher_link, rehearsal, resuming
+from rdzv.rescue.adapter import Adapter
+from rdzv.rescue.budget import meter
+from rdzv.rescue.capture.large_state import UPDATED
+from rdzv.rescue.data import samplers
+from rdzv.rescue.data.trainer_data import PARTS, TrainerData
+from rdzv.rescue.files import reading, room
+from rdzv.rescue.files.writer import Contents
+from rdzv.rescue.formats.v05_restore import ReleasedRestore
+from rdzv.rescue.guards.replicas import COMPARED_STEPS
+from rdzv.rescue.restore import Restore, packed_row
+from rdzv.rescue.run import Run
+from rdzv.rescue.stores.store import FinishedStep
+from rdzv.rescue.tensor_keys import Key
+from rdzv.state import exchange, loader_private, tensors, values
+from rdzv.state.changes import is_audit
+from rdzv.state.errors import Refused, reason
+from rdzv.state.exchange import RankStates
+from rdzv.state.finite import are_finite
+from rdzv.state.link import is_secondary
+from rdzv.state.modules import ModuleTensors
+
+STEPS_WITHOUT_UPDATE = 8  # a trainer may begin a step, and then find that its epoch has ended
+NO_UPDATE = "the hook for the updates of its trainer was not called"
+TRIAL_STEP = 3  # in which a rescue is put together once, so that an obstacle is named before the first failure
+
+
+class _Stage(Enum):
+    REPLAYING = auto()  # from the beginning until the update of the replayed step
+    RESTORING = auto()  # the hooks after that update run, and the rescue overwrites what they change
+    REFRESHING = auto()  # the hooks after an update run, and the saved step follows what they change
+    STEPPING = auto()  # the saved step is final until the next update
+    ENDED = auto()
+    ENDED_AND_SAVED = auto()
+
+
+@dataclass(kw_only=True)
+class _LastUpdate:
+    step: int
+    rows: RankStates
+    own: dict[str, Any]
+    shared: Callable[[], dict[str, Any]]
+    is_saved: bool  # it is a replayed one
+    is_final: bool  # of an earlier round
+    updated: dict[str, Any] | None = None  # None: it could not be read
+
+
+class Reloading(Protocol):
+    """What a trainer needs that makes new loaders during its training."""
+
+    def read(self) -> bytes:
+        """Return the "loaders" of this rank's row. Raises Refused."""
+
+    def rebind(self) -> None:
+        """The replayed step has restored the small state."""
+
+
+class TrainerRun(Run):
+    """The `Run` of one call of a trainer's `train()` or `fit()`. All ranks make the same calls, from one thread."""
+
+    def __init__(self, adapter: Adapter, put_shared: Callable[[Any], object] = id) -> None:
+        """`put_shared` gets the `SavedStep.shared` in the replayed step, when all else is restored."""
+        super().__init__(adapter)
+        self._ranks.waits_before_steps = False  # `_read_row` does
+        self.end: dict[str, Any] | None = None  # of `keep_end`, while it repeats a training that had ended
+        self.reloads: Reloading | None = None
+        self._stage, self._put_shared = _Stage.STEPPING, put_shared
+        self._data: TrainerData | None = None
+        self._restore: Restore | ReleasedRestore | None = None
+        self._shared: Callable[[], dict[str, Any]] = dict
+        self._trial: Callable[[], Any] = dict
+        self._rows: RankStates | None = None  # of the present update, with `_own`
+        self._own: dict[str, Any] = {}
+        self._update: _LastUpdate | None = None
+        self._large: dict[Key, Tensor] = {}
+        self._steps = self._refreshes = 0  # of this round; groups of hooks since the last update
+        self._was_copied = False
+        self._step, self._batch = 0, ""  # as `begin_step` has got them
+        self._guards, self._skipping = ExitStack(), ExitStack()  # until the end; until the first step
+
+    @property
+    def is_replaying(self) -> bool:
+        return self._stage is _Stage.REPLAYING
+
+    @property
+    def has_ended_before(self) -> bool:
+        """Whether an earlier round has finished this training. Its step would look as if the job went back."""
+        return self.resumed is not None and self.resumed.is_final
+
+    def resume(self, asked: str | None, *, asks_newest: bool, advice: str) -> str | None:
+        checkpoint = super().resume(asked, asks_newest=asks_newest, advice=advice)
+        self._stage = self._stage if self.resumed is None else _Stage.REPLAYING
+        if self.resumed is not None or checkpoint is not None:
+            self._guards.enter_context(self._skipping).callback(loader_private.before_each_fetch(reporting.note_skip))
+        if self.has_ended_before and self._ranks.values(self.folder.file(".end").exists())[0]:
+            self.end = reading.read(self.folder.file(".end"), mmap=True)
+        return checkpoint
+
+    @meter.metered
+    def begin(self, make_loaders: Callable[[], object] = bool) -> None:
+        """`make_loaders` runs before anything is restored, and may call `follow_data` and `put_earlier`."""
+        super().begin()
+        self._sentinel = self.sentinel(lambda: None if self.is_replaying else self._step, lambda: self._batch)
+        self._guards.callback(self._sentinel.close)
+        if (saved := self.resumed) is not None:
+            state = self.state
+            self._restore = ReleasedRestore(saved, state.objects) if saved.is_released else Restore(saved, state)
+        with meter.present.of_script():
+            make_loaders()
+        if self._restore is not None:
+            with self.restoring():
+                self._restore.put_weights()  # for the loss that the replayed step logs
+            if self._data is not None:
+                self._data.put_made()
+
+    def put_earlier(self, small: Mapping[str, Any], large: Mapping[str, Tensor]) -> None:
+        """Put back a result of `TrainingState.small` from before the saved step, and some large tensors by name."""
+        assert isinstance(self._restore, Restore)
+        graph = self.state.graph
+        with self.restoring():
+            self._restore.put_earlier(small)
+        graph.capture_part(GraphPart.OBJECTS, is_audit=False)
+        for name, it in (graph.new_large(GraphPart.OBJECTS) | graph.tensors.all).items():
+            if name in large and large[name].shape == it.shape:
+                tensors.writable(it).copy_(large[name])
+
+    @meter.metered
+    def follow_data(self, loaders: list[Any], parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS) -> None:
+        """Call this after `begin` with the training's loaders, and again when it has made new ones. `parts_of`: see
+        `TrainerData.follow`."""
+        if not self.is_armed:
+            return
+        roots, names, saved = {id(it) for _, it in self.state.objects.others}, self.state.graph.names, self.resumed
+
+        def is_foreign(it: object) -> bool:
+            return id(it) in roots or (type(it) is Members and id(it) in names)  # such as the script's globals
+
+        if self._data is None:
+            is_resized = saved is not None and saved.size != exchange.size()
+            state = DataState({}, is_foreign=is_foreign, carried=names)
+            self._data = TrainerData(None if saved is None else saved.data, state, is_resized=is_resized)
+            for it in (it for it in loaders if getattr(it, "persistent_workers", False)):
+                self._processes.forks.watch(it, is_foreign)
+        self._data.follow(loaders, parts_of)
+
+    def forget_loaders(self, loaders: list[Any]) -> None:
+        """Call this before the trainer replaces them."""
+        self._processes.forget(loaders)
+
+    @meter.metered
+    def begin_epoch(self) -> bool:
+        """Call this after the hooks for that. Return whether they, or earlier steps, have changed the data."""
+        self.check.note_pause()
+        meter.present.note_epoch()
+        rehearsal.note(rehearsal.EPOCH)
+        return self._data is not None and self._data.begin_epoch()
+
+    def gather(self, mine: Any) -> list[Any]:
+        """Return a value of all ranks. Each step is copied with it, so it then has None except for the replicas."""
+        if not self.is_armed:
+            return []
+        table, is_cut = self._ranks.table(mine), self.is_copied and self.sharing is not None
+        return [table[at] if not is_cut or at in self._copied.replicas else None for at in range(len(table))]
+
+    @meter.metered
+    def begin_step(
+        self, step: int, batch: str, shared: Callable[[], dict[str, Any]] = dict, trial: Callable[[], Any] | None = None
+    ) -> None:
+        """`shared` returns what a rescue of this step has once for all ranks. The writer calls it, in any thread.
+        `step` counts from 1, and `batch` says where its data begins, for people. `trial` returns the part of
+        `shared` that may be unreadable."""
+        self.end_step()
+        self._step, self._batch = step, batch
+        self._shared, self._trial, self._steps = shared, trial or shared, self._steps + 1
+        self.pause()
+        if self._steps == STEPS_WITHOUT_UPDATE and self.is_replaying:
+            raise RuntimeError(f"rdzv: cannot resume: {NO_UPDATE}")
+        if self._steps == STEPS_WITHOUT_UPDATE and self.store is not None and self.is_armed and self.sharing is None:
+            self.store.give_up(NO_UPDATE)
+        if self.is_armed and is_audit(self._steps):
+            with self.reading():
+                self.state.large.watch_until_update()
+
+    @meter.metered
+    def begin_update(self) -> None:
+        self._skipping.close()
+        if self.is_armed:
+            self.check.note_update(self.state.optimizers)
+            if self.state.objects.masters is None:  # otherwise the update is over
+                self._sentinel.look_ahead()
+            self.state.large.before_update()
+        self._rows, self._own = None, self._read_data()
+        if self._restore is not None and self.resumed is not None and self.is_replaying:
+            with self.restoring():
+                self._adapter.seek(self.resumed.position)
+                self._restore.put_rank_state()
+            if self.reloads is not None:
+                self.reloads.rebind()
+        if self.store is not None:
+            with tensors.fetching(self._ranks.collectives.wait) as fetch:
+                read = partial(self._read_row, fetch)
+                self._rows = self.store.begin_update(read, lambda: self._needs_comparison(self.state.large.found()))
+        if self._rows is not None:
+            self.check.flush()
+            self.left_out.print_new(self._rows)
+
+    @meter.metered
+    def end_update(self, step: int) -> None:
+        """`step`: the number of finished steps."""
+        rows, is_replayed, self._rows, self._update = self._rows, self.is_replaying, None, None
+        meter.present.note_update()
+        self.check.begin_step(step + 1)
+        if self._restore is not None and is_replayed:
+            with self.restoring():
+                self._restore.put_optimizer()
+        else:
+            self.end = None  # a later job trains for longer
+        if rows is not None:
+            known: dict[str, Any] = {"is_saved": is_replayed, "is_final": self.has_ended_before}
+            self._update = _LastUpdate(step=step, rows=rows, own=self._own, shared=self._shared, **known)
+        self._stage, self._refreshes = _Stage.RESTORING if is_replayed else _Stage.REFRESHING, 0
+        self.after_hooks()
+
+    @meter.metered
+    def after_hooks(self) -> None:
+        """Take the large state again, because hooks may have changed it since the update."""
+        if self._stage in (_Stage.RESTORING, _Stage.REFRESHING):
+            self._refreshes += 1
+            if self.resumed is not None:
+                self._restore_large(is_last=self._refreshes >= self.resumed.refreshes)
+            self._offer(is_first=self._refreshes == 1)
+
+    @meter.metered
+    def end_step(self) -> None:
+        if self._stage is _Stage.RESTORING:
+            self._restore_large(is_last=True)
+        if self._stage is _Stage.REFRESHING:
+            self._stage = _Stage.STEPPING
+            self._settle()
+
+    def release_weights(self, *, is_update: bool = False) -> None:
+        """Call this before an evaluation, whose hooks may swap the weights, and before an update that precedes
+        `begin_update`."""
+        if self.store is not None and self.store.is_armed:
+            (self.state.large.before_update if is_update else self.check.note_pause)()
+            self.store.release_weights(is_update=is_update)
+
+    def swap(self, swap: Callable[[], None]) -> None:
+        """See `StepStore.swap`."""
+        if self.store is not None and self.store.is_armed:
+            self.store.swap(swap)
+        else:
+            swap()
+
+    @contextmanager
+    def saving(self, path: str, step: int, *, can_resume: bool) -> Iterator[None]:
+        """Record a regular checkpoint that the block writes, so that a script without code to resume can go back."""
+        path, began_at = os.path.abspath(path), time.monotonic()
+        rehearsal.note(rehearsal.CHECKPOINT)
+        self.release_weights()
+        if self.record.is_kept:
+            room.give_way()
+            self.record.begin_checkpoint(path, step)
+        yield
+        if can_resume and self.store is not None:
+            self.store.note_checkpoint(time.monotonic() - began_at)
+        is_finite = all(self._ranks.values(are_finite(self.state.trained(), may_mask=True))) if self.is_copied else None
+        if can_resume and self.is_shared and self.record.is_kept:
+            trained = (it for it in self._model.parameters() if it.requires_grad)
+            is_finite = are_finite(trained, may_mask=True) if is_finite is None else is_finite
+            self.record.add_checkpoint(path, is_finite=is_finite)
+
+    def finish(self) -> None:
+        """Save the last step, before the framework loads the best model. A restart runs the script from its first
+        line, so a failure in a later training or evaluation would repeat this one. The launcher removes the file."""
+        self._require_replay()
+        rehearsal.note(rehearsal.END)
+        self._stage, self._was_copied = _Stage.ENDED, self.is_copied
+        self._record_end()
+        if self.record.is_kept and self.end is None:
+            with suppress(OSError):
+                self.folder.file(".end").unlink()
+        if self._update is not None and self._update.is_saved:  # its rescue does not say that the training has ended
+            self._update.is_saved = False
+            self._offer(is_first=False)
+        if self.store is not None:
+            with reporting.phase(RESCUE):
+                self._stage = _Stage.ENDED_AND_SAVED if self.store.save_now(is_final=True) else _Stage.ENDED
+            launcher_link.send("advanced")
+            self._make_room(has_ended=True)
+        self.close()
+
+    def keep_end(self, results: dict[str, Any], *, loaded: str | None) -> None:
+        """Save what the trainer has done after `finish`. `loaded`: the checkpoint from which it has taken its weights.
+        A later training may replace that."""
+        if loaded is not None and self._was_copied:  # a repetition loads it again, if it is still the same
+            self.record.update(loaded=[os.path.abspath(loaded), resuming.written_ns_of(loaded)])
+            return
+        if loaded is not None:
+            self._record_end()
+        if self._stage is _Stage.ENDED_AND_SAVED and self.end is None and self.is_shared and self.record.is_kept:
+            try:
+                end = {"values": results, "weights": {} if loaded is None else self._carried_weights()}
+                if (
+                    self.folder.is_of_this_round()
+                    and self.folder.file(".shards" if self._was_copied else ".pt").exists()
+                ):
+                    torch.save(end, new := self.folder.file(".end.new"))
+                    flush(new)
+                    new.replace(self.folder.file(".end"))
+            except (OSError, RuntimeError) as error:
+                launcher_link.log_on_rank_0(f"cannot save the end of this training: {reason(error)}")
+            self._make_room()
+
+    def put_end(self) -> dict[str, Any]:
+        """Give the model its weights of `keep_end`, and return the results."""
+        assert self.end is not None
+        ModuleTensors(self._model).put(self.end["weights"].items())
+        return dict(self.end["values"])
+
+    def fail(self, error: BaseException) -> None:
+        """The trainer has raised this exception. If a peer is the reason, the launcher will ask for the state."""
+        self._stage = _Stage.STEPPING
+        if self.store is not None and is_secondary(error):
+            self.store.arrive()
+        else:
+            self.close()  # the script may free the model, and try again
+
+    def close(self) -> None:
+        self._guards.close()
+        self._require_replay()
+        self._close_data()
+        super().close()
+        self._update, self._restore, self._large = None, None, {}
+
+    def _read_data(self) -> dict[str, Any]:
+        """Return the part of this rank's row that its loaders need."""
+        if not self.is_armed:
+            self._close_data()
+            return {}
+        found = {}
+        self._processes.arrive()
+        if self._data is not None:
+            self._data.put_update()
+        with self.reading():
+            found["drawn"] = self._processes.position()
+            found["data"] = None if self._data is None else self._data.at_update(is_audit=is_audit(self._steps))
+            if self._data is not None:
+                self.left_out.note(self._data.state.left_out)
+                if refused := [it for it in self._data.state.refused if id(it) in self.state.graph.names]:
+                    self.state.graph.hide(refused)  # a datamodule or a callback may reach them too
+        self._processes.mark()
+        return found
+
+    def _unread(self) -> dict[str, float]:
+        return super()._unread() | ({} if self._data is None else self._data.state.unread())
+
+    def _close_data(self) -> None:
+        self._processes.close()
+        if self._data is not None:
+            self._data.close()
+        self._data = None
+
+    def _require_replay(self) -> None:
+        """Raises RuntimeError if the trainer has ended without its replayed step, and so with wrong weights."""
+        if self.resumed is not None and self.is_replaying:
+            raise RuntimeError(f"rdzv: the training ends before the step of its rescue: remove {self.resumed.path}")
+
+    def _restore_large(self, *, is_last: bool) -> None:
+        assert self._restore is not None
+        assert self.resumed is not None
+        with self.restoring():
+            self._restore.put_large(is_last=is_last)
+        if is_last:
+            self._put_shared(self.resumed.shared)
+            self.left_out.note(self.state.lost)
+            self.resumed = self._restore = None
+            self._stage, self._chosen = _Stage.REFRESHING, replace(self._chosen, search=None)
+            self._ranks.values(None)  # all ranks have read the file
+            self._make_room()
+
+    def _carried_weights(self) -> dict[str, Tensor]:
+        model, graph = ModuleTensors(self._model), self.state.graph
+        idle = graph.tensors.constant_weights()
+        found = {name: it.detach() for name, it in model.parameters.items() if graph.names.get(id(it)) not in idle}
+        return found | model.buffers(small=True) | model.buffers(small=False)
+
+    def _read_row(self, fetch: Callable[[object], None], with_buffers: bool) -> dict[str, Any]:
+        """Raises Refused."""
+        if self.problem:
+            raise Refused(self.problem)
+        if self.reloads is not None:
+            self._own["loaders"] = self.reloads.read()
+        position = self._adapter.position()
+        parts, audits = [GraphPart.OBJECTS], is_audit(self._steps)
+        small = self._read_step(self._step, parts, is_audit=audits, fetch=lambda it: fetch((it, position)))
+        self._own |= packed_row(small) | {"framework": position}
+        if self._steps == TRIAL_STEP:
+            reading.check_readable(self._own["framework"])
+            try:
+                reading.check_readable(self._trial())
+            except Refused:
+                raise
+            except Exception:  # noqa: BLE001, S110  a hook of the script may need the first evaluation
+                pass
+        return self._row(self._own, with_buffers)
+
+    def _offer(self, *, is_first: bool) -> None:
+        """Give the store the last update, with the large state of this moment."""
+        if (update := self._update) is None or self.store is None or not self.store.is_armed:
+            return
+        state, step = self.state, None
+        self.store.guard.begin_update()
+        with self.reading():
+            if is_first:
+                update.updated = state.parts(UPDATED, is_audit=is_audit(self._steps))
+                self.left_out.note(state.left_out(UPDATED))
+            elif state.graph.new_large(GraphPart.OBJECTS):  # a hook may have replaced them
+                state.parts([GraphPart.OBJECTS], is_audit=False)
+            self._large, probe = state.large.settled(keeps_addresses=self.is_copied)
+            if not (update.is_saved or update.is_final or self.problem):
+                read = self._reader(update, self._large, self._refreshes)
+                step = FinishedStep(step=update.step, target=self.folder.file(".pt"), probe=probe, read=read)
+        try:
+            if is_first and update.rows.is_flagged:
+                self._compare(self._large, update.step)
+            if self.sharing is not None and self.is_copied:
+                self._copied.found = self.sharing.copied_here(self._large)
+            self.store.end_update(step)
+        except Refused as why:
+            self.store.give_up(str(why))
+
+    def _settle(self) -> None:
+        if self.store is None or not self.store.is_armed or self.sharing is None:
+            return
+        step = self.store.last
+        try:
+            if is_audit(self._steps) or self._steps % COMPARED_STEPS == 0:
+                self._compare(self._large, self._step)
+                self._copied.found = self.sharing.copied_here(self._large)
+            self.store.end_update(step, is_settled=True)
+        except Refused as why:
+            self.store.give_up(str(why))
+
+    def _reader(self, update: _LastUpdate, large: dict[Key, Tensor], refreshes: int) -> Callable[[], Contents]:
+        def read() -> Contents:
+            fields = {"step": update.step, "is_final": self._stage is _Stage.ENDED, "settled": refreshes}
+            more = {"updated": values.encode(update.updated), "more": update.shared()}
+            return self._contents(fields | more, lambda rank: update.own | update.rows[rank], large)
+
+        return read
+
+
+def start_workers(loaders: Iterable[Any]) -> None:
+    """Start the persistent loader processes that had been running. Their start would draw a number."""
+    for loader in (getattr(it, "base_dataloader", it) for it in loaders):
+        if getattr(loader, "persistent_workers", False):
+            if type(loader).__iter__ is DataLoader.__iter__:
+                samplers.start_processes(loader, loader.__iter__)
+            else:
+                iter(loader)

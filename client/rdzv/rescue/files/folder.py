@@ -1,0 +1,243 @@
+"""The files of one training, in a hidden folder that rdzv.rescue.files.places chooses. It needs no torch.
+
+NAME.pt       a trainer's rescue. That of a hand-written loop is the script's own file
+NAME.ckpt     Lightning's own checkpoint of a drain, if the training cannot be rescued
+NAME.end      the best model, which Transformers has loaded at the end of the training
+NAME.json     which round trains; for a trainer, also what rdzv.rescue.identity.record lists
+NAME.wrote    which file the last rescue is, and its step
+NAME.before   the script's own last checkpoint, which a rescue has replaced
+NAME.dropped  a rescue that was taken back
+NAME.aside    a folder with the snapshots that were taken back
+NAME.doubts   the steps whose saved state may lack a change; see rdzv.rescue.check.stale_steps
+NAME.unfit    the job and the step of a rescue that a round of release 0.6 could not restore
+NAME.batch    the global batch of a trainer
+NAME.job      see rdzv.node.launcher.leftovers
+NAME.shards   the snapshots of a sharded model; see rdzv.rescue.stores.slots.files
+NAME.generation-*  see rdzv.rescue.stores.slots.generations
+NAME.draws-*  see rdzv.rescue.data.draws, rdzv.observer.results and rdzv.integrations.lightning.reloads
+NAME.saving-* the file that a rank is saving; see rdzv.rescue.files.torn_saves
+NAME.torn     such a file was removed, and the script has not saved since
+NAME.*.tmp    a rescue that is being written
+
+A file server has its own clock, so the time of a file is only ever compared with that of a file.
+"""
+
+from __future__ import annotations
+
+import glob
+import json
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from itertools import chain
+from pathlib import Path
+from typing import Any, TypeAlias
+
+from rdzv import worker
+from rdzv.checkpoints import placeholder
+from rdzv.publishing import flush, keep_modes
+from rdzv.rescue import job
+from rdzv.rescue.files import privacy
+from rdzv.state.errors import Hopeless
+
+OF_REHEARSAL = ".rehearsal"  # so that it leaves the rescues of real jobs alone
+HIDDEN = OF_REHEARSAL if worker.REHEARSAL in os.environ else ".rescue"
+VERSION = 2  # of the records
+NO_PLACE = "its nodes cannot write beside its output folder. Give --rescue-dir"
+_OF_STATE = (".pt", ".ckpt", ".end", ".before", ".dropped", ".aside")
+_ENDINGS = (*_OF_STATE, ".json", ".wrote", ".unfit", ".doubts", ".batch", ".shards", ".job", ".torn")
+
+Stamp: TypeAlias = list[int]
+
+
+def stamp_of(path: Path) -> Stamp | None:
+    """Return a value that changes when the file is written again. None: there is no file."""
+    try:
+        found = path.lstat()
+    except OSError:
+        return None
+    return [found.st_mtime_ns, found.st_size]
+
+
+class Folder:
+    """`stem` is the path of the files without their endings. It also names the training to the launcher."""
+
+    def __init__(self, stem: Path) -> None:
+        self.stem = stem
+
+    def file(self, ending: str) -> Path:
+        return self.stem.with_name(self.stem.name + ending)
+
+    def read(self, ending: str = ".json") -> dict[str, Any]:
+        """Return a record. Empty: there is none, it is damaged, or another user may have written it."""
+        try:
+            os.listdir(self.stem.parent)  # NFS then forgets what it has cached of the folder
+            record = json.loads(self.file(ending).read_bytes())
+        except (OSError, ValueError):
+            return {}
+        is_known = isinstance(record, dict) and record.get("version") in (1, VERSION)
+        return record if is_known and not privacy.is_of_stranger(self.stem.parent) else {}
+
+    def write(self, ending: str = ".json", **fields: Any) -> None:
+        """Replace a record with one of this round. Raises OSError."""
+        privacy.make(self.stem.parent)
+        names = (
+            {"job": os.environ[worker.JOB_UID]} | fields | {"version": VERSION, "round": os.environ[worker.ROUND_UID]}
+        )
+        new = self.file(f"{ending}.new")
+        try:
+            new.write_text(text := json.dumps(names))
+            new.replace(self.file(ending))
+        except OSError:  # a full disk still has the block of the old record
+            new.unlink(missing_ok=True)
+            with self.file(ending).open("r+b", buffering=0) as file:
+                content = text.encode().ljust(os.fstat(file.fileno()).st_size)
+                os.posix_fallocate(file.fileno(), 0, len(content))
+                file.write(content)
+
+    def is_of_this_round(self) -> bool:
+        """Return whether this node sees the record that rank 0 has written, and no later round has written one."""
+        return self.read().get("round") == os.environ[worker.ROUND_UID]
+
+    def note_rescue(self, path: Path, written: Path | None = None, **facts: Any) -> None:
+        """Record that `path` is the last rescue, or will be when `written` is renamed. Raises OSError."""
+        written_ns, size = _written_ns(written or path), (written or path).stat().st_size
+        self.write(".wrote", **facts | {"path": str(path), "written_ns": written_ns, "size": size})
+
+    def last_rescue(self) -> dict[str, Any]:
+        """Return the record of the last rescue. Empty: there is none, or the script has written its own file there."""
+        wrote = self.read(".wrote")
+        with suppress(OSError, KeyError):
+            path = Path(wrote["path"])
+            if wrote["written_ns"] == (path.stat().st_mtime_ns if wrote["version"] == 1 else _written_ns(path)):
+                return wrote
+        return {}
+
+    @contextmanager
+    def publish(self, target: Path, **facts: Any) -> Iterator[Path]:
+        """Yield a temporary path, and rename it to `target` after the block, which must flush what it writes. After any
+        exception `target` is as before. `facts`: for the record. Raises OSError and Refused."""
+        self._remove_temporary()  # of a writer that was killed; the disk may not have room for two
+        temporary, replaced = (self.file(f".{job.tag_of(job.present().launcher)}{at}.tmp") for at in range(2))
+        try:
+            yield temporary
+            if not self.is_of_this_round():  # this host may have been frozen for long
+                raise Hopeless("a later round trains already")
+            is_ours = target.parent == self.stem.parent or self.last_rescue().get("path") == str(target)
+            aside = replaced if is_ours else self.file(".before")
+            remove(aside)
+            self.note_rescue(target, temporary, **facts, aside=aside.name)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            keep_modes(target, temporary)
+            if target.is_dir() or not is_ours:
+                _set_aside(target, aside)
+            temporary.replace(target)
+            flush(target.parent)
+            self.note_rescue(target, **facts, aside="")
+        finally:
+            self.repair()
+            self._remove_temporary()
+
+    def repair(self) -> None:
+        """Put a checkpoint back that a writer had moved away when it was killed."""
+        wrote = self.read(".wrote")
+        before = self.file(".before")
+        name = wrote.get("aside", before.name if before.is_dir() or before.is_symlink() else "")  # release 0.4 has none
+        if name and "path" in wrote and not os.path.lexists(wrote["path"]):
+            with suppress(FileNotFoundError):  # another node was quicker
+                self.stem.with_name(name).rename(wrote["path"])
+
+    def drop(self) -> Path | None:
+        """Move the last rescue aside, and put back what it has replaced. Return where it is now; None: it was gone."""
+        if not (wrote := self.last_rescue()):
+            return None
+        try:
+            self.file(".wrote").unlink()  # only one node can
+        except FileNotFoundError:
+            return None
+        remove(dropped := self.file(".dropped"))
+        Path(wrote["path"]).rename(dropped)
+        with suppress(FileNotFoundError):
+            self.file(".before").rename(wrote["path"])
+        return dropped
+
+    def after_failure(self, is_fault_of_script: bool) -> str:
+        """Return a line that says where the rescue of a failed job is. Empty: there is none.
+
+        A script that has failed by itself may have diverged. Its own checkpoint then goes back in place.
+        """
+        self.remove_placeholder()
+        wrote, before, dropped = self.last_rescue(), self.file(".before"), self.file(".dropped")
+        which = f"the rescue of step {wrote['step']}" if wrote.get("step") is not None else "the last rescue"
+        has_replaced = os.path.lexists(before)
+        if wrote and has_replaced and is_fault_of_script and self.drop():
+            return f"{wrote['path']} is the script's own checkpoint again; {which} is {dropped}"
+        if wrote := self.last_rescue():
+            return f"{which} is {wrote['path']}" + f"; the checkpoint that it has replaced is {before}" * has_replaced
+        return f"{which} is not in use; it is {dropped}" if os.path.lexists(dropped) else ""
+
+    def remove_placeholder(self, of_round: str | None = None) -> None:
+        """`of_round`: leave that of any other round, which may be in use."""
+        record = self.read()
+        if isinstance(path := record.get("placeholder"), str) and of_round in (None, record["round"]):
+            placeholder.remove(Path(path))
+
+    def remove(self) -> None:
+        """Remove all files of this training, and the folder if no other one has files there."""
+        self.remove_placeholder()
+        self._remove_temporary()
+        kinds = "draws", "generation", "job", "saving"
+        numbered = (self.stem.parent.glob(f"{glob.escape(self.stem.name)}.{it}-*") for it in kinds)
+        for path in chain(map(self.file, _ENDINGS), *numbered):
+            remove(path)
+        with suppress(OSError):
+            self.stem.parent.rmdir()
+
+    def has_own_state(self) -> bool:
+        """Return whether a later job can go on from a file here. That of a rescue point is the script's checkpoint."""
+        if self.file(".wrote").exists() and "identity" not in self.read():
+            return False
+        return any(map(Path.exists, chain(map(self.file, (".pt", ".ckpt")), self.file(".shards").glob("*/*"))))
+
+    def state_bytes(self) -> int:
+        """Return the size of its rescues and snapshots."""
+        whole = [*map(self.file, _OF_STATE), *self.stem.parent.glob(f"{glob.escape(self.stem.name)}.*.tmp")]
+        total = 0
+        for path in chain(whole, *(it.rglob("*") for it in whole), self.file(".shards").glob("*/*")):
+            with suppress(OSError):
+                total += 0 if path.is_dir() else path.lstat().st_size
+        return total
+
+    def remove_unfinished(self, launcher: str) -> None:
+        """Remove what the workers of a launcher were writing when they ended. Other nodes may still write."""
+        tag = job.tag_of(launcher)
+        for path in (self.file(f".{tag}0.tmp"), *self.file(".shards").glob(f"*/*.{tag}*.tmp")):
+            remove(path)
+
+    def _remove_temporary(self) -> None:
+        for ending in (f".{'[0-9a-f]' * 8}.tmp", ".*.new"):
+            for path in self.stem.parent.glob(glob.escape(self.stem.name) + ending):
+                remove(path)
+
+
+def _written_ns(path: Path) -> int:
+    """A folder keeps its time if its files are overwritten, as `save_state()` does. Raises OSError."""
+    entries = list(path.iterdir()) if path.is_dir() else []
+    return max(it.lstat().st_mtime_ns for it in [path, *entries])
+
+
+def _set_aside(target: Path, aside: Path) -> None:
+    """No rename replaces a folder, and some file systems have no links. It is then gone for a moment: see `repair`."""
+    with suppress(FileNotFoundError):
+        try:
+            os.link(target, aside, follow_symlinks=False)
+        except OSError:
+            target.rename(aside)
+
+
+def remove(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path, ignore_errors=True)
+    else:
+        path.unlink(missing_ok=True)

@@ -1,0 +1,127 @@
+"""Where the files of a training are: in `--rescue-dir`, beside its output folder, or else inside it.
+
+The output folder is the script's. Many scripts refuse one that has files but no checkpoint, or sort all its entries.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import secrets
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from rdzv.bare import unlisted
+from rdzv.rescue import job
+from rdzv.rescue.files import privacy
+from rdzv.rescue.files.folder import HIDDEN, Folder
+from rdzv.state import exchange
+from rdzv.state.exchange import Exchange
+
+NAME_MAX = 56  # characters of an output folder's name in ours
+
+
+def places_of(output: Path) -> list[Path | None]:
+    """Return the places for this output folder, the best one first. None: this one cannot be used here.
+
+    Existing ones are closed to other users.
+    """
+    output = Path(os.path.realpath(output))
+    unique = f"{output.name[:NAME_MAX]}-{hashlib.sha256(os.fsencode(output)).hexdigest()[:8]}"
+    name = output.name if len(output.name) <= NAME_MAX else unique
+    own = _of_this_user(Path(chosen, unique)) if (chosen := job.present().directory) else None
+    beside, inside = _of_this_user(output.parent / f".{name}{HIDDEN}"), output / HIDDEN
+    is_usable = bool(name) and beside is not None and is_same_mount(output, beside)
+    found = [own, beside if is_usable else None, None if privacy.is_of_stranger(inside) else inside]
+    for it in filter(None, found):
+        privacy.close(it)
+    return found
+
+
+def agree(ranks: Exchange, stems: Sequence[Path | None], *, takes_rank_0s: bool) -> Folder | None:
+    """Return the first folder in which all ranks see the record that rank 0 writes. None: there is none.
+
+    `stems`: those of this rank, whose node may have mounted the folder elsewhere. `takes_rank_0s`: a rank may also use
+    the path of rank 0, because a script may make up another name on each rank.
+    """
+    for stem in stems:
+        is_new = exchange.rank() == 0 and stem is not None and not Folder(stem).file(".json").exists()
+        token = secrets.token_hex(8)  # nodes with their own disks may each have a record of this round
+        first, token = ranks.values(_begin_shared(stem, token) if exchange.rank() == 0 else None)[0]
+        if first is None or not token:
+            continue
+        paths = [*([first] if takes_rank_0s else []), *([stem.with_name(first.name)] if stem is not None else [])]
+        found = next((it for it in map(Folder, paths) if it.read().get("token") == token), None)
+        if all(ranks.values(found is not None)):
+            if first.parent.name == HIDDEN:
+                unlisted.hide(HIDDEN)
+            return found
+        if is_new:
+            with suppress(OSError):
+                Folder(first).remove()
+    return None
+
+
+def agree_on_own_disks(ranks: Exchange, stems: Sequence[Path | None]) -> Folder | None:
+    """Return the first of rank 0's folders that each node can make on its own disk. None: there is none."""
+    for stem in stems:
+        if (first := ranks.values(_begin_own(stem) if exchange.rank() == 0 else None)[0]) is None:
+            continue
+        must_make = is_first_on_node() and not Folder(first).is_of_this_round()
+        if all(ranks.values(not must_make or (not privacy.is_of_stranger(first.parent) and _begin_own(first)))):
+            if first.parent.name == HIDDEN:
+                unlisted.hide(HIDDEN)
+            return Folder(first)
+    return None
+
+
+def is_first_on_node() -> bool:
+    return os.environ.get("LOCAL_RANK", "0") == "0"
+
+
+def _begin_shared(stem: Path | None, token: str) -> tuple[Path | None, str]:
+    """Return the stem and the token of its record. If the disk is full, that of the last round proves as much."""
+    return stem, token if stem is None or _begin(stem, token=token) else Folder(stem).read().get("token", "")
+
+
+def _begin_own(stem: Path | None) -> Path | None:
+    return stem if stem is not None and (_begin(stem) or Folder(stem).read().get("is_local")) else None
+
+
+def _begin(stem: Path | None, **fields: str) -> Path | None:
+    if stem is None:
+        return None
+    try:
+        Folder(stem).write(**Folder(stem).read() | fields)
+    except OSError:
+        return None
+    return stem
+
+
+def is_same_mount(one: Path, other: Path) -> bool:
+    """Return whether a file can be renamed from one path to the other. Two mounts of one file system do not allow it,
+    and the parent of a mount point is often not shared, or ends with its container."""
+    return _mount_of(one) == _mount_of(other)
+
+
+def _mount_of(path: Path) -> object:
+    for it in (path, *path.parents):
+        with suppress(OSError):
+            descriptor = os.open(it, os.O_PATH)
+            try:
+                found = None
+                with suppress(OSError):  # there is no /proc
+                    found = re.findall(r"mnt_id:\s*(\d+)", Path(f"/proc/self/fdinfo/{descriptor}").read_text())
+                return os.fstat(descriptor).st_dev, found
+            finally:
+                os.close(descriptor)
+    return None
+
+
+def _of_this_user(place: Path) -> Path | None:
+    """Several users may train in one folder. Those who come later add their id to the name."""
+    second = place.with_name(f"{place.name}-{os.geteuid()}")
+    names = (second, place) if os.path.lexists(second) else (place, second)
+    return next((it for it in names if not privacy.is_of_stranger(it)), None)

@@ -1,0 +1,91 @@
+"""Let an update begin before the GPU has checked its gradients, if a snapshot has the state before it.
+
+The weights on the GPU are then only a draft. The result is read before they are copied, and before the script takes
+their `state_dict()`, evaluates them or replaces a file. The exchange before each copy has waited for the GPU already.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import cache, partial
+from typing import Any
+
+import torch
+from torch.nn import Module
+
+from rdzv.rescue.torch_hooks import TorchHooks
+from rdzv.state import finite, torch_private
+
+_USING = ((Module, "state_dict"), (Module, "eval"), (torch, "save"))
+_DESTROYING = frozenset(("os.remove", "os.rename", "os.truncate", "shutil.rmtree"))  # audit events
+
+
+@cache
+def _audit_hook() -> Any:
+    sys.addaudithook(hook := partial(slice))
+    return hook
+
+
+def audit_with(function: Callable[[str, Any], object] = slice) -> None:
+    """An audit hook cannot be removed, and each `id()` calls it. So it is an idle C function while no check is open."""
+    _audit_hook().__setstate__((function, (), None, None))
+
+
+def destroys(event: str, args: tuple[Any, ...]) -> bool:
+    """Return whether an audit event may replace a file."""
+    return event in _DESTROYING or bool(event == "open" and args[2] & (os.O_TRUNC | os.O_EXCL))
+
+
+class LateChecks:
+    """The checks whose results are not read yet. Any thread may call `settle`."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._open: dict[finite.Norms, Callable[[], None]] = {}
+        self._hooks = TorchHooks(stack)
+        self._thread = os.getpid(), threading.get_ident()
+        self._audit = self._before_event  # it must outlive a call in which the hook becomes idle
+        self._before_write = torch.compiler.disable(self._settle_here)
+        torch_private.never_compile(self._before_event)
+        stack.callback(self._close)
+        stack.callback(atexit.unregister, atexit.register(stack.close))  # rescue points have no end
+
+    def add(self, check: finite.Norms, refuse: Callable[[], None]) -> None:
+        """`refuse` is called if the check fails, and never returns."""
+        self._open[check] = refuse
+        for owner, name in _USING:
+            self._hooks.before(owner, name, self.settle)
+        audit_with(self._audit)
+        if hasattr(safetensors := sys.modules.get("safetensors.torch"), "serialize_file"):
+            self._hooks.before(safetensors, "serialize_file", self.settle)
+
+    def settle(self, /, *_: object, **__: object) -> None:
+        """Return only if all updates so far had finite gradients."""
+        if self._open and not finite.is_capturing():
+            if self._is_here():  # another thread could undo the next `add`
+                audit_with()
+            for check, refuse in self._open.copy().items():
+                if not check.is_finite():
+                    refuse()
+                self._open.pop(check, None)
+
+    def _is_here(self) -> bool:
+        return self._thread == (os.getpid(), threading.get_ident())
+
+    def _before_event(self, event: str, args: tuple[Any, ...]) -> None:
+        if destroys(event, args):
+            self._before_write()
+
+    def _settle_here(self) -> None:
+        if self._is_here():
+            self.settle()
+
+    def _close(self) -> None:
+        with suppress(RuntimeError):  # an error of CUDA has ended the training, and nothing can be saved
+            self.settle()
+        if _audit_hook.cache_info().currsize:  # another thread may have read the last result
+            audit_with()

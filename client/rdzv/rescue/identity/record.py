@@ -1,0 +1,76 @@
+"""The record of a trainer's training, NAME.json. Rank 0 writes it, and no other rank reads more than its round.
+
+identity     its fingerprints; see rdzv.rescue.identity.recognition
+owner        changes when another job takes the training over. A rescue has that of its writer
+launchers    of the last round, and `lineage`; see rdzv.rescue.job
+origin       the checkpoint that its script first asked for
+checkpoints  its last regular ones, each with its stamp, and whether it is finite
+begun        the paths and steps of the last saves that it has begun
+at_begin     fingerprints of the frozen weights and of the optimizer
+has_shards   it may have snapshots; see rdzv.rescue.stores.slots
+is_refused   its last round could not follow its loop, and has dropped its snapshots
+is_local     each node has these files on its own disk
+loaded       the checkpoint from which a sharded training has taken its final weights, and its time
+births, is_deleted  see rdzv.rescue.identity.deletion
+last_point   the step from which a loop that has ended is repeated
+saves        the steps at which a loop's script has saved, by the fingerprint of its weights
+taken        the items that it had taken from each of its iterators, by the step of a save
+has_ended, final_weights
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from rdzv.rescue.files.folder import Folder, stamp_of
+from rdzv.state import exchange
+
+CHECKPOINTS_MAX = 16
+
+
+class Record:
+    """On other ranks, and without a shared folder, it is empty and all changes do nothing."""
+
+    def __init__(self, folder: Folder | None) -> None:
+        self._folder = folder if exchange.rank() == 0 else None
+        self.fields: dict[str, Any] = {} if self._folder is None else self._folder.read()
+
+    @property
+    def is_kept(self) -> bool:
+        return self._folder is not None
+
+    def update(self, **fields: Any) -> None:
+        if self._folder is not None:
+            self.fields |= fields
+            with suppress(OSError):  # the job then goes back further, and a full disk has its own error
+                if self._folder.is_of_this_round():
+                    self._folder.write(**self.fields)
+
+    def begin_checkpoint(self, path: str, step: int) -> None:
+        self.update(begun=[*self.fields.get("begun", [])[-CHECKPOINTS_MAX:], [path, step]])
+
+    def begun_since(self, step: int) -> set[str]:
+        """Return the paths of the saves that followed the update of this step."""
+        return {path for path, at in self.fields.get("begun", []) if at >= step}
+
+    def add_checkpoint(self, path: str, *, is_finite: bool) -> None:
+        others = [it for it in checkpoints_in(self.fields) if it["path"] != path]
+        new = {"path": path, "stamp": None if Path(path).is_dir() else stamp_of(Path(path)), "is_finite": is_finite}
+        finite = [it for it in others if it["is_finite"]]  # a long run of NaN must not push them out
+        kept = [it for it in others if it in finite[-CHECKPOINTS_MAX:] or it in others[-CHECKPOINTS_MAX:]]
+        self.update(checkpoints=[*kept, new])
+
+    def end(self, weights: str) -> None:
+        """A trainer that resumes from its last checkpoint makes more steps, so that is no longer offered."""
+        finals = [*self.fields.get("final_weights", [])[-1:], weights]
+        self.update(has_ended=True, final_weights=finals, checkpoints=[], checkpoint=None)
+
+
+def checkpoints_in(fields: Mapping[str, Any]) -> list[dict[str, Any]]:
+    if "checkpoints" in fields:
+        return list(fields["checkpoints"])
+    path = fields.get("checkpoint")  # as release 0.4 has it
+    return [{"path": path, "stamp": None, "is_finite": True}] if isinstance(path, str) else []

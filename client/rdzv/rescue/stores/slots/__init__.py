@@ -1,0 +1,25 @@
+"""The parts of rdzv.rescue.stores.slots.store, for sharded models and loops. See docs/shards.md.
+
+A dead worker takes its shard along, so a write at the failure would be too late. Each rank copies its shard in each
+step into a *slot*: memory that its launcher holds. The shards of all ranks from one step are a *snapshot*.
+
+Without torch, so that the launcher can use them:
+
+label.py        what a shard is of, and its format
+choice.py       which snapshot a round resumes from, and which slot may be overwritten; pure
+pace.py         how many slots fit, and how often a copy and a write are made; pure
+slots.py        the memory of a slot
+files.py        snapshots in the shared folder
+generations.py  records which of them are dropped, for nodes that return with one
+memory.py       the memory that is left on the node
+
+In a worker:
+
+parts.py        the tensors that a rank copies
+image.py        where these tensors are in a slot
+copier.py       copies them beside the next step
+samples.py      notices that they have changed meanwhile
+writes.py       writes a slot to the folder in the background
+keeper.py       lets all ranks agree on these, once in each step
+finding.py      finds, fetches and checks the snapshot that a round resumes from
+"""

@@ -1,0 +1,136 @@
+"""Which snapshot a round resumes from, how its shards reach their ranks, and which slot may be overwritten. Pure."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+
+from rdzv.rescue.stores.slots.label import Label, Name
+
+
+@dataclass(frozen=True, kw_only=True)
+class Generations:
+    """What the folder has recorded of a training. `seen` is the last generation of the shards at hand."""
+
+    last: int = 0
+    dropped: int = 0
+
+    def after_begin(self, seen: int) -> Generations:
+        return Generations(last=max(self.last, seen) + 1, dropped=self.dropped)
+
+    def after_drop(self, seen: int) -> Generations:
+        return Generations(last=max(self.last, seen), dropped=max(self.last, seen))
+
+    def kept(self, labels: Iterable[Label]) -> list[Label]:
+        """Return the shards that are not dropped.
+
+        Rule "Dropped for good": Each round records a generation that is greater than all before. A drop records the
+        last one, and no round resumes from a snapshot of that generation or an earlier one.
+        Why: A node that sits out keeps its slots, and returns with snapshots that the job has dropped or overtaken.
+        Checked in tests/sim/test_shards.py.
+        """
+        return [it for it in labels if it.name.generation > self.dropped]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Found:
+    """The shards of one training at the beginning of a round."""
+
+    held: Sequence[Sequence[Label]]  # in the slots of each rank
+    filed: Sequence[Label] = ()
+    promised: Sequence[Label] = ()  # in the slots of a launcher that writes them to the folder if it is left out
+
+    def all(self) -> list[Label]:
+        return [*(it for row in self.held for it in row), *self.filed, *self.promised]
+
+    def without_dropped(self, generations: Generations) -> Found:
+        kept = generations.kept
+        return Found(held=list(map(kept, self.held)), filed=kept(self.filed), promised=kept(self.promised))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """A snapshot, and where each rank gets its part."""
+
+    shards: Sequence[Label]
+    in_memory: frozenset[int]  # ranks that have their own shard; the others read the folder
+    writers: dict[int, Label]  # by rank: a shard in its memory that another rank needs
+    awaited: Sequence[Label]  # from launchers outside of the round
+
+    @property
+    def name(self) -> Name:
+        return self.shards[0].name
+
+    def shard_of(self, rank: int) -> Label:
+        """Return the shard of a rank. One that the snapshot does not have gets that of another rank."""
+        return next(it for it in self.shards if rank % it.world_size in it.ranks)
+
+
+def choose(found: Found, rejected: Collection[Name] = ()) -> Plan | None:
+    """Return how to resume. None: no snapshot is complete.
+
+    Rule "One snapshot": A round resumes from the newest snapshot of which every shard is in a slot or in the folder.
+    Shards belong together only if one round has copied them in the same step. A rank takes a shard from its slots only
+    if the label names this rank. Only shards that their ranks do not have go through the folder.
+    Why: Equal steps of two rounds may have other weights, and a survivor may get other ranks.
+    Checked in tests/sim/test_shards.py.
+    """
+    size = len(found.held)
+    for name, shards in sorted(_by_name(found.all()).items(), reverse=True):
+        fits = shards[0].world_size == size or all(it.is_portable for it in shards)
+        if name not in rejected and fits and is_complete(shards):
+            return _plan(found, shards)
+    return None
+
+
+def with_finished_step(found: Found, newest: Plan, updated: int, paused_in: int) -> Plan:
+    """Return the snapshot of one step before the newest one, if only that has a finished step to compare after it.
+
+    `updated`: the last step in which any rank has begun an update. `paused_in`: the last one that has also saved,
+    evaluated or ended an epoch, which must not be repeated for a check.
+    """
+    name, older = newest.name, choose(found, {it.name for it in found.all() if it.name >= newest.name})
+    if older is None or older.awaited or updated != name.step or paused_in >= name.step:
+        return newest
+    is_last = (older.name.token, older.name.step) == (name.token, name.step - 1)
+    return older if is_last and older.shards[0].world_size == len(found.held) else newest
+
+
+def is_complete(shards: Sequence[Label]) -> bool:
+    """Return whether these different shards of one snapshot are all that it has."""
+    return sorted(rank for it in shards for rank in it.ranks) == list(range(shards[0].world_size))
+
+
+def newest_complete(labels: Iterable[Label]) -> Label | None:
+    """Return a shard of the newest snapshot that is complete, at any size."""
+    return next((it[0] for _, it in sorted(_by_name(labels).items(), reverse=True) if is_complete(it)), None)
+
+
+def last_generation(labels: Iterable[Label]) -> int:
+    return max((it.name.generation for it in labels), default=0)
+
+
+def free_slot(count: int, *, safe: int | None, written: int | None) -> int | None:
+    """Return the slot for the next copy. None: there is none, so this step is not copied.
+
+    `safe` has the newest snapshot that all ranks are known to have, and `written` is being written to the folder.
+    """
+    return next((at for at in range(count) if at not in (safe, written)), None)
+
+
+def _by_name(labels: Iterable[Label]) -> dict[Name, list[Label]]:
+    found: dict[Name, dict[int, Label]] = defaultdict(dict)
+    for it in labels:
+        found[it.name][it.ranks[0]] = it
+    return {name: [shards[first] for first in sorted(shards)] for name, shards in found.items()}
+
+
+def _plan(found: Found, shards: Sequence[Label]) -> Plan:
+    name, is_resized = shards[0].name, shards[0].world_size != len(found.held)
+    held = {rank: it for rank, row in enumerate(found.held) for it in row if it.name == name}
+    in_memory = frozenset(() if is_resized else (rank for rank, it in held.items() if rank in it.ranks))
+    filed = {it.ranks for it in found.filed if it.name == name}
+    missing = {it.ranks: it for it in shards if not in_memory.issuperset(it.ranks) and it.ranks not in filed}
+    writers = {rank: it for rank, it in held.items() if missing.pop(it.ranks, None) is not None}
+    return Plan(shards=shards, in_memory=in_memory, writers=writers, awaited=list(missing.values()))

@@ -1,0 +1,82 @@
+"""What a shard is of, and its format. A slot and a file have the same bytes:
+
+head    MAGIC, the version, the length and the CRC-32 of the label, and the label as JSON; HEAD bytes in all
+body    see rdzv.rescue.stores.slots.image. The launcher copies it, and never decodes it
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+import zlib
+from dataclasses import dataclass
+from typing import Any
+
+from rdzv.state.errors import Refused
+
+MAGIC = b"rdzvshrd"
+VERSION = 2  # 1 has no long bytes as tensors, and no chunks of dictionaries
+HEAD = 1 << 16
+_PREFIX = struct.Struct("<8sIII")
+
+
+@dataclass(frozen=True, kw_only=True, order=True)
+class Name:
+    """Names a snapshot. A greater one is newer, without any clock."""
+
+    generation: int  # of its round; see `Generations`
+    number: int  # of the copy in this round
+    step: int
+    token: str  # random: a round that cannot record its generation may share it with another one
+
+    def __str__(self) -> str:
+        return f"{self.generation}-{self.number}-step-{self.step}-{self.token}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Label:
+    """Describes one shard."""
+
+    name: Name
+    training: str  # see `Folder.stem`
+    ranks: tuple[int, ...]  # that have this shard; several are replicas, as under HSDP
+    world_size: int
+    is_portable: bool  # another number of ranks can load the snapshot
+    table_at: int = 0  # offsets from the beginning of the head
+    small_at: int = 0
+    end: int = 0
+    checksum: int | None = None  # CRC-32 of the body, in a file
+
+    @property
+    def snapshot_bytes(self) -> int:
+        """Return the size of the files of its snapshot, if all shards are as large as this one."""
+        return self.end * self.world_size // len(self.ranks)
+
+
+def encode(label: Label) -> bytes:
+    """Return the used part of a head. Raises Refused."""
+    text = json.dumps(to_fields(label), separators=(",", ":")).encode()
+    if _PREFIX.size + len(text) > HEAD:
+        raise Refused(f"{len(label.ranks)} replicas of a shard are too many")
+    return _PREFIX.pack(MAGIC, VERSION, len(text), zlib.crc32(text)) + text
+
+
+def decode(head: bytes) -> Label | None:
+    """Return the label of a head. None: it is empty or torn. Raises Refused for another version."""
+    if len(head) < _PREFIX.size or not head.startswith(MAGIC):
+        return None
+    _, version, length, checksum = _PREFIX.unpack_from(head)
+    if zlib.crc32(text := head[_PREFIX.size : _PREFIX.size + length]) != checksum or not text:
+        return None
+    if not 1 <= version <= VERSION:
+        raise Refused(f"it has version {version} of the format, and this rendezvousd reads {VERSION}")
+    return from_fields(json.loads(text))
+
+
+def to_fields(label: Label) -> dict[str, Any]:
+    """Return a label as values for JSON."""
+    return vars(label) | {"name": vars(label.name)}
+
+
+def from_fields(fields: dict[str, Any]) -> Label:
+    return Label(**fields | {"name": Name(**fields["name"]), "ranks": tuple(fields["ranks"])})

@@ -1,0 +1,82 @@
+"""Free a worker's slots when its node runs short of memory, before the kernel kills for them.
+
+The worker does this and not its launcher, because only the worker can unpin a slot and stop a copy into it.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from rdzv.rescue import job
+from rdzv.rescue.stores.slots import memory, pace
+from rdzv.rescue.stores.slots.slots import Slot
+
+_watches: list[MemoryWatch] = []
+os.register_at_fork(after_in_child=_watches.clear)
+
+
+class MemoryWatch:
+    """A thread that follows the node's memory. It outlasts its training, because the script may then gather a model."""
+
+    def __init__(self, slots: Sequence[Slot], free_slots: Callable[[], None]) -> None:
+        stop()
+        self._slots, self._free_slots = slots, free_slots
+        self._first_inodes = self._inodes()
+        self.workers = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+        self._expected = 0  # bytes in the slots; 0: they stay. Until the first copy, the worker may load them
+        self._lowest = math.inf  # of the memory that processes have left, whatever the slots had
+        self._has_ended = threading.Event()
+        self._thread = threading.Thread(target=self._follow, name="rdzv-memory", daemon=True)
+        self._thread.start()
+        _watches.append(self)
+
+    def room(self) -> float:
+        """Return the bytes that the slots of this node may take."""
+        if job.present().lacks_memory:
+            return 0
+        if (free := memory.free_bytes()) is None:
+            return math.inf
+        own = self.workers * self._allocated_bytes()
+        return pace.room_for_slots(free + own, surge_bytes=self._level() - self._lowest)
+
+    def guard(self, slot_bytes: int) -> None:
+        """Watch slots that will take this much for each worker."""
+        self._expected = slot_bytes
+
+    def end(self) -> None:
+        self._has_ended.set()
+        self._thread.join()
+
+    def _inodes(self) -> list[int] | None:
+        """A script may close all descriptors after its training, and open files with the same numbers."""
+        with suppress(OSError):
+            return [os.fstat(it.fd).st_ino for it in self._slots]
+        return None
+
+    def _allocated_bytes(self) -> int:
+        return sum(it.allocated_bytes for it in self._slots)
+
+    def _level(self) -> int:
+        level = memory.free_or_shared_bytes() or 0
+        self._lowest = min(self._lowest, level)
+        return level
+
+    def _follow(self) -> None:
+        while (free := memory.free_bytes()) is not None and self._inodes() == self._first_inodes:
+            reserve = self._expected and pace.reserve(self.workers * max(self._expected, self._allocated_bytes()))
+            if free < reserve:
+                self._expected = 0
+                self._free_slots()
+            self._level()
+            if self._has_ended.wait(pace.look_again_s(free - reserve, self.workers)):
+                return
+
+
+def stop() -> None:
+    """Leave the slots alone from now on. Call this before a snapshot is read from them."""
+    while _watches:
+        _watches.pop().end()

@@ -1,0 +1,65 @@
+"""A slot is a file in memory (memfd) that the launcher holds, so it outlives a worker and needs no /dev/shm.
+
+Its label is erased before its body changes, and written after the body. So a copy that a kill interrupts has none.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import threading
+from contextlib import suppress
+
+from rdzv.bare.wire import RESCUE_SLOTS
+from rdzv.rescue.stores.slots import label
+from rdzv.rescue.stores.slots.label import Label
+from rdzv.state.errors import Refused
+from rdzv.state.link import inherited
+
+# A background thread holds it while it reads a mapped slot. A read would allocate freed memory again, or get SIGBUS.
+IN_USE = threading.Lock()
+
+
+class Slot:
+    """It does not own its descriptor."""
+
+    def __init__(self, fd: int) -> None:
+        self.fd = fd
+
+    @property
+    def allocated_bytes(self) -> int:
+        return os.fstat(self.fd).st_blocks * 512
+
+    def label(self) -> Label | None:
+        """Return what the slot has. None: nothing that this release can read."""
+        with suppress(Refused):
+            return label.decode(os.pread(self.fd, label.HEAD, 0))
+        return None
+
+    def erase(self) -> None:
+        if os.fstat(self.fd).st_size:
+            os.pwrite(self.fd, bytes(len(label.MAGIC)), 0)
+
+    def free(self) -> None:
+        """Give the memory back. The slot keeps its size, because it may be mapped."""
+        self.erase()  # first, so that a reader stops
+        with IN_USE:
+            if size := os.fstat(self.fd).st_size:
+                try:
+                    with mmap.mmap(self.fd, 0) as mapped:
+                        mapped.madvise(mmap.MADV_REMOVE)
+                except OSError:  # gVisor lacks it
+                    os.ftruncate(self.fd, 0)
+                    os.ftruncate(self.fd, size)
+
+    def commit(self, it: Label) -> None:
+        os.pwrite(self.fd, label.encode(it), 0)
+
+
+def of_this_worker() -> list[Slot]:
+    """Return the slots that this process has inherited. Empty: its launcher is of an older release."""
+    found = [inherited(it) for it in os.environ.get(RESCUE_SLOTS, "").split(",")]
+    fds = [fd for fd in found if fd is not None]
+    for fd in fds:
+        os.set_inheritable(fd, False)
+    return list(map(Slot, fds)) if fds == found else []

@@ -1,0 +1,95 @@
+"""Copy each finished step into the launcher's memory. A break then needs no living worker."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from rdzv.rescue import launcher_link
+from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.stores.slots.keeper import SlotKeeper
+from rdzv.rescue.stores.store import FinishedStep, StepStore
+from rdzv.state import exchange
+from rdzv.state.errors import Refused
+from rdzv.state.exchange import Exchange, RankStates
+
+LAST_COPY_S = 2.0  # at a break; the launcher waits 10 s for an answer
+
+
+class EachStep(StepStore):
+    """The store that copies. It reads only the small state of a `FinishedStep`, and `keeper` adds the tensors."""
+
+    def __init__(self, folder: Folder, ranks: Exchange, keeper: SlotKeeper) -> None:
+        self.keeper = keeper
+        self.before_copy: Callable[[], object] = bool  # it never returns if the last update must not count
+        self._is_marked = self._has_agreed = False
+        super().__init__(folder, ranks)
+        launcher_link.send("sharded")
+
+    def gather(self, read: Callable[[bool], Any], is_flagged: Callable[[], bool] = bool) -> RankStates:
+        """The agreement travels with the small state, because each collective makes a step wait for the GPU."""
+        found: list[RankStates] = []
+
+        def greatest(numbers: Sequence[int]) -> list[int]:
+            found.append(self._gather(read, is_flagged, numbers))
+            return found[0].greatest
+
+        if self._has_agreed:
+            greatest(())
+        else:
+            self.keeper.before_update(greatest)
+        self._is_marked = self._has_agreed = False
+        self.before_copy()
+        return found[0]
+
+    def agree(self) -> None:
+        """Wait for the copy, and find out whether all ranks have theirs. Raises Refused on all ranks."""
+        if not self._has_agreed:
+            self._has_agreed = True
+            self.keeper.before_update()
+
+    def end_update(self, step: FinishedStep | None, *, is_settled: bool = False) -> None:
+        super().end_update(step)
+        if step is not None and is_settled:
+            self.keeper.end_step(step.step, self._marked(step))
+
+    def release_weights(self, *, is_update: bool = False) -> None:
+        self.keeper.wait()
+
+    def save_now(self, *, is_final: bool = False) -> bool:
+        """A launcher that leaves writes its slots itself. A later training needs them, so the last step is written."""
+        if not self.is_armed or (step := self.last) is None:
+            return self.is_armed
+        try:
+            is_copied = self.keeper.keep_now(step.step, self._marked(step))
+            is_saved = is_copied and (self.keeper.file_now() if is_final else self.keeper.can_be_filed())
+        except Refused as why:
+            self.give_up(str(why))
+            return False
+        if is_saved and exchange.rank() == 0:
+            launcher_link.send("saved", step.step, "" if is_final else f"all ranks have copied step {step.step}")
+        return is_saved
+
+    def answer(self, order: str) -> None:
+        """Let the last copy end, because the step counts only if all ranks have it."""
+        with suppress(Exception):  # such as a sticky error of CUDA
+            self.guard.freeze()
+            self.look_once_more()
+            self.keeper.wait(LAST_COPY_S)
+        launcher_link.send("holds nothing")
+
+    def close(self) -> None:
+        self.keeper.close()
+        super().close()
+
+    def mark(self) -> None:
+        """Take the tensors as they are now for those of the step."""
+        self._is_marked = True
+        self.keeper.mark()
+
+    def _marked(self, step: FinishedStep) -> Callable[[], dict[str, Any]]:
+        self.before_copy()
+        if not self._is_marked:
+            self.mark()
+        return lambda: dict(step.read().files[""])
