@@ -74,7 +74,7 @@ class Attributes(Generic[Owner]):
                 found[key] = now
         return found
 
-    def put_small(
+    def restore_small(
         self, saved: Mapping[tuple[Owner, str], Any], device: torch.device | None = None
     ) -> set[tuple[Owner, str]]:
         """Set attributes to a result of `small`, and undo all other changes. Return those that could not be set."""
@@ -148,7 +148,7 @@ class Attributes(Generic[Owner]):
             and _are_equal(*self._containers)
             and self._stamps == torch_private.stamps(self._tensors)
         ):
-            self._quiet = {key: it for key, it in self._quiet.items() if it.holds()}
+            self._quiet = {key: it for key, it in self._quiet.items() if it.is_unchanged()}
             self._active |= {key: place for key, place in self._places(self._owners) if key not in self._quiet}
             self._index()
         found = ((key, place.get(key[1], _ABSENT)) for key, place in self._active.items())
@@ -165,7 +165,7 @@ class _Quiet:
     ) -> None:
         self.place, self.name, self.value, self.copy, self.stamp = place, name, value, copy, stamp
 
-    def holds(self) -> bool:
+    def is_unchanged(self) -> bool:
         if self.place.get(self.name, _ABSENT) is not self.value:
             return False
         if self.stamp is not None:

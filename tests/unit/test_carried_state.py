@@ -386,7 +386,7 @@ def test_two_places_of_a_new_handle_keep_their_own_values(job):
 
 def test_an_object_around_one_of_a_compiled_extension_belongs_to_its_process():
     (mask := np.ma.MAError()).iterator = np.nditer(np.ones(1))
-    assert codec.detached(mask)[0] is codec.KEPT
+    assert codec.detached(mask)[0] is codec.PROCESS_LOCAL
 
 
 def test_a_lazy_table_of_a_library_is_not_read():

@@ -164,7 +164,7 @@ def test_a_module_or_class_that_only_code_reaches_is_followed(monkeypatch, tmp_p
     helpers.hook()
     saved = graph.capture_part(GraphPart.OBJECTS, is_audit=False)
     helpers, graph = begin()
-    graph.put_parts({"objects": saved})
+    graph.restore_parts({"objects": saved})
     forget()
     assert helpers.level() == 1
 
@@ -182,7 +182,9 @@ def test_a_logger_that_replaces_another_is_not_made_without_its_file(job, run):
 
 def test_a_file_of_h5py_is_no_result(tmp_path):
     with pytest.importorskip("h5py").File(tmp_path / "rows.h5", "w") as file:
-        assert codec.detached(file)[0] == codec.detached(file.create_dataset("rows", data=[1]))[0] == codec.KEPT
+        assert (
+            codec.detached(file)[0] == codec.detached(file.create_dataset("rows", data=[1]))[0] == codec.PROCESS_LOCAL
+        )
 
 
 @pytest.mark.slow

@@ -79,14 +79,14 @@ def test_a_mark_samples_all_weights_and_few_moments_without_a_call_for_each():
     copier = Copier(ShardTensors(found=found))
     copier.mark()
     with counted() as calls:
-        assert (mark := copier.mark()).holds()
+        assert (mark := copier.mark()).is_unchanged()
     assert len(calls) < 200
     assert len(mark.layout.sampled) < 540
     found[" 251", WEIGHT].data.zero_()
-    assert not mark.holds()
+    assert not mark.is_unchanged()
     mark = copier.mark()
     found[f"{MOMENT} 251", MOMENT].zero_()
-    assert not mark.holds()
+    assert not mark.is_unchanged()
 
 
 def test_a_copy_has_the_samples_of_its_source_with_any_strides():

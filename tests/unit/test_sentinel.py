@@ -20,7 +20,7 @@ from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import launcher_link
 from rdzv.rescue.guards import divergence, last_weights, non_finite, replicas, speed_probe
 from rdzv.rescue.guards.late_checks import LateChecks
-from rdzv.rescue.guards.non_finite import Guarded, Sentinel
+from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard
 from rdzv.rescue.tensor_keys import WEIGHT
 from rdzv.state import finite, tensors
 from rdzv.state.changes import checksums
@@ -59,7 +59,7 @@ def guarded(monkeypatch):
         before(it)
         store = Store()
         parts = {"step": lambda: it.step, "store": lambda: store}
-        it.sentinel = Sentinel(Guarded(model=it.model, **parts))
+        it.sentinel = NonFiniteGuard(Guarded(model=it.model, **parts))
         stack.callback(it.sentinel.close)
         return it
 

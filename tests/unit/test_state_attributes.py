@@ -50,7 +50,7 @@ def test_the_attributes_of_layers_are_carried():
     old[1].mask.data += 1  # no stamp shows this
     old[1].seen.append(1)
     new[1].mean += 5
-    assert after.put_small(through_a_file(before.small())) == set()
+    assert after.restore_small(through_a_file(before.small())) == set()
     assert (new[0].p, new[1].mean.tolist(), new[1].seen) == (0.1, [1, 1], [1])
 
 
@@ -112,7 +112,7 @@ def test_a_value_whose_object_the_new_process_lacks_is_named():
     old, new = Callback(), Callback()
     before, after = (followed({"callback": it}) for it in (old, new))
     old.best = deque([1], maxlen=3)
-    assert after.put_small(before.small()) == {("callback", "best")}
+    assert after.restore_small(before.small()) == {("callback", "best")}
 
 
 def test_tensors_without_memory_of_their_own_are_not_read():
@@ -122,4 +122,4 @@ def test_tensors_without_memory_of_their_own_are_not_read():
     model[1].wrapped, model[1].absent = TwoTensor(torch.ones(2), torch.ones(2)), torch.ones(2, device="meta")
     assert followed({"": model[1]}).small() == {}
     with pytest.raises(Refused, match="TwoTensor"):
-        Probe([], [model[1].wrapped]).holds()
+        Probe([], [model[1].wrapped]).is_unchanged()

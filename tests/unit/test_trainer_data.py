@@ -323,7 +323,7 @@ def test_a_stop_waits_for_a_step_that_is_not_in_doubt(job, monkeypatch, caplog, 
             return stopping._state.stopped
 
         patch.setattr(f"rdzv.integrations.{framework}.should_stop", should_stop)
-        patch.setattr("rdzv.rescue.check.stale_steps.Doubts.look_once_more", lambda _: len(steps) == 4)
+        patch.setattr("rdzv.rescue.check.stale_steps.PossiblyStaleSteps.compare_skipped", lambda _: len(steps) == 4)
         with pytest.raises(SystemExit):
             Script("opened", 0).train(framework)
     job.restart()
@@ -353,7 +353,7 @@ def test_at_another_size_a_data_set_keeps_only_its_numbers():
     (old, saved), (new, state) = make(0, 2), make(2, 4)
     old.level = 3
     old.share.reverse()
-    assert state.put_numbers(saved.read(is_audit=True), SAMPLERS) == "dataset.share"
+    assert state.restore_numbers(saved.read(is_audit=True), SAMPLERS) == "dataset.share"
     assert (new.level, new.share) == (3, [2, 6])
 
 

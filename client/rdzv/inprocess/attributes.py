@@ -33,7 +33,7 @@ class SharedAttributes:
 
     def put_back(self, changed: Changed) -> None:
         """Undo all changes since this result of `changed`."""
-        self._all.put_small(changed)
+        self._all.restore_small(changed)
 
     def to_compare(self) -> dict[Key, Any]:
         """Return this rank's argument of `compare`."""
@@ -59,7 +59,7 @@ class SharedAttributes:
                 theirs[key] = plain.read(value)
         # Release 0.4 sends only constants, so this worker's other values are the best that it can get.
         kept = self._apart if "contents" in described else self._apart | _split(mine)[1].keys()
-        lost = self._all.put_small({key: it for key, it in mine.items() if key in kept} | theirs, device)
+        lost = self._all.restore_small({key: it for key, it in mine.items() if key in kept} | theirs, device)
         digests, modules = self._digests(), {key[0] for key, _ in self._all.items()}
         compared = {key: it for key, it in described["digests"].items() if key[0] in modules and key not in theirs}
         differing = {key for key, digest in compared.items() if digests.get(key) != digest}

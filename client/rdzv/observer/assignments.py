@@ -27,12 +27,14 @@ class SanityChanges:
     def __init__(self, owners: Iterable[object] = ()) -> None:
         """Call this before the first batch of the check, and `end` after it."""
         found = filter(None, map(reach.members_of, {id(it): it for it in owners}.values()))
-        self._nodes = [Node("", it, is_sleepy=False) for it in found if it.counts and isinstance(it.place, Mapping)]
+        self._nodes = [
+            Node("", it, is_rarely_checked=False) for it in found if it.counts and isinstance(it.place, Mapping)
+        ]
         level = self._nodes
         for _ in range(DEPTH):
             inner = {id(it): it for node in level for it in node.first.values() if isinstance(it, dict)}
             found = filter(None, (reach.members_of(it) for it in inner.values() if len(it) <= LONG))
-            level = [Node("", it, is_sleepy=False) for it in found]
+            level = [Node("", it, is_rarely_checked=False) for it in found]
             self._nodes += level
         self._modules, self.imported = set(sys.modules), set[str]()  # before the check; by it
         self._lists = [(it, len(it)) for node in self._nodes for it in node.first.values() if type(it) is list]

@@ -24,7 +24,7 @@ def read(graph: ObjectGraph) -> dict[str, Any]:
     """Call this before the first step."""
     members: dict[str, Any] = {}
     for name, node in _nodes(graph):
-        if node.is_sleepy or len(node.first) > LONG:
+        if node.is_rarely_checked or len(node.first) > LONG:
             continue
         if type(node.place) in (list, dict) and (node.has_order or not node.is_mapping) and not node.first:
             members[name] = None

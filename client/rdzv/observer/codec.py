@@ -37,7 +37,7 @@ from rdzv.observer.policy import CHUNK, INLINE_BYTES
 from rdzv.state import shards, tensors, values
 from rdzv.state.tensors import CONSTANT
 
-KEPT = ("kept",)  # it belongs to the process, like a log file
+PROCESS_LOCAL = ("kept",)  # it belongs to the process, like a log file
 GUARD = "guard"  # the tag of a flag that may belong to the process; see setups.py
 PAIRS = "pairs"  # the tag of the `items` of a dictionary
 TOO_LARGE = "too many changes"
@@ -124,17 +124,17 @@ class Encoder:
         result = self.result
         while key in result.table:
             key += "'"
-        result.keys[id(value)], result.table[key] = key, KEPT
+        result.keys[id(value)], result.table[key] = key, PROCESS_LOCAL
         result.alive.append(value)
         try:
             result.table[key] = found = self._mutable(value, key)
         except Uncarried:  # its other places must not refer to a half of it
             del result.keys[id(value)]
             raise
-        if found is KEPT:  # so its other places keep their own value too
+        if found is PROCESS_LOCAL:  # so its other places keep their own value too
             result.has_code = True
             del result.keys[id(value)]
-        return KEPT if found is KEPT else ("new", key)
+        return PROCESS_LOCAL if found is PROCESS_LOCAL else ("new", key)
 
     def encode_key(self, name: Any, key: str) -> Any:
         if type(name) is not int or name <= ADDRESS or name not in self._names:
@@ -162,7 +162,11 @@ class Encoder:
 
     def _chunk(self, found: list[Any], key: str, is_dict: bool) -> Chunk | None:
         data, result = (encoder := self.another())._some(found, key, 0, is_dict), encoder.result
-        if any(it is KEPT for it in data) or result.large or any(it[0] not in _SEALED for it in result.table.values()):
+        if (
+            any(it is PROCESS_LOCAL for it in data)
+            or result.large
+            or any(it[0] not in _SEALED for it in result.table.values())
+        ):
             return None
         return Chunk(found, (data, result.table), result.alive, result.places, result.names)
 
@@ -208,7 +212,7 @@ class Encoder:
         if isinstance(value, type) or find(name := name_of(value)) is value:
             return "class" if isinstance(value, type) else "global", name_of(value)
         if not isinstance(value, types.FunctionType) or hasattr(value, "__wrapped__") or policy.is_foreign(name[0]):
-            return KEPT
+            return PROCESS_LOCAL
         codes = [] if value.__closure__ or value.__defaults__ or value.__kwdefaults__ else inner_codes(name)
         if value.__code__ not in codes:
             raise Uncarried("a new function")
@@ -232,16 +236,20 @@ class Encoder:
         """Frameworks bind their own functions, and put a method back under its own name."""
         function = value.func if type(value) is partial else value.__func__
         if type(value) is partial and hasattr(value, "__wrapped__"):
-            return KEPT
+            return PROCESS_LOCAL
         if not may_be_bound(function):
             module = getattr(function, "__module__", None) or "builtins"  # such as `print`
             if type(value) is partial and module != "builtins" and not policy.is_foreign(module):
                 raise Uncarried("a new function")
-            return KEPT
+            return PROCESS_LOCAL
         if type(value) is partial:
             return "partial", self.items([function, value.args, value.keywords], key)
         is_put_back = key.rstrip(f"{NEW}'").endswith(f".{function.__name__}")
-        return KEPT if is_put_back else ("method", self.encode(value.__self__, f"{key} self"), _name_in_class(value))
+        return (
+            PROCESS_LOCAL
+            if is_put_back
+            else ("method", self.encode(value.__self__, f"{key} self"), _name_in_class(value))
+        )
 
     def _object(self, value: Any, key: str) -> Any:
         kind, result = type(value), self.result
@@ -252,7 +260,7 @@ class Encoder:
         if is_data or is_of_training or reach.is_native_data(value):
             raise Uncarried(f"a new {kind.__name__}")
         if members is None or is_foreign or (members.counts is None and not is_container) or _wraps_native(value):
-            return KEPT
+            return PROCESS_LOCAL
         attributes = getattr(value, "__dict__", {}) if is_container else members.place
         result.places += [value, attributes] if is_container else [attributes]
         result.modules.add(kind.__module__)
@@ -300,7 +308,7 @@ class Encoder:
 
     def _tensor(self, value: Any, key: str) -> Any:
         if reach.is_view_of_weight(value):
-            return KEPT
+            return PROCESS_LOCAL
         if shards.is_distributed(value):
             self.result.large[key] = value
             return "shard", *self._like(value), str(value.dtype), isinstance(value, Parameter)
@@ -312,7 +320,7 @@ class Encoder:
             self.result.is_volatile = True
             return "sparse", value._indices().clone(), value._values().clone(), list(value.shape), value.device.type
         if not tensors.is_readable(plain := tensors.plain_alias(value)):
-            return KEPT
+            return PROCESS_LOCAL
         base, is_large = value._base, self._is_large(value)
         is_view = base is not None and base.dtype == value.dtype and not base.requires_grad and base.is_contiguous()
         if is_view and (id(base) in self._names or self._is_large is always):

@@ -22,7 +22,6 @@ from torch.utils.data import IterableDataset
 from rdzv.observer import codec, decoding, memory, reach, setups, statics, tables, uses
 from rdzv.observer.codec import path_of
 from rdzv.observer.columns import Columns
-from rdzv.observer.glances import Glance
 from rdzv.observer.graph import GraphPart, Visit
 from rdzv.observer.nodes import Node
 from rdzv.observer.policy import (
@@ -37,6 +36,7 @@ from rdzv.observer.policy import (
     SHARED_BYTES,
     SLOW_OBJECTS,
 )
+from rdzv.observer.row_probes import RowProbe
 from rdzv.observer.sections import entries_and_table
 from rdzv.observer.watch import LeftOut, Watch
 from rdzv.state import changes, tensors, values
@@ -56,7 +56,7 @@ class _DataGraph(Watch):
         super().__init__(self._leave_iterator)
         self.followed: dict[str, tuple[reach.Positioned, int]] = {}  # iterators, with their first index
         self.shared: dict[str, Tensor] = {}  # memory that other processes have too
-        self.glances: dict[str, Glance] = {}  # at the large data of a loader's process
+        self.row_probes: dict[str, RowProbe] = {}  # at the large data of a loader's process
         self.files = memory.MappedFiles()
         self._items_left = PROCESS_ITEMS
         self._borrowed: dict[MethodType, reach.Members] = {}  # the attributes of a model that its method uses
@@ -69,8 +69,8 @@ class _DataGraph(Watch):
         if self.named:
             self.collect()
         self.add([], with_globals=True)
-        rows = max(1, sum(it.length for it in self.glances.values()))
-        for it in self.glances.values():
+        rows = max(1, sum(it.length for it in self.row_probes.values()))
+        for it in self.row_probes.values():
             it.begin(GLANCED_WORK * it.length // rows)
 
     def drop(self, name: str, what: str) -> None:
@@ -110,13 +110,13 @@ class _DataGraph(Watch):
     def _sets_aside(self, it: Visit, *, is_new: bool) -> bool:
         """Return whether a loader's process gives a value no node, because it is shared or large."""
         if (name := self.names.get(id(value := it.value))) is not None or not is_new:
-            return name in self.glances
+            return name in self.row_probes
         if (found := reach.as_tensor(value, as_bytes=True)) is not None:
             if is_shared(value) and found not in self.files:
                 if found.nbytes <= SHARED_BYTES:
                     self.shared[it.name] = found
                 else:
-                    self.glances[it.name] = Glance(found, is_shared=True)
+                    self.row_probes[it.name] = RowProbe(found, is_shared=True)
                 return True
             is_large = tensors.is_plain(found) and found.nbytes > PROCESS_BYTES_MAX
         elif tables.is_table(value) or (issubclass(type(value), reach.CONTAINERS) and reach.members_of(value)):
@@ -130,7 +130,7 @@ class _DataGraph(Watch):
             while name in self.named:
                 name += "'"
             self.named[name], self.names[id(value)] = value, name
-            self.glances[name] = Glance(value if found is None else found)
+            self.row_probes[name] = RowProbe(value if found is None else found)
         return is_large
 
     def _is_left_out(self, value: Any) -> bool:
@@ -190,12 +190,12 @@ class DataState:
         self.loads += 1
         is_due = self.loads <= RACES and changes.is_audit(self.loads)
         shared = {name: it for name, it in self._graph.shared.items() if is_due or tensors.is_small(it)}
-        glances = self._graph.glances if changes.is_audit(self.loads) else {}
+        row_probes = self._graph.row_probes if changes.is_audit(self.loads) else {}
 
         def sums() -> dict[str, int]:
             found = {name: memory.tensor_checksum(it) for name, it in shared.items()}
             with self._noting_problem():
-                found |= {name: it.rows(indexes) for name, it in glances.items()}
+                found |= {name: it.rows(indexes) for name, it in row_probes.items()}
             return found
 
         before, batch = sums(), load(indexes)
@@ -214,7 +214,7 @@ class DataState:
         with self._noting_problem():
             data, late = self._packed(is_audit=is_audit), graph.take_late()
             moved = [name for name, (it, index) in graph.followed.items() if it.state_dict()["index"] != index]
-            changed = [name for name, it in graph.glances.items() if not it.holds(with_rows=is_due)]
+            changed = [name for name, it in graph.row_probes.items() if not it.is_unchanged(with_rows=is_due)]
             self.left_out |= graph.left_out() | dict.fromkeys(moved, LeftOut("the position of an iterator"))
             self.left_out |= dict.fromkeys(changed + late * (not may_be_late), _LARGE)
         return b"" if data == self._first else data
@@ -241,7 +241,7 @@ class DataState:
         if not (saved or self._first):
             return
         capture, elements = decoding.unpacked(saved or self._first)
-        left, watch = self._graph.put_parts({_PART.value: capture}), self._graph.tensors
+        left, watch = self._graph.restore_parts({_PART.value: capture}), self._graph.tensors
         for name, it in left.large.items():
             tensors.writable(it).copy_(elements.pop(name))
         later = (watch.small.keys() | watch.large.keys()) - elements.keys()  # they had not changed by then
@@ -250,7 +250,7 @@ class DataState:
         watch.put({name: self._first_elements[name] for name in later - lost.keys()} | elements)
         left.finish()
 
-    def put_numbers(self, saved: bytes, spared: tuple[str, ...]) -> str:
+    def restore_numbers(self, saved: bytes, spared: tuple[str, ...]) -> str:
         """Put back only the attributes that are numbers or texts, except those of the `spared` sources. All else may
         be the share of one rank. Return the name of such a change. Empty: there is none."""
         (capture, elements), nodes = decoding.unpacked(saved or self._first), self._graph.section(_PART).nodes
@@ -260,7 +260,7 @@ class DataState:
             for key, it in found if type(found) is list and name in nodes else [(None, found)]:
                 if type(key) is str and type(it) in tensors.CONSTANT:
                     nodes[name].place[key] = it
-                elif it != codec.KEPT and key not in list(setups.guards_in(found)):
+                elif it != codec.PROCESS_LOCAL and key not in list(setups.guards_in(found)):
                     left.append(name if key is None else f"{name}.{key}")
         return next((it for it in left if not it.startswith(spared)), "")
 
@@ -298,7 +298,9 @@ class DataState:
         found = [(name, what) for name, (what, _) in self._graph.uncarried([_PART]).items() if what != codec.TOO_LARGE]
         for node in (it for it in self._graph.section(_PART).nodes.values() if it.encoded.table):
             if node.encoded.has_code and not self._is_stream:
-                found += [(name, "a new handle") for name, it in node.encoded.table.items() if it is codec.KEPT]
+                found += [
+                    (name, "a new handle") for name, it in node.encoded.table.items() if it is codec.PROCESS_LOCAL
+                ]
             size = sum(it.nbytes for it in node.encoded.alive if isinstance(it, Tensor)) if node.has_order else 0
             if self._bytes_max < sys.maxsize and (size > ENTRY_BYTES or len(node.encoded.table) > SLOW_OBJECTS):
                 found.append((node.name + "." * (node.place is not self._graph.named[node.name]), codec.TOO_LARGE))
@@ -355,7 +357,7 @@ def _is_handle(value: object) -> bool:
     except codec.Uncarried:
         return (hasattr(value, "read") and hasattr(value, "seek")) or reach.is_native_data(value)
     [own, *_] = *encoder.result.table.values(), ("constant",)
-    return own is codec.KEPT or own[0] == "memmap"
+    return own is codec.PROCESS_LOCAL or own[0] == "memmap"
 
 
 def _is_data_set(kind: type) -> bool:

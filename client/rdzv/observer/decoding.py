@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from rdzv.observer import codec, policy, reach, tables
-from rdzv.observer.codec import BASES, KEPT, VALUES, Uncarried, find, may_be_bound, name_of
+from rdzv.observer.codec import BASES, PROCESS_LOCAL, VALUES, Uncarried, find, may_be_bound, name_of
 from rdzv.state import torch_private, values
 from rdzv.state.tensors import CONSTANT
 
@@ -158,7 +158,9 @@ class Decoder:
         elif content is not None:
             (base.update if base is set else base.extend)(made, self.items(content))
         for name, it in attributes:
-            if it != KEPT or not hasattr(kind, name):  # a scheduler replaces the method `step` of its optimizer
+            if it != PROCESS_LOCAL or not hasattr(
+                kind, name
+            ):  # a scheduler replaces the method `step` of its optimizer
                 if isinstance(getattr(kind, name, None), types.MemberDescriptorType):
                     object.__setattr__(made, name, self.decode(it))
                 else:

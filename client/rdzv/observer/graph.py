@@ -53,7 +53,7 @@ class Visit(NamedTuple):
     value: Any
     part: GraphPart
     depth: int = 0
-    is_sleepy: bool = False
+    is_rarely_checked: bool = False
     static: object = None
     family: str = ""  # the outermost container of many members that it is in
     modules: int = 0  # around it, and itself. One of many counts as a layer at once
@@ -276,14 +276,16 @@ class ObjectGraph:
         """Return the members that are not the first ones, by the name of their node and their key."""
         (section := self._sections[GraphPart.OBJECTS]).compare_swept()
         found: dict[tuple[str, Any], object] = {}
-        for it in (it for it in section.awake() if type(it.place) is not Columns and (it.dirty or not it.holds())):
+        for it in (
+            it for it in section.awake() if type(it.place) is not Columns and (it.dirty or not it.is_unchanged())
+        ):
             if it.is_mapping and ALL not in it.dirty:
                 found |= {(it.name, key): it.place.get(key) for key in it.changed()}
             elif it.dirty or it.changed():
                 found[it.name, None] = len(it.place)
         return found
 
-    def put_parts(
+    def restore_parts(
         self, captures: Mapping[str, Any], spared: Callable[[Node], Iterable[Any]] | None = None
     ) -> Restoring:
         """Make these captures the present state, by part. With `spared`, which returns the keys that stay as they are,
@@ -486,7 +488,7 @@ class ObjectGraph:
             if members.place and name.endswith(f"._parameters{tag}") and shards.is_sharded(_without_none(value)):
                 members = reach.Members(dict(value), None)  # FSDP puts whole weights there while it needs them
             is_large = len(members.place) == 1 and contents.size_of(members.place) > LONG
-            node = Node(name, members, is_sleepy=it.is_sleepy or is_large)
+            node = Node(name, members, is_rarely_checked=it.is_rarely_checked or is_large)
             node.has_order &= bool(it.depth or it.name)  # the variables of a loop have none
             node.is_of_layer = it.is_of_layer
             node.static, node.imported, node.leaves_setups = it.static, self.imported, self._leaves_setups
@@ -510,7 +512,7 @@ class ObjectGraph:
             is_weight = isinstance(it.value, Parameter) or (tensor.requires_grad and tensor.is_leaf)
             if own.layout is torch.strided:
                 own = own if own.grad_fn is None else own.detach()
-                idle = Idle() if is_weight else Idle(it.is_sleepy, it.family)
+                idle = Idle() if is_weight else Idle(it.is_rarely_checked, it.family)
                 self.tensors.add(it.name, own, idle, is_weight=is_weight)
                 self.tensors.flat |= {it.name: it.value} if shards.is_flat(it.value) else {}
         return []
@@ -548,9 +550,9 @@ class ObjectGraph:
                     node.first[key] = value
             if issubclass(kind, torch.optim.Optimizer) and key == "state":
                 part = GraphPart.MOMENTS
-            is_sleepy = of.is_sleepy or (is_uniform and at % step > 0)
+            is_rarely_checked = of.is_rarely_checked or (is_uniform and at % step > 0)
             modules = of.modules + issubclass(type(value), Module) * (LAYER_DEPTH if count > FAMILY else 1)
-            found.append(Visit(name, value, part, depth, is_sleepy, of.static, family, modules))
+            found.append(Visit(name, value, part, depth, is_rarely_checked, of.static, family, modules))
         return found
 
     def _followed(self, value: Any, name: str) -> Any:
@@ -580,14 +582,16 @@ def _take_guards(nodes: Mapping[str, Node], entries: Mapping[str, Any], decoded:
     lacking = {it.guards: it.names_in_code(keys) for it, own in found if (keys := it.missing_handles(own, it.place))}
     for node, own in found:
         for key in node.guards.unset(own, lacking):
-            decoded[node.name][key] = codec.KEPT
+            decoded[node.name][key] = codec.PROCESS_LOCAL
 
 
 def _lacks_file(owner: object, node: Node, entries: Any) -> bool:
     """Return whether a data set had a handle and new objects, and does not have that handle in this process."""
     if node.place is owner or not loads_first(type(owner)) or type(entries) is not list:
         return False
-    is_closed = any(it == codec.KEPT and node.place.get(key) is None for key, it in entries if type(key) is str)
+    is_closed = any(
+        it == codec.PROCESS_LOCAL and node.place.get(key) is None for key, it in entries if type(key) is str
+    )
     return is_closed and any(type(it) is tuple and it[0] == "new" for _, it in entries)
 
 

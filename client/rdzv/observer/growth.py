@@ -33,14 +33,14 @@ class Chunk:
     ) -> None:
         """`made`: the new objects in the items, with their containers in `places`. `names`: the named ones."""
         self.items, self.data, self.names, self.objects = items, _packed(data), names, len(made)
-        self._sight = reach.Sight(places)
+        self._identities = reach.IdentityCheck(places)
         self._tensors = [it for it in made if isinstance(it, Tensor)]
         self._arrays: list[Any] = [it for it in made if type(it).__name__ == "ndarray"]
         self._stamps = self._read_stamps()
-        self.work = 3 * CALL_WORK + 2 * len(items) + self._sight.work + 8 * len(made)
+        self.work = 3 * CALL_WORK + 2 * len(items) + self._identities.work + 8 * len(made)
 
-    def holds(self) -> bool:
-        return not self.objects or (self._sight.holds() and self._stamps == self._read_stamps())
+    def is_unchanged(self) -> bool:
+        return not self.objects or (self._identities.is_unchanged() and self._stamps == self._read_stamps())
 
     def _read_stamps(self) -> list[int]:
         """An array has no counter of its changes."""
@@ -82,7 +82,7 @@ class Log:
             if not all(map(is_, now, chunk.items[1::2] if self._is_dict else chunk.items)):
                 self._is_rewritten = True
                 return True
-        if self.has_grown and not self._is_mutated and not chunk.holds():
+        if self.has_grown and not self._is_mutated and not chunk.is_unchanged():
             self._is_mutated = True
             return True
         return False
@@ -110,7 +110,7 @@ class Log:
             changed = {at // self._size for at in other}
             self._is_rewritten |= bool(changed or head)
         if self._is_mutated or not self.has_grown:
-            inside = {at for at, it in enumerate(self.chunks) if not it.holds()}
+            inside = {at for at, it in enumerate(self.chunks) if not it.is_unchanged()}
             changed, self._is_mutated = changed | inside, self._is_mutated or bool(inside)
         now = _tail_of(self.container, len(head)) if changed else []
         for at in sorted(changed):

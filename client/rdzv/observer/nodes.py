@@ -13,7 +13,7 @@ from types import FunctionType, MappingProxyType
 from typing import Any, NamedTuple
 
 from rdzv.observer import contents, policy, reach, setups
-from rdzv.observer.codec import KEPT, PAIRS, TOO_LARGE, Encoded, Encoder, Uncarried, path_of
+from rdzv.observer.codec import PAIRS, PROCESS_LOCAL, TOO_LARGE, Encoded, Encoder, Uncarried, path_of
 from rdzv.observer.columns import Columns
 from rdzv.observer.decoding import Decoder
 from rdzv.observer.digests import is_of_script
@@ -36,7 +36,7 @@ ABSENT = ("absent",)
 ORDER = ("order",)  # the key of the entry that has all keys of a dictionary
 ALL = ("all",)  # the key of the only entry of a dictionary that is carried whole
 _NOTHING: Mapping[Any, Any] = MappingProxyType({})
-_ALL_KEPT: tuple[str, Any] = "kept", []  # the entries of a sequence that has a handle
+_ALL_PROCESS_LOCAL: tuple[str, Any] = "kept", []  # the entries of a sequence that has a handle
 
 
 class Cost(NamedTuple):
@@ -69,8 +69,8 @@ class Node:
     may_drop_names = False  # its dirty members have got names, which are garbage once they are replaced
     columns: Columns | None = None  # if its members have no nodes
     _left: Any = _NOTHING  # to the process, by the last `read`
-    _sight: reach.Sight | None = None
-    _seen: dict[str, Any] | None = None  # all members at that sight, if none has brought new objects along
+    _identities: reach.IdentityCheck | None = None
+    _seen: dict[str, Any] | None = None  # all members at that moment, if none has brought new objects along
     _rows: Rows | None = None  # if its members cannot change
     _first_pairs: tuple[list[Any], list[Any]] | None = None  # of a long dictionary
     _is_stale = False
@@ -78,9 +78,9 @@ class Node:
     _refused: frozenset[Any] = frozenset()  # the keys of members that cost too much
     _seconds: Any = _NOTHING  # by key, since `take_costs`
 
-    def __init__(self, name: str, members: reach.Members, *, is_sleepy: bool) -> None:
-        """`is_sleepy`: it is one of many alike, or large, so not each step looks at it."""
-        self.name, (self.place, self._counts), self.is_sleepy = name, members, is_sleepy
+    def __init__(self, name: str, members: reach.Members, *, is_rarely_checked: bool) -> None:
+        """`is_rarely_checked`: it is one of many alike, or large, so not each step looks at it."""
+        self.name, (self.place, self._counts), self.is_rarely_checked = name, members, is_rarely_checked
         self.is_mapping = isinstance(self.place, dict | Mapping)
         self.has_order = self._counts is None and isinstance(self.place, dict)
         self.begin_anew()
@@ -107,7 +107,7 @@ class Node:
     @property
     def must_be_read(self) -> bool:
         """Whether its entries may be out of date although its members stay as they are."""
-        return self._is_stale or (self._sight is None and bool(self.dirty or self.entries))
+        return self._is_stale or (self._identities is None and bool(self.dirty or self.entries))
 
     def pairs(self) -> list[tuple[Any, Any]]:
         found = list(self.place.items() if self.is_mapping else enumerate(self.place))
@@ -116,13 +116,15 @@ class Node:
     def handles(self) -> set[Any]:
         """Return the keys at which steps have put something that the next process does not get, such as a log file."""
         entries = self.entries if self.is_mapping and self.entries and not self.uncarried else ()
-        return {key for key, it in entries if it is KEPT and type(key) in CONSTANT}
+        return {key for key, it in entries if it is PROCESS_LOCAL and type(key) in CONSTANT}
 
     def missing_handles(self, entries: Any, members: Any) -> list[Any]:
         """Return the keys at which these entries have a handle, and these members of this node have nothing."""
         if not self.is_mapping or type(entries) is not list:
-            return [None] * (entries == _ALL_KEPT and len(members) == len(self.first))
-        keys = (key if type(key) in CONSTANT else None for key, it in entries if type(it) is tuple and it == KEPT)
+            return [None] * (entries == _ALL_PROCESS_LOCAL and len(members) == len(self.first))
+        keys = (
+            key if type(key) in CONSTANT else None for key, it in entries if type(it) is tuple and it == PROCESS_LOCAL
+        )
         return [key for key in keys if members.get(key) is None]
 
     def names_in_code(self, keys: Iterable[Any]) -> set[str]:
@@ -133,8 +135,8 @@ class Node:
     def new_handles(self) -> list[str]:
         """Return the names of the members that steps have assigned, and that belong to the process."""
         if not self.is_mapping:
-            return [self.name] * (self.entries == _ALL_KEPT)
-        return [path_of(self.name, key, {}) for key, it in self.entries or () if it is KEPT]
+            return [self.name] * (self.entries == _ALL_PROCESS_LOCAL)
+        return [path_of(self.name, key, {}) for key, it in self.entries or () if it is PROCESS_LOCAL]
 
     def guesses(self) -> list[str]:
         """Return the names of the guards, and of the objects with numbers, that the last `read` has left out."""
@@ -145,7 +147,7 @@ class Node:
         """Carry all members, whatever they are in the next process."""
         self._open()
         self.dirty |= dict.fromkeys(self.first if self.is_mapping else [None])
-        self._sight, self.may_drop_names = None, True
+        self._identities, self.may_drop_names = None, True
 
     def accept(self, handles: Mapping[Any, object]) -> None:
         """Leave these members to the process, until they are replaced. A sequence does so with all present ones."""
@@ -155,7 +157,7 @@ class Node:
         else:
             self.dirty = {}
             self.begin_anew()
-        self._sight, self._is_stale = None, True
+        self._identities, self._is_stale = None, True
 
     def refuse(self, key: Any) -> None:
         """Leave out this member from now on."""
@@ -172,19 +174,19 @@ class Node:
     def forget(self) -> None:
         """Let go of the members that were replaced, and of the last result."""
         if self.is_mapping:
-            self.first |= {key: KEPT for key in self.dirty if type(self.first.get(key)) not in CONSTANT}
+            self.first |= {key: PROCESS_LOCAL for key in self.dirty if type(self.first.get(key)) not in CONSTANT}
         elif self.dirty and len(self.first) <= LONG and self.columns is None:
             self.first = []
         self.has_garbage = False
 
     def reread(self) -> None:
         """Call this when objects have got or lost their names."""
-        self._sight, self._seen = None if self.dirty else self._sight, None
+        self._identities, self._seen = None if self.dirty else self._identities, None
 
-    def holds(self) -> bool:
+    def is_unchanged(self) -> bool:
         """Return whether the result of the last `read` is still right, apart from its `comparisons`."""
         if self._is_stale or not self.is_long:
-            return not self._is_stale and self._sight is not None and self._sight.holds()
+            return not self._is_stale and self._identities is not None and self._identities.is_unchanged()
         step = len(self.first) // GLANCED_ITEMS
         has_samples = type(self.place) is not list or all(map(is_, self.place[::step], self.first[::step]))
         return len(self.place) == len(self.first) and has_samples
@@ -197,7 +199,9 @@ class Node:
             yield Comparison(self.name, content.work, whole, content.slices)
             yield Comparison(f"{self.name}?", GLANCE, glance)
         elif self.is_long:
-            whole = self._finder(lambda at: self.is_long and (self.is_sleepy or self.holds()) and self._differs_in(at))
+            whole = self._finder(
+                lambda at: self.is_long and (self.is_rarely_checked or self.is_unchanged()) and self._differs_in(at)
+            )
             work = len(self.first) // (LIST_ITEMS if isinstance(self.place, list) else 1)
             yield Comparison(self.name, work, whole, -(-work // KEYS_SLICE) if self._first_pairs else 1)
 
@@ -272,7 +276,7 @@ class Node:
         if self.may_drop_names and self.encoded.table:
             self.has_garbage, self.may_drop_names = True, False
         is_stable = not (self.encoded.is_volatile or self.is_long)
-        self._sight = reach.Sight([self.place, *self.encoded.places]) if is_stable else None
+        self._identities = reach.IdentityCheck([self.place, *self.encoded.places]) if is_stable else None
         is_flat = is_stable and not (self.encoded.places or self.encoded.table or self.uncarried)
         has_names = is_flat and type(self.place) is dict and all(type(it) is str for it in self.place)
         self._seen = dict(self.place) if has_names else None
@@ -292,15 +296,15 @@ class Node:
             self._may_be_whole = len(first) <= SAMPLED or CONSTANT.issuperset(map(type, first.values()))
         encoder.result = Encoded()
         try:
-            items = encoder.items(self.place, self.name) if self._may_be_whole else [KEPT]
+            items = encoder.items(self.place, self.name) if self._may_be_whole else [PROCESS_LOCAL]
         except Uncarried:
-            items = [KEPT]
-        if encoder.result.has_code or any(it is KEPT for it in items):
+            items = [PROCESS_LOCAL]
+        if encoder.result.has_code or any(it is PROCESS_LOCAL for it in items):
             self._may_be_whole, self.dirty = False, dict.fromkeys(first) if ALL in self.dirty else self.dirty
             return False
         self.dirty, self.entries, self.uncarried = {ALL: None}, [(ALL, (PAIRS, items))], {}
         self.encoded, self._seen = encoder.take(), None
-        self._sight = None if self.encoded.is_volatile else reach.Sight([self.place, *self.encoded.places])
+        self._identities = None if self.encoded.is_volatile else reach.IdentityCheck([self.place, *self.encoded.places])
         return True
 
     def _is_reordered(self) -> bool:
@@ -311,7 +315,7 @@ class Node:
 
     def _read_counters(self) -> bool:
         """Read the usual change of a step, in which dirty constants get other values. False: it was another one."""
-        if self._sight is None or self._seen is None or list(self._seen) != list(now := dict(self.place)):
+        if self._identities is None or self._seen is None or list(self._seen) != list(now := dict(self.place)):
             return False
         entries = dict(self.entries or ())
         for key, it in compress(now.items(), map(is_not, now.values(), self._seen.values())):
@@ -319,14 +323,18 @@ class Node:
                 entries[key] = it
             elif key in entries or self._counts is None or self._counts(key, it):
                 return False
-        self.entries, self._seen, self._sight = list(entries.items()) or None, now, reach.Sight([self.place])
+        self.entries, self._seen, self._identities = (
+            list(entries.items()) or None,
+            now,
+            reach.IdentityCheck([self.place]),
+        )
         return True
 
     def _entry(self, encoder: Encoder, key: Any, path: str) -> tuple[Any, Any]:
         value = self.place.get(key, ABSENT)
         is_pid = type(value) is int and type(key) is str and "pid" in key and value == os.getpid()
-        if is_pid or self.accepted.get(key, KEPT) is value:
-            return encoder.encode_key(key, path), KEPT
+        if is_pid or self.accepted.get(key, PROCESS_LOCAL) is value:
+            return encoder.encode_key(key, path), PROCESS_LOCAL
         began, size = time.thread_time(), encoder.result.chunk_bytes
         try:
             if key is ORDER:
@@ -336,7 +344,7 @@ class Node:
             return encoder.encode_key(key, path), value if value is ABSENT else encoder.encode(value, path)
         except Uncarried as what:
             self.uncarried[path] = str(what), value
-            return key if type(key) in CONSTANT or key is ORDER else None, KEPT
+            return key if type(key) in CONSTANT or key is ORDER else None, PROCESS_LOCAL
         finally:
             if not self.has_order and type(value) not in CONSTANT:
                 copied_s = (encoder.result.chunk_bytes - size) / CHUNK_BYTES_A_S
@@ -367,7 +375,7 @@ class Node:
             self.accepted |= own
             self._encode(encoder, names)
         elif own:
-            self.entries, self.uncarried, encoder.result = _ALL_KEPT, {}, Encoded()
+            self.entries, self.uncarried, encoder.result = _ALL_PROCESS_LOCAL, {}, Encoded()
         self.uncarried |= refused if self.static is not None else {}
 
     def _first_rows(self) -> Rows:
@@ -386,8 +394,8 @@ class Node:
             items = encoder.items(self.place, self.name)
         except Uncarried as what:
             self.uncarried[self.name] = str(what), self.place
-            items = [KEPT]
-        return _ALL_KEPT if any(it is KEPT for it in items[:LONG]) else ("items", items)
+            items = [PROCESS_LOCAL]
+        return _ALL_PROCESS_LOCAL if any(it is PROCESS_LOCAL for it in items[:LONG]) else ("items", items)
 
     def decode(self, entries: Any, decoder: Decoder, lost: dict[str, str]) -> Any:
         """Return the argument of `put`. `lost` gets the members that stay as they are. Raises Uncarried."""
@@ -397,7 +405,7 @@ class Node:
             how, items = entries
             if how == "order":
                 return list(map(self._first_rows().find(items[0]).__getitem__, items[1]))
-            return KEPT if how == "kept" else decoder.items(items)
+            return PROCESS_LOCAL if how == "kept" else decoder.items(items)
         if entries and entries[0][0] == ALL:
             members = dict(decoder.pairs(entries[0][1]))
             return dict.fromkeys(self.first.keys() - members.keys(), ABSENT) | members | {ORDER: list(members)}
@@ -407,17 +415,17 @@ class Node:
         found: dict[Any, Any] = {}
         for key, it in entries:
             try:
-                found[name := ORDER if key == ORDER else decoder.decode(key)] = KEPT
+                found[name := ORDER if key == ORDER else decoder.decode(key)] = PROCESS_LOCAL
                 if not self._is_shared_here(key, it, decoder):
                     found[name] = _mark(it) or (decoder.items if key == ORDER else decoder.decode)(it)
             except Uncarried as why:
                 lost[path_of(self.name, key, {})] = str(why)
-        if type(self.place) is Columns and KEPT in map(_mark, found.values()):
-            found = {key: it for key, it in found.items() if it is not KEPT}
+        if type(self.place) is Columns and PROCESS_LOCAL in map(_mark, found.values()):
+            found = {key: it for key, it in found.items() if it is not PROCESS_LOCAL}
         for column in found.values() if type(self.place) is Columns else ():
             self.place.rows.find(column[0])  # `put` must not fail
         # The id of a process guards a file that the next one must open, or a generator that it must not seed again.
-        kept = [key for key, it in found.items() if it is KEPT]
+        kept = [key for key, it in found.items() if it is PROCESS_LOCAL]
         if len(kept) == 1 and "pid" in str(kept[0]) and any(map(reach.is_generator, found.values())):
             found[kept[0]] = os.getpid()
         return found
@@ -432,7 +440,7 @@ class Node:
         if saved is None and not (self.dirty or self.has_changed()):
             return
         self._open()
-        self._sight, spared = None, set(spared)
+        self._identities, spared = None, set(spared)
         if self.is_mapping:
             undone = {key: self.first.get(key, ABSENT) for key in self.changed() if not _is_handle(self.place.get(key))}
             self.dirty = dict.fromkeys(self.first) if ALL in self.dirty else self.dirty
@@ -440,12 +448,12 @@ class Node:
             for key, it in (undone | (saved or {})).items():
                 if it is ABSENT and key not in spared:
                     self.place.pop(key, None)
-                elif it is not KEPT and key not in spared and key is not ORDER:
+                elif it is not PROCESS_LOCAL and key not in spared and key is not ORDER:
                     self.place[key] = it
             self.accepted = {key: it for key, it in self.accepted.items() if self.place.get(key) is it}
             if self.has_order and not spared:
                 self._put_order(saved or {})
-        elif saved is not KEPT and not spared and (saved is not None or self.changed()):
+        elif saved is not PROCESS_LOCAL and not spared and (saved is not None or self.changed()):
             self.dirty[None] = None
             self.place.clear()
             add = self.place.update if isinstance(self.place, set) else self.place.extend
@@ -464,7 +472,7 @@ class Node:
 def _mark(data: Any) -> Any:
     if type(data) is not tuple or len(data) != 1 or type(data[0]) is not str:
         return None
-    return KEPT if data == KEPT else ABSENT if data == ABSENT else None
+    return PROCESS_LOCAL if data == PROCESS_LOCAL else ABSENT if data == ABSENT else None
 
 
 def _is_handle(value: object) -> bool:

@@ -125,9 +125,9 @@ CHUNK_BYTES_A_S = 1e9  # at which a step copies and sends chunks
 SLOW_OBJECTS = 2048  # new ones in a value, above which it is no small state
 
 # The results of the top of an epoch.
-RECORD_BYTES = 16 << 10  # each point has a record up to this size. A larger one is a file
-KEPT_BYTES = 64 << 20  # of a record. Further results may be the epoch's data, and are only compared
-KEPT_OBJECTS = 1 << 17  # the same for those that Python must encode one by one
+RECORD_BYTES = 16 << 10  # each boundary has a record up to this size. A larger one is a file
+PROCESS_LOCAL_BYTES = 64 << 20  # of a record. Further results may be the epoch's data, and are only compared
+PROCESS_LOCAL_OBJECTS = 1 << 17  # the same for those that Python must encode one by one
 PATHS = 64  # members of a container in which paths are looked for
 ROW_DEPTH = 6  # of the parts of older rows
 

@@ -61,7 +61,7 @@ class Members(NamedTuple):
     counts: Callable[[str, object], bool] | None  # whether an attribute belongs to the training
 
 
-class Sight:
+class IdentityCheck:
     """The members that some containers have at one moment."""
 
     def __init__(self, places: Iterable[Any]) -> None:
@@ -73,10 +73,10 @@ class Sight:
 
     @property
     def work(self) -> int:
-        """Of `holds`, in comparisons of two references."""
+        """Of `is_unchanged`, in comparisons of two references."""
         return len(self._members) + len(self._places) + 2 * len(self._views)
 
-    def holds(self) -> bool:
+    def is_unchanged(self) -> bool:
         has_sizes = self._sizes == list(map(len, self._places))
         return has_sizes and all(map(is_, chain.from_iterable(self._views), self._members))
 
@@ -122,7 +122,7 @@ class _Fields(MutableMapping[str, Any]):
 
 
 class _FieldValues:
-    """A `Sight` reads these in each step, and the view of a Mapping is ten times as slow."""
+    """A `IdentityCheck` reads these in each step, and the view of a Mapping is ten times as slow."""
 
     def __init__(self, fields: _Fields) -> None:
         self._fields = fields

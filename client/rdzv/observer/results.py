@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from rdzv.observer import codec, decoding, policy, reach, tables
-from rdzv.observer.codec import KEPT, Uncarried
+from rdzv.observer.codec import PROCESS_LOCAL, Uncarried
 from rdzv.observer.columns import Columns
 from rdzv.observer.graph import GraphPart, ObjectGraph
 from rdzv.observer.nodes import Node
@@ -34,7 +34,7 @@ ITERABLE = "the iterable of batches()"
 
 class EpochTop:
     """The objects with these `names`. `assigned` has the keys of the loop's `variables` that the top has assigned,
-    with their earlier values. The iterable has the objects in `held`. A point has the `early` tensors too, but
+    with their earlier values. The iterable has the objects in `held`. A boundary has the `early` tensors too, but
     the skip to it needs their present elements."""
 
     ITERABLE = ITERABLE  # the name of `held`
@@ -125,7 +125,7 @@ class EpochTop:
                     return found
             encoder.drop()
             self._compared.append((name, key))
-            return KEPT
+            return PROCESS_LOCAL
 
         if tables.is_dataset(value):
             self._compared.append((name, None))
@@ -134,15 +134,19 @@ class EpochTop:
             self._compared.append((name, None))
             return
         elif self._is_handle(value):
-            table[name] = KEPT
+            table[name] = PROCESS_LOCAL
         elif node is None or (node.place is value and name not in self._keys):
-            if (found := attempt(encoder.define, shards.local_of(value) if torch.is_tensor(value) else value)) is KEPT:
+            if (
+                found := attempt(encoder.define, shards.local_of(value) if torch.is_tensor(value) else value)
+            ) is PROCESS_LOCAL:
                 return
             table[name] = found
         else:
             pairs = [it for it in node.pairs() if name not in self._keys or it[0] in self._keys[name]]
-            found = [(key, KEPT if self._is_handle(it) else attempt(encoder.encode, it, key)) for key, it in pairs]
-            has_all = len(found) == len(node.place) and all(it is not KEPT for _, it in found)
+            found = [
+                (key, PROCESS_LOCAL if self._is_handle(it) else attempt(encoder.encode, it, key)) for key, it in pairs
+            ]
+            has_all = len(found) == len(node.place) and all(it is not PROCESS_LOCAL for _, it in found)
             is_whole = has_all and name not in self._keys
             table[name] = "object" if is_whole else "members", codec.name_of(type(value)), found, None, None
         self._entries[name], self._parts[name] = values.encode((codec.name_of(type(value)), table)), parts
@@ -152,7 +156,7 @@ class EpochTop:
         return None if _has_cells(value) else self._graph.node_of(value)
 
     def _is_handle(self, value: Any) -> bool:
-        """Return whether this belongs to the process, or has a state that the point restores."""
+        """Return whether this belongs to the process, or has a state that the boundary restores."""
         kind, node = type(value), self._node_of(value)
         if issubclass(kind, torch.Tensor):
             return reach.is_view_of_weight(value) or shards.is_borrowed(value)
@@ -200,7 +204,9 @@ class EpochTop:
                 del made[name]
             else:
                 other.append(name)
-        if fresh := [it for it in differing if it not in made and table[it] != KEPT]:  # any object may refer to these
+        if fresh := [
+            it for it in differing if it not in made and table[it] != PROCESS_LOCAL
+        ]:  # any object may refer to these
             later = [name for name, it in made.items() if name in entries and self._node_of(it) is not None]
         for name in entries.keys() - {*differing, *later}:
             made |= self._parts[name]
@@ -230,23 +236,23 @@ class EpochTop:
 
     def _put_members(self, name: str, data: Any, decoder: TopDecoder, may_resize: bool) -> bool:
         value = self._new[name]
-        if data == KEPT or (node := self._graph.node_of(value)) is None:
+        if data == PROCESS_LOCAL or (node := self._graph.node_of(value)) is None:
             return True
         if data[0] == "indexes":
-            if data[1] != KEPT and may_resize:  # its digest shows whether it has the same data
+            if data[1] != PROCESS_LOCAL and may_resize:  # its digest shows whether it has the same data
                 tables.put_indexes(value, decoder.decode(data[1]), data[2])
         elif node.place is value and data[0] != "members":
             if len(new := decoder.another(name)) != len(value) and not may_resize:
                 return False
             _fill(value, new)
         else:
-            found = {key: it if it == KEPT else decoder.decode(it) for key, it in data[2]}
+            found = {key: it if it == PROCESS_LOCAL else decoder.decode(it) for key, it in data[2]}
             if value is self._variables:  # each process opens its own log file when it first needs one
                 found = {key: it for key, it in self._assigned.items() if not self._is_handle(value[key])} | found
             for key, it in node.pairs() if name not in self._keys and may_resize else ():
                 if key not in found and not self._is_handle(it):
                     del node.place[key]
-            node.place.update({key: it for key, it in found.items() if type(it) is not tuple or it != KEPT})
+            node.place.update({key: it for key, it in found.items() if type(it) is not tuple or it != PROCESS_LOCAL})
         return True
 
     def _put_cells(self, name: str, decoder: TopDecoder, may_resize: bool) -> bool:

@@ -29,24 +29,24 @@ from rdzv.state import values
 class _Slice:
     def __init__(self) -> None:
         self._seen: dict[Node, Sequence[object]] = {}
-        self._sight: reach.Sight | None = None  # of all of them. None: it must be made again
+        self._identities: reach.IdentityCheck | None = None  # of all of them. None: it must be made again
         self.work = 0
 
     def add(self, node: Node) -> None:
         """Take its present members for unchanged."""
-        self._seen[node], self._sight = _members_of(node), None
+        self._seen[node], self._identities = _members_of(node), None
         self.work += _work_of(node, self._seen[node])
 
     def discard(self, node: Node) -> None:
         if node in self._seen:
-            self.work, self._sight = self.work - _work_of(node, self._seen.pop(node)), None
+            self.work, self._identities = self.work - _work_of(node, self._seen.pop(node)), None
 
     def changed(self) -> list[Node]:
-        if self._sight is not None and self._sight.holds():
+        if self._identities is not None and self._identities.is_unchanged():
             return []
         pairs = ((node, seen, _members_of(node)) for node, seen in self._seen.items())
         found = [node for node, seen, now in pairs if len(seen) != len(now) or not all(map(is_, seen, now))]
-        self._sight = None if found else reach.Sight(it.place for it in self._seen)
+        self._identities = None if found else reach.IdentityCheck(it.place for it in self._seen)
         return found
 
 
@@ -128,7 +128,7 @@ class Section:
         self._changed_at: dict[Node, tuple[int, int]] = {}  # of those that have lately: the capture, and how often
         self._pinned: set[Node] = set()  # stay awake, because they have changed alone
         self._changing: list[Node] = []
-        self._unchanged: reach.Sight | None = None  # of the other awake nodes. None: all must be looked at
+        self._unchanged: reach.IdentityCheck | None = None  # of the other awake nodes. None: all must be looked at
         self._joined: list[object] = []  # the entries in `_packed`
         self._packed, self._keys, self._large = b"", dict[int, str](), dict[str, Any]()
         self._count = self._sorted_at = 0
@@ -196,9 +196,9 @@ class Section:
         self._count, self.costs = self._count + 1, {}
         self.logs.begin_capture(is_audit=is_audit)
         self._sweep(is_audit=is_audit)
-        sorts = self._unchanged is None or not self._unchanged.holds()
+        sorts = self._unchanged is None or not self._unchanged.is_unchanged()
         nodes = list(self._awake) if sorts else self._changing
-        stale = {it: it.entries for it in nodes if not it.holds()}
+        stale = {it: it.entries for it in nodes if not it.is_unchanged()}
         kept = [it for it in (self._dirty if sorts else nodes) if it not in stale] if stale else []
         encoder.others = {at: key for it in kept for at, key in it.encoded.keys.items()}
         encoder.logs, encoder.earlier = self.logs, {} if sorts else self._keys
@@ -251,7 +251,7 @@ class Section:
                 self._dirty[node] = None
 
     def _swept_of(self, node: Node) -> _SweptNodes:
-        return self._rows if node.is_sleepy else self._layers
+        return self._rows if node.is_rarely_checked else self._layers
 
     def look_at(self, nodes: Collection[Node]) -> None:
         """Let the next capture look at these nodes."""
@@ -263,7 +263,7 @@ class Section:
     def _plan(self) -> None:
         """Once a row has changed, its like may change in any step."""
         awake, self._is_planned = self._awake, True
-        rows_change = any(it.is_sleepy and it.dirty for it in awake)
+        rows_change = any(it.is_rarely_checked and it.dirty for it in awake)
         self._of_layers.plan([self._layers.comparison(is_due=False)])
         self._of_data.plan([self._rows.comparison(is_due=rows_change), *chain(*map(Node.comparisons, awake))])
 
@@ -279,16 +279,16 @@ class Section:
             is_open = it.encoded.is_volatile or it.has_garbage or bool(it.uncarried)
             # Two changes of many layers are those of an evaluation.
             is_recent = recent.get(it, (0, 0))[1] > 2 * (it.is_of_layer and it not in self._pinned)
-            return is_open or is_recent or (it.is_long and not it.is_sleepy)
+            return is_open or is_recent or (it.is_long and not it.is_rarely_checked)
 
-        quiet = (it for it in self._awake if not (it.is_sleepy or it in self._pinned or is_changing(it)))
+        quiet = (it for it in self._awake if not (it.is_rarely_checked or it in self._pinned or is_changing(it)))
         self._layers.add(swept := list(filter(_may_be_swept, quiet)))
         for node in swept:
             del self._awake[node]
         self._plan()
         self._changing = list(filter(is_changing, self._awake))
         unchanged = (it for it in self._awake if not (is_changing(it) or it.is_long))
-        self._unchanged = reach.Sight(place for it in unchanged for place in (it.place, *it.encoded.places))
+        self._unchanged = reach.IdentityCheck(place for it in unchanged for place in (it.place, *it.encoded.places))
         self._pack([it for it in self._dirty if not is_changing(it)])
 
     def _pack(self, nodes: list[Node]) -> None:
@@ -302,7 +302,7 @@ class Section:
 def _may_be_swept(node: Node) -> bool:
     has_comparisons = node.is_long or isinstance(node.place, contents.SweptContent)
     has_objects = node.encoded.table or node.encoded.places
-    return (node.is_sleepy or node.is_of_layer) and not (has_comparisons or has_objects or node.must_be_read)
+    return (node.is_rarely_checked or node.is_of_layer) and not (has_comparisons or has_objects or node.must_be_read)
 
 
 def entries_and_table(captures: Iterable[Mapping[str, Any]]) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -14,7 +14,7 @@ from typing import Any
 from torch.nn import Module
 
 from rdzv.observer import flags, reach
-from rdzv.observer.codec import GUARD, KEPT, Encoder, Uncarried
+from rdzv.observer.codec import GUARD, PROCESS_LOCAL, Encoder, Uncarried
 from rdzv.observer.policy import KEYS_MAX
 
 LATE_IMPORT = "a value from a late import of"
@@ -33,7 +33,9 @@ def is_of_process(value: object, encoder: Encoder, imported: Container[str], *, 
     parts, late = trial.result.table.values(), sorted(it for it in trial.result.modules if it not in imported)
     # A model is of use without its wrappers, and a score without the figure beside it.
     is_record = type(value) in reach.CONTAINERS and has_numbers(value)
-    has_handle = is_complete and not (is_record or isinstance(value, Module)) and any(it is KEPT for it in parts)
+    has_handle = (
+        is_complete and not (is_record or isinstance(value, Module)) and any(it is PROCESS_LOCAL for it in parts)
+    )
     has_handle |= bool(parts) and any(isinstance(it, io.IOBase) and not reach.is_input_file(it) for it in members)
     if (has_handle or (late and may_be_code and trial.result.has_code)) and not any(map(_is_state, parts)):
         return True

@@ -19,14 +19,14 @@ from rdzv.observer import allowance, memory
 from rdzv.observer.policy import ALARMS, SAMPLED, SWEPT_BYTES, TENSOR_BYTES
 from rdzv.observer.sweep import Comparison, Readings, Sweep
 from rdzv.state import shards, tensors, torch_private
-from rdzv.state.changes import Sampler, Samples
+from rdzv.state.changes import ElementProbe, ProbedElements
 
 
 @dataclass
 class Idle:
     """What is known of a tensor that has not changed."""
 
-    is_sleepy: bool = False  # one of many, whose stamp and sample no step reads
+    is_rarely_checked: bool = False  # one of many, whose stamp and sample no step reads
     family: str = ""  # the container that has those
     is_mapped: bool = False
     stamp: tuple[int, int] | None = None  # None: it has not had memory yet
@@ -40,10 +40,10 @@ class _Group:
     """Tensors whose samples are compared at once."""
 
     def __init__(self, found: Mapping[str, Tensor]) -> None:
-        self.names, self.sampler = list(found), Sampler(list(found.values()))
+        self.names, self.sampler = list(found), ElementProbe(list(found.values()))
         self.stamps, self.first = torch_private.stamps(self.sampler.tensors), self.sampler.take()
 
-    def holds(self, now: list[Tensor]) -> bool:
+    def is_unchanged(self, now: list[Tensor]) -> bool:
         return torch_private.stamps(now) == self.stamps and self.sampler.take().digest() == self.first.digest()
 
 
@@ -110,7 +110,7 @@ class TensorWatch:
 
     def idle_checksums(self) -> dict[str, list[int | None]]:
         """Return those of the slices of the tensors that are not carried, except for those that are one of many."""
-        found = {name: it.readings for name, it in self._idle.items() if it.readings and not it.is_sleepy}
+        found = {name: it.readings for name, it in self._idle.items() if it.readings and not it.is_rarely_checked}
         self._begin([it for it in found if tensors.is_small(self.all[it])], lambda: True)
         return {name: list(it.first) for name, it in found.items() if tensors.is_plain(self.all[name])}
 
@@ -140,7 +140,7 @@ class TensorWatch:
         self.sweep.late, self._sweep_of_gpu.late = self.sweep.late + self._sweep_of_gpu.late, []
         self._carry_kinds(changed)
 
-    def _samples(self, *, is_audit: bool) -> list[tuple[Samples, Samples]] | None:
+    def _samples(self, *, is_audit: bool) -> list[tuple[ProbedElements, ProbedElements]] | None:
         """Return first and present samples: of the first group, and of one other by turns. None: a stamp is new."""
         if self._stamps is None:
             return None
@@ -154,7 +154,7 @@ class TensorWatch:
     def _lasts(self, group: _Group) -> bool:
         """Return whether the next plan can keep a group. Frozen weights are too many to look at each one again."""
         names = [it for it in group.names if it in self._idle and it in self._weights]
-        return len(names) == SAMPLED and group.holds(list(map(self._local, names)))
+        return len(names) == SAMPLED and group.is_unchanged(list(map(self._local, names)))
 
     def _grouped(self) -> set[str]:
         return {name for it in self._groups for name in it.names}
@@ -162,14 +162,14 @@ class TensorWatch:
     def _has_changed(self, name: str, files: memory.MappedFiles, has_time: Callable[[], bool]) -> bool:
         """Compare the stamp and the sample of a tensor, or take them. Only a new stamp makes this read more."""
         idle = self._idle[name]
-        if (idle.is_sleepy and idle.stamp is not None) or not tensors.is_readable(tensor := self._local(name)):
+        if (idle.is_rarely_checked and idle.stamp is not None) or not tensors.is_readable(tensor := self._local(name)):
             return False
         old, idle.stamp, form = idle.stamp, torch_private.stamp(tensor), (tensor.shape, tensor.dtype)
         if old is None:
             idle.is_mapped, idle.form = tensor in files, form
-            idle.is_sleepy &= not idle.is_mapped
+            idle.is_rarely_checked &= not idle.is_mapped
             idle.readings = None if idle.is_mapped else Readings(memory.slices_in(tensor))
-            idle.sample = None if idle.is_mapped or idle.is_sleepy else tensors.sample(tensor).clone()
+            idle.sample = None if idle.is_mapped or idle.is_rarely_checked else tensors.sample(tensor).clone()
             return False
         if idle.readings is None or idle.sample is None:
             return old != idle.stamp
@@ -199,7 +199,7 @@ class TensorWatch:
     def _plan(self) -> None:
         found = {name: it for name in self._idle if tensors.is_readable(it := self._local(name))}
         self._absent = [it for it in self._idle if it not in found]
-        self._stamped = {name: it for name, it in found.items() if not self._idle[name].is_sleepy}
+        self._stamped = {name: it for name, it in found.items() if not self._idle[name].is_rarely_checked}
         self._stamps = torch_private.stamps(list(self._stamped.values()))
         grouped = self._grouped()
         loose = [it for it in self._stamped if it not in grouped and not self._idle[it].is_mapped]
@@ -224,8 +224,8 @@ class TensorWatch:
             return ""
         if idle.stamp != (stamp := torch_private.stamp(tensor)):
             is_unknown = idle.readings.first[at] is None and idle.stamp is not None and idle.stamp[1] != stamp[1]
-            if not idle.is_sleepy or is_unknown or idle.form != (tensor.shape, tensor.dtype):
-                return name * idle.is_sleepy
+            if not idle.is_rarely_checked or is_unknown or idle.form != (tensor.shape, tensor.dtype):
+                return name * idle.is_rarely_checked
         if idle.readings.hold(at, memory.slice_checksum(tensor, at)):
             return ""
         return name if name in self._by_turns or self._has_its_sample(name) else ""  # otherwise `look` sees it in time

@@ -18,7 +18,7 @@ from itertools import pairwise
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
-from rdzv.observer.codec import KEPT, OVER_SEQUENCES
+from rdzv.observer.codec import OVER_SEQUENCES, PROCESS_LOCAL
 from rdzv.observer.policy import TEXT_MAX, WRAPPERS, is_foreign, is_library
 from rdzv.observer.reach import release_locals
 from rdzv.observer.uses import globals_in
@@ -59,11 +59,14 @@ class Variables:
             self._take(place, place, list(place), read, "" if is_innermost else f"{place.get('__name__')}.")
 
     def assigned_since(self, earlier: Variables) -> dict[str, Any]:
-        """Return the variables that have been assigned since the other ones were read: their value then, or KEPT."""
+        """Return the variables that have been assigned since the other ones were read: their value then, or
+        PROCESS_LOCAL."""
         places = ((earlier._places[key], it) for key, it in earlier.values.items() if key in earlier._places)
         old = {(id(owner), name): it for (owner, name), it in places}
         found = ((key, it, *self._places[key]) for key, it in self.values.items())
-        return {key: was for key, it, owner, name in found if (was := old.get((id(owner), name), KEPT)) is not it}
+        return {
+            key: was for key, it, owner, name in found if (was := old.get((id(owner), name), PROCESS_LOCAL)) is not it
+        }
 
     def write(self) -> None:
         """Give the script the present `values`."""
@@ -107,7 +110,7 @@ class Arguments:
     def _unwrapped(self, value: Any, depth: int) -> Iterator[object]:
         parts, package = list[Any](), type(value).__module__.partition(".")[0]
         if not _is_wrapper(value):
-            # The script may begin a range after its own checkpoint; see `WayBack.begin_pass`.
+            # The script may begin a range after its own checkpoint; see `LoopResumer.begin_pass`.
             yield from [value] if type(value) not in (*CONSTANT, range) else []
         elif package == "tqdm":
             parts = [getattr(value, "iterable", None)]

@@ -58,7 +58,7 @@ class Watch(ObjectGraph):
 
     def restore(self, capture: Mapping[str, Any]) -> Restoring:
         """Make a capture of another process the present state."""
-        left = self.put_parts(capture["parts"])
+        left = self.restore_parts(capture["parts"])
         self.tensors.put(tensors.unpack([*capture["tensors"], *capture["buffers"]]))
         return left
 

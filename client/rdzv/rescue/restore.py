@@ -135,39 +135,39 @@ class Restore:
         self._weights: set[str] = set()  # the saved ones
         self._known, self._placing = set(state.graph.tensors.all), sharing.placing_of(state.large.found())
 
-    def put_weights(self) -> None:
+    def restore_weights(self) -> None:
         """Put back the large tensors that the script has made before its training."""
         self._fill(self._state.graph.tensors.all, (WEIGHT, OTHER))
 
-    def put_others(self) -> None:
+    def restore_others(self) -> None:
         """The same for those that no optimizer trains."""
         self._fill(self._state.graph.tensors.all, (OTHER,))
 
-    def put_rank_state(self) -> None:
-        self.put_small(small_in(self._saved.row))
+    def restore_rank_state(self) -> None:
+        self.restore_small(small_in(self._saved.row))
 
-    def put_small(self, small: Mapping[str, Any]) -> None:
-        """Put back a result of `TrainingState.small`. Objects with large tensors wait for `put_large`."""
+    def restore_small(self, small: Mapping[str, Any]) -> None:
+        """Put back a result of `TrainingState.small`. Objects with large tensors wait for `restore_large`."""
         self._note(self._state.graph.restore(small))
-        self._state.put_learning(small["learning"])
+        self._state.restore_learning(small["learning"])
         if "hooks" in small:
             other = self._state.hooks.put(small["hooks"], may_remove=self._saved.is_of_this_job)
             self._left.lost |= dict.fromkeys(other, "it has other hooks than before")
         if exchange.rank() < self._saved.size:  # a new rank must not draw the numbers of another
             generators.put(small["random"])
 
-    def put_earlier(self, small: Mapping[str, Any]) -> None:
+    def restore_earlier(self, small: Mapping[str, Any]) -> None:
         """The same for a moment before the saved step, of which no large tensor is saved."""
-        self.put_small(small)
+        self.restore_small(small)
         self._left.finish()
         self._left = Restoring()
 
-    def put_optimizer(self) -> None:
+    def restore_optimizer(self) -> None:
         if "updated" in self._saved.fields:
-            self._note(self._state.graph.put_parts(unpacked(self._saved.fields["updated"])))
+            self._note(self._state.graph.restore_parts(unpacked(self._saved.fields["updated"])))
         self._fill(self._left.large, (MOMENT,))
 
-    def put_large(self, *, is_last: bool) -> None:
+    def restore_large(self, *, is_last: bool) -> None:
         """`is_last`: all hooks have run that had run before the rescue, so nothing may be missing."""
         graph, left = self._state.graph, self._left
         if not left.loads:  # hooks may have replaced tensors

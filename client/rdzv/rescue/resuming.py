@@ -18,7 +18,7 @@ from typing import Any
 from rdzv.checkpoints import latest, layouts
 from rdzv.checkpoints.files import Incomplete
 from rdzv.rescue import job, launcher_link
-from rdzv.rescue.check.stale_steps import take_doubt
+from rdzv.rescue.check.stale_steps import take_stale_value
 from rdzv.rescue.files import places, privacy, reading
 from rdzv.rescue.files.folder import HIDDEN, Folder, stamp_of
 from rdzv.rescue.identity import choice, deletion, recognition
@@ -57,7 +57,7 @@ class Chosen:
     has_rescue: bool = False
     has_snapshot: bool = False  # that rescue is one
     is_exact: bool = True  # False: the script is another one, and has asked for this state
-    doubt: str = ""  # a value whose first change the rescue may lack
+    stale_value: str = ""  # a value whose first change the rescue may lack
     is_void: bool = False  # the script has gone back on purpose
     search: Search | None = None  # of a sharded training; its snapshot stands for the rescue
 
@@ -185,7 +185,10 @@ def _decide(
     asked = replace(found.asked, is_origin=found.asked.path == origin)
     rescues = [*_rescue(folder, owner), *([] if snapshot is None else _snapshot(snapshot, owner, old))]
     rescues = sorted(rescues, key=lambda it: (it.is_of_this_job, it.step))[-1:]  # a training may change its store
-    is_unfit, doubt = _take_unfit(folder, step := rescues[0].step if rescues else None), take_doubt(folder, step)
+    is_unfit, stale_value = (
+        _take_unfit(folder, step := rescues[0].step if rescues else None),
+        take_stale_value(folder, step),
+    )
     rescues = [] if is_unfit else rescues
     snapshot = None if any(it.path.endswith(".pt") for it in rescues) else snapshot
     chosen = choice.choose(asked, saved := [*rescues, *_checkpoints(old, is_own=is_own)])
@@ -207,7 +210,9 @@ def _decide(
         if chosen is not None and chosen.is_rescue and snapshot is None:  # so that it can be dropped, also from a copy
             folder.note_rescue(Path(chosen.path), step=chosen.step)
     if chosen is not None and chosen.is_rescue:
-        rescue = Chosen(folder=None, owner=owner, has_rescue=True, has_snapshot=snapshot is not None, doubt=doubt)
+        rescue = Chosen(
+            folder=None, owner=owner, has_rescue=True, has_snapshot=snapshot is not None, stale_value=stale_value
+        )
         return replace(rescue, is_exact=is_own or not found.match.difference)
     is_void = is_unfit or ((unused := choice.unused(asked, saved)) is not None and unused.is_of_this_job)
     return Chosen(folder=None, owner=owner, checkpoint=request.path if chosen is None else chosen.path, is_void=is_void)

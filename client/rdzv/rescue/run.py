@@ -24,14 +24,14 @@ from rdzv.rescue.budget import meter
 from rdzv.rescue.budget.costly_values import CostlyValues
 from rdzv.rescue.capture.training_state import TrainingState
 from rdzv.rescue.check import left_out, records
-from rdzv.rescue.check.stale_steps import LAST_LOOK_S, Doubts
+from rdzv.rescue.check.stale_steps import LAST_LOOK_S, PossiblyStaleSteps
 from rdzv.rescue.check.steps import StepCheck
 from rdzv.rescue.data.processes import ProcessStates
 from rdzv.rescue.data.script_iterators import Iterators
 from rdzv.rescue.files import reading, room, unshared
 from rdzv.rescue.files.folder import HIDDEN, NO_PLACE, Folder
 from rdzv.rescue.files.writer import Contents
-from rdzv.rescue.guards.non_finite import Guarded, Sentinel
+from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard
 from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.identity import fingerprints
 from rdzv.rescue.identity.recognition import SHARDED, Identity
@@ -174,12 +174,12 @@ class Run:
         """Call this after all hooks for the beginning. Raises RuntimeError if a resumed training cannot be followed."""
         self.iterators, self._gpu = Iterators(self.folder, resumes=self.resumed is not None), Gpu()
         self._size = exchange.size()  # a script may destroy its group before the rescue
-        with self.reading():
+        with self.disabling_on_error():
             objects = self._adapter.objects()
             if self._chosen.folder is None:
                 raise Refused(NO_PLACE)
             self.state = TrainingState(objects, self.iterators.follow)
-            self._doubts = Doubts(self.folder, self.state.graph)
+            self._stale_steps = PossiblyStaleSteps(self.folder, self.state.graph)
             self._copied.found = self.state.large.found()
             self._copied.verify = lambda: self.state.large.check_masters()
         if (search := self._chosen.search) is not None:
@@ -203,7 +203,7 @@ class Run:
             if self.resumed is None:
                 self._make_room()
 
-    def sentinel(self, step: Callable[[], int | None], batch: Callable[[], str]) -> Sentinel:
+    def guard_updates(self, step: Callable[[], int | None], batch: Callable[[], str]) -> NonFiniteGuard:
         """Guard the updates after `begin`, until the result is closed. The arguments are fields of `Guarded`."""
         masters = self.state.objects.masters if self.is_armed else None
         guarded = Guarded(
@@ -216,10 +216,10 @@ class Run:
             writes=self._vote.writes,
             on_gradients=self.check.note_gradients,
         )
-        return Sentinel(guarded)
+        return NonFiniteGuard(guarded)
 
     @contextmanager
-    def reading(self) -> Iterator[None]:
+    def disabling_on_error(self) -> Iterator[None]:
         """Turn an exception into a `problem`. A script may have any kind of object, and must train on."""
         try:
             yield
@@ -245,7 +245,7 @@ class Run:
         """Save the last step for an agreed stop. Return False if the framework must save a checkpoint instead."""
         self.check.note_pause()
         with reporting.phase(RESCUE):
-            self.look_once_more()
+            self.compare_skipped()
             return self.store is not None and self._in_store(self.store.save_now) and self.is_shared
 
     def stop(self, *, must_save: bool) -> bool:
@@ -282,17 +282,17 @@ class Run:
         """Return whether the ranks make one more step, because this one may lack a change. All ranks call this."""
         if self._has_put_off or not self.is_armed:
             return False
-        has_doubt = self._has_skipped or self._doubts.look_once_more()
-        self.must_compare_all = self._has_put_off = self._in_store(lambda: any(self._ranks.greatest([has_doubt])))
+        may_be_stale = self._has_skipped or self._stale_steps.compare_skipped()
+        self.must_compare_all = self._has_put_off = self._in_store(lambda: any(self._ranks.greatest([may_be_stale])))
         return self._has_put_off
 
-    def look_once_more(self, seconds: float = LAST_LOOK_S) -> None:
+    def compare_skipped(self, seconds: float = LAST_LOOK_S) -> None:
         """Call this when no further step may follow; see rdzv.rescue.check.stale_steps."""
         if self.is_armed:
-            self._doubts.look_once_more(seconds)
+            self._stale_steps.compare_skipped(seconds)
 
     def close(self) -> None:
-        self.look_once_more()
+        self.compare_skipped()
         self.check.close()
         self._processes.close()
         if self.store is not None:
@@ -313,8 +313,8 @@ class Run:
             own += (records.StepRecord(**it) for row in rows for it in row[0])
             earlier = [it for it in own if it.rank == exchange.rank()]
             self.left_out.resume(saved.row, {name: it for row in rows for name, it in row[1].items()})
-            if self._chosen.doubt:
-                self.left_out.note({self._chosen.doubt: LeftOut("its first change was found too late")})
+            if self._chosen.stale_value:
+                self.left_out.note({self._chosen.stale_value: LeftOut("its first change was found too late")})
             if not earlier and not saved.is_final:
                 is_resized = saved.size != self._size
                 launcher_link.not_checked(
@@ -334,7 +334,7 @@ class Run:
     def _at_break(self) -> None:
         with suppress(Exception):  # such as a sticky error of CUDA
             self.check.flush()
-        self._doubts.look_once_more()
+        self._stale_steps.compare_skipped()
 
     def _read_step(
         self,
@@ -349,7 +349,7 @@ class Run:
         is_audit, self.must_compare_all = is_audit or self.must_compare_all, False
         with meter.present.audit() if is_audit else nullcontext():
             small = self.state.of_step(parts, is_audit=is_audit, fetch=fetch)
-        self._doubts.after_read(step, is_whole=is_audit and self.state.graph.has_compared_all())
+        self._stale_steps.after_read(step, is_whole=is_audit and self.state.graph.has_compared_all())
         self._keep_to_budget()
         if is_audit and not self._has_named_unread:
             self._name_unread()
@@ -411,7 +411,7 @@ class Run:
 
     def _replace_store(self, make: Callable[[], StepStore]) -> None:
         old, self.store = self.store, make()
-        self.store.look_once_more = self._at_break
+        self.store.compare_skipped = self._at_break
         if old is not None:
             old.close()
 

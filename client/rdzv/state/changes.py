@@ -47,7 +47,7 @@ AUDIT_EVERY = 4096  # steps, after the powers of two
 AUDITED = 1024  # elements that are compared of a large parameter or average, which may not fit into memory twice
 
 
-class Samples:
+class ProbedElements:
     """Copies of about `count` elements of each tensor. It does not keep the tensors alive.
 
     Each operation of torch has a fixed cost, and a model has hundreds of tensors. So host memory is read without torch,
@@ -88,19 +88,19 @@ class Samples:
         return self._of_host == b"".join(map(memoryview.tobytes, _plan_of(tensors, self._count)[0]))
 
 
-class Sampler:
-    """Takes the `Samples` of the same tensors in each step. Making their views takes most of the time."""
+class ElementProbe:
+    """Takes the `ProbedElements` of the same tensors in each step. Making their views takes most of the time."""
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self.tensors = tensors
         self._addresses: list[int] | None = None
         self._views: _Views = [], []
 
-    def take(self, addresses: list[int] | None = None) -> Samples:
+    def take(self, addresses: list[int] | None = None) -> ProbedElements:
         """`addresses`: those of the tensors, if the caller has just read them."""
         if self._addresses != (addresses := addresses or list(map(Tensor.data_ptr, self.tensors))):
             self._addresses, self._views = addresses, _views_of(self.tensors, SAMPLE)
-        return Samples((), views=self._views)
+        return ProbedElements((), views=self._views)
 
 
 def _views_of(tensors: Sequence[Tensor], count: int) -> _Views:
@@ -139,26 +139,27 @@ class Probe:
     """Notices whether tensors have changed since it was made."""
 
     def __init__(
-        self, stamped: Sequence[Tensor], sampled: Sequence[Tensor] | Sampler, whole: Sequence[Tensor] = ()
+        self, stamped: Sequence[Tensor], sampled: Sequence[Tensor] | ElementProbe, whole: Sequence[Tensor] = ()
     ) -> None:
         """Of `stamped` the stamps are compared, of `sampled` some elements, and of `whole` all."""
-        self._stamped, self._sampler = stamped, sampled if isinstance(sampled, Sampler) else Sampler(sampled)
+        self._stamped, self._sampler = stamped, sampled if isinstance(sampled, ElementProbe) else ElementProbe(sampled)
         self.renew_stamps()
         addresses = self._stamps[0] if self._sampler.tensors is stamped else None
-        self._samples = sampled.take(addresses) if isinstance(sampled, Sampler) else Samples(sampled)
+        self._samples = sampled.take(addresses) if isinstance(sampled, ElementProbe) else ProbedElements(sampled)
         self._whole = [(it, it.detach().clone()) for it in whole]
 
     def renew_stamps(self) -> None:
         """Accept all counted changes so far. The caller knows that they were taken back."""
         self._stamps = torch_private.stamps(self._stamped)
 
-    def holds(self) -> bool:
-        """Return whether nothing has changed. It waits for the present stream of a GPU. Raises Refused as `Samples`."""
+    def is_unchanged(self) -> bool:
+        """Return whether nothing has changed. It waits for the present stream of a GPU. Raises Refused as
+        `ProbedElements`."""
         if self._stamps != torch_private.stamps(self._stamped) or not self._samples.are_those_of(self._sampler.tensors):
             return False
         return all(bytes_of(now) == bytes_of(seen) for now, seen in self._whole)
 
-    def holds_quickly(self) -> bool:
+    def is_unchanged_quickly(self) -> bool:
         """The same, with kernels in the place of many small copies. The GPU must not be stuck in a collective."""
         has_stamps = self._stamps == torch_private.stamps(self._stamped)
         return has_stamps and self._samples.digest() == self._sampler.take().digest()
@@ -222,7 +223,7 @@ class _Followed:
         self.tensor: Any = None
         self.stamp: tuple[int, int] | None = None  # at the beginning of the step
         self.copy: Tensor | None = None  # of the elements with this stamp
-        self.samples: Samples | None = None  # in the place of a copy
+        self.samples: ProbedElements | None = None  # in the place of a copy
         self.is_compared = False
         self.is_old = False  # the copy is from an earlier step
 
@@ -236,7 +237,7 @@ class _Followed:
             else:
                 changes_late = self.samples is not None and not self.samples.are_those_of([tensor])
         if self.is_compared and (is_parameter or changes_late) and tensor.nbytes >= LARGE_BYTES:
-            self.copy, self.samples = None, Samples([tensor], AUDITED)
+            self.copy, self.samples = None, ProbedElements([tensor], AUDITED)
         elif self.is_compared and not changes_late and self.copy is not None and self.stamp == stamp:
             self.is_old = True
         elif self.is_compared or self.changes_early:

@@ -29,7 +29,7 @@ class Snapshot(Generic[T]):
 
     def verify(self) -> None:
         """Raise Refused if the large state is no longer that of this step."""
-        if not self.probe.holds():
+        if not self.probe.is_unchanged():
             raise Refused("weights, their average or a large buffer have changed outside of the optimizer's step")
 
 

@@ -8,7 +8,7 @@ import torch
 from rdzv.page import mine
 from rdzv.page.layout import Word
 from rdzv.rescue.guards import speed_probe
-from rdzv.rescue.guards.non_finite import Guarded, Sentinel
+from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard
 from rdzv.state.guard import StepGuard
 from tests.cuda import kernels
 
@@ -17,7 +17,7 @@ speed_probe.EVERY_S = 0
 model = torch.nn.Linear(4, 4).cuda()
 optimizer, inputs = torch.optim.SGD(model.parameters(), 0.1), torch.ones(4).cuda()
 store = SimpleNamespace(is_armed=True, guard=StepGuard(), arrive=lambda: sys.exit(f"refused {step}"))
-sentinel = Sentinel(Guarded(model=model, step=lambda: step, store=lambda: store))
+sentinel = NonFiniteGuard(Guarded(model=model, step=lambda: step, store=lambda: store))
 for step in range(1, 10):
     (model(inputs).sum() * ({6: 1e30, 8: torch.nan}.get(step, 1))).backward()
     before = kernels.waits()

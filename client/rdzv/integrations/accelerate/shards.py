@@ -18,7 +18,7 @@ from rdzv.rescue.capture.large_state import UPDATED
 from rdzv.rescue.capture.training_state import TrainingState
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
 from rdzv.rescue.drivers.script_checkpoint.offer import Offer, packed, unpacked
-from rdzv.rescue.formats.v05_restore import ReleasedRestore
+from rdzv.rescue.formats.v05_restore import V05Restore
 from rdzv.rescue.restore import Restore, SavedStep, packed_row
 from rdzv.rescue.stores.slots.finding import Resumed
 from rdzv.rescue.stores.slots.parts import ShardTensors
@@ -71,10 +71,10 @@ class OfShardedAccelerator:
         saved, modes = SavedStep(snapshot.saved, snapshot, snapshot.files.path), ModuleTensors(self._models[0]).modes()
         try:
             state = self._follow()
-            restore = ReleasedRestore(saved, state.objects) if saved.is_released else Restore(saved, state)
-            restore.put_rank_state()
-            restore.put_optimizer()
-            restore.put_large(is_last=True)
+            restore = V05Restore(saved, state.objects) if saved.is_released else Restore(saved, state)
+            restore.restore_rank_state()
+            restore.restore_optimizer()
+            restore.restore_large(is_last=True)
         except Refused as why:
             raise RuntimeError(f"rdzv: cannot resume from the snapshot in {saved.path}: {why}") from None
         modes.put_back()  # the script sets these

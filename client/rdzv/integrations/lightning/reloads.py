@@ -123,11 +123,11 @@ class Reloads:
             it.setup()
         else:
             it.count += 1
-            with self._run.reading():
+            with self._run.disabling_on_error():
                 call = self._inputs() | {"small": self._run.state.small([GraphPart.OBJECTS], is_audit=True)}
                 call["large"] = self._write_large(it)
             self._make(it)
-            with self._run.reading():
+            with self._run.disabling_on_error():
                 if not self._run.problem:
                     it.last = values.encode(
                         call | {"digest": digest_of(*self._content(it)), "lasting": list(it.lasting)}
@@ -136,7 +136,7 @@ class Reloads:
     def _setup_early(self, it: _Source) -> None:
         if not self._saved:
             call = {}
-            with self._run.reading():
+            with self._run.disabling_on_error():
                 call = self._inputs() | {"random": generators.read()}
             it.setup()
             it.early += [call] * bool(it.loaders)
@@ -154,7 +154,7 @@ class Reloads:
         it.count = self._saved[it.name]["count"]
         it.lasting = {name: it.lasting[name] for name in call["lasting"] if name in it.lasting}
         with self._as_at(it, call):
-            run.put_earlier(call["small"], self._read_large(it, call["large"], exchange.rank() % run.resumed.size))
+            run.restore_earlier(call["small"], self._read_large(it, call["large"], exchange.rank() % run.resumed.size))
             has_moved = self._put_position_of_data(it)
             self._make(it)
         if run.resumed.size == exchange.size() and not has_moved and not has_digest(*self._content(it), call["digest"]):
@@ -164,7 +164,7 @@ class Reloads:
         run, before = self._run, self._attributes()
         run.forget_loaders(it.loaders)
         it.setup()
-        with run.reading():
+        with run.disabling_on_error():
             self._sort_results(it, before)
         if it is self._train:
             run.follow_data(it.loaders, loaders.unsaved_parts)

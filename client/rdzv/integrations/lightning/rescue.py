@@ -145,7 +145,7 @@ class LightningAdapter:
         asks_newest: bool,
     ) -> None:
         """`stack` takes all changes of the trainer back."""
-        self.run = TrainerRun(self, self._put_shared)
+        self.run = TrainerRun(self, self._restore_shared)
         self._trainer, self._callback, self._stack, self._asks_newest = trainer, callback, stack, asks_newest
         self._call = importlib.import_module(f"{package}.trainer.call")
         self._epoch = trainer.fit_loop.epoch_loop
@@ -281,7 +281,7 @@ class LightningAdapter:
             raise Refused("on_save_checkpoint adds large tensors, which the snapshot of a sharded model does not have")
         return dict(snapshot(extra)) if is_copied else extra  # another thread stores it during the next step
 
-    def _put_shared(self, extra: dict[str, Any]) -> None:
+    def _restore_shared(self, extra: dict[str, Any]) -> None:
         for hook in self._hooks("on_load_checkpoint") if extra["added"] else ():
             hook(self._skeleton() | extra["added"])
 

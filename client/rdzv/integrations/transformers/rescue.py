@@ -109,7 +109,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
 
     def __init__(self, trainer: Any, callback: RendezvousCallback, stack: ExitStack, *, leaves: bool) -> None:
         """`stack` takes all changes of the trainer back. `leaves`: an agreed stop writes no regular checkpoint."""
-        self.run = TrainerRun(self, self._put_shared)
+        self.run = TrainerRun(self, self._restore_shared)
         self._trainer, self._callback, self._stack, self._leaves = trainer, callback, stack, leaves
         self._resumes = self._has_evaluated = self._was_skipped = False
         self._fetches, self._of_replay = Fetches(), stack.enter_context(ExitStack())
@@ -319,7 +319,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         more = {"position": position, "epoch_random": epoch_random, "arguments": changed, "old_logs": old}
         return {"state": text, "was_skipped": self._was_skipped, **more}
 
-    def _put_shared(self, shared: dict[str, Any]) -> None:
+    def _restore_shared(self, shared: dict[str, Any]) -> None:
         vars(self._trainer.args).update(shared["arguments"])
         self._of_replay.close()  # a kill would leave its folder behind
 
@@ -380,7 +380,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
 
     def _end(self, hooks: Callable[..., Any], args: Any, state: Any, *more: Any, **named: Any) -> Any:
         if self.run.end is not None:
-            state.best_model_checkpoint = self.run.put_end()["best"]
+            state.best_model_checkpoint = self.run.restore_end()["best"]
         best = state.best_model_checkpoint
         self.run.keep_end({"best": best}, loaded=best if args.load_best_model_at_end else None)
         return hooks(args, state, *more, **named)

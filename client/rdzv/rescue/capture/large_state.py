@@ -18,7 +18,7 @@ from rdzv.observer import GraphPart, Watch
 from rdzv.rescue.adapter import Masters
 from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
 from rdzv.state import shards, tensors, torch_private
-from rdzv.state.changes import Probe, Sampler, checksums
+from rdzv.state.changes import ElementProbe, Probe, checksums
 from rdzv.state.shards import locals_of
 
 UPDATED = (GraphPart.SETTINGS, GraphPart.MOMENTS)
@@ -43,7 +43,7 @@ class LargeState:
         self._members: list[object] = []  # the names and tensors of `_large`
         self._large: dict[Key, Tensor] = {}
         self._signs: tuple[object, object] = None, None  # of what `_settled` is made of
-        self._settled: tuple[dict[Key, Tensor], Sampler] = {}, Sampler([])
+        self._settled: tuple[dict[Key, Tensor], ElementProbe] = {}, ElementProbe([])
         self._odd: tuple[object, set[str], list[Key]] = None, set(), []  # the staged and the overwritten ones
         self._next_look = 0  # the step in which `_moving` reads all addresses
         self._staged: dict[str, Tensor] = {}
@@ -80,7 +80,7 @@ class LargeState:
         if self._signs[0] is not large or self._signs[1] != signs:
             found = large | odd
             probed = locals_of(it for (name, kind), it in found.items() if kind != MOMENT and name not in staged)
-            self._signs, self._settled = (large, signs), (found if odd else large, Sampler(probed))
+            self._signs, self._settled = (large, signs), (found if odd else large, ElementProbe(probed))
         found, sampler = self._settled
         return found, Probe(sampler.tensors, sampler)
 

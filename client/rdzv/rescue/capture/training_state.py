@@ -169,7 +169,7 @@ class TrainingState:
             raise Refused(f"{spelled(name)} of its optimizer gets {what}, which a rescue cannot make again")
         return self.graph.left_out(parts) | self.lost | dict.fromkeys(self.hooks.added, LeftOut("a new hook"))
 
-    def put_learning(self, learning: bytes) -> None:
+    def restore_learning(self, learning: bytes) -> None:
         found = list(self._parameters.values())
         if len(found) != len(learning):  # release 0.6 has left out the sharded ones
             found = [it for it in found if issubclass(type(it), Parameter)]

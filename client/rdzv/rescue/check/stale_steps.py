@@ -18,7 +18,7 @@ from rdzv.rescue.files.folder import Folder
 LAST_LOOK_S = 2.0  # the launcher waits 10 s for an answer
 
 
-class Doubts:
+class PossiblyStaleSteps:
     """Writes a line of `NAME.doubts` for each late change: the first and the last step in doubt, and its name."""
 
     def __init__(self, folder: Folder, graph: Watch) -> None:
@@ -33,7 +33,7 @@ class Doubts:
             self._write(graph.take_late())
         self._steps, self._overlooked = range(step + 1 if is_whole else self._steps.start, step + 1), None
 
-    def look_once_more(self, seconds: float = LAST_LOOK_S) -> bool:
+    def compare_skipped(self, seconds: float = LAST_LOOK_S) -> bool:
         """Return whether the last step is in doubt. Any thread may call this while the training stands still."""
         with self._looking, suppress(Exception):  # another thread of the script may change a container meanwhile
             if self._overlooked is None and (graph := self._graph()) is not None:
@@ -47,7 +47,7 @@ class Doubts:
                 file.write(json.dumps([self._steps[0], self._steps[-1], spelled(names[0])]) + "\n")
 
 
-def take_doubt(folder: Folder, step: int | None) -> str:
+def take_stale_value(folder: Folder, step: int | None) -> str:
     """Return the name of a change that the saved state of this step may lack, and forget all doubts. Empty: none."""
     lines = []
     with suppress(OSError):

@@ -245,7 +245,7 @@ class Pass:
         if not self.index:
             return
         if self.index == 1 and self._inner is not None and loader_private.yielded(self._inner) == 1:
-            self._data = None  # it does not read ahead, so a point has the state before its batch
+            self._data = None  # it does not read ahead, so a boundary has the state before its batch
             return
         self._data_before = data.read(is_audit=is_audit(self.index))
 

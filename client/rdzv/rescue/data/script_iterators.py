@@ -93,9 +93,9 @@ class FollowedIterator(Positioned):
             if index > self._pass.index:
                 self._pass.resume(saved["began"], saved, lambda _: index, can_skip=saved["can_skip"])
             self._first, self._cursors = saved["first"], saved["cursors"][:2]
-        elif self._is_shifted and not self._owner.is_before_point:  # it may have passed an earlier position
+        elif self._is_shifted and not self._owner.is_before_boundary:  # it may have passed an earlier position
             self._search(saved)
-        if not (self._is_shifted and self._owner.is_before_point):
+        if not (self._is_shifted and self._owner.is_before_boundary):
             self._pass.left_out += saved["taken"] - self._taken
             if not self._ahead:
                 self._previous, self._last = saved["before_last"], saved["last"]
@@ -106,7 +106,7 @@ class FollowedIterator(Positioned):
             loader_private.end_processes(self.source)
         generators.put(began["random"])
         self._pass = Pass(self.source, None)
-        if is_unread and not self._owner.is_before_point:  # `iter()` had drawn its seed before the point
+        if is_unread and not self._owner.is_before_boundary:  # `iter()` had drawn its seed before the boundary
             samplers.put(self.source, began["own"])
             self._pass.began = began
             self._pass.open()
@@ -180,7 +180,7 @@ class Iterators:
         self._folder, self.resumes, self.epoch = folder, resumes, 0
         self.has_checkpoint = False  # the script has loaded its own, and the rescue is of this size
         self.at_checkpoint: dict[str, int] = {}  # the result of `taken` on rank 0, when the script saved that
-        self.is_before_point = False  # a state from before the point is being put back
+        self.is_before_boundary = False  # a state from before the boundary is being put back
         self.passes = weakref.WeakSet[Pass]()  # the only one of a loop without epochs
         self._named = weakref.WeakValueDictionary[str, FollowedIterator]()
 

@@ -25,7 +25,7 @@ MADE, EPOCH, UPDATE = "made", "epoch", "update"
 
 
 class TrainerData:
-    """Call `follow`, then `begin_epoch`, `put_update` and `at_update` as the trainer gets there, and `close`."""
+    """Call `follow`, then `begin_epoch`, `restore_update` and `at_update` as the trainer gets there, and `close`."""
 
     def __init__(self, saved: bytes | None, state: DataState, *, is_resized: bool) -> None:
         """`saved`: a result of `at_update` in an earlier round."""
@@ -52,7 +52,7 @@ class TrainerData:
         self._data_sets = [it.dataset for it in loaders]
         self._is_read_again = isinstance(sources.get("dataset"), IterableDataset) and not loaders[0].num_workers
 
-    def put_made(self) -> None:
+    def restore_made(self) -> None:
         self._put(MADE)
 
     def begin_epoch(self) -> bool:
@@ -61,7 +61,7 @@ class TrainerData:
         self._epoch = self.state.read(is_audit=True, may_be_late=True)
         return bool(self._epoch)
 
-    def put_update(self) -> None:
+    def restore_update(self) -> None:
         self._put(UPDATE)
         self._saved = {}
 
@@ -85,5 +85,5 @@ class TrainerData:
     def _put(self, moment: object) -> None:
         if moment in self._saved and not self._is_resized:
             self.state.put(self._saved[moment])
-        elif moment in self._saved and (name := self.state.put_numbers(self._saved[moment], SAMPLERS)):
+        elif moment in self._saved and (name := self.state.restore_numbers(self._saved[moment], SAMPLERS)):
             self.state.left_out |= {name: LeftOut("it may be the share of one rank")} if moment == UPDATE else {}

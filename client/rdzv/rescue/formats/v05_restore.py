@@ -22,7 +22,7 @@ from rdzv.state.modules import ModuleTensors
 from rendezvousd.common.text import listed
 
 
-class ReleasedRestore:
+class V05Restore:
     """Has the methods of rdzv.rescue.restore.Restore that a replayed step calls. `objects` has one model."""
 
     def __init__(self, saved: SavedStep, objects: Objects) -> None:
@@ -35,7 +35,7 @@ class ReleasedRestore:
             self._owners[name] = it
         self._lost: set[str] = set(self._fields["uneven"])
 
-    def put_weights(self) -> None:
+    def restore_weights(self) -> None:
         self._model.put(self._fields["modules"][""].items())
         if (snapshot := self._saved.snapshot) is not None:
             weights = self._weights()
@@ -43,7 +43,7 @@ class ReleasedRestore:
             if self._objects.masters is not None:
                 self._objects.masters.refresh()
 
-    def put_rank_state(self) -> None:
+    def restore_rank_state(self) -> None:
         row, modes = self._saved.row, self._model.modes()
         self._put_modules({name: tensors.unpack(it) for name, it in row["buffers"].items()})
         if len(row["modes"]) == len(modes.training):
@@ -52,7 +52,7 @@ class ReleasedRestore:
         if exchange.rank() < self._saved.size:
             generators.put(row["random"])
 
-    def put_optimizer(self) -> None:
+    def restore_optimizer(self) -> None:
         saved, optimizers = values.mapped(self._fields["optimizer"], torch.clone), self._objects.optimizers
         if (snapshot := self._saved.snapshot) is not None:
             self._put_moments(snapshot)
@@ -74,11 +74,11 @@ class ReleasedRestore:
         for part, state in zip(self._objects.stateful, self._fields["states"], strict=True):
             part.load_state_dict(values.mapped(state, torch.clone))
 
-    def put_large(self, *, is_last: bool) -> None:
+    def restore_large(self, *, is_last: bool) -> None:
         lost = set(self._lost)
         self._put_attributes(self._fields["tensors"])
         self._put_modules({name: it for name, it in self._fields["modules"].items() if name})
-        self.put_weights()
+        self.restore_weights()
         if not is_last:
             self._lost = lost  # a hook may still make them
             return

@@ -49,7 +49,7 @@ _halting = threading.Lock()
 
 @dataclass(frozen=True, kw_only=True)
 class Guarded:
-    """What a Sentinel needs of its training."""
+    """What a NonFiniteGuard needs of its training."""
 
     model: Module | None  # the optimizers of its weights are followed; None: all optimizers
     optimizers: Iterable[object] = ()  # so are these, which may have copies of the weights
@@ -61,7 +61,7 @@ class Guarded:
     on_gradients: Callable[[finite.Norms], object] = id  # before each update whose gradients are checked
 
 
-class Sentinel:
+class NonFiniteGuard:
     """Follows one training until `close`. All calls belong to the training thread."""
 
     def __init__(self, guarded: Guarded) -> None:

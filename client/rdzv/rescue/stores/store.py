@@ -40,7 +40,7 @@ class StepStore(ABC):
         self.last: FinishedStep | None = None  # None: the worker has nothing that its checkpoint lacks
         self._folder, self._ranks, self._writing = folder, ranks, threading.Lock()
         self._has_advanced = self._has_given_up = False
-        self.look_once_more: Callable[[], object] = bool  # see rdzv.rescue.check.stale_steps
+        self.compare_skipped: Callable[[], object] = bool  # see rdzv.rescue.check.stale_steps
         self.is_odd = False  # this rank's weights differ from those of the majority
         self._checkpoint: tuple[float, float | None] = time.monotonic(), None  # when, and how long it took
         launcher_link.arm(self, str(folder.stem))

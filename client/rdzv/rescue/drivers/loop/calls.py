@@ -127,11 +127,11 @@ def _training(state: State, iterable: object, caller: FrameType, *, has_epochs: 
 
 
 def _from_epoch(loop: ResumableLoop, iterable: Iterable[Any]) -> Iterator[tuple[int, Any]]:
-    """Return the epochs from that of the point on, with their numbers. The script may begin after its checkpoint."""
+    """Return the epochs from that of the boundary on, with their numbers. The script may begin after its checkpoint."""
     items = iter(iterable)
-    if loop.way_back is None:
+    if loop.resumer is None:
         return enumerate(items)
-    number, wanted = loop.way_back.place.epoch, loop.way_back.place.epoch_item
+    number, wanted = loop.resumer.place.epoch, loop.resumer.place.epoch_item
     if wanted is None:
         return enumerate(islice(items, number, None), number)
     if (numbers := loop.numbers) is not None and numbers.start > wanted:

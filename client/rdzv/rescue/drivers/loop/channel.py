@@ -36,7 +36,7 @@ os.register_at_fork(after_in_child=_opened.clear)
 
 class _Unconfirmed(nccl.Collectives):
     def confirm(self) -> None:
-        """The thread checks those before a point by itself, and later ones do not matter."""
+        """The thread checks those before a boundary by itself, and later ones do not matter."""
 
 
 class _SideGather(Gather):

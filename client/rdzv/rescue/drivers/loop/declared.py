@@ -14,7 +14,7 @@ from torch.nn.parameter import is_lazy
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.rescue.adapter import Objects
 from rdzv.state import modules, tensors, values
-from rdzv.state.changes import Samples
+from rdzv.state.changes import ProbedElements
 from rdzv.state.declared import State
 from rdzv.state.fsdp import reshard
 from rdzv.state.shards import locals_of
@@ -70,7 +70,7 @@ class DeclaredTraining:
 
     def fingerprint(self) -> str:
         """Return a digest of the present weights."""
-        return str(Samples(list(filter(tensors.is_readable, locals_of(self.weights)))).digest())
+        return str(ProbedElements(list(filter(tensors.is_readable, locals_of(self.weights)))).digest())
 
     def counted_updates(self) -> int:
         """Return the most updates that an optimizer has counted for a weight. 0: they do not count."""

@@ -1,7 +1,7 @@
-"""One training of a hand-written loop: its epochs and passes, and the way back to a point.
+"""One training of a hand-written loop: its epochs and passes, and the way back to a boundary.
 
-The next round runs the beginning of the point's epoch again, with the small state that it had then. So the script makes
-the same samplers and meters. The loop skips to its batch, and then gets all that had changed up to the point.
+The next round runs the beginning of the boundary's epoch again, with the small state that it had then. So the script
+makes the same samplers and meters. The loop skips to its batch, and then gets all that had changed up to the boundary.
 
 A pass without an update is an evaluation, and the next round repeats it as it is.
 """
@@ -34,11 +34,11 @@ from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.data.resumable_iterable import END, Pass, fetching, sources_of
 from rdzv.rescue.drivers.loop.declared import DeclaredTraining
 from rdzv.rescue.drivers.loop.place import Loaded, LoopPlace, is_later, may_be_later, range_in
-from rdzv.rescue.drivers.loop.resumer import SKIPS_TWICE, WayBack, beginning_file
+from rdzv.rescue.drivers.loop.resumer import SKIPS_TWICE, LoopResumer, beginning_file
 from rdzv.rescue.drivers.loop.run import LoopRun
 from rdzv.rescue.drivers.loop.saved_counts import SAVES_MAX, SavedCounts
 from rdzv.rescue.drivers.loop.steps import StepWatch
-from rdzv.rescue.drivers.loop.v05_resumer import ReleasedWayBack
+from rdzv.rescue.drivers.loop.v05_resumer import V05LoopResumer
 from rdzv.rescue.files import room, torn_saves
 from rdzv.rescue.run import outermost
 from rdzv.rescue.torch_hooks import TorchHooks
@@ -65,18 +65,18 @@ class ResumableLoop:
         self.declared, self.caller, self._description = declared, caller, description
         self.run, self.place, self._stack = LoopRun(self), LoopPlace(), ExitStack()
         self.steps = StepWatch(declared, self.run)
-        self.way_back: WayBack | None = None  # until the loop is at its point again
+        self.resumer: LoopResumer | None = None  # until the loop is at its boundary again
         self.present: Pass | None = None
         self._outer: Variables | None = None  # None: it has no epochs
         self._orders, self._processes = samplers.Orders(), samplers.Processes()
         self._earlier: dict[str, Any] = {"epoch": None, "ends": []}  # small states: at its beginning; after its passes
         self._began: dict[str, Any] = {}  # those, with the beginning of the present pass
         self._uncarried: dict[str, tuple[str, object]] = {}  # at the beginning of the epoch, which may make these again
-        self._position: dict[str, Any] = {}  # of the last point
+        self._position: dict[str, Any] = {}  # of the last boundary
         self._fetched: set[tuple[str, str]] = set()  # the members that fetches change
         self._expected: list[Any] | None = None  # a sample of the batch that this round begins with
         self._has_beginning = False
-        self._points = self._steps_before = 0  # of this round; before the present pass
+        self._boundaries = self._steps_before = 0  # of this round; before the present pass
 
     def identity(self) -> Description:
         return self._description
@@ -118,7 +118,7 @@ class ResumableLoop:
             return
         self._stack.enter_context(outermost())
         self._outer = Variables([self.caller]) if has_epochs else None
-        with run.reading():
+        with run.disabling_on_error():
             run.state.add([("gradients", steps.gradients, GraphPart.OBJECTS)], OUTER)
             if self._outer is not None:
                 run.state.add([("", self._outer.values, GraphPart.OUTER)], OUTER, with_globals=True)
@@ -129,8 +129,8 @@ class ResumableLoop:
         self._hooks.replace(torch, "save", self._save)
         steps.on_forward, steps.on_update = self._before_forward, self._at_update
         steps.begin()
-        self._stack.callback(run.sentinel(lambda: None if self.way_back else steps.present(), self._batch).close)
-        if (way := self.way_back) is not None:
+        self._stack.callback(run.guard_updates(lambda: None if self.resumer else steps.present(), self._batch).close)
+        if (way := self.resumer) is not None:
             self.place, self._processes.earlier = replace(way.place, earlier=[]), list(way.position["processes"])
             self._orders = samplers.Orders(way.began["pass"]["orders"])
 
@@ -149,7 +149,7 @@ class ResumableLoop:
             rehearsal.note(rehearsal.END)
             self.run.check.note_pause()
         if has_run_out:
-            self._drop_way_back()
+            self._drop_resumer()
         self._stack.close()
         self.steps.close()
         self.run.leave(has_run_out=has_run_out)
@@ -168,7 +168,7 @@ class ResumableLoop:
         step = run.record.fields.get("saves", {}).get(declared.fingerprint())
         start, taken = None if numbers is None else numbers.start, run.record.fields.get("taken", {}).get(str(step), {})
         loaded = Loaded(step=step, updates=declared.counted_updates(), start=start, taken=taken)
-        way = None if saved is None else (ReleasedWayBack if saved.is_released else WayBack)(run, saved, declared)
+        way = None if saved is None else (V05LoopResumer if saved.is_released else LoopResumer)(run, saved, declared)
         wins = way is not None and is_later(loaded, way.place, way.step, has_epochs=has_epochs)
         rows: list[tuple[Loaded, bool, bool]]
         rows = Exchange().values((loaded, wins, way is not None and way.place.reads_model))
@@ -179,16 +179,16 @@ class ResumableLoop:
         if wins:
             run.forget_rescue("the script has loaded a later state")
         elif way is not None:
-            self.way_back, way.place.reads_model = way, any(it[2] for it in rows)
+            self.resumer, way.place.reads_model = way, any(it[2] for it in rows)
             way.has_later_values = may_be_later(loaded, way.place, way.step)
             self.steps.numbers_steps = not any(Exchange().values(run.record.fields.get("has_ended")))
         return loaded
 
-    def _drop_way_back(self) -> None:
-        """The script has passed over the epoch of the point."""
-        if (way := self.way_back) is not None:
+    def _drop_resumer(self) -> None:
+        """The script has passed over the epoch of the boundary."""
+        if (way := self.resumer) is not None:
             torn_saves.require_whole(self.run.folder)
-            self.way_back = None
+            self.resumer = None
             way.undo(self._outer)
             self.run.forget_rescue("the script has passed over its epoch")
 
@@ -198,15 +198,15 @@ class ResumableLoop:
     def begin_epoch(self, number: int, item: int | None) -> None:
         assert self._outer is not None
         self.end_pass(self.present)  # after a `break`, the script may still have its iterator
-        if self.way_back is not None and number != self.way_back.place.epoch:
-            self._drop_way_back()
+        if self.resumer is not None and number != self.resumer.place.epoch:
+            self._drop_resumer()
         self.place = replace(self.place, epoch=number, epoch_item=item, earlier=[], reads_model=False)
         self.steps.has_used_model = False
         self._outer.read()
         self._keep_beginning(self._outer)
         rehearsal.note(rehearsal.EPOCH)
-        if (way := self.way_back) is not None:
-            way.put_epoch(self._outer, self._read_small(GraphPart.OUTER))
+        if (way := self.resumer) is not None:
+            way.restore_epoch(self._outer, self._read_small(GraphPart.OUTER))
         else:
             self._orders = samplers.Orders()
             self._counts.at_boundary(self.steps.count, is_epoch=True)
@@ -221,12 +221,12 @@ class ResumableLoop:
         self.place.reads_model |= self.steps.has_used_model
         with meter.present.new_data():
             self._follow_variables(caller, iterable)
-        way, at = self.way_back, len(self.place.earlier)
+        way, at = self.resumer, len(self.place.earlier)
         is_earlier = way is not None and at < len(way.place.earlier)
         self._began, self._steps_before = {}, self.steps.count
         if way is not None and is_earlier and way.place.earlier[at]:
             self.present, self._steps_before = Pass((), None), -1
-            way.put_end(sum(self.place.earlier), self._inner)
+            way.restore_end(sum(self.place.earlier), self._inner)
             return self.present
         if not is_earlier and self._outer is not None:
             self._keep_start()
@@ -244,11 +244,11 @@ class ResumableLoop:
             self.steps.count, self.steps.updates, self._steps_before = way.step, way.place.updates, -1
             way.skip(self.present, self._inner)
             self.place.index = self.present.index
-            if not isinstance(way, ReleasedWayBack):
+            if not isinstance(way, V05LoopResumer):
                 self.seek(way.position)
                 self._arrive()
-        if not self._points:
-            with self.run.reading():
+        if not self._boundaries:
+            with self.run.disabling_on_error():
                 self.run.state.large.watch_until_update()
         return self.present
 
@@ -263,11 +263,13 @@ class ResumableLoop:
             steps.begin_body()
             return None if (batch := present.fetch()) is END else (present.index - 1, batch)
         self._end_body(present)
-        is_point = steps.has_updated and run.taken is None
-        if is_point:
+        is_boundary = steps.has_updated and run.taken is None
+        if is_boundary:
             self._take(present)
         run.pause()
-        before = run.state.graph.changes() if present.index < 3 or (is_point and is_audit(self._points)) else None
+        before = (
+            run.state.graph.changes() if present.index < 3 or (is_boundary and is_audit(self._boundaries)) else None
+        )
         with meter.present.of_script():
             batch = present.fetch()
         self._require_batch(present, batch)
@@ -277,15 +279,15 @@ class ResumableLoop:
         if before is not None:
             after = run.state.graph.changes()
             self._fetched |= {(key[0], str(key[1])) for key, it in after.items() if before.get(key, END) is not it}
-        if self.way_back is None:
-            run.after_fetch(is_point=is_point)
+        if self.resumer is None:
+            run.after_fetch(is_boundary=is_boundary)
         steps.begin_body()
-        if is_point:
+        if is_boundary:
             self._position["batch"] = batch_marks.sample_of(batch)
         if self._steps_before != steps.count:  # otherwise this pass may be an evaluation of one rank
             run.check.note_batch(batch)
-            if is_point:
-                self._confirm_point(waits=steps.has_seen_forward and run.is_copied)
+            if is_boundary:
+                self._confirm_boundary(waits=steps.has_seen_forward and run.is_copied)
         return present.index - 1, batch
 
     @meter.metered
@@ -299,13 +301,13 @@ class ResumableLoop:
         self.present, has_trained = None, self._steps_before != self.steps.count
         self.run.release_weights()
         meter.present.note_epoch()
-        self.run.look_once_more(meter.present.pause_s / 2)
+        self.run.compare_skipped(meter.present.pause_s / 2)
         self.place.earlier = [*self.place.earlier, has_trained]
         if has_trained and self._outer is not None:
             self._inner.read(may_end=True)
             self._earlier = self._earlier | {"ends": [*self._earlier["ends"], self._read_small(is_audit=False)]}
-            self.place.passes += self.way_back is None
-            self._orders = samplers.Orders(() if self.way_back is None else self.way_back.began["pass"]["orders"])
+            self.place.passes += self.resumer is None
+            self._orders = samplers.Orders(() if self.resumer is None else self.resumer.began["pass"]["orders"])
         self.run.state.remove([self._inner.values, self._sources], self._inner_names)
         del self._inner, self._sources
         self.steps.end_pass()
@@ -316,7 +318,7 @@ class ResumableLoop:
         self._inner, self._inner_names = Variables([caller, self.caller]), list[str]()
         self._sources, run.iterators.epoch = tuple[object, ...](), self.place.passes
         self._arguments = Arguments(None, {})
-        with run.reading():
+        with run.disabling_on_error():
             self._sources = tuple(sources_of(iterable))
             self._arguments = Arguments(None if self._outer is None else iterable, self._inner.values)
             self._made = {it.shape for part in GraphPart for it in graph.new_large(part).values()}
@@ -340,7 +342,7 @@ class ResumableLoop:
         state, graph = self.run.state, self.run.state.graph
         roots = ("", self._inner.values), (ITERABLE, self._sources), (ARGUMENTS, self._arguments.parts)
         added = [(*it, GraphPart.OBJECTS) for it in roots]
-        self._inner_names = state.add(added, INNER, with_globals=self._outer is None, skips_logs=self.way_back is None)
+        self._inner_names = state.add(added, INNER, with_globals=self._outer is None, skips_logs=self.resumer is None)
         self._inner.write()
         if self._outer is not None:
             shapes, found = self._made | {it.shape for it in self.declared.weights}, graph.tensors.all
@@ -351,12 +353,12 @@ class ResumableLoop:
             graph.tensors.carry(it for it in names if it in own and _may_be_result(found[it]))
 
     def _keep_beginning(self, variables: Variables, *, with_variables: bool = True) -> None:
-        """Record the beginning that all points are differences from, or go back to it."""
+        """Record the beginning that all boundaries are differences from, or go back to it."""
         run, has_beginning, self._has_beginning = self.run, self._has_beginning, True
-        if not has_beginning and self.way_back is not None:
-            self.way_back.put_beginning(variables, with_variables=with_variables)
+        if not has_beginning and self.resumer is not None:
+            self.resumer.restore_beginning(variables, with_variables=with_variables)
         elif not has_beginning:
-            with run.reading(), suppress(OSError):
+            with run.disabling_on_error(), suppress(OSError):
                 beginning_file(run.folder).write_bytes(values.encode(beginning.read(run.state.graph)))
 
     def _keep_top(self) -> None:
@@ -372,55 +374,55 @@ class ResumableLoop:
             self._name_variables()
             return read()
 
-        run, way, inner, arguments = self.run, self.way_back, self._inner, self._arguments
+        run, way, inner, arguments = self.run, self.resumer, self._inner, self._arguments
         top, path = None, run.folder.file(f".draws-{exchange.rank()}-{self.place.passes % 2}top")
         if self._outer is not None and (way is None or len(self.place.earlier) >= len(way.place.earlier)):
-            with run.reading():
+            with run.disabling_on_error():
                 top = read()
-        record = None if way is None or top is None else way.put_top(top, path, again)
-        with run.reading():
+        record = None if way is None or top is None else way.restore_top(top, path, again)
+        with run.disabling_on_error():
             inner.write()
             run.state.hooks.read()  # no restart adds those of the first step again
             run.state.graph.tensors.look(is_audit=False)
             if top is not None:
                 self._earlier = self._earlier | {"top": top.record(path) if record is None else record}
-            # The skip changes these as the last round has, so no point needs them.
+            # The skip changes these as the last round has, so no boundary needs them.
             run.state.remove([arguments.parts], [it for it in self._inner_names if it.startswith(ARGUMENTS)])
         del self._arguments
 
     def _keep_start(self) -> None:
         """The top may have changed older objects too, on which the order and the loader's processes depend."""
-        if self.way_back is not None:
-            self.way_back.put_start(self._inner)
+        if self.resumer is not None:
+            self.resumer.restore_start(self._inner)
         self._earlier = self._earlier | {"start": self._read_small()}
 
     def _read_small(self, *more: GraphPart, is_audit: bool = True) -> dict[str, Any]:
         """Return what the beginning of an epoch's body can depend on, apart from the weights."""
         small = {}
-        with self.run.reading():
+        with self.run.disabling_on_error():
             small, large = self.run.state.small([*_SMALL, *more], is_audit=is_audit), self.run.state.graph.tensors.large
             orders = {name: it for name, it in large.items() if it.is_cpu and it.dtype in (torch.int32, torch.int64)}
             small |= {"buffers": tensors.pack(orders), "resized": {}}
         return small
 
-    # ------------------------------------------------------------------------------------------------------ points
+    # ------------------------------------------------------------------------------------------------------ boundaries
 
     def _take(self, present: Pass) -> None:
         run, steps, place = self.run, self.steps, self.place
-        self._points += 1
+        self._boundaries += 1
         self._counts.at_boundary(steps.count)
         place.span = max(place.span, present.index - place.index)
         place.index, place.updates = present.index, steps.updates
-        with run.reading():
+        with run.disabling_on_error():
             self._inner.read()
             steps.read_gradients()
             self._position = {"pass": detached(present.position())}
         run.must_compare_all |= steps.count == self._steps_before + 1  # the top of the epoch has made new objects
         remade = {f"{name}.{key}" for name, key in self._fetched}
-        run.take(steps.count, (place.epoch, place.passes, place.index), remade, is_audit=is_audit(self._points))
+        run.take(steps.count, (place.epoch, place.passes, place.index), remade, is_audit=is_audit(self._boundaries))
 
-    def _confirm_point(self, *, waits: bool = False) -> None:
-        """The iteration of the point that was taken trains. `waits`: its copy begins with the forward pass."""
+    def _confirm_boundary(self, *, waits: bool = False) -> None:
+        """The iteration of the boundary that was taken trains. `waits`: its copy begins with the forward pass."""
         if self.run.taken is not None and self.steps.has_updated:
             self.steps.has_updated = self.steps.has_seen_forward = False
             self.run.between_steps(self.steps.count)
@@ -429,24 +431,24 @@ class ResumableLoop:
 
     def _end_body(self, present: Pass) -> None:
         self.steps.is_in_body = False
-        if isinstance(way := self.way_back, ReleasedWayBack) and way.end_body(present.index - 1):
+        if isinstance(way := self.resumer, V05LoopResumer) and way.end_body(present.index - 1):
             self._arrive()
 
     def _arrive(self) -> None:
-        self.way_back = None
+        self.resumer = None
         self.run.end_restore()
         rehearsal.after_step(self.steps.count, bool)
 
     @meter.metered
     def _before_forward(self, inputs: Any) -> None:
-        self._confirm_point()
+        self._confirm_boundary()
         self.run.check.note_batch(inputs, INPUT)
 
     @meter.metered
     def _at_update(self, has_ended: bool) -> None:
-        self._confirm_point()
+        self._confirm_boundary()
         self.run.check.note_update(self.run.state.optimizers)
-        if isinstance(way := self.way_back, ReleasedWayBack) and self.present is not None:
+        if isinstance(way := self.resumer, V05LoopResumer) and self.present is not None:
             way.at_update(self.present.index - 1, has_ended=has_ended)
 
     def _require_batch(self, present: Pass, batch: object) -> None:
@@ -477,7 +479,7 @@ class ResumableLoop:
 
     def _save(self, stock: Callable[..., None], obj: Any, f: Any, *more: Any, **named: Any) -> None:
         """Record the weights of a checkpoint. On the way back, keep the one that the epoch's beginning has written."""
-        if self.way_back is not None and self.present is None:
+        if self.resumer is not None and self.present is None:
             if isinstance(f, str | os.PathLike) and os.path.exists(f):
                 return
             launcher_link.log.warning("rdzv: %s", SAVES_EARLY)
@@ -495,7 +497,7 @@ class ResumableLoop:
 
 def _may_be_result(tensor: torch.Tensor) -> bool:
     """Indexes and large tables are data, which the top of an epoch must split again at another size."""
-    return bool(tensor.is_floating_point() and tensors.is_small(tensor))
+    return bool(tensor.is_floating_boundary() and tensors.is_small(tensor))
 
 
 def _breaks(frame: FrameType) -> bool:

@@ -1,4 +1,4 @@
-"""Where a point of a loop is, and whether the script has loaded a later state by itself. Pure."""
+"""Where a boundary of a loop is, and whether the script has loaded a later state by itself. Pure."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Loaded:
 
 
 def is_later(loaded: Loaded, place: LoopPlace, step: int, *, has_epochs: bool) -> bool:
-    """Return whether the script's own state wins over the point of this step.
+    """Return whether the script's own state wins over the boundary of this step.
 
     A checkpoint of the next steps does not if the loop's range can begin earlier: those steps lead to that very state.
     """
@@ -65,5 +65,5 @@ def is_later(loaded: Loaded, place: LoopPlace, step: int, *, has_epochs: bool) -
 
 
 def may_be_later(loaded: Loaded, place: LoopPlace, step: int) -> bool:
-    """Return whether the script's own state may have changes that the point of this step has not had yet."""
+    """Return whether the script's own state may have changes that the boundary of this step has not had yet."""
     return loaded.step >= step if loaded.step is not None else loaded.updates >= max(1, place.updates)

@@ -1,4 +1,4 @@
-"""Bring a loop back to the point of an earlier round."""
+"""Bring a loop back to the boundary of an earlier round."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ def beginning_file(folder: Folder) -> Path:
     return folder.file(f".draws-{exchange.rank()}-begin")
 
 
-class WayBack:
-    """The loop calls `put_epoch`, `put_end` for each pass that had ended, `put_top`, `put_start`, `begin_pass` and
-    `skip`. All ranks do so. These raise RuntimeError if the saved state does not fit."""
+class LoopResumer:
+    """The loop calls `restore_epoch`, `restore_end` for each pass that had ended, `restore_top`, `restore_start`,
+    `begin_pass` and `skip`. All ranks do so. These raise RuntimeError if the saved state does not fit."""
 
     def __init__(self, run: LoopRun, saved: SavedStep, declared: DeclaredTraining) -> None:
         self._run, self._saved, self._declared, self.step = run, saved, declared, saved.step
@@ -46,8 +46,8 @@ class WayBack:
         self.position, self.began = self._read()
         self.place = LoopPlace(**self.position["place"])
 
-    def put_beginning(self, variables: Variables, *, with_variables: bool) -> None:
-        """Take back what the script has loaded from its checkpoint, as far as the point would not replace it."""
+    def restore_beginning(self, variables: Variables, *, with_variables: bool) -> None:
+        """Take back what the script has loaded from its checkpoint, as far as the boundary would not replace it."""
         if not self.has_later_values or self._saved.size != exchange.size():
             return
         graph = self._run.state.graph
@@ -60,13 +60,13 @@ class WayBack:
         self._run.left_out.note(dict.fromkeys(sorted(set(other) - self._saved.names()), LOADED))
         variables.write()
 
-    def put_epoch(self, variables: Variables, before: dict[str, Any]) -> None:
+    def restore_epoch(self, variables: Variables, before: dict[str, Any]) -> None:
         """`before`: the present small state."""
         self._before = before
         self._put(self.began["epoch"], variables)
         if self.place.reads_model:
             with self._run.restoring():
-                Restore(self._saved, self._run.state).put_weights()
+                Restore(self._saved, self._run.state).restore_weights()
 
     def undo(self, variables: Variables | None) -> None:
         if self._before is not None and variables is not None:
@@ -78,7 +78,7 @@ class WayBack:
                 beginning.put(self._run.state.graph, self._loaded)
                 variables.write()
 
-    def put_top(self, top: EpochTop, path: Path, again: Callable[[], EpochTop]) -> bytes | int | None:
+    def restore_top(self, top: EpochTop, path: Path, again: Callable[[], EpochTop]) -> bytes | int | None:
         """Put back what the top of the epoch had computed, and return its record. None: the present results count."""
         record: bytes | int | None = self.began.get("top") if self._saved.size == exchange.size() else None
         if record is None or not (other := top.put(record, path, again, may_resize=self._saved.is_of_this_job)):
@@ -88,15 +88,15 @@ class WayBack:
         self._run.left_out.note(dict.fromkeys(other, OF_TOP), is_quiet=is_skip)
         return None
 
-    def put_start(self, variables: Variables) -> None:
-        """Put back the state with which the pass of the point began."""
+    def restore_start(self, variables: Variables) -> None:
+        """Put back the state with which the pass of the boundary began."""
         if "start" in self.began and self._saved.is_of_this_job:
             self._put(self.began["start"], variables)
         elif "start" in self.began and self._saved.size != exchange.size():  # no record of the top has its large data
             with self._run.restoring():
-                Restore(self._saved, self._run.state).put_others()
+                Restore(self._saved, self._run.state).restore_others()
 
-    def put_end(self, number: int, variables: Variables) -> None:
+    def restore_end(self, number: int, variables: Variables) -> None:
         variables.read(may_end=True)
         self._put(self.began["ends"][number], variables)
 
@@ -119,9 +119,11 @@ class WayBack:
     def skip(self, present: Pass, variables: Variables) -> None:
         small = small_in(self._saved.row)
 
-        def put_meters() -> None:
+        def restore_meters() -> None:
             """A generator that logs reads what the body has changed. It changes its own members by itself."""
-            self._run.state.graph.put_parts({GraphPart.OBJECTS.value: small["parts"][GraphPart.OBJECTS.value]}, spared)
+            self._run.state.graph.restore_parts(
+                {GraphPart.OBJECTS.value: small["parts"][GraphPart.OBJECTS.value]}, spared
+            )
             variables.write()
 
         def spared(node: Any) -> Iterable[Any]:
@@ -132,13 +134,13 @@ class WayBack:
                 return []
             return [None, *node.place] if node.is_mapping else [None]
 
-        self._skip(present, attached(self.position["pass"]), put_meters)
+        self._skip(present, attached(self.position["pass"]), restore_meters)
         variables.read()
         with self._run.restoring():
             restore = Restore(self._saved, self._run.state)
-            restore.put_small(small)
-            restore.put_optimizer()
-            restore.put_large(is_last=True)
+            restore.restore_small(small)
+            restore.restore_optimizer()
+            restore.restore_large(is_last=True)
         variables.write()
 
     def _read(self) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -162,7 +164,7 @@ class WayBack:
                 "adapts them"
             )
 
-    def _catches_up(self, present: Pass, position: dict[str, Any], put_meters: Callable[[], object]) -> bool:
+    def _catches_up(self, present: Pass, position: dict[str, Any], restore_meters: Callable[[], object]) -> bool:
         """Return whether the script has skipped batches up to its checkpoint. Its indexes then count from there."""
         before = self._run.iterators.at_checkpoint.get(ITERABLE)
         has_skipped = bounds_of(present.iterable)[0] or any(it[0] for it in loader_restart.read(present.iterable))
@@ -172,15 +174,15 @@ class WayBack:
         if not (position["has_caught_up"] or self.began["pass"]["cursor"] != present.began["cursor"]):
             return False  # each round leaves out the same batches
         with self._run.restoring():
-            put_meters()
+            restore_meters()
             if index < 0 or not present.catch_up(position, index):
                 raise Refused(SKIPS_TWICE)
         present.left_out = before
         return True
 
     def _put(self, small: dict[str, Any], variables: Variables) -> None:
-        self._run.iterators.is_before_point = True
+        self._run.iterators.is_before_boundary = True
         with self._run.restoring():
-            Restore(self._saved, self._run.state).put_earlier(small)
-        self._run.iterators.is_before_point = False
+            Restore(self._saved, self._run.state).restore_earlier(small)
+        self._run.iterators.is_before_boundary = False
         variables.write()

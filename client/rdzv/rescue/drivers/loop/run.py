@@ -1,9 +1,10 @@
-"""Agree on each point of a loop with the other ranks, and store it, beside the forward and the backward pass.
+"""Agree on each boundary of a loop with the other ranks, and store it, beside the forward and the backward pass.
 
     training thread   take → submit → forward, backward → before_update
     side thread                       exchange → compare the places → copy → agree
 
-The n-th point of each rank meets the n-th one of all others. If these are different places, no later point is used.
+The n-th boundary of each rank meets the n-th one of all others. If these are different places, no later boundary is
+used.
 """
 
 from __future__ import annotations
@@ -39,30 +40,32 @@ from rdzv.rescue.stores.slots.store import EachStep
 from rdzv.rescue.stores.store import FinishedStep
 from rdzv.rescue.tensor_keys import Key
 from rdzv.state import exchange, nccl, torch_private, values
-from rdzv.state.changes import Probe, Sampler
+from rdzv.state.changes import ElementProbe, Probe
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import RankStates
 from rdzv.state.shards import locals_of
 
-PATIENCE_S = 3.0  # of an update, for ranks that have not reached its point. It then goes on without that point
-CHECKED_STEPS = 2  # after a point, that a resume compares
+PATIENCE_S = 3.0  # of an update, for ranks that have not reached its boundary. It then goes on without that boundary
+CHECKED_STEPS = 2  # after a boundary, that a resume compares
 APART = "its ranks make different updates. Let all of them skip the same ones"
 PARTS = (GraphPart.OBJECTS, *UPDATED)
 
 
 @dataclass(kw_only=True)
-class Point:
+class Boundary:
     """The state of one rank at the beginning of an iteration."""
 
     step: int
     places: tuple[object, object] = (None, None)  # one of these must be the same on all ranks
     problem: str = ""
     is_audit: bool = False
-    small: dict[str, Any] | None = None  # None: the point cannot be used
+    small: dict[str, Any] | None = None  # None: the boundary cannot be used
     large: dict[Key, Tensor] = field(default_factory=dict)
     probe: Probe = field(default_factory=lambda: Probe((), ()))
     position: dict[str, Any] = field(default_factory=dict)
-    began: dict[str, Any] = field(default_factory=dict)  # the part of that which all points of a pass have in common
+    began: dict[str, Any] = field(
+        default_factory=dict
+    )  # the part of that which all boundaries of a pass have in common
     drawn: bytes | None = None  # by the processes of loaders
     on_gpu: Any = None
     has_met: threading.Event = field(default_factory=threading.Event)
@@ -74,37 +77,41 @@ class LoopRun(run.Run):
 
     def __init__(self, adapter: Adapter) -> None:
         super().__init__(adapter)
-        self.taken: Point | None = None  # until it is submitted
-        self._submitted: tuple[Point, Future[None]] | None = None
+        self.taken: Boundary | None = None  # until it is submitted
+        self._submitted: tuple[Boundary, Future[None]] | None = None
         self._began: tuple[object, bytes, RankStates | None] = None, b"", None  # of the pass: packed, and of all ranks
         self._lost: tuple[int, str] | None = None  # the step at which the channel has failed, and how
         self._weights: list[weakref.ref[Tensor]] = []  # after the loop
-        self._common: tuple[object, object, Sampler] = None, None, Sampler([])  # the tensors that all ranks have
+        self._common: tuple[object, object, ElementProbe] = (
+            None,
+            None,
+            ElementProbe([]),
+        )  # the tensors that all ranks have
         self._stored = 0  # the last step
-        self._skipped = 0  # points in a row, for the sake of the budget
-        self._was_own = False  # the restored point was of this job and size
+        self._skipped = 0  # boundaries in a row, for the sake of the budget
+        self._was_own = False  # the restored boundary was of this job and size
 
     def take(self, step: int, place: tuple[int, ...], remade: Container[str], *, is_audit: bool) -> None:
-        """Read the state at a point. `place` ends with the index of the batch. `remade`: the names of members that the
-        next round gets by skipping to it."""
+        """Read the state at a boundary. `place` ends with the index of the batch. `remade`: the names of members that
+        the next round gets by skipping to it."""
         places = (step, *place), (step, *place[:-1], torch_private.collectives())
-        point = self.taken = Point(step=step, places=places, is_audit=is_audit)
+        boundary = self.taken = Boundary(step=step, places=places, is_audit=is_audit)
         self._processes.mark()
         self._has_skipped = step % self._interval > 0 and not (is_audit or self.must_compare_all)
         self._skipped = self._skipped + 1 if self._has_skipped else 0
         if self._skipped < CHECKED_STEPS:
             self.check.begin_step(step + 1)
-        else:  # its record would replace those of the steps after the last point
+        else:  # its record would replace those of the steps after the last boundary
             self.check.note_pause(ends_step=True)
         if self._has_skipped:
             return
         if self._submitted is not None and not self._submitted[0].is_read.is_set():
-            return  # the ranks are far apart, and points must not pile up
-        with self.reading():
+            return  # the ranks are far apart, and boundaries must not pile up
+        with self.disabling_on_error():
             small = self._read_step(step, PARTS, is_audit=is_audit, remade=remade)
-            point.large, point.probe = self.state.large.settled(keeps_addresses=self.is_copied)
-            point.small = small
-            if is_audit or self._needs_comparison(point.large):
+            boundary.large, boundary.probe = self.state.large.settled(keeps_addresses=self.is_copied)
+            boundary.small = small
+            if is_audit or self._needs_comparison(boundary.large):
                 self.state.large.watch_until_update()
 
     def watch_loaders(self) -> None:
@@ -116,25 +123,25 @@ class LoopRun(run.Run):
         """A pass begins."""
         self._processes.is_at_top = True
 
-    def after_fetch(self, *, is_point: bool) -> None:
+    def after_fetch(self, *, is_boundary: bool) -> None:
         """The loop has the batch of an iteration."""
         self._processes.arrive()
         self._processes.is_at_top = False
-        if is_point and self.taken is not None:
-            with self.reading():
+        if is_boundary and self.taken is not None:
+            with self.disabling_on_error():
                 self.taken.drawn = self._processes.position()
 
     def submit(self) -> None:
-        """Let the side thread store the point that was taken, if there is one."""
-        if (point := self.taken) is None or self.store is None:
+        """Let the side thread store the boundary that was taken, if there is one."""
+        if (boundary := self.taken) is None or self.store is None:
             return
         self.taken = None
-        with self.reading():
-            point.position = self._adapter.position()
-            point.began = point.position.pop("began")
-        point.problem = self.problem
-        point.on_gpu = torch.cuda.current_stream().record_event() if torch.cuda.is_initialized() else None
-        self._submitted = point, self._channel.submit(partial(self._store_or_give_up, point))
+        with self.disabling_on_error():
+            boundary.position = self._adapter.position()
+            boundary.began = boundary.position.pop("began")
+        boundary.problem = self.problem
+        boundary.on_gpu = torch.cuda.current_stream().record_event() if torch.cuda.is_initialized() else None
+        self._submitted = boundary, self._channel.submit(partial(self._store_or_give_up, boundary))
         if not (isinstance(self.store, EachStep) and self.store.keeper.may_overlap):
             self.release_weights(is_update=True)
 
@@ -142,18 +149,18 @@ class LoopRun(run.Run):
     def before_update(self) -> None:
         self.submit()
         self.release_weights(is_update=True)
-        with self.reading():
+        with self.disabling_on_error():
             self.state.large.before_update()
         if (store := self.store) is not None and not self.is_copied:
-            store.end_update(None)  # this never returns while a survivor writes the point
+            store.end_update(None)  # this never returns while a survivor writes the boundary
 
     def release_weights(self, *, is_update: bool = False) -> None:
         """Return when the large tensors may change."""
-        if self._submitted is not None and (point := self._submitted[0]).small is not None:
-            if point.has_met.wait(PATIENCE_S):
-                point.is_read.wait()
+        if self._submitted is not None and (boundary := self._submitted[0]).small is not None:
+            if boundary.has_met.wait(PATIENCE_S):
+                boundary.is_read.wait()
             else:
-                point.small = None
+                boundary.small = None
         if isinstance(store := self.store, EachStep):
             store.release_weights(is_update=is_update)
 
@@ -161,7 +168,7 @@ class LoopRun(run.Run):
         """Follow the loop no further, on all ranks."""
         if not self.problem:
             self.problem = why
-            wait([self._channel.submit(partial(self._store_or_give_up, Point(step=-1, problem=why)))], PATIENCE_S)
+            wait([self._channel.submit(partial(self._store_or_give_up, Boundary(step=-1, problem=why)))], PATIENCE_S)
 
     def end_restore(self) -> None:
         assert self.resumed is not None
@@ -173,7 +180,7 @@ class LoopRun(run.Run):
         self._make_room()
 
     def reject(self, why: str) -> None:
-        """Raise RuntimeError, because the restored point does not fit. A later job may have other data."""
+        """Raise RuntimeError, because the restored boundary does not fit. A later job may have other data."""
         if self._was_own:
             raise resuming.unfit(self.folder.stem, why, is_own=True)
 
@@ -186,7 +193,7 @@ class LoopRun(run.Run):
         self.record.update(has_ended=False, last_point=sys.maxsize)
 
     def leave(self, *, has_run_out: bool) -> None:
-        """The script has left its loop. Its last point stays in the slots until another training needs them."""
+        """The script has left its loop. Its last boundary stays in the slots until another training needs them."""
         self.taken = None
         self.check.close()
         self._processes.close()
@@ -195,7 +202,7 @@ class LoopRun(run.Run):
             wait([self._submitted[1]], PATIENCE_S)
         self._weights = list(map(weakref.ref, self._model.parameters()))
         if has_run_out and self.is_armed:
-            self._record_last_point()
+            self._record_last_boundary()
             launcher_link.send("advanced")
             self._make_room(has_ended=True)
         if self.store is not None and (has_run_out or self.is_copied or not self.is_armed):
@@ -210,19 +217,19 @@ class LoopRun(run.Run):
             self.store.keeper.let_go()
 
     def _finish(self) -> None:
-        """Write the last point to the folder. All ranks are here, which was not certain after a `break`."""
+        """Write the last boundary to the folder. All ranks are here, which was not certain after a `break`."""
 
         def write() -> bool:
-            self._store_or_give_up(Point(step=-1))
+            self._store_or_give_up(Boundary(step=-1))
             return isinstance(self.store, EachStep) and self.is_armed and self.store.keeper.file_now()
 
         if self.is_armed:
             self.taken = None
             self._in_store(write)
-            self._record_last_point()
+            self._record_last_boundary()
         self.close()
 
-    def _record_last_point(self) -> None:
+    def _record_last_boundary(self) -> None:
         if not self.record.fields.get("has_ended"):
             self._record_end(it for ref in self._weights if (it := ref()) is not None)
         self.record.update(last_point=max(0, self._stored - 1))
@@ -260,26 +267,26 @@ class LoopRun(run.Run):
         with self._gpu.beside_training(None):
             return call()
 
-    def _store_or_give_up(self, point: Point) -> None:
+    def _store_or_give_up(self, boundary: Boundary) -> None:
         try:
-            if self._lost is not None and point.step > self._lost[0] + 2:  # so no worker has died
+            if self._lost is not None and boundary.step > self._lost[0] + 2:  # so no worker has died
                 raise Refused(f"its workers cannot exchange their state ({self._lost[1]})")  # noqa: TRY301
             if self.is_armed and self._lost is None:
                 try:
-                    self._on_side_stream(partial(self._store, point))
+                    self._on_side_stream(partial(self._store, boundary))
                 except NoRoom as why:
                     self._do_without_copies(why)
         except Refused as why:
             self._give_up(str(why))
-        except Exception as error:  # noqa: BLE001  a peer has died, or a GPU; the earlier points stay valid
-            self._lost = point.step, reason(error)
-            launcher_link.log.debug("rdzv: the point of step %d is lost", point.step, exc_info=True)
+        except Exception as error:  # noqa: BLE001  a peer has died, or a GPU; the earlier boundaries stay valid
+            self._lost = boundary.step, reason(error)
+            launcher_link.log.debug("rdzv: the boundary of step %d is lost", boundary.step, exc_info=True)
         finally:
-            point.has_met.set()
-            point.is_read.set()
+            boundary.has_met.set()
+            boundary.is_read.set()
 
     def _give_up(self, why: str) -> None:
-        """Earlier points would soon be older than the script's checkpoint."""
+        """Earlier boundaries would soon be older than the script's checkpoint."""
         if self.store is not None and self.store.is_armed:
             self.store.give_up(why)
             self.record.update(is_refused=True)
@@ -290,64 +297,64 @@ class LoopRun(run.Run):
                     Files(str(self.folder.stem)).drop(0)
                     self.folder.file(".pt").unlink()
 
-    def _store(self, point: Point) -> None:
+    def _store(self, boundary: Boundary) -> None:
         """Raises Refused on all ranks."""
         assert self.store is not None
-        if point.on_gpu is not None:
-            point.on_gpu.synchronize()
+        if boundary.on_gpu is not None:
+            boundary.on_gpu.synchronize()
             nccl.check_groups()
-        own, is_new_pass = dict[str, Any](), point.began is not self._began[0]
+        own, is_new_pass = dict[str, Any](), boundary.began is not self._began[0]
 
         def read(with_buffers: bool) -> dict[str, Any]:
-            if point.problem:
-                raise Refused(point.problem)
-            if (small := point.small) is not None:
-                own.update(packed_row(small), framework=values.encode(point.position), drawn=point.drawn)
-            own["began"] = values.encode(point.began) if is_new_pass else self._began[1]
+            if boundary.problem:
+                raise Refused(boundary.problem)
+            if (small := boundary.small) is not None:
+                own.update(packed_row(small), framework=values.encode(boundary.position), drawn=boundary.drawn)
+            own["began"] = values.encode(boundary.began) if is_new_pass else self._began[1]
             return self._row({name: it for name, it in own.items() if is_new_pass or name != "began"}, with_buffers)
 
-        is_due = point.is_audit or point.step % COMPARED_STEPS == 0
-        rows = self.store.gather(read, lambda: is_due or self._needs_comparison(point.large))
-        point.has_met.set()
+        is_due = boundary.is_audit or boundary.step % COMPARED_STEPS == 0
+        rows = self.store.gather(read, lambda: is_due or self._needs_comparison(boundary.large))
+        boundary.has_met.set()
         self.left_out.print_new(rows)
-        self._began = (point.began, own["began"], rows) if is_new_pass else self._began
-        is_usable, has_drifted = self._agree_on(point)
+        self._began = (boundary.began, own["began"], rows) if is_new_pass else self._began
+        is_usable, has_drifted = self._agree_on(boundary)
         if is_usable and (rows.is_flagged or has_drifted):
-            self._compare(point.large, point.step)
-            is_usable, _ = self._agree_on(point)
-        self.store.end_update(self._finished(point, rows, own) if is_usable else None, is_settled=True)
-        point.is_read.set()
+            self._compare(boundary.large, boundary.step)
+            is_usable, _ = self._agree_on(boundary)
+        self.store.end_update(self._finished(boundary, rows, own) if is_usable else None, is_settled=True)
+        boundary.is_read.set()
         if isinstance(self.store, EachStep):
             self.store.agree()
-        self._stored = point.step if is_usable else self._stored
+        self._stored = boundary.step if is_usable else self._stored
 
-    def _agree_on(self, point: Point) -> tuple[bool, bool]:
-        """Return whether the tensors of all ranks are still those of the point, and whether ranks have come to differ
-        in those that they had in common."""
+    def _agree_on(self, boundary: Boundary) -> tuple[bool, bool]:
+        """Return whether the tensors of all ranks are still those of the boundary, and whether ranks have come to
+        differ in those that they had in common."""
         common = 0
-        if (sharing := self.sharing) is not None and point.small is not None:
+        if (sharing := self.sharing) is not None and boundary.small is not None:
             if isinstance(self.store, EachStep):
-                self._copied.found = sharing.copied_here(point.large)
+                self._copied.found = sharing.copied_here(boundary.large)
                 self.store.mark()
-            if self._common[0] is not point.large or self._common[1] is not sharing:
-                shared = point.large.keys() - sharing.own - set(self._vote.outvoted)
+            if self._common[0] is not boundary.large or self._common[1] is not sharing:
+                shared = boundary.large.keys() - sharing.own - set(self._vote.outvoted)
                 keys = sorted(shared) if exchange.size() > 1 else []
-                self._common = point.large, sharing, Sampler(locals_of(point.large[it] for it in keys))
+                self._common = boundary.large, sharing, ElementProbe(locals_of(boundary.large[it] for it in keys))
             common = self._common[2].take().digest()
-        is_void = point.small is None or not point.probe.holds_quickly()
-        numbers = [*(zlib.crc32(repr(it).encode()) for it in point.places), common]
+        is_void = boundary.small is None or not boundary.probe.is_unchanged_quickly()
+        numbers = [*(zlib.crc32(repr(it).encode()) for it in boundary.places), common]
         any_void, *found = self._ranks.greatest([is_void, *numbers, *(-it for it in numbers)])
         *have_other_places, has_drifted = (found[at] != -found[at + len(numbers)] for at in range(len(numbers)))
         if all(have_other_places):
             raise Refused(APART)
         return not any_void, has_drifted
 
-    def _finished(self, point: Point, rows: RankStates, own: dict[str, Any]) -> FinishedStep:
-        fields, began = {"step": point.step, "is_final": False}, self._began[2] or rows
+    def _finished(self, boundary: Boundary, rows: RankStates, own: dict[str, Any]) -> FinishedStep:
+        fields, began = {"step": boundary.step, "is_final": False}, self._began[2] or rows
 
         def row_of(rank: int) -> Any:
             first = {} if rank == exchange.rank() else {"began": began[rank]["began"]}
             return own | first | rows[rank]
 
-        read = partial(self._contents, fields, row_of, point.large)
-        return FinishedStep(step=point.step, target=self.folder.file(".pt"), probe=point.probe, read=read)
+        read = partial(self._contents, fields, row_of, boundary.large)
+        return FinishedStep(step=boundary.step, target=self.folder.file(".pt"), probe=boundary.probe, read=read)

@@ -34,7 +34,9 @@ class StepWatch:
         self.is_open = False  # from `begin` until `close`
         self.numbers_steps = True
         self.is_followed = True  # False: the rescue is off, and steps are only reported to the launcher
-        self.gradients: dict[str, Tensor] = {}  # at the last point: those that no optimizer has used, by their weight
+        self.gradients: dict[
+            str, Tensor
+        ] = {}  # at the last boundary: those that no optimizer has used, by their weight
         self.buckets: dict[str, list[list[int]]] = {}  # of each DDP wrapper that has sorted them
         self.on_forward: Callable[[Any], None] = lambda _: None  # gets the inputs of a training's forward pass
         self.on_update: Callable[[bool], None] = lambda _: None  # before an update with False, and after it with True

@@ -13,28 +13,28 @@ import torch
 
 from rdzv.observer import Variables
 from rdzv.rescue.data.resumable_iterable import Pass
-from rdzv.rescue.drivers.loop.resumer import WayBack
-from rdzv.rescue.formats.v05_restore import ReleasedRestore
+from rdzv.rescue.drivers.loop.resumer import LoopResumer
+from rdzv.rescue.formats.v05_restore import V05Restore
 from rdzv.state import exchange, generators, plain, values
 
 
-class ReleasedWayBack(WayBack):
+class V05LoopResumer(LoopResumer):
     """After `skip`, the loop also calls `at_update` and `end_body`."""
 
     _calls = -1  # of optimizers in the replayed step; -1: it has not begun
 
-    def put_epoch(self, variables: Variables, before: dict[str, Any]) -> None:
+    def restore_epoch(self, variables: Variables, before: dict[str, Any]) -> None:
         self._before = before
-        self._put_large()
+        self._restore_large()
         self._put_values((began := self._mine("epoch_began"))["values"], began["random"])
 
-    def put_end(self, number: int, variables: Variables) -> None:
+    def restore_end(self, number: int, variables: Variables) -> None:
         self._put_values(self._saved.position["start"]["values"])
 
     def skip(self, present: Pass, variables: Variables) -> None:
         start, self._calls = self._saved.position["start"], 0
         self._skip(present, start["position"])
-        self._put_large()
+        self._restore_large()
         self._put_values(start["values"], start["position"]["random"], with_loaders=True)
         self._last = present.index + self._saved.position["batches"]["last"] - self.place.index
         states = [it[0] for it in self._saved.shared["scalers"] if it is not None]
@@ -45,7 +45,7 @@ class ReleasedWayBack(WayBack):
         self._calls += has_ended and index >= self._last
         calls = max(self._saved.shared["updates"], 1) * (1 + bool(self._saved.shared["scalers"]))
         if has_ended and 0 < self._calls <= calls:
-            self._put_update()
+            self._restore_update()
 
     def end_body(self, index: int) -> bool:
         """Return whether the replayed step has ended."""
@@ -53,9 +53,9 @@ class ReleasedWayBack(WayBack):
         if self._calls < 0 or index < self._last:
             return False
         if not self._calls or not step["updates"]:
-            self._put_update()
+            self._restore_update()
         if step["has_ended"] or step["changed"]:
-            self._put_large(is_last=True)
+            self._restore_large(is_last=True)
         if step["has_ended"]:
             self._put_values(step["counters"] | ((step["values"] and self._mine("values")) or {}))
             groups = (group for it in self._declared.optimizers for group in it.param_groups)
@@ -76,23 +76,23 @@ class ReleasedWayBack(WayBack):
         return self._saved.shared[name][exchange.rank() % self._saved.size]
 
     @cached_property
-    def _restore(self) -> ReleasedRestore:
+    def _restore(self) -> V05Restore:
         declared = self._declared
         self._holder = SimpleNamespace(**declared.models | declared.untrained)
         others = [("state", self._holder)]
-        return ReleasedRestore(self._saved, replace(declared.objects(), models={"": declared.model}, others=others))
+        return V05Restore(self._saved, replace(declared.objects(), models={"": declared.model}, others=others))
 
-    def _put_update(self) -> None:
-        self._restore.put_rank_state()
+    def _restore_update(self) -> None:
+        self._restore.restore_rank_state()
         self._put_values(self._saved.position["values"])
-        self._restore.put_optimizer()
-        self._put_large()
+        self._restore.restore_optimizer()
+        self._restore_large()
 
-    def _put_large(self, *, is_last: bool = False) -> None:
+    def _restore_large(self, *, is_last: bool = False) -> None:
         restore, found = self._restore, vars(self._declared.state)
         names = [it.removeprefix("state.") for it in self._saved.fields["tensors"] if it.count(".") == 1]
         vars(self._holder).update({it: found.get(it) for it in names})
-        restore.put_large(is_last=is_last)
+        restore.restore_large(is_last=is_last)
         found.update({it: vars(self._holder)[it] for it in names})
 
     def _put_values(self, saved: Mapping[str, Any], random: Any = None, *, with_loaders: bool = False) -> None:

@@ -61,7 +61,7 @@ class EarlyChecks:
         self.updates += 1
         if self.updates > EARLY_STEPS:
             return
-        self._surprises += probe is not None and not probe.holds()  # once may be the end of an epoch
+        self._surprises += probe is not None and not probe.is_unchanged()  # once may be the end of an epoch
         parameters = self._model.parameters.values()
         shapes = hash(tuple(tuple(it.shape) for it in parameters))
         samples = [tensors.on_cpu(tensors.sample(it)).cfloat() for it in parameters if it.requires_grad]

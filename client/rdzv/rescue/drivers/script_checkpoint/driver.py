@@ -24,7 +24,7 @@ from rdzv.rescue.drivers.evaluations import Evaluations
 from rdzv.rescue.drivers.script_checkpoint import offer
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
 from rdzv.rescue.guards import last_weights
-from rdzv.rescue.guards.non_finite import Guarded, Sentinel
+from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard
 from rdzv.rescue.guards.replicas import COMPARED_STEPS, ReplicaVote
 from rdzv.rescue.stores.store import StepStore
 from rdzv.state import exchange, torch_private
@@ -91,7 +91,7 @@ class PointDriver:
         self._stack.callback(self._store.close)
         self._step = position.step or 0  # the last finished one
         guarded = Guarded(model=kind.replica, step=lambda: self._step + 1, store=lambda: self._store)
-        sentinel = Sentinel(replace(guarded, writes=self._vote.writes))
+        sentinel = NonFiniteGuard(replace(guarded, writes=self._vote.writes))
         self._stack.callback(sentinel.close)
         if sentinel.retries and not follows and (spoiled := last_weights.spoiled()):  # as in a retry
             sentinel.refuse(self._step, spoiled, is_untouched=False)

@@ -95,7 +95,7 @@ class WholeCheckpoint:
     def offer(self, target: Path, position: PointCounters, vote: ReplicaVote | None, *, stops: bool) -> None:
         store, table, self._table, self.has_updated = self._store, self._table, None, False
         if table is None or not store.is_armed:
-            if self._checks.is_early and store.last is not None and not store.last.probe.holds():
+            if self._checks.is_early and store.last is not None and not store.last.probe.is_unchanged():
                 raise Refused("its weights change without the step of a torch optimizer")
             return
         self._steps += 1

@@ -39,7 +39,7 @@ from rdzv.rescue.data import samplers
 from rdzv.rescue.data.trainer_data import PARTS, TrainerData
 from rdzv.rescue.files import reading, room
 from rdzv.rescue.files.writer import Contents
-from rdzv.rescue.formats.v05_restore import ReleasedRestore
+from rdzv.rescue.formats.v05_restore import V05Restore
 from rdzv.rescue.guards.replicas import COMPARED_STEPS
 from rdzv.rescue.restore import Restore, packed_row
 from rdzv.rescue.run import Run
@@ -91,15 +91,15 @@ class Reloading(Protocol):
 class TrainerRun(Run):
     """The `Run` of one call of a trainer's `train()` or `fit()`. All ranks make the same calls, from one thread."""
 
-    def __init__(self, adapter: Adapter, put_shared: Callable[[Any], object] = id) -> None:
-        """`put_shared` gets the `SavedStep.shared` in the replayed step, when all else is restored."""
+    def __init__(self, adapter: Adapter, restore_shared: Callable[[Any], object] = id) -> None:
+        """`restore_shared` gets the `SavedStep.shared` in the replayed step, when all else is restored."""
         super().__init__(adapter)
         self._ranks.waits_before_steps = False  # `_read_row` does
         self.end: dict[str, Any] | None = None  # of `keep_end`, while it repeats a training that had ended
         self.reloads: Reloading | None = None
-        self._stage, self._put_shared = _Stage.STEPPING, put_shared
+        self._stage, self._restore_shared = _Stage.STEPPING, restore_shared
         self._data: TrainerData | None = None
-        self._restore: Restore | ReleasedRestore | None = None
+        self._restore: Restore | V05Restore | None = None
         self._shared: Callable[[], dict[str, Any]] = dict
         self._trial: Callable[[], Any] = dict
         self._rows: RankStates | None = None  # of the present update, with `_own`
@@ -131,27 +131,27 @@ class TrainerRun(Run):
 
     @meter.metered
     def begin(self, make_loaders: Callable[[], object] = bool) -> None:
-        """`make_loaders` runs before anything is restored, and may call `follow_data` and `put_earlier`."""
+        """`make_loaders` runs before anything is restored, and may call `follow_data` and `restore_earlier`."""
         super().begin()
-        self._sentinel = self.sentinel(lambda: None if self.is_replaying else self._step, lambda: self._batch)
-        self._guards.callback(self._sentinel.close)
+        self._guard = self.guard_updates(lambda: None if self.is_replaying else self._step, lambda: self._batch)
+        self._guards.callback(self._guard.close)
         if (saved := self.resumed) is not None:
             state = self.state
-            self._restore = ReleasedRestore(saved, state.objects) if saved.is_released else Restore(saved, state)
+            self._restore = V05Restore(saved, state.objects) if saved.is_released else Restore(saved, state)
         with meter.present.of_script():
             make_loaders()
         if self._restore is not None:
             with self.restoring():
-                self._restore.put_weights()  # for the loss that the replayed step logs
+                self._restore.restore_weights()  # for the loss that the replayed step logs
             if self._data is not None:
-                self._data.put_made()
+                self._data.restore_made()
 
-    def put_earlier(self, small: Mapping[str, Any], large: Mapping[str, Tensor]) -> None:
+    def restore_earlier(self, small: Mapping[str, Any], large: Mapping[str, Tensor]) -> None:
         """Put back a result of `TrainingState.small` from before the saved step, and some large tensors by name."""
         assert isinstance(self._restore, Restore)
         graph = self.state.graph
         with self.restoring():
-            self._restore.put_earlier(small)
+            self._restore.restore_earlier(small)
         graph.capture_part(GraphPart.OBJECTS, is_audit=False)
         for name, it in (graph.new_large(GraphPart.OBJECTS) | graph.tensors.all).items():
             if name in large and large[name].shape == it.shape:
@@ -211,7 +211,7 @@ class TrainerRun(Run):
         if self._steps == STEPS_WITHOUT_UPDATE and self.store is not None and self.is_armed and self.sharing is None:
             self.store.give_up(NO_UPDATE)
         if self.is_armed and is_audit(self._steps):
-            with self.reading():
+            with self.disabling_on_error():
                 self.state.large.watch_until_update()
 
     @meter.metered
@@ -220,13 +220,13 @@ class TrainerRun(Run):
         if self.is_armed:
             self.check.note_update(self.state.optimizers)
             if self.state.objects.masters is None:  # otherwise the update is over
-                self._sentinel.look_ahead()
+                self._guard.look_ahead()
             self.state.large.before_update()
         self._rows, self._own = None, self._read_data()
         if self._restore is not None and self.resumed is not None and self.is_replaying:
             with self.restoring():
                 self._adapter.seek(self.resumed.position)
-                self._restore.put_rank_state()
+                self._restore.restore_rank_state()
             if self.reloads is not None:
                 self.reloads.rebind()
         if self.store is not None:
@@ -245,7 +245,7 @@ class TrainerRun(Run):
         self.check.begin_step(step + 1)
         if self._restore is not None and is_replayed:
             with self.restoring():
-                self._restore.put_optimizer()
+                self._restore.restore_optimizer()
         else:
             self.end = None  # a later job trains for longer
         if rows is not None:
@@ -345,7 +345,7 @@ class TrainerRun(Run):
                 launcher_link.log_on_rank_0(f"cannot save the end of this training: {reason(error)}")
             self._make_room()
 
-    def put_end(self) -> dict[str, Any]:
+    def restore_end(self) -> dict[str, Any]:
         """Give the model its weights of `keep_end`, and return the results."""
         assert self.end is not None
         ModuleTensors(self._model).put(self.end["weights"].items())
@@ -374,8 +374,8 @@ class TrainerRun(Run):
         found = {}
         self._processes.arrive()
         if self._data is not None:
-            self._data.put_update()
-        with self.reading():
+            self._data.restore_update()
+        with self.disabling_on_error():
             found["drawn"] = self._processes.position()
             found["data"] = None if self._data is None else self._data.at_update(is_audit=is_audit(self._steps))
             if self._data is not None:
@@ -403,9 +403,9 @@ class TrainerRun(Run):
         assert self._restore is not None
         assert self.resumed is not None
         with self.restoring():
-            self._restore.put_large(is_last=is_last)
+            self._restore.restore_large(is_last=is_last)
         if is_last:
-            self._put_shared(self.resumed.shared)
+            self._restore_shared(self.resumed.shared)
             self.left_out.note(self.state.lost)
             self.resumed = self._restore = None
             self._stage, self._chosen = _Stage.REFRESHING, replace(self._chosen, search=None)
@@ -444,7 +444,7 @@ class TrainerRun(Run):
             return
         state, step = self.state, None
         self.store.guard.begin_update()
-        with self.reading():
+        with self.disabling_on_error():
             if is_first:
                 update.updated = state.parts(UPDATED, is_audit=is_audit(self._steps))
                 self.left_out.note(state.left_out(UPDATED))

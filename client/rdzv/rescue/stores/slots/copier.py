@@ -28,7 +28,7 @@ from rdzv.rescue.stores.slots.samples import Views, by_kind
 from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.rescue.tensor_keys import Key, sampled
 from rdzv.state import torch_private
-from rdzv.state.changes import Samples
+from rdzv.state.changes import ProbedElements
 from rdzv.state.shards import locals_of
 
 SPARE_BYTES = 1 << 20  # behind the tensors, so that a small state that grows seldom makes a slot be mapped again
@@ -57,10 +57,10 @@ class Mark:
     layout: Layout
     found: list[Tensor]
     stamps: object
-    samples: list[Samples]
+    samples: list[ProbedElements]
     on_gpu: torch.cuda.Event | None
 
-    def holds(self) -> bool:
+    def is_unchanged(self) -> bool:
         return self.stamps == _stamps(self.found) and self.layout.samples.have(self.samples)
 
 
@@ -174,7 +174,9 @@ class Copier:
             self._parts.verify()
             mapped = self.slots.get(slot, layout, label.end, pins=self._stream is not None)
             mapped.bytes[label.table_at : label.end] = layout.encoded + small
-            if not (all(map(self._copies, mapped.chunks)) and mapped.samples.have(mark.samples) and mark.holds()):
+            if not (
+                all(map(self._copies, mapped.chunks)) and mapped.samples.have(mark.samples) and mark.is_unchanged()
+            ):
                 return None
             if not self._parts.is_odd:
                 slot.commit(label)

@@ -1,4 +1,4 @@
-"""Samples of many tensors that are compared in each step. This runs kernels on a GPU."""
+"""ProbedElements of many tensors that are compared in each step. This runs kernels on a GPU."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from torch import Tensor
 
 from rdzv.state import tensors, torch_private
-from rdzv.state.changes import Sampler, Samples
+from rdzv.state.changes import ElementProbe, ProbedElements
 
 
 class Views:
@@ -19,16 +19,16 @@ class Views:
         are_flat = [it.is_contiguous() and it.itemsize <= 8 and not (it.is_conj() or it.is_neg()) for it in found]
         flat, odd = (by_kind(found, (at for at, it in enumerate(are_flat) if it is want)) for want in (True, False))
         self._kinds: tuple[list[list[int]], list[list[int]]] = (flat, odd) if like is None else like._kinds
-        self._samplers = [Sampler([found[at].detach() for at in kind]) for kind in self._kinds[0]]
+        self._samplers = [ElementProbe([found[at].detach() for at in kind]) for kind in self._kinds[0]]
         self._views = [[_sample(found[at].detach()) for at in kind] for kind in self._kinds[1]]
 
-    def copy(self) -> list[Samples]:
+    def copy(self) -> list[ProbedElements]:
         """This does not wait for a GPU."""
         odd = map(torch_private.flat_copy, self._views)
-        return [*(it.take() for it in self._samplers), *(Samples((), views=([], [[it]])) for it in odd)]
+        return [*(it.take() for it in self._samplers), *(ProbedElements((), views=([], [[it]])) for it in odd)]
 
-    def have(self, copies: Sequence[Samples]) -> bool:
-        return list(map(Samples.digest, copies)) == list(map(Samples.digest, self.copy()))
+    def have(self, copies: Sequence[ProbedElements]) -> bool:
+        return list(map(ProbedElements.digest, copies)) == list(map(ProbedElements.digest, self.copy()))
 
 
 def by_kind(found: Sequence[Tensor], places: Iterable[int]) -> list[list[int]]:

@@ -75,7 +75,7 @@ class EachStep(StepStore):
         """Let the last copy end, because the step counts only if all ranks have it."""
         with suppress(Exception):  # such as a sticky error of CUDA
             self.guard.freeze()
-            self.look_once_more()
+            self.compare_skipped()
             self.keeper.wait(LAST_COPY_S)
         launcher_link.send("holds nothing")
 

@@ -92,7 +92,7 @@ class AtFailure(StepStore):
             raise Refused("its weights differ from those of the other replicas")
         if (rescue := self.last) is None:
             return None
-        self.look_once_more()
+        self.compare_skipped()
         self._gpu.end_training(rescue.on_gpu)
         with self._gpu.beside_training(rescue.on_gpu):
             if self._undo is not None:

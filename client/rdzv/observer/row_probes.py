@@ -19,7 +19,7 @@ from rdzv.observer.policy import GLANCED_BYTES, ROW_WORK, SAMPLED
 from rdzv.state import torch_private
 
 
-class Glance:
+class RowProbe:
     """Some rows of a long container, of a tensor, of an array or of a table."""
 
     def __init__(self, value: Any, *, is_shared: bool = False) -> None:
@@ -44,7 +44,7 @@ class Glance:
             self._count = max(1, work // (self._digest.work + ROW_WORK))
         self._first = self._outline(), self._ends()
 
-    def holds(self, *, with_rows: bool) -> bool:
+    def is_unchanged(self, *, with_rows: bool) -> bool:
         """Without rows, this compares only the length and torch's count of changes."""
         outline, ends = self._first
         return self._is_shared or (self._outline() == outline and (not with_rows or self._ends() == ends))
