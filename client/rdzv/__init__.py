@@ -27,7 +27,7 @@ net/          for all of them: addresses, connections, blocking calls
 These run in a worker, as the modules of the names above do:
 
 rescue/       saves the last finished step when a round breaks
-loops/        `rdzv.epochs()` and `rdzv.batches()`
+observer/     finds what a training changes
 inprocess/    recovery inside the process
 state/        what these know of a training's state
 checkpoints/  which checkpoints are complete

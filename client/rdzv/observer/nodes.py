@@ -98,7 +98,7 @@ class Node:
         is_plain = type(self.place) in (dict, defaultdict) and self._counts is None
         self.first: Any = dict(self.place) if is_plain else dict(self.pairs()) if self.is_mapping else list(self.place)
         if len(self.first) > SWEPT and self.has_order and not isinstance(self.place, OrderedDict):
-            self._first_pairs = list(self.first), list(self.first.values())
+            self._first_pairs = list(self.place), list(self.place.values())
 
     @property
     def is_long(self) -> bool:

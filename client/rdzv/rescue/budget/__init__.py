@@ -1,0 +1,8 @@
+"""The CPU time that `--rescue` may take from the training thread. See docs/rescue-costs.md.
+
+spent.py          the five limits, and what a training has used. It needs no torch
+meter.py          measures that, and gives the comparisons of large data what is left
+costly_values.py  decides what happens to a value whose copy does not fit; pure
+
+It imports no other part of rdzv.rescue.
+"""

@@ -1,0 +1,8 @@
+"""Read the state of a training at one moment, with rdzv.observer. This folder does not know where it is stored.
+
+training_state.py  the objects of a training, and the small state that each step copies
+large_state.py     its large tensors, which a store reads later
+layer_hooks.py     the script's hooks on layers, which the next round must add by itself
+
+Of rdzv.rescue it may import only adapter.py, tensor_keys.py and launcher_link.py.
+"""

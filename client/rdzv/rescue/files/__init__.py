@@ -1,0 +1,14 @@
+"""The hidden folder of a training's rescues. The launcher uses it too, so only reading.py and writer.py need torch.
+
+folder.py          the names of its files, and their records
+places.py          where the folder is
+privacy.py         closes it to other users
+room.py            removes files when the script needs the disk
+writer.py          writes a rescue, and publishes it only if it is whole and finite
+reading.py         checks and reads one
+torn_saves.py      removes a checkpoint of the script that a kill has cut short
+ended_launches.py  keeps the files until a command under `--wrap` has succeeded
+unshared.py        the lines for nodes that share no folder
+
+Of rdzv.rescue it may import only job.py and launcher_link.py.
+"""

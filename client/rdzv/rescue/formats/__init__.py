@@ -1,0 +1,7 @@
+"""Readers of what earlier releases have stored. Nothing writes these formats, and tests/releases has a file of each.
+
+v05_restore.py  a rescue of release 0.4 or 0.5, or a snapshot of 0.5
+
+rdzv.rescue.drivers.loop.v05_resumer replays the step of such a loop. Release 0.6 has today's format with fewer keys.
+This folder may import all of rdzv.rescue except the drivers.
+"""

@@ -5,6 +5,8 @@ census.py    finds and sketches values
 loads.py     does so for a data set, in the process that loads a batch
 writes.py    notes which files the script writes
 records.py   what the launcher gets; rdzv.node.launcher.rehearsal compares it
+
+It may import the check and all parts below it in rdzv.rescue.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The parts of rdzv.rescue.stores.slots.store, for sharded models and loops. See docs/shards.md.
+"""The store that copies each step, for sharded models and loops. See docs/shards.md.
 
 A dead worker takes its shard along, so a write at the failure would be too late. Each rank copies its shard in each
 step into a *slot*: memory that its launcher holds. The shards of all ranks from one step are a *snapshot*.
@@ -11,15 +11,20 @@ pace.py         how many slots fit, and how often a copy and a write are made; p
 slots.py        the memory of a slot
 files.py        snapshots in the shared folder
 generations.py  records which of them are dropped, for nodes that return with one
+leaving.py      which snapshots a launcher writes when it leaves; pure
 memory.py       the memory that is left on the node
 
 In a worker:
 
+store.py        the store itself
 parts.py        the tensors that a rank copies
 image.py        where these tensors are in a slot
-copier.py       copies them beside the next step
+pressure.py     frees the slots when the node runs short of memory
+copier.py       copies them beside the next step, in the pieces of chunks.py
 samples.py      notices that they have changed meanwhile
 writes.py       writes a slot to the folder in the background
 keeper.py       lets all ranks agree on these, once in each step
 finding.py      finds, fetches and checks the snapshot that a round resumes from
+
+It may import all that rdzv.rescue.stores may.
 """
