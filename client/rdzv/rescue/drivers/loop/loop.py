@@ -497,7 +497,7 @@ class ResumableLoop:
 
 def _may_be_result(tensor: torch.Tensor) -> bool:
     """Indexes and large tables are data, which the top of an epoch must split again at another size."""
-    return bool(tensor.is_floating_boundary() and tensors.is_small(tensor))
+    return bool(tensor.is_floating_point() and tensors.is_small(tensor))
 
 
 def _breaks(frame: FrameType) -> bool:
