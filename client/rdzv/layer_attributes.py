@@ -20,8 +20,9 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
+from rdzv.compat import torch_private
 from rdzv.observer import policy
-from rdzv.state import plain, tensors, torch_private, values
+from rdzv.state import plain, tensors, values
 
 Owner = TypeVar("Owner", bound=Hashable)
 

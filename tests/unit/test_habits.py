@@ -12,9 +12,9 @@ from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import rdzv
+from rdzv.compat import torch_private
 from rdzv.inprocess import tracker
 from rdzv.inprocess.state import State, attach
-from rdzv.state import torch_private
 from tests.unit.trainings import LARGE, count, form, learner, step, train, warnings_of, with_torchdata
 
 pytestmark = pytest.mark.xdist_group("optimizers")

@@ -12,9 +12,9 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
+from rdzv.compat import torch_private
 from rdzv.inprocess import group
 from rdzv.inprocess.rounds import Loop, World
-from rdzv.state import torch_private
 from tests.e2e.inprocess_jobs import needs_reconfigure
 from tests.e2e.torch_version import TORCH
 from tests.unit.thread_ranks import Link

@@ -5,8 +5,8 @@ import time
 
 import torch
 
+from rdzv.compat import torch_private
 from rdzv.inprocess import group
-from rdzv.state import torch_private
 
 
 def test_an_abort_that_another_thread_is_starting_is_waited_for(monkeypatch):

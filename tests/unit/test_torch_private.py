@@ -143,7 +143,7 @@ def test_the_installed_torch_has_every_private_name(made):
 
 @pytest.mark.parametrize("module", ["torch_private", "loader_private"])
 def test_the_list_has_every_private_name_of_a_module(module):
-    tree = ast.parse((Path(rdzv.__file__).parent / f"state/{module}.py").read_text())
+    tree = ast.parse((Path(rdzv.__file__).parent / f"compat/{module}.py").read_text())
     used = {
         node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self"
     }

@@ -21,9 +21,9 @@ from typing import Any
 
 import torch
 
+from rdzv.compat import torch_private
 from rdzv.inprocess.errors import RoundBroken
 from rdzv.inprocess.meeting import Place, StepPhase, Verdict, meet
-from rdzv.state import torch_private
 from rdzv.state.tensors import bytes_of
 
 BEAT_S = 0.25  # a rank that has sent no row for this long sends where it is

@@ -19,9 +19,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from rdzv.compat import torch_private
 from rdzv.inprocess import gloo_sockets, kept_group
 from rdzv.inprocess.errors import RoundBroken
-from rdzv.state import nccl, torch_private
+from rdzv.state import nccl
 
 log = logging.getLogger("rdzv")
 

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from rdzv.state import torch_private
+from rdzv.compat import torch_private
 
 OPTION = "enable_reconfigure"  # of init_process_group
 _SYNCS = (

@@ -7,9 +7,10 @@ from typing import Any
 
 import torch
 
+from rdzv.compat import torch_private
 from rdzv.inprocess import advice, contents, own
 from rdzv.inprocess.copies import Copy
-from rdzv.state import generators, modules, torch_private
+from rdzv.state import generators, modules
 from rdzv.state.changes import AUDITED, is_audit
 from rdzv.state.generators import States
 from rdzv.state.tensors import bytes_of, is_plain, sample

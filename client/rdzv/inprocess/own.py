@@ -11,9 +11,10 @@ from typing import Any
 import torch
 from torch.utils.data import DistributedSampler
 
+from rdzv.compat import torch_private
 from rdzv.inprocess import advice, contents, loaders, transfer
 from rdzv.inprocess.copies import Copy
-from rdzv.state import generators, torch_private
+from rdzv.state import generators
 from rdzv.state.declared import PerRank as PerRank  # pickles of releases up to 0.5 name it here
 from rdzv.state.declared import Resize
 from rdzv.state.generators import States

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 
+from rdzv.compat.torch_private import forget_meshes
 from rdzv.inprocess import shards, transfer
 from rdzv.inprocess.errors import StateLostError
 from rdzv.inprocess.group import default_device
 from rdzv.state.nccl import confirm_collectives
 from rdzv.state.shards import has_private_shards
-from rdzv.state.torch_private import forget_meshes
 
 if TYPE_CHECKING:
     from rdzv.inprocess.shards import Parts

@@ -11,8 +11,9 @@ from typing import Any
 
 import torch
 
+from rdzv.compat import torch_private
 from rdzv.inprocess.attributes import SharedAttributes
-from rdzv.state import modules, torch_private
+from rdzv.state import modules
 from rdzv.state.changes import LargeTensors, overwrite
 from rdzv.state.modules import Parts
 from rdzv.state.tensors import is_plain, same_bits

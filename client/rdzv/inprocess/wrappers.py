@@ -15,8 +15,9 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from rdzv.compat import torch_private
 from rdzv.inprocess import advice
-from rdzv.state import modules, torch_private
+from rdzv.state import modules
 from rdzv.state.modules import Name
 
 _made: list[weakref.ref[Any]] = []  # in the order of their making, which is the same on all ranks

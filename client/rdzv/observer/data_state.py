@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import IterableDataset
 
+from rdzv.compat.loader_private import Load
 from rdzv.observer import codec, decoding, memory, reach, setups, statics, tables, uses
 from rdzv.observer.codec import path_of
 from rdzv.observer.columns import Columns
@@ -41,7 +42,6 @@ from rdzv.observer.sections import entries_and_table
 from rdzv.observer.watch import LeftOut, Watch
 from rdzv.state import changes, tensors, values
 from rdzv.state.errors import Refused, reason
-from rdzv.state.loader_private import Load
 
 _LARGE = LeftOut("a change of large data")
 _PART = GraphPart.OBJECTS

@@ -20,9 +20,10 @@ import torch
 from torch import Tensor
 from torch.nn import Parameter
 
+from rdzv.compat import torch_private
 from rdzv.observer import codec, policy, reach, tables
 from rdzv.observer.codec import BASES, PROCESS_LOCAL, VALUES, Uncarried, find, may_be_bound, name_of
-from rdzv.state import torch_private, values
+from rdzv.state import values
 from rdzv.state.tensors import CONSTANT
 
 

@@ -11,9 +11,10 @@ from typing import Any
 
 from torch import Tensor
 
+from rdzv.compat import torch_private
 from rdzv.observer import codec, memory, policy, reach, tables
 from rdzv.observer.policy import CALL_WORK, PICKLED_BYTES, RAW_BYTES, SLICE_WORK
-from rdzv.state import tensors, torch_private
+from rdzv.state import tensors
 
 
 class Digest:

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
 
+from rdzv.compat import torch_private
 from rdzv.observer import codec, contents, reach, statics, uses
 from rdzv.observer.codec import Encoder, Uncarried, path_of
 from rdzv.observer.columns import Columns, columns_of
@@ -32,7 +33,7 @@ from rdzv.observer.policy import DEPTH, FAMILY, LAYER_DEPTH, LONG, PARTS_MAX, RE
 from rdzv.observer.sections import Section, entries_and_table
 from rdzv.observer.setups import loads_first
 from rdzv.observer.tensor_watch import Idle, TensorWatch
-from rdzv.state import fsdp, generators, shards, tensors, torch_private, values
+from rdzv.state import fsdp, generators, shards, tensors, values
 from rdzv.state.errors import reason
 from rdzv.state.tensors import CONSTANT
 

@@ -15,10 +15,11 @@ from typing import Any
 
 from torch import Tensor
 
+from rdzv.compat import torch_private
 from rdzv.observer import reach
 from rdzv.observer.policy import CALL_WORK, CHUNK, CONSTANTS_CHUNK, SEALED, SWEPT
 from rdzv.observer.sweep import Comparison, Sweep
-from rdzv.state import torch_private, values
+from rdzv.state import values
 from rdzv.state.tensors import CONSTANT
 
 Seal = Callable[[list[Any]], "Chunk | None"]  # None: these items must be encoded in each step

@@ -12,7 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from rdzv.state import changes, tensors, torch_private
+from rdzv.compat import torch_private
+from rdzv.state import changes, tensors
 
 _COLUMNS = 509  # a prime, so that a checksum shows elements that have only moved
 _HOST_BYTES, _GPU_BYTES = 2 << 20, 1 << 30  # of a slice

@@ -13,10 +13,10 @@ from typing import Any
 
 from torch import Tensor
 
+from rdzv.compat import torch_private
 from rdzv.observer import memory, tables
 from rdzv.observer.digests import Digest
 from rdzv.observer.policy import GLANCED_BYTES, ROW_WORK, SAMPLED
-from rdzv.state import torch_private
 
 
 class RowProbe:

@@ -15,10 +15,11 @@ from functools import partial
 
 from torch import Tensor
 
+from rdzv.compat import torch_private
 from rdzv.observer import allowance, memory
 from rdzv.observer.policy import ALARMS, SAMPLED, SWEPT_BYTES, TENSOR_BYTES
 from rdzv.observer.sweep import Comparison, Readings, Sweep
-from rdzv.state import shards, tensors, torch_private
+from rdzv.state import shards, tensors
 from rdzv.state.changes import ElementProbe, ProbedElements
 
 

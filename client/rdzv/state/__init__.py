@@ -26,8 +26,6 @@ exchange.py       gives each rank the small state of all ranks
 link.py           the socket between a worker and its launcher
 
 errors.py         Refused
-loader_private.py the private names of torch's DataLoader
-torch_private.py  all other private names of torch that a worker uses
 
 errors.py, guard.py and link.py need no torch.
 """

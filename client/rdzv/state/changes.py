@@ -22,7 +22,7 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor
 
-from rdzv.state import torch_private
+from rdzv.compat import torch_private
 from rdzv.state.tensors import (
     PLAIN,
     SAMPLE,

@@ -12,7 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from rdzv.state import shards, tensors, torch_private
+from rdzv.compat import torch_private
+from rdzv.state import shards, tensors
 from rdzv.state.shards import locals_of
 
 JOINED, JOINED_BYTES = 64, 16 << 10

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 
 import torch
 
-from rdzv.state import torch_private
+from rdzv.compat import torch_private
 
 # By library. Checkpoints have these bytes, so their layout must not change.
 States: TypeAlias = dict[str, bytes]

@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
-from rdzv.state import tensors, torch_private, values
+from rdzv.compat import torch_private
+from rdzv.state import tensors, values
 
 Name: TypeAlias = tuple[str, str]  # of a value, and of a parameter or a module in it
 Settings: TypeAlias = list[dict[str, Any]]  # of each group of an optimizer

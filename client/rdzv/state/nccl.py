@@ -17,8 +17,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from rdzv.compat import torch_private
 from rdzv.publishing import wait_for_gpu
-from rdzv.state import torch_private
 from rdzv.state.errors import Refused
 
 log = logging.getLogger("rdzv")

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 from torch import Tensor
 from torch.nn import Parameter
 
-from rdzv.state import torch_private
+from rdzv.compat import torch_private
 
 Region: TypeAlias = tuple[tuple[int, int], ...]  # begin and end in each dimension of the whole tensor
 

@@ -17,8 +17,8 @@ from typing import Any, TypeAlias, TypeVar
 import torch
 from torch import Tensor
 
+from rdzv.compat import torch_private
 from rdzv.publishing import wait_for_gpu
-from rdzv.state import torch_private
 from rdzv.state.errors import Refused
 
 T = TypeVar("T")

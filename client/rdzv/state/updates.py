@@ -7,7 +7,8 @@ from typing import Any, TypeAlias
 
 import torch
 
-from rdzv.state import modules, torch_private
+from rdzv.compat import torch_private
+from rdzv.state import modules
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
 

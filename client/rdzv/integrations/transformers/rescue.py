@@ -19,6 +19,7 @@ import transformers
 from transformers import TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
+from rdzv.compat import loader_private
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.transformers import RendezvousCallback, callback_of, train_with_callback
 from rdzv.integrations.transformers.batch import recording_in
@@ -34,7 +35,7 @@ from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.drivers.trainer.run import TrainerRun, start_workers
 from rdzv.rescue.files.folder import HIDDEN
 from rdzv.rescue.run import outermost
-from rdzv.state import generators, loader_private
+from rdzv.state import generators
 from rdzv.state.errors import Refused
 from rdzv.state.values import snapshot
 from rdzv.stopping import has_stopped

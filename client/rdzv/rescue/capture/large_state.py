@@ -14,10 +14,11 @@ from operator import is_
 import torch
 from torch import Tensor
 
+from rdzv.compat import torch_private
 from rdzv.observer import GraphPart, Watch
 from rdzv.rescue.adapter import Masters
 from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
-from rdzv.state import shards, tensors, torch_private
+from rdzv.state import shards, tensors
 from rdzv.state.changes import ElementProbe, Probe, checksums
 from rdzv.state.shards import locals_of
 

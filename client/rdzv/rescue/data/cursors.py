@@ -15,9 +15,9 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from rdzv.compat import loader_private
 from rdzv.observer import release_locals
 from rdzv.rescue.data import samplers
-from rdzv.state import loader_private
 
 CLOCK = 10**9  # a greater number may be the time
 DEPTH = 4  # of iterators in iterators

@@ -22,11 +22,11 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from rdzv.compat.loader_private import Load, around_ends, around_loads
 from rdzv.observer import DataState, Uncarried, allowance, attached, detached, policy, unpacked
 from rdzv.rescue.budget import meter
 from rdzv.state import generators, tensors, values
 from rdzv.state.generators import States
-from rdzv.state.loader_private import Load, around_ends, around_loads
 
 # Among the states of generators: the indexes of the set-up, a result of `DataState.read`, and what that lacks.
 SETUP, CHANGES, LEFT_OUT = "setup", "changes", "left out"

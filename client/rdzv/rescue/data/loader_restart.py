@@ -13,8 +13,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, cast
 
+from rdzv.compat import loader_private
 from rdzv.rescue.data import cursors, samplers
-from rdzv.state import generators, loader_private
+from rdzv.state import generators
 
 _began = weakref.WeakKeyDictionary[Any, Mapping[str, Any]]()  # by the iterator of a loader
 

@@ -17,6 +17,7 @@ from typing import NamedTuple, TypedDict
 
 from torch.utils.data import IterableDataset
 
+from rdzv.compat.loader_private import LoaderProcesses, follow_processes, stop_following
 from rdzv.observer import LeftOut, unpacked
 from rdzv.rescue import launcher_link
 from rdzv.rescue.data.forks import Forks
@@ -24,7 +25,6 @@ from rdzv.rescue.data.loader_process import CHANGES, LEFT_OUT, SETUP, ProcessSta
 from rdzv.rescue.data.samplers import length_of
 from rdzv.state import exchange, values
 from rdzv.state.generators import States
-from rdzv.state.loader_private import LoaderProcesses, follow_processes, stop_following
 
 PROCESSES_MAX = 512  # of a job: all ranks get the state of each one in each step, which has 10 kB of generators
 AHEAD = 2  # batches that a wrapper may have taken from its loader for a later step

@@ -23,12 +23,13 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from rdzv import reporting
+from rdzv.compat import loader_private
 from rdzv.observer import DataState, Members, Positioned
 from rdzv.rescue.budget import meter
 from rdzv.rescue.data import cursors, loader_restart, samplers
 from rdzv.rescue.data.batch_marks import LEAVES, sample_of
 from rdzv.rescue.data.draws import Draws
-from rdzv.state import generators, loader_private, tensors, values
+from rdzv.state import generators, tensors, values
 from rdzv.state.changes import is_audit
 from rdzv.state.link import is_secondary
 

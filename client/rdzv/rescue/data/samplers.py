@@ -11,7 +11,8 @@ from typing import Any
 
 import torch
 
-from rdzv.state import generators, loader_private
+from rdzv.compat import loader_private
+from rdzv.state import generators
 
 DEPTH = 4  # of samplers in samplers
 LOADERS_MAX = 16  # an endless iterable begins its loader again and again

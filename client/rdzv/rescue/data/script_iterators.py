@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from rdzv import reporting
+from rdzv.compat import loader_private
 from rdzv.observer import Positioned, Uncarried
 from rdzv.rescue.data import batch_marks, samplers
 from rdzv.rescue.data.cursors import cursor_of, origin_of
@@ -22,7 +23,7 @@ from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.data.resumable_iterable import END, Pass
 from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.identity import fingerprints
-from rdzv.state import generators, loader_private
+from rdzv.state import generators
 
 MISSED = "after the script's checkpoint, it does not get to its last item again"
 ITERABLE = "batches()"  # among the names of iterators

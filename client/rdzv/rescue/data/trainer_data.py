@@ -14,9 +14,10 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from rdzv.compat import loader_private
 from rdzv.observer import DataState, LeftOut, unpacked
 from rdzv.rescue.budget import meter
-from rdzv.state import loader_private, values
+from rdzv.state import values
 
 SAMPLERS = ("sampler", "batch_sampler")
 PARTS = ("dataset", "collate_fn", *SAMPLERS)  # of a loader

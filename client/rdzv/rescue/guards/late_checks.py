@@ -18,8 +18,9 @@ from typing import Any
 import torch
 from torch.nn import Module
 
+from rdzv.compat import torch_private
 from rdzv.rescue.torch_hooks import TorchHooks
-from rdzv.state import finite, torch_private
+from rdzv.state import finite
 
 _USING = ((Module, "state_dict"), (Module, "eval"), (torch, "save"))
 _DESTROYING = frozenset(("os.remove", "os.rename", "os.truncate", "shutil.rmtree"))  # audit events

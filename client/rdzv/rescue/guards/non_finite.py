@@ -23,6 +23,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from rdzv.compat import torch_private
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import launcher_link
@@ -34,7 +35,7 @@ from rdzv.rescue.guards.speed_probe import SpeedProbe
 from rdzv.rescue.stores.slots.store import EachStep
 from rdzv.rescue.stores.store import StepStore
 from rdzv.rescue.torch_hooks import TorchHooks
-from rdzv.state import finite, modules, torch_private, updates
+from rdzv.state import finite, modules, updates
 from rendezvousd.common.model import LIBRARIES
 from rendezvousd.common.vitals import SCALER
 

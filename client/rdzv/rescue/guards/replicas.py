@@ -16,13 +16,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
+from rdzv.compat import torch_private
 from rdzv.observer import spelled
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import launcher_link
 from rdzv.rescue.identity.fingerprints import digest
 from rdzv.rescue.tensor_keys import OTHER, WEIGHT, Key
-from rdzv.state import exchange, torch_private
+from rdzv.state import exchange
 from rdzv.state.exchange import Exchange
 from rendezvousd.common.text import listed
 from rendezvousd.common.vitals import REPLICA

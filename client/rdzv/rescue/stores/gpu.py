@@ -14,7 +14,8 @@ from contextlib import contextmanager, suppress
 
 import torch
 
-from rdzv.state import nccl, torch_private
+from rdzv.compat import torch_private
+from rdzv.state import nccl
 from rdzv.state.errors import Refused
 
 GPU_S = 3.0  # for the kernels of the last update

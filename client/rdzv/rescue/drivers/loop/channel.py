@@ -19,7 +19,8 @@ from typing import Any, TypeVar
 import torch
 import torch.distributed as dist
 
-from rdzv.state import exchange, nccl, torch_private
+from rdzv.compat import torch_private
+from rdzv.state import exchange, nccl
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange, Gather
 

@@ -24,6 +24,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from rdzv import reporting
+from rdzv.compat import loader_private
 from rdzv.observer import Arguments, EpochTop, GraphPart, LeftOut, Variables, beginning, detached
 from rdzv.rescue import launcher_link, rehearsal
 from rdzv.rescue.adapter import Description, Objects
@@ -42,7 +43,7 @@ from rdzv.rescue.drivers.loop.v05_resumer import V05LoopResumer
 from rdzv.rescue.files import room, torn_saves
 from rdzv.rescue.run import outermost
 from rdzv.rescue.torch_hooks import TorchHooks
-from rdzv.state import exchange, loader_private, tensors, values
+from rdzv.state import exchange, tensors, values
 from rdzv.state.changes import is_audit
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange

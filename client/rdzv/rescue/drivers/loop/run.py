@@ -26,6 +26,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from rdzv import worker
+from rdzv.compat import torch_private
 from rdzv.observer import GraphPart
 from rdzv.rescue import launcher_link, resuming, run
 from rdzv.rescue.adapter import Adapter
@@ -39,7 +40,7 @@ from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.store import EachStep
 from rdzv.rescue.stores.store import FinishedStep
 from rdzv.rescue.tensor_keys import Key
-from rdzv.state import exchange, nccl, torch_private, values
+from rdzv.state import exchange, nccl, values
 from rdzv.state.changes import ElementProbe, Probe
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import RankStates

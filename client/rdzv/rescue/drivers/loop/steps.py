@@ -12,6 +12,7 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from rdzv import reporting
+from rdzv.compat import torch_private
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.rescue.budget import meter
 from rdzv.rescue.check.steps import infers_shapes
@@ -19,7 +20,7 @@ from rdzv.rescue.drivers.evaluations import Evaluations
 from rdzv.rescue.drivers.loop.declared import LAZY, DeclaredTraining
 from rdzv.rescue.drivers.loop.run import LoopRun
 from rdzv.rescue.torch_hooks import TorchHooks
-from rdzv.state import modules, torch_private
+from rdzv.state import modules
 
 T = TypeVar("T")
 

@@ -17,6 +17,7 @@ from torch.nn import Module
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv import reporting, stopping
+from rdzv.compat import torch_private
 from rdzv.page import sigterm
 from rdzv.page.layout import RESCUE
 from rdzv.rescue import launcher_link, rehearsal, run
@@ -27,7 +28,7 @@ from rdzv.rescue.guards import last_weights
 from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard
 from rdzv.rescue.guards.replicas import COMPARED_STEPS, ReplicaVote
 from rdzv.rescue.stores.store import StepStore
-from rdzv.state import exchange, torch_private
+from rdzv.state import exchange
 from rdzv.state.changes import is_audit
 from rdzv.state.errors import Refused
 

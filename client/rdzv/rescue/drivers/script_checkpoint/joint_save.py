@@ -13,7 +13,8 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from rdzv.state import exchange, torch_private
+from rdzv.compat import torch_private
+from rdzv.state import exchange
 from rdzv.state.errors import reason
 
 RETURN_S = 10.0  # after a failure, for the other ranks

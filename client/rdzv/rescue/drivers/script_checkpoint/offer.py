@@ -22,11 +22,12 @@ from typing import Any
 import torch
 
 from rdzv.checkpoints import placeholder
+from rdzv.compat import torch_private
 from rdzv.rescue import launcher_link, resuming
 from rdzv.rescue.files import places
 from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.stores.slots.finding import AWAIT_S, Resumed, Search
-from rdzv.state import exchange, torch_private
+from rdzv.state import exchange
 from rdzv.state.exchange import Exchange
 from rendezvousd.common.text import listed
 

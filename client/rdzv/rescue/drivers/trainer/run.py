@@ -28,6 +28,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from rdzv import reporting
+from rdzv.compat import loader_private
 from rdzv.observer import DataState, GraphPart, Members
 from rdzv.page.layout import RESCUE
 from rdzv.publishing import flush
@@ -45,7 +46,7 @@ from rdzv.rescue.restore import Restore, packed_row
 from rdzv.rescue.run import Run
 from rdzv.rescue.stores.store import FinishedStep
 from rdzv.rescue.tensor_keys import Key
-from rdzv.state import exchange, loader_private, tensors, values
+from rdzv.state import exchange, tensors, values
 from rdzv.state.changes import is_audit
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import RankStates

@@ -20,6 +20,7 @@ from operator import is_not
 import torch
 from torch import Tensor
 
+from rdzv.compat import torch_private
 from rdzv.rescue.stores.gpu import HIGH_PRIORITY, allow_captures
 from rdzv.rescue.stores.slots import chunks, image
 from rdzv.rescue.stores.slots.label import Label
@@ -27,7 +28,6 @@ from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.samples import Views, by_kind
 from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.rescue.tensor_keys import Key, sampled
-from rdzv.state import torch_private
 from rdzv.state.changes import ProbedElements
 from rdzv.state.shards import locals_of
 

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Sequence
 
 from torch import Tensor
 
-from rdzv.state import tensors, torch_private
+from rdzv.compat import torch_private
+from rdzv.state import tensors
 from rdzv.state.changes import ElementProbe, ProbedElements
 
 
