@@ -22,6 +22,7 @@ from rdzv.rescue.drivers.script_checkpoint import driver
 from rdzv.rescue.drivers.trainer.run import TrainerRun
 from rdzv.rescue.files import reading
 from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.saved_step import VERSION
 from rdzv.rescue.stores.survivor import store
 from rdzv.state import exchange
 from rdzv.state.errors import Refused
@@ -555,7 +556,7 @@ def begin_run(worker, **more):
 def resume(worker, content):
     """Begin a trainer's training twice. The first time leaves this rescue."""
     first = begin_run(worker)
-    header = {reading.FORMAT: reading.VERSION, "job": first.record.fields["owner"], "step": 5, "is_final": False}
+    header = {"rdzv.rescue": VERSION, "job": first.record.fields["owner"], "step": 5, "is_final": False}
     path = first.folder.file(".pt")
     torch.save(header | {"ranks": [{}], "weights": torch.ones(9000)} | (content if type(content) is dict else {}), path)
     if callable(content):
@@ -568,7 +569,7 @@ def resume(worker, content):
     ("content", "why"),
     [
         ({"more": Path("code")}, "pathlib"),
-        ({reading.FORMAT: 99}, "version 99 of the format"),
+        ({"rdzv.rescue": 99}, "version 99 of the format"),
         (lambda it: it.write_bytes(b"PK"), "cannot read"),
         (damage, "it is damaged"),
     ],

@@ -8,7 +8,6 @@ formats/          readers of what earlier releases have stored
 run.py            one training: what it resumes from, and which store keeps its steps
 restore.py        puts a saved step into the objects of a new round
 resuming.py       finds what a training can resume from, and lets all ranks agree on it
-saved_step.py     the record of a saved step. No other module knows its keys
 sharing.py        finds which tensors are the same on which ranks
 first_update.py   notes the first update of each optimizer
 rehearsal/        records steps for `rdzvrun --rehearse`
@@ -20,6 +19,7 @@ data/             lets the data go on where it was
 identity/         which earlier training this one continues
 files/            the hidden folder, and reading and writing there
 budget/           the CPU time that all this may take
+saved_step.py     the record of a saved step. No other module knows its keys
 adapter.py        what a framework or a loop reports about its training
 tensor_keys.py    the names of large tensors
 job.py            what the launcher knows of the job

@@ -1,14 +1,4 @@
-"""The format of a saved step, and how it is put into the objects of a new round. No other module knows its keys.
-
-step, job, is_final, place   see rdzv.rescue.resuming
-writer   the uid of its job, and "round" that of its round
-ranks    for each rank: "state" and "buffers", which are packed data; its adapter's "framework"; what is "left out";
-         what its loader processes have "drawn"; the "data" of a trainer, and how it has made its "loaders"
-updated  packed captures of the optimizers, if "state" does not have them
-more     what the adapter knows for all ranks
-settled  how often hooks had run since the update
-tensors  in a file, the large ones. A snapshot has them in its shards, and "copiers" says in which
-"""
+"""Put a saved step into the objects of a new round."""
 
 from __future__ import annotations
 
@@ -26,6 +16,7 @@ from rdzv.observer import GraphPart, LeftOut, Positioned, Restoring, attached, s
 from rdzv.rescue import job, sharing
 from rdzv.rescue.capture.training_state import TrainingState
 from rdzv.rescue.files import reading
+from rdzv.rescue.saved_step import RankRow, SavedStep, Stored, rows_in
 from rdzv.rescue.stores.slots import image
 from rdzv.rescue.stores.slots.finding import Resumed
 from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
@@ -35,102 +26,55 @@ from rdzv.state.errors import Refused
 from rendezvousd.common.text import listed
 
 
-def packed_row(small: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a result of `TrainingState.small` as a part of its rank's row. It waits for the GPU."""
-    return {"state": values.encode({**small, "buffers": []}), "buffers": values.encode(small["buffers"])}
+@dataclass(frozen=True, kw_only=True)
+class ResumedStep(SavedStep):
+    """The saved step that a round resumes from, as one rank sees it."""
 
-
-def small_in(row: Mapping[str, Any]) -> dict[str, Any]:
-    return {**unpacked(row["state"]), "buffers": unpacked(row["buffers"])}
-
-
-@dataclass(frozen=True)
-class SavedStep:
-    """The rescue or snapshot that a round resumes from."""
-
-    fields: dict[str, Any]
-    snapshot: Resumed | None
+    snapshot: Resumed | None  # None: it is in a file
     path: Path
 
-    @property
-    def step(self) -> int:
-        return int(self.fields["step"])
+    @staticmethod
+    def in_file(path: Path) -> ResumedStep:
+        return ResumedStep(**vars(SavedStep.of(reading.load(path))), snapshot=None, path=path)
+
+    @staticmethod
+    def in_snapshot(snapshot: Resumed) -> ResumedStep:
+        return ResumedStep(**vars(SavedStep.of(snapshot.saved)), snapshot=snapshot, path=snapshot.files.path)
 
     @property
-    def size(self) -> int:
-        """The number of ranks that have saved it."""
-        return len(self.fields["ranks"])
+    def stored_row(self) -> Stored:
+        """A rank that the job did not have gets the row of another one."""
+        return dict(self.ranks[exchange.rank() % self.size])
 
     @property
-    def is_final(self) -> bool:
-        """Whether the training has ended with this step."""
-        return bool(self.fields["is_final"])
-
-    @property
-    def is_released(self) -> bool:
-        """Whether it has a format of rdzv.rescue.formats.v05_restore."""
-        return "modules" in self.fields
-
-    @property
-    def row(self) -> dict[str, Any]:
-        """All that it has of this rank. A rank that the job did not have gets that of another one."""
-        return dict(self.fields["ranks"][exchange.rank() % self.size])
+    def row(self) -> RankRow:
+        return RankRow.of(self.stored_row)
 
     @property
     def position(self) -> Any:
         """The result of `Adapter.position` on this rank."""
-        return self.row["framework"]
-
-    @property
-    def drawn(self) -> bytes | None:
-        """The result of `ProcessStates.position` on this rank. At another size, the batches are other ones."""
-        return self.row.get("drawn") if self.size == exchange.size() else None
-
-    @property
-    def data(self) -> bytes | None:
-        """The result of `TrainerData.at_update` on this rank."""
-        return self.row.get("data")
-
-    @property
-    def loaders(self) -> bytes | None:
-        """The result of `Reloading.read` on this rank."""
-        return self.row.get("loaders")
-
-    @property
-    def writer(self) -> str | None:
-        """The uid of the job that has saved it."""
-        return self.fields.get("writer")
-
-    @property
-    def round(self) -> str:
-        """The uid of the round that has saved it."""
-        return str(self.fields.get("round", ""))
+        return self.row.position
 
     @property
     def is_of_this_job(self) -> bool:
         """Whether the script must make the same objects again. A later job, or another size, may have other ones."""
         return self.size == exchange.size() and self.writer == job.present().uid
 
-    @property
-    def shared(self) -> Any:
-        """What the adapter has given to `begin_step`."""
-        return self.fields["more"]
-
-    @property
-    def refreshes(self) -> int:
-        return int(self.fields["settled"])
+    def copier_of_each(self) -> dict[Key, tuple[int, int]]:
+        """Return the rank that has copied each shared tensor, and its bytes."""
+        return {} if self.copiers is None else unpacked(self.copiers)
 
     def names(self) -> set[str]:
         """Return the names of its large tensors."""
-        if self.snapshot is None or self.is_released:
-            return {key[0] for key in self.fields["tensors"]}
-        return {key[0] for key in (*self.snapshot.own.table, *unpacked(self.fields["copiers"]))}
+        if self.snapshot is None or self.has_old_format:
+            return {key[0] for key in self.tensors or ()}
+        return {key[0] for key in (*self.snapshot.own.table, *self.copier_of_each())}
 
 
 class Restore:
     """Puts a saved step into the objects of a training. All ranks make the same calls, which raise Refused."""
 
-    def __init__(self, saved: SavedStep, state: TrainingState) -> None:
+    def __init__(self, saved: ResumedStep, state: TrainingState) -> None:
         self._saved, self._state, self._left = saved, state, Restoring()
         self._weights: set[str] = set()  # the saved ones
         self._known, self._placing = set(state.graph.tensors.all), sharing.placing_of(state.large.found())
@@ -144,7 +88,7 @@ class Restore:
         self._fill(self._state.graph.tensors.all, (OTHER,))
 
     def restore_rank_state(self) -> None:
-        self.restore_small(small_in(self._saved.row))
+        self.restore_small(self._saved.row.small())
 
     def restore_small(self, small: Mapping[str, Any]) -> None:
         """Put back a result of `TrainingState.small`. Objects with large tensors wait for `restore_large`."""
@@ -163,8 +107,8 @@ class Restore:
         self._left = Restoring()
 
     def restore_optimizer(self) -> None:
-        if "updated" in self._saved.fields:
-            self._note(self._state.graph.restore_parts(unpacked(self._saved.fields["updated"])))
+        if self._saved.updated is not None:
+            self._note(self._state.graph.restore_parts(unpacked(self._saved.updated)))
         self._fill(self._left.large, (MOMENT,))
 
     def restore_large(self, *, is_last: bool) -> None:
@@ -200,18 +144,18 @@ class Restore:
 
     def _fill(self, targets: Mapping[str, Tensor], kinds: Collection[str]) -> set[str]:
         """Return the names of the saved tensors of these kinds."""
-        state, fields, snapshot = self._state, self._saved.fields, self._saved.snapshot
+        state, in_file, snapshot = self._state, self._saved.tensors or {}, self._saved.snapshot
         fsdp.drop_gathered(state.of_kind(torch.nn.Module).values())
         if resized := self._resized():  # their shapes may depend on the size
             found = [vars(state.objects.declared)[it] for it in resized]
             own = {state.graph.names.get(id(it)) for it in (*found, *tensors.leaves(found))}
             targets = {name: it for name, it in targets.items() if name not in own}
         if snapshot is None:
-            keys = [key for key in fields["tensors"] if key[1] in kinds]
+            keys = [key for key in in_file if key[1] in kinds]
             for key in keys:
-                _overwrite(targets.get(key[0]), reading.fetch(fields["tensors"][key]), key)
+                _overwrite(targets.get(key[0]), reading.fetch(in_file[key]), key)
         else:
-            copiers = {key: it for key, it in unpacked(fields["copiers"]).items() if key[1] in kinds}
+            copiers = {key: it for key, it in self._saved.copier_of_each().items() if key[1] in kinds}
             keys = [key for key in {**snapshot.own.table, **copiers} if key[1] in kinds]
             self._fill_from(snapshot, {key: targets[key[0]] for key in keys if key[0] in targets}, copiers)
         self._weights |= {name for name, kind in keys if kind == WEIGHT}
@@ -221,7 +165,7 @@ class Restore:
         return set(names)
 
     def _fill_from(self, snapshot: Resumed, targets: dict[Key, Tensor], copiers: Mapping[Key, tuple[int, int]]) -> None:
-        if self._saved.fields["placing"] != self._placing:
+        if self._saved.placing != self._placing:
             raise Refused("it has another mesh, or other placements")
         copiers = copiers if self._saved.size == exchange.size() else {}  # otherwise each rank reads all shards
         image.fill({key: it for key, it in targets.items() if key not in copiers}, snapshot.images())
@@ -244,10 +188,10 @@ class Restore:
         saved, declared = self._saved, self._state.objects.declared
         if not (wanted := self._resized()):
             return
-        rows = dict(enumerate(saved.fields["ranks"]))
+        rows = dict(enumerate(saved.ranks))
         for it in () if saved.snapshot is None else saved.snapshot.images():
-            rows |= image.unpacked_small(it.small)["ranks"]
-        found = [small_in(rows[at])["resized"] for at in range(saved.size)]
+            rows |= rows_in(image.unpacked_small(it.small))
+        found = [RankRow.of(rows[at]).small()["resized"] for at in range(saved.size)]
         for name, resize in wanted.items():
             content = resize([attached(it[name]) for it in found], exchange.rank(), exchange.size())
             vars(declared)[name] = values.fill_content(vars(declared)[name], content)

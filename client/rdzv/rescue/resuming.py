@@ -25,6 +25,7 @@ from rdzv.rescue.identity import choice, deletion, recognition
 from rdzv.rescue.identity.choice import Asked, Saved
 from rdzv.rescue.identity.recognition import Identity, Known, Match
 from rdzv.rescue.identity.record import checkpoints_in
+from rdzv.rescue.saved_step import SavedStep
 from rdzv.rescue.stores.slots.files import ASIDE
 from rdzv.rescue.stores.slots.finding import Resumed, Search
 from rdzv.state import exchange
@@ -326,29 +327,26 @@ def _checkpoints(fields: dict[str, Any], *, is_own: bool) -> list[Saved]:
 def _rescue(folder: Folder, owner: str) -> list[Saved]:
     path = folder.file(".pt")
     try:
-        written_ns, saved = path.stat().st_mtime_ns, reading.load(path)
-        is_own, step, is_final = saved["job"] == owner, int(saved["step"]), saved["is_final"]
+        written_ns, saved = path.stat().st_mtime_ns, SavedStep.of(reading.load(path))
     except (FileNotFoundError, NotADirectoryError):
         return []
     except Exception as error:  # noqa: BLE001  a damaged archive raises many kinds
         launcher_link.not_resumed(f"cannot read the rescue {path}, so it is not used: {reason(error)}")
         return []
-    known = {"is_of_this_job": is_own, "is_final": is_final, "place": saved.get("place", "")}
-    return [Saved(path=str(path), step=step, written_ns=written_ns, is_rescue=True, **known)]
+    known: dict[str, Any] = {"is_of_this_job": saved.job == owner, "is_final": saved.is_final, "place": saved.place}
+    return [Saved(path=str(path), step=int(saved.step), written_ns=written_ns, is_rescue=True, **known)]
 
 
 def _snapshot(found: Resumed, owner: str, fields: dict[str, Any]) -> list[Saved]:
-    saved, (loaded, written_ns) = found.saved, fields.get("loaded") or ("", 0)
-    if saved["is_final"] and loaded and written_ns_of(loaded) != written_ns:
+    saved, (loaded, written_ns) = SavedStep.of(found.saved), fields.get("loaded") or ("", 0)
+    if saved.is_final and loaded and written_ns_of(loaded) != written_ns:
         launcher_link.not_resumed(
             f"this training had ended with the weights in {loaded}, which have been replaced since"
         )
         return []
-    is_final = saved["is_final"] or fields.get("last_point", sys.maxsize) <= saved["step"]
-    known = {"is_of_this_job": saved["job"] == owner, "is_final": is_final, "place": saved["place"]}
-    return [
-        Saved(path=str(found.files.path), step=saved["step"], written_ns=found.written_ns(), is_rescue=True, **known)
-    ]
+    is_final = saved.is_final or fields.get("last_point", sys.maxsize) <= saved.step
+    known: dict[str, Any] = {"is_of_this_job": saved.job == owner, "is_final": is_final, "place": saved.place}
+    return [Saved(path=str(found.files.path), step=saved.step, written_ns=found.written_ns(), is_rescue=True, **known)]
 
 
 def _is_whole(folder: Folder) -> bool:

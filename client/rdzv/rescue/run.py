@@ -9,6 +9,7 @@ import os
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +37,8 @@ from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.identity import fingerprints
 from rdzv.rescue.identity.recognition import SHARDED, Identity
 from rdzv.rescue.identity.record import Record
-from rdzv.rescue.restore import SavedStep
+from rdzv.rescue.restore import ResumedStep
+from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
 from rdzv.rescue.stores.gpu import Gpu
 from rdzv.rescue.stores.slots import slots
 from rdzv.rescue.stores.slots.files import Files
@@ -84,7 +86,7 @@ class Run:
         self.folder = Folder(Path(HIDDEN, "none"))  # until `resume`
         self.record = Record(None)
         self.is_shared = False  # all nodes see the folder
-        self.resumed: SavedStep | None = None  # until it is restored
+        self.resumed: ResumedStep | None = None  # until it is restored
         self.place = ""  # see `resuming.Request`
         self.problem = ""  # an obstacle of this rank, which the next exchange reports to all
         self.store: StepStore | None = None
@@ -93,7 +95,7 @@ class Run:
         self._chosen = resuming.Chosen(folder=None)
         self._copied, self._start = ShardTensors(), Start()
         self._compared: tuple[list[Key], bool] = [], False  # the tensors of that comparison, and `_is_apart`
-        self._layout: dict[str, Any] = {}
+        self._layout: tuple[bytes | None, Any] = None, None  # `SavedStep.copiers` and `placing`
         self._is_apart = False
         self._vote = ReplicaVote()
         self._processes, self._job = ProcessStates(), job.present()
@@ -158,16 +160,17 @@ class Run:
         if not self.is_shared:
             unshared.compare_checkpoints(asked, self._ranks)
         if chosen.has_snapshot and chosen.search is not None and (snapshot := chosen.search.newest) is not None:
-            self.resumed = SavedStep(snapshot.saved, snapshot, snapshot.files.path)
+            self.resumed = ResumedStep.in_snapshot(snapshot)
         elif chosen.has_rescue:
-            self.resumed = SavedStep(reading.load(path := self.folder.file(".pt")), None, path)
+            self.resumed = ResumedStep.in_file(self.folder.file(".pt"))
         # The launcher must not set aside the rescue that `--rescue-from` names.
         is_ours = self.resumed is not None or chosen.checkpoint != asked
         is_named = self._job.adopted and (self.resumed is None or self.resumed.writer != self._job.uid)
         self._may_be_set_aside = is_ours and not is_named
         if self._may_be_set_aside:
             launcher_link.send("resumes", int(self.resumed is not None), str(self.folder.stem))
-        self._processes.begin(None if self.resumed is None else self.resumed.drawn)
+        has_its_size = self.resumed is not None and self.resumed.size == exchange.size()  # or the batches are others
+        self._processes.begin(self.resumed.row.drawn if self.resumed and has_its_size else None)
         return chosen.checkpoint
 
     def begin(self) -> None:
@@ -309,10 +312,10 @@ class Run:
             own = [it for it in records.read(training) if origin in it.rounds and it.size == saved.size == self._size]
             own = [it for it in own if 0 < it.step - saved.step <= 2 and it.values]
             moved = [vars(it) for it in own if it.rank != exchange.rank()]
-            rows = self._ranks.values((moved, saved.row.get(left_out.KEY, {})))
+            rows = self._ranks.values((moved, saved.row.left_out or {}))
             own += (records.StepRecord(**it) for row in rows for it in row[0])
             earlier = [it for it in own if it.rank == exchange.rank()]
-            self.left_out.resume(saved.row, {name: it for row in rows for name, it in row[1].items()})
+            self.left_out.resume(saved.row.left_out or {}, {name: it for row in rows for name, it in row[1].items()})
             if self._chosen.stale_value:
                 self.left_out.note({self._chosen.stale_value: LeftOut("its first change was found too late")})
             if not earlier and not saved.is_final:
@@ -415,14 +418,13 @@ class Run:
         if old is not None:
             old.close()
 
-    def _row(self, row: dict[str, Any], with_buffers: bool) -> dict[str, Any]:
+    def _row(self, row: RankRow, with_buffers: bool) -> Stored:
         """Return what the other ranks get of this rank's row."""
-        packed = [name for name, it in row.items() if type(it) is bytes]
-        sizes = {name: len(row[name]) for name in packed}
-        has_no_room = self._size * (sum(sizes.values()) - sizes.get("buffers", 0)) > exchange.TABLE_BYTES_MAX // 2
-        self._is_apart |= self._size > 1 and (has_no_room or sum(sizes.values()) > SENT_BYTES)
-        unsent = packed if self._is_apart or self._size == 1 else [] if with_buffers else ["buffers"]
-        return {name: it for name, it in row.items() if name not in unsent} | self.left_out.row()
+        size = row.packed_bytes()
+        has_no_room = self._size * (size - len(row.buffers or b"")) > exchange.TABLE_BYTES_MAX // 2
+        self._is_apart |= self._size > 1 and (has_no_room or size > SENT_BYTES)
+        row = replace(row, left_out=self.left_out.stored())
+        return row.sent(with_packed=self._size > 1 and not self._is_apart, with_buffers=with_buffers)
 
     def _needs_comparison(self, large: Mapping[Key, Tensor]) -> bool:
         keys, was_apart = self._compared
@@ -443,7 +445,7 @@ class Run:
         copied.is_on_each_node = found.is_uniform
         copied.may_grow = all(kind != MOMENT for _, kind in large)
         copiers = {key: (at, large[key].nbytes) for key, at in found.copiers.items()}
-        self._layout = {"copiers": values.encode(copiers), "placing": sharing.placing_of(large)}
+        self._layout = values.encode(copiers), sharing.placing_of(large)
         if found.is_uniform or not self.is_shared or (self.is_copied and before is not None and not before.is_uniform):
             return
         names = listed([spelled(name) for name, _ in found.own] or ["their small state"], 2)
@@ -459,17 +461,17 @@ class Run:
                 "last write to the folder"
             )
 
-    def _contents(self, fields: dict[str, Any], row_of: Callable[[int], Any], large: dict[Key, Tensor]) -> Contents:
-        """Return a saved step; see rdzv.rescue.restore."""
-        saved = {reading.FORMAT: reading.VERSION, "job": self._chosen.owner, "place": self.place, **fields}
-        saved |= {"writer": self._job.uid, "round": os.environ[worker.ROUND_UID]}
+    def _contents(self, step: SavedStep, row_of: Callable[[int], Stored], large: dict[Key, Tensor]) -> Contents:
+        """Return a step with all that this run knows of it."""
+        step = replace(step, job=self._chosen.owner, place=self.place)
+        step = replace(step, writer=self._job.uid, round=os.environ[worker.ROUND_UID])
         if self.is_copied:
-            ranks = {at: row_of(at) for at in self._copied.replicas}
-            return Contents({"": saved | self._layout | {"ranks": ranks}}, ())
-        saved["ranks"] = list(map(row_of, range(self._size)))
-        saved["tensors"] = {key: it.detach() for key, it in large.items()}
+            (copiers, placing), ranks = self._layout, {at: row_of(at) for at in self._copied.replicas}
+            return Contents({"": replace(step, ranks=ranks, copiers=copiers, placing=placing).stored()}, ())
+        in_file = {key: it.detach() for key, it in large.items()}
+        saved = replace(step, ranks=list(map(row_of, range(self._size))), tensors=in_file).stored()
         # No failure has asked for the last rescue, so it must leave room for the script's results.
-        spare = self._checkpoint_bytes() + room.SPARE_BYTES if fields["is_final"] else 0
+        spare = self._checkpoint_bytes() + room.SPARE_BYTES if step.is_final else 0
         finite = [it for key, it in large.items() if key[1] != OTHER]
         return Contents({"": saved}, finite=finite, check=reading.check_file, spare=spare)
 

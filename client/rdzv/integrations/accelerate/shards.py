@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,8 @@ from rdzv.rescue.capture.training_state import TrainingState
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
 from rdzv.rescue.drivers.script_checkpoint.offer import Offer, packed, unpacked
 from rdzv.rescue.formats.v05_restore import V05Restore
-from rdzv.rescue.restore import Restore, SavedStep, packed_row
+from rdzv.rescue.restore import Restore, ResumedStep
+from rdzv.rescue.saved_step import RankRow, SavedStep
 from rdzv.rescue.stores.slots.finding import Resumed
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.state import tensors, values
@@ -64,14 +66,14 @@ class OfShardedAccelerator:
         found, copied = sharing.compare(self._copied.found, ranks, per_rank=(), is_apart=False), self._copied
         copied.replicas, copied.shard_count = found.replicas, found.shard_count
         copied.is_portable = found.is_portable and self._state.objects.is_portable
-        self._layout = {"copiers": values.encode({}), "placing": sharing.placing_of(copied.found)}
+        self._placing = sharing.placing_of(copied.found)
 
     def load(self, snapshot: Resumed) -> None:
         """Raises RuntimeError."""
-        saved, modes = SavedStep(snapshot.saved, snapshot, snapshot.files.path), ModuleTensors(self._models[0]).modes()
+        saved, modes = ResumedStep.in_snapshot(snapshot), ModuleTensors(self._models[0]).modes()
         try:
             state = self._follow()
-            restore = V05Restore(saved, state.objects) if saved.is_released else Restore(saved, state)
+            restore = V05Restore(saved, state.objects) if saved.has_old_format else Restore(saved, state)
             restore.restore_rank_state()
             restore.restore_optimizer()
             restore.restore_large(is_last=True)
@@ -88,19 +90,21 @@ class OfShardedAccelerator:
 
     def read(self, state: Any, target: Path) -> None:
         self._updated = values.encode(self._state.parts(UPDATED, is_audit=False))
-        self._row = packed_row(self._state.small([GraphPart.OBJECTS], is_audit=False))
+        self._row = RankRow().with_small(self._state.small([GraphPart.OBJECTS], is_audit=False))
         self._copied.found, _ = self._state.large.settled(keeps_addresses=True)
 
     def rank_state(self, with_buffers: bool) -> dict[str, Any]:
-        loaders = {"framework": {"loaders": packed([it.state_dict() for it in self._loaders()])}}
-        return (self._row if with_buffers else {"state": self._row["state"]}) | loaders
+        position = {"loaders": packed([it.state_dict() for it in self._loaders()])}
+        return replace(self._row, position=position).sent(with_packed=True, with_buffers=with_buffers)
 
     def small(self, ranks: RankStates) -> dict[str, Any]:
         found = [it.state_dict() for it in self._registered()]
         if not all(tensors.is_plain(it) and tensors.is_small(it) for it in tensors.leaves(found)):
             raise Refused("a registered object has large tensors. Use rdzv.batches()")
-        rows, more = {at: self._row | ranks[at] for at in self._copied.replicas}, {"step": self._accelerator.step}
-        return self._layout | {"ranks": rows, "updated": self._updated, "more": more | {"objects": packed(found)}}
+        rows = {at: self._row.filled(ranks[at]) for at in self._copied.replicas}
+        shared = {"step": self._accelerator.step, "objects": packed(found)}
+        # The driver counts the steps.
+        return SavedStep(step=0, ranks=rows, updated=self._updated, shared=shared, placing=self._placing).stored()
 
     def _follow(self) -> TrainingState:
         """Raises Refused."""

@@ -398,7 +398,7 @@ class LightningAdapter:
         if run.resumed is not None:
             own = run.resumed.position
             self._callback.load_state_dict(own["batch"] | {"is_begun": True})
-            if self._reloads is not None and (saved := run.resumed.loaders):
+            if self._reloads is not None and (saved := run.resumed.row.loaders):
                 self._makes_loaders = True
                 self._reloads.resume(saved)
             else:

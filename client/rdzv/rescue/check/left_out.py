@@ -8,12 +8,12 @@ from typing import Any
 
 from rdzv.observer import LeftOut, spelled
 from rdzv.rescue import launcher_link
+from rdzv.rescue.saved_step import RankRow
 from rdzv.state import exchange
 from rendezvousd.common.text import listed
 
 NAMES_MAX, SHOWN = 32, 8
 LINE = "rdzv: %s %s not carried%s. After a failure, %s as the script makes %s, and the resume is checked"
-KEY = "left out"  # of a rank's row in a saved step
 
 
 class LeftOutValues:
@@ -38,12 +38,13 @@ class LeftOutValues:
                 self._found[shown] = found[name]
             self._printed |= {shown} if is_quiet else set()
 
-    def row(self) -> dict[str, Any]:
-        return {KEY: {name: tuple(it) for name, it in self._found.items()}} if self._found else {}
+    def stored(self) -> dict[str, Any] | None:
+        """Return the `RankRow.left_out` of this rank."""
+        return {name: tuple(it) for name, it in self._found.items()} or None
 
-    def resume(self, own: Mapping[str, Any], of_all: Mapping[str, Sequence[Any]]) -> None:
-        """`own`: this rank's saved row. Its names have been printed."""
-        self._found = {name: LeftOut(*it) for name, it in own.get(KEY, {}).items()} | self._found
+    def resume(self, own: Mapping[str, Sequence[Any]], of_all: Mapping[str, Sequence[Any]]) -> None:
+        """`own`: what this rank has saved. These names have been printed."""
+        self._found = {name: LeftOut(*it) for name, it in own.items()} | self._found
         self._elsewhere = {name: LeftOut(*it) for name, it in of_all.items()}
         self._printed |= of_all.keys()
 
@@ -54,7 +55,7 @@ class LeftOutValues:
         self._printed.update(new)
         rank = exchange.rank()
         for other in {0, rank - 1} if rank else ():
-            new = [it for it in new if it not in rows[other].get(KEY, ())]
+            new = [it for it in new if it not in (RankRow.of(rows[other]).left_out or ())]
         if new:
             names = listed([f"{it} ({self._found[it].what})" for it in new], SHOWN)
             verb, they, them = ("are", "they are", "them") if new[1:] else ("is", "it is", "it")

@@ -20,8 +20,6 @@ from torch import Tensor
 from rdzv.state import exchange, tensors
 from rdzv.state.errors import Refused
 
-FORMAT = "rdzv.rescue"  # the key of the version
-VERSION = 4
 READERS = 4  # threads that compute checksums
 BLOCK_BYTES = 4 << 20
 READING_NODES = 4  # in a larger job, only rank 0 reads the large tensors
@@ -30,8 +28,6 @@ READING_NODES = 4  # in a larger job, only rank 0 reads the large tensors
 def load(path: Path) -> dict[str, Any]:
     """Return a trainer's rescue. Its tensors are mapped."""
     saved: dict[str, Any] = read(path, mmap=True)
-    if saved[FORMAT] > VERSION:
-        raise ValueError(f"it has version {saved[FORMAT]} of the format, and this rendezvousd reads {VERSION}")
     return saved
 
 

@@ -14,7 +14,7 @@ from torch.nn import Module
 from rdzv import layer_attributes as attributes
 from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Objects
-from rdzv.rescue.restore import SavedStep
+from rdzv.rescue.restore import ResumedStep
 from rdzv.rescue.stores.slots import image
 from rdzv.rescue.stores.slots.finding import Resumed
 from rdzv.state import exchange, generators, modules, plain, shards, tensors, values
@@ -25,8 +25,8 @@ from rendezvousd.common.text import listed
 class V05Restore:
     """Has the methods of rdzv.rescue.restore.Restore that a replayed step calls. `objects` has one model."""
 
-    def __init__(self, saved: SavedStep, objects: Objects) -> None:
-        self._saved, self._fields, self._objects = saved, saved.fields, objects
+    def __init__(self, saved: ResumedStep, objects: Objects) -> None:
+        self._saved, self._fields, self._objects = saved, saved.whole, objects
         self._model = ModuleTensors(next(iter(objects.models.values())))
         self._owners: dict[str, Any] = {f"model.{name}".rstrip("."): it for name, it in self._model.layers.items()}
         for name, it in objects.others:
@@ -44,7 +44,7 @@ class V05Restore:
                 self._objects.masters.refresh()
 
     def restore_rank_state(self) -> None:
-        row, modes = self._saved.row, self._model.modes()
+        row, modes = self._saved.stored_row, self._model.modes()
         self._put_modules({name: tensors.unpack(it) for name, it in row["buffers"].items()})
         if len(row["modes"]) == len(modes.training):
             replace(modes, training=row["modes"]).put_back()

@@ -169,7 +169,7 @@ class ResumableLoop:
         step = run.record.fields.get("saves", {}).get(declared.fingerprint())
         start, taken = None if numbers is None else numbers.start, run.record.fields.get("taken", {}).get(str(step), {})
         loaded = Loaded(step=step, updates=declared.counted_updates(), start=start, taken=taken)
-        way = None if saved is None else (V05LoopResumer if saved.is_released else LoopResumer)(run, saved, declared)
+        way = None if saved is None else (V05LoopResumer if saved.has_old_format else LoopResumer)(run, saved, declared)
         wins = way is not None and is_later(loaded, way.place, way.step, has_epochs=has_epochs)
         rows: list[tuple[Loaded, bool, bool]]
         rows = Exchange().values((loaded, wins, way is not None and way.place.reads_model))

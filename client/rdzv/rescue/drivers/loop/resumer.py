@@ -18,7 +18,7 @@ from rdzv.rescue.drivers.loop.declared import DeclaredTraining
 from rdzv.rescue.drivers.loop.place import LoopPlace, range_in
 from rdzv.rescue.drivers.loop.run import LoopRun
 from rdzv.rescue.files.folder import Folder
-from rdzv.rescue.restore import Restore, SavedStep, small_in
+from rdzv.rescue.restore import Restore, ResumedStep
 from rdzv.state import exchange, generators
 from rdzv.state.errors import Refused
 
@@ -38,7 +38,7 @@ class LoopResumer:
     """The loop calls `restore_epoch`, `restore_end` for each pass that had ended, `restore_top`, `restore_start`,
     `begin_pass` and `skip`. All ranks do so. These raise RuntimeError if the saved state does not fit."""
 
-    def __init__(self, run: LoopRun, saved: SavedStep, declared: DeclaredTraining) -> None:
+    def __init__(self, run: LoopRun, saved: ResumedStep, declared: DeclaredTraining) -> None:
         self._run, self._saved, self._declared, self.step = run, saved, declared, saved.step
         self._before: dict[str, Any] | None = None
         self._loaded: dict[str, Any] | None = None  # the beginning of this round
@@ -117,7 +117,7 @@ class LoopResumer:
         return iterable
 
     def skip(self, present: Pass, variables: Variables) -> None:
-        small = small_in(self._saved.row)
+        small = self._saved.row.small()
 
         def restore_meters() -> None:
             """A generator that logs reads what the body has changed. It changes its own members by itself."""
@@ -144,7 +144,7 @@ class LoopResumer:
         variables.write()
 
     def _read(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        return unpacked(self._saved.position), unpacked(self._saved.row["began"])
+        return unpacked(self._saved.position), unpacked(self._saved.row.began or b"")
 
     def _skip(self, present: Pass, position: dict[str, Any], after_first: Any = bool) -> None:
         place, sizes = self.place, (self._saved.size, exchange.size())

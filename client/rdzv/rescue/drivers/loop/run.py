@@ -34,7 +34,7 @@ from rdzv.rescue.budget import meter
 from rdzv.rescue.capture.large_state import UPDATED
 from rdzv.rescue.drivers.loop.channel import SideChannel, open_channel
 from rdzv.rescue.guards.replicas import COMPARED_STEPS
-from rdzv.rescue.restore import packed_row
+from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
 from rdzv.rescue.stores.slots import slots
 from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.store import EachStep
@@ -80,7 +80,11 @@ class LoopRun(run.Run):
         super().__init__(adapter)
         self.taken: Boundary | None = None  # until it is submitted
         self._submitted: tuple[Boundary, Future[None]] | None = None
-        self._began: tuple[object, bytes, RankStates | None] = None, b"", None  # of the pass: packed, and of all ranks
+        self._began: tuple[object, bytes | None, RankStates | None] = (
+            None,
+            None,
+            None,
+        )  # of the pass: packed, and of all ranks
         self._lost: tuple[int, str] | None = None  # the step at which the channel has failed, and how
         self._weights: list[weakref.ref[Tensor]] = []  # after the loop
         self._common: tuple[object, object, ElementProbe] = (
@@ -304,21 +308,22 @@ class LoopRun(run.Run):
         if boundary.on_gpu is not None:
             boundary.on_gpu.synchronize()
             nccl.check_groups()
-        own, is_new_pass = dict[str, Any](), boundary.began is not self._began[0]
+        own, is_new_pass = RankRow(), boundary.began is not self._began[0]
 
-        def read(with_buffers: bool) -> dict[str, Any]:
+        def read(with_buffers: bool) -> Stored:
+            nonlocal own
             if boundary.problem:
                 raise Refused(boundary.problem)
             if (small := boundary.small) is not None:
-                own.update(packed_row(small), framework=values.encode(boundary.position), drawn=boundary.drawn)
-            own["began"] = values.encode(boundary.began) if is_new_pass else self._began[1]
-            return self._row({name: it for name, it in own.items() if is_new_pass or name != "began"}, with_buffers)
+                own = RankRow(position=values.encode(boundary.position), drawn=boundary.drawn).with_small(small)
+            own = replace(own, began=values.encode(boundary.began) if is_new_pass else self._began[1])
+            return self._row(own if is_new_pass else replace(own, began=None), with_buffers)
 
         is_due = boundary.is_audit or boundary.step % COMPARED_STEPS == 0
         rows = self.store.gather(read, lambda: is_due or self._needs_comparison(boundary.large))
         boundary.has_met.set()
         self.left_out.print_new(rows)
-        self._began = (boundary.began, own["began"], rows) if is_new_pass else self._began
+        self._began = (boundary.began, own.began, rows) if is_new_pass else self._began
         is_usable, has_drifted = self._agree_on(boundary)
         if is_usable and (rows.is_flagged or has_drifted):
             self._compare(boundary.large, boundary.step)
@@ -350,12 +355,12 @@ class LoopRun(run.Run):
             raise Refused(APART)
         return not any_void, has_drifted
 
-    def _finished(self, boundary: Boundary, rows: RankStates, own: dict[str, Any]) -> FinishedStep:
-        fields, began = {"step": boundary.step, "is_final": False}, self._began[2] or rows
+    def _finished(self, boundary: Boundary, rows: RankStates, own: RankRow) -> FinishedStep:
+        began = self._began[2] or rows
 
-        def row_of(rank: int) -> Any:
-            first = {} if rank == exchange.rank() else {"began": began[rank]["began"]}
-            return own | first | rows[rank]
+        def row_of(rank: int) -> Stored:
+            row = own if rank == exchange.rank() else replace(own, began=RankRow.of(began[rank]).began)
+            return row.filled(rows[rank])
 
-        read = partial(self._contents, fields, row_of, boundary.large)
+        read = partial(self._contents, SavedStep(step=boundary.step), row_of, boundary.large)
         return FinishedStep(step=boundary.step, target=self.folder.file(".pt"), probe=boundary.probe, read=read)

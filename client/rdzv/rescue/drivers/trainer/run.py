@@ -42,8 +42,9 @@ from rdzv.rescue.files import reading, room
 from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.formats.v05_restore import V05Restore
 from rdzv.rescue.guards.replicas import COMPARED_STEPS
-from rdzv.rescue.restore import Restore, packed_row
+from rdzv.rescue.restore import Restore
 from rdzv.rescue.run import Run
+from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
 from rdzv.rescue.stores.store import FinishedStep
 from rdzv.rescue.tensor_keys import Key
 from rdzv.state import exchange, tensors, values
@@ -72,7 +73,7 @@ class _Stage(Enum):
 class _LastUpdate:
     step: int
     rows: RankStates
-    own: dict[str, Any]
+    own: RankRow
     shared: Callable[[], dict[str, Any]]
     is_saved: bool  # it is a replayed one
     is_final: bool  # of an earlier round
@@ -83,7 +84,7 @@ class Reloading(Protocol):
     """What a trainer needs that makes new loaders during its training."""
 
     def read(self) -> bytes:
-        """Return the "loaders" of this rank's row. Raises Refused."""
+        """Return the `RankRow.loaders` of this rank. Raises Refused."""
 
     def rebind(self) -> None:
         """The replayed step has restored the small state."""
@@ -104,7 +105,7 @@ class TrainerRun(Run):
         self._shared: Callable[[], dict[str, Any]] = dict
         self._trial: Callable[[], Any] = dict
         self._rows: RankStates | None = None  # of the present update, with `_own`
-        self._own: dict[str, Any] = {}
+        self._own = RankRow()
         self._update: _LastUpdate | None = None
         self._large: dict[Key, Tensor] = {}
         self._steps = self._refreshes = 0  # of this round; groups of hooks since the last update
@@ -138,7 +139,7 @@ class TrainerRun(Run):
         self._guards.callback(self._guard.close)
         if (saved := self.resumed) is not None:
             state = self.state
-            self._restore = V05Restore(saved, state.objects) if saved.is_released else Restore(saved, state)
+            self._restore = V05Restore(saved, state.objects) if saved.has_old_format else Restore(saved, state)
         with meter.present.of_script():
             make_loaders()
         if self._restore is not None:
@@ -172,7 +173,7 @@ class TrainerRun(Run):
         if self._data is None:
             is_resized = saved is not None and saved.size != exchange.size()
             state = DataState({}, is_foreign=is_foreign, carried=names)
-            self._data = TrainerData(None if saved is None else saved.data, state, is_resized=is_resized)
+            self._data = TrainerData(None if saved is None else saved.row.data, state, is_resized=is_resized)
             for it in (it for it in loaders if getattr(it, "persistent_workers", False)):
                 self._processes.forks.watch(it, is_foreign)
         self._data.follow(loaders, parts_of)
@@ -367,19 +368,19 @@ class TrainerRun(Run):
         super().close()
         self._update, self._restore, self._large = None, None, {}
 
-    def _read_data(self) -> dict[str, Any]:
+    def _read_data(self) -> RankRow:
         """Return the part of this rank's row that its loaders need."""
         if not self.is_armed:
             self._close_data()
-            return {}
-        found = {}
+            return RankRow()
+        found = RankRow()
         self._processes.arrive()
         if self._data is not None:
             self._data.restore_update()
         with self.disabling_on_error():
-            found["drawn"] = self._processes.position()
-            found["data"] = None if self._data is None else self._data.at_update(is_audit=is_audit(self._steps))
+            found = RankRow(drawn=self._processes.position())
             if self._data is not None:
+                found = replace(found, data=self._data.at_update(is_audit=is_audit(self._steps)))
                 self.left_out.note(self._data.state.left_out)
                 if refused := [it for it in self._data.state.refused if id(it) in self.state.graph.names]:
                     self.state.graph.hide(refused)  # a datamodule or a callback may reach them too
@@ -419,18 +420,18 @@ class TrainerRun(Run):
         found = {name: it.detach() for name, it in model.parameters.items() if graph.names.get(id(it)) not in idle}
         return found | model.buffers(small=True) | model.buffers(small=False)
 
-    def _read_row(self, fetch: Callable[[object], None], with_buffers: bool) -> dict[str, Any]:
+    def _read_row(self, fetch: Callable[[object], None], with_buffers: bool) -> Stored:
         """Raises Refused."""
         if self.problem:
             raise Refused(self.problem)
         if self.reloads is not None:
-            self._own["loaders"] = self.reloads.read()
+            self._own = replace(self._own, loaders=self.reloads.read())
         position = self._adapter.position()
         parts, audits = [GraphPart.OBJECTS], is_audit(self._steps)
         small = self._read_step(self._step, parts, is_audit=audits, fetch=lambda it: fetch((it, position)))
-        self._own |= packed_row(small) | {"framework": position}
+        self._own = replace(self._own, position=position).with_small(small)
         if self._steps == TRIAL_STEP:
-            reading.check_readable(self._own["framework"])
+            reading.check_readable(position)
             try:
                 reading.check_readable(self._trial())
             except Refused:
@@ -478,9 +479,14 @@ class TrainerRun(Run):
 
     def _reader(self, update: _LastUpdate, large: dict[Key, Tensor], refreshes: int) -> Callable[[], Contents]:
         def read() -> Contents:
-            fields = {"step": update.step, "is_final": self._stage is _Stage.ENDED, "settled": refreshes}
-            more = {"updated": values.encode(update.updated), "more": update.shared()}
-            return self._contents(fields | more, lambda rank: update.own | update.rows[rank], large)
+            step = SavedStep(
+                step=update.step,
+                is_final=self._stage is _Stage.ENDED,
+                refreshes=refreshes,
+                updated=values.encode(update.updated),
+                shared=update.shared(),
+            )
+            return self._contents(step, lambda rank: update.own.filled(update.rows[rank]), large)
 
         return read
 

@@ -12,6 +12,7 @@ from typing import Any
 from rdzv.rescue import launcher_link
 from rdzv.rescue.check import records
 from rdzv.rescue.files.folder import stamp_of
+from rdzv.rescue.saved_step import with_all_rows
 from rdzv.rescue.stores.slots import choice, generations, image, pressure, slots
 from rdzv.rescue.stores.slots.choice import Found, Generations, Plan
 from rdzv.rescue.stores.slots.files import Files, label_at
@@ -200,8 +201,7 @@ class Search:
                 self._files.verify(it)
                 _open(self._files, it).require_finite()
             own = _open(self._files, shard)
-        saved = image.unpacked_small(own.small)
-        saved["ranks"] = [saved["ranks"].get(at, {}) for at in range(shard.world_size)]  # a shard has only its own
+        saved = with_all_rows(image.unpacked_small(own.small), shard.world_size)
         return Resumed(plan=plan, files=self._files, own=own, slot=slot, saved=saved)
 
     def _slot_of(self, name: Name) -> int:

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from rdzv.rescue.files import reading
+from rdzv.rescue.saved_step import with_changed_rows
 from rdzv.rescue.stores.slots.chunks import BYTES_MAX
 from rdzv.rescue.stores.slots.label import HEAD, Label
 from rdzv.rescue.tensor_keys import OTHER, Key
@@ -125,7 +126,7 @@ def packed_small(small: dict[str, Any]) -> bytes:
         long = {name: it for name, it in found.items() if type(it) is bytes and len(it) >= LONG_BYTES}
         return found | {name: (_BYTES, torch.frombuffer(bytearray(it), dtype=torch.uint8)) for name, it in long.items()}
 
-    torch.save(_with_rows(small, row), file := io.BytesIO())
+    torch.save(with_changed_rows(small, row), file := io.BytesIO())
     return file.getvalue()
 
 
@@ -134,11 +135,4 @@ def unpacked_small(data: bytes) -> dict[str, Any]:
         long = {name: it[1] for name, it in found.items() if type(it) is tuple and it[:1] == (_BYTES,)}
         return found | {name: bytes(tensors.bytes_of(it)) for name, it in long.items()}
 
-    return _with_rows(reading.read(io.BytesIO(data)), row)
-
-
-def _with_rows(small: dict[str, Any], change: Callable[[dict[str, Any]], dict[str, Any]]) -> dict[str, Any]:
-    rows = small.get("ranks")
-    if type(rows) is not dict:
-        return small
-    return small | {"ranks": {at: change(it) if type(it) is dict else it for at, it in rows.items()}}
+    return with_changed_rows(reading.read(io.BytesIO(data)), row)
