@@ -47,6 +47,7 @@ from rdzv.page import sigterm as _sigterm
 if TYPE_CHECKING:
     from rdzv.checkpoints.latest import latest_checkpoint
     from rdzv.current import DaemonUnreachableError, is_current
+    from rdzv.declared import State
     from rdzv.inprocess.errors import RoundBroken
     from rdzv.inprocess.rounds import World, rounds
     from rdzv.joining import join
@@ -54,7 +55,7 @@ if TYPE_CHECKING:
     from rdzv.reporting import phase, progress
     from rdzv.rescuing import batches, epochs, rescue_point
     from rdzv.samples.sampler import StepSampler
-    from rdzv.state.declared import PerRank, State
+    from rdzv.state.declared_values import PerRank
     from rdzv.stopping import leave, on_stop, should_stop
     from rdzv.store import RoundOverError, Store, StoreError, StoreLostError
     from rdzv.worker import NotAWorkerError, Round, StateLostError
@@ -103,9 +104,9 @@ _HOMES = {
     "RoundBroken": ("rdzv.inprocess.errors", "RoundBroken"),
     "World": ("rdzv.inprocess.rounds", "World"),
     "rounds": ("rdzv.inprocess.rounds", "rounds"),
-    "State": ("rdzv.state.declared", "State"),
+    "State": ("rdzv.declared", "State"),
     "StateLostError": ("rdzv.worker", "StateLostError"),
-    "PerRank": ("rdzv.state.declared", "PerRank"),
+    "PerRank": ("rdzv.state.declared_values", "PerRank"),
     "publish": ("rdzv.publishing", "publish"),
     "phase": ("rdzv.reporting", "phase"),
     "progress": ("rdzv.reporting", "progress"),

@@ -8,9 +8,9 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from rdzv.declared import State
 from rdzv.rescue import job, launcher_link
 from rdzv.rescue.files.folder import Folder
-from rdzv.state.declared import State
 
 if TYPE_CHECKING:
     from rdzv.rescue.drivers.script_checkpoint.driver import ScriptCheckpoint
@@ -63,7 +63,7 @@ def _require_state(state: object, call: str) -> None:
 
 
 def _source_of(state: State) -> Source:
-    from rdzv.inprocess.state import attach
+    from rdzv.inprocess.tracked_state import attach
 
     return attach(state).source
 

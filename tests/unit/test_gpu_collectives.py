@@ -14,10 +14,11 @@ import torch
 import torch.distributed as dist
 
 from rdzv.compat import torch_private
+from rdzv.declared import State
 from rdzv.inprocess.group import Groups
 from rdzv.inprocess.launcher_link import ROUND_UID
 from rdzv.inprocess.rounds import Loop, RoundBroken, World
-from rdzv.inprocess.state import State, tracker_of
+from rdzv.inprocess.tracked_state import tracker_of
 from rdzv.state import nccl
 from tests.unit.thread_ranks import LIMIT_S, Link, Threads
 

@@ -13,8 +13,9 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import rdzv
 from rdzv.compat import torch_private
+from rdzv.declared import State
 from rdzv.inprocess import tracker
-from rdzv.inprocess.state import State, attach
+from rdzv.inprocess.tracked_state import attach
 from tests.unit.trainings import LARGE, count, form, learner, step, train, warnings_of, with_torchdata
 
 pytestmark = pytest.mark.xdist_group("optimizers")

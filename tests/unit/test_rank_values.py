@@ -8,8 +8,9 @@ import pytest
 import torch
 
 import rdzv
+from rdzv.declared import State
 from rdzv.inprocess import channel, meeting
-from rdzv.inprocess.state import State, tracker_of
+from rdzv.inprocess.tracked_state import tracker_of
 from rdzv.node.launcher.watch import evidence
 from rdzv.secondary import looks_like_victim
 from rendezvousd.common.model import COLLECTIVE_FILES

@@ -12,13 +12,14 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from rdzv.declared import State
 from rdzv.inprocess.errors import RoundBroken, StateLostError
 from rdzv.inprocess.group import Groups
 from rdzv.inprocess.launcher_link import ROUND_UID
 from rdzv.inprocess.repeat import Step
 from rdzv.inprocess.rounds import Loop, World
 from rdzv.inprocess.sharing import Shared
-from rdzv.inprocess.state import State, tracker_of
+from rdzv.inprocess.tracked_state import tracker_of
 from tests.unit.thread_ranks import Link, Threads
 
 pytestmark = pytest.mark.xdist_group("optimizers")

@@ -12,7 +12,8 @@ import torch
 from torch import nn
 
 import rdzv
-from rdzv.inprocess.state import State, tracker_of
+from rdzv.declared import State
+from rdzv.inprocess.tracked_state import tracker_of
 from rdzv.state import changes, generators, tensors
 from tests.releases import HERE
 from tests.unit.thread_ranks import SideGroup

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import torch
 
+from rdzv.declared import State
 from rdzv.inprocess import transfer
-from rdzv.inprocess.state import State
 from tests.unit.thread_ranks import CPU, Threads
 
 pytestmark = pytest.mark.xdist_group("optimizers")

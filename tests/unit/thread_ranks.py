@@ -13,10 +13,11 @@ from typing import Any
 import pytest
 import torch
 
+from rdzv.declared import State
 from rdzv.inprocess import sharing, transfer
 from rdzv.inprocess.channel import Channel
 from rdzv.inprocess.sharing import Member, Shared, share
-from rdzv.inprocess.state import State, tracker_of
+from rdzv.inprocess.tracked_state import tracker_of
 from rdzv.state import exchange
 
 CPU = torch.device("cpu")

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 import rdzv
+from rdzv.declared import State
 from rdzv.inprocess.repeat import Step
-from rdzv.inprocess.state import State
 from rdzv.state.values import LARGE_BYTES
 from tests.unit.thread_ranks import Threads
 

@@ -3,7 +3,7 @@
 rounds.py         `rdzv.rounds()`, and the world of one iteration of its loop
 group.py          the process group of a round: made, guarded, and kept until nothing uses it
 kept_group.py     a group that stays the same object in all rounds, with its DDP wrappers
-state.py          attaches the tracker to an `rdzv.State`
+tracked_state.py  attaches the tracker to an `rdzv.State`; state.py has an earlier name of that class
 repeat.py         `world.step()`: a training step that can be done again
 tracker.py        follows a state through its steps, and knows where the script resumes
 undo.py           puts back the shared values after a broken step

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from rdzv.inprocess.state import tracker_of
+from rdzv.inprocess.tracked_state import tracker_of
 from rdzv.reporting import note_state
 
 if TYPE_CHECKING:
     from types import TracebackType
 
-    from rdzv.state.declared import State
+    from rdzv.state.declared_values import DeclaredValues
 
 
 class Step:
@@ -19,7 +19,7 @@ class Step:
     one. rdzv.state.guard decides what becomes of a step that an exception ends."""
 
     def __init__(
-        self, state: State, check: Callable[[], None], as_break: Callable[[BaseException], BaseException]
+        self, state: DeclaredValues, check: Callable[[], None], as_break: Callable[[BaseException], BaseException]
     ) -> None:
         self._tracker = tracker_of(state)
         self._check = check

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from rdzv.inprocess.launcher_link import LauncherLink
     from rdzv.inprocess.repeat import Step
     from rdzv.inprocess.sharing import Shared
-    from rdzv.state.declared import State
+    from rdzv.state.declared_values import DeclaredValues
 
 _Place: TypeAlias = "tuple[tuple[CodeType, int], ...]"
 Connect = Callable[[Callable[[], object], Callable[[], None]], "LauncherLink | None"]
@@ -170,7 +170,7 @@ class World:
     """One round, as this worker sees it. All values follow the round, also if the next one begins while the process
     group is being made. So read them inside the `with` block."""
 
-    def __init__(self, loop: Loop, state: State | None) -> None:
+    def __init__(self, loop: Loop, state: DeclaredValues | None) -> None:
         self._loop = loop
         self._state = state
         self._on_form: list[Callable[[World], object]] = []
@@ -230,7 +230,7 @@ class World:
         self._on_form.append(callback)
         return callback
 
-    def step(self, state: State) -> Step:
+    def step(self, state: DeclaredValues) -> Step:
         """Run one training step in a `with` block. At its end `state.step` grows by 1.
 
         If the round breaks within the step, random numbers, buffers, schedulers and gradients are put back, so that the
@@ -294,7 +294,7 @@ class World:
 
         from rdzv.inprocess.group import default_device
         from rdzv.inprocess.sharing import Member, share
-        from rdzv.inprocess.state import tracker_of
+        from rdzv.inprocess.tracked_state import tracker_of
 
         loop = self._loop
         loop.made += 1
@@ -452,7 +452,7 @@ def _forget() -> None:
 os.register_at_fork(after_in_child=_forget)
 
 
-def rounds(state: State | None = None) -> Iterator[World]:
+def rounds(state: DeclaredValues | None = None) -> Iterator[World]:
     """Return a loop with one iteration for each round of this process.
 
         state = rdzv.State(model=model, optimizer=optimizer, step=0)
@@ -471,7 +471,7 @@ def rounds(state: State | None = None) -> Iterator[World]:
     global _loop
     before_loop.end()
     if state is not None:
-        from rdzv.inprocess.state import attach
+        from rdzv.inprocess.tracked_state import attach
 
         attach(state)
     if _loop is None:

@@ -20,7 +20,7 @@ OPEN = (
     *("torch.nn.modules.", "torch.nn.utils.", "torch.ao.", "torch.optim.", "torch.amp.", "torch.cuda.amp."),
     *("torch.utils.data.", "torch.distributed.algorithms.ddp_comm_hooks.", "torch.distributed.fsdp.sharded_grad"),
     *("transformers.models.", "transformers.optimization", "transformers.data.", "deepspeed.ops.", "rdzv.samples."),
-    *("rdzv.state.declared", "torch.distributions."),
+    *("rdzv.declared", "rdzv.state.declared", "torch.distributions."),
 )
 # Their compiled objects are tokenizers, files, clients or constants, whose memory no step is expected to change.
 INERT = {

@@ -259,7 +259,7 @@ def _rule_of(kind: type) -> tuple[tuple[str, ...], Callable[[str, object], bool]
     slots = tuple(name for it in own for name, slot in vars(it).items() if type(slot) is types.MemberDescriptorType)
     wanted = {name for it in kind.__mro__ for name in STATE_OF.get(it.__name__, ())}
     stock = frozenset() if is_closed else _HOOKS.union(*map(_assigned_by, bases))
-    hidden = "_" if kind.__module__ == "rdzv.state.declared" else ADDED
+    hidden = "_" if kind.__module__ == "rdzv.declared" else ADDED
 
     def counts(name: str, value: object) -> bool:
         if type(name) is not str or name.startswith(hidden):

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from torch import Tensor
 from torch.nn import Module
 
-from rdzv.state.declared import State
+from rdzv.state.declared_values import DeclaredValues
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,7 +50,7 @@ class Objects:
     optimizers: Sequence[Any]
     others: Sequence[tuple[str, object]] = ()  # by name, such as the trainer and its callbacks
     stateful: Sequence[Any] = ()  # an update changes their `state_dict()`: schedulers, a gradient scaler
-    declared: State | None = None
+    declared: DeclaredValues | None = None
     kept_frozen: Sequence[Tensor] = ()  # weights below adapters that a regular checkpoint has too
     masters: Masters | None = None
     needs_copies: bool = False  # the weights change before `begin_update`, so no survivor could write them

@@ -21,7 +21,7 @@ from rdzv.rescue.stores.slots import image
 from rdzv.rescue.stores.slots.finding import Resumed
 from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
 from rdzv.state import exchange, fsdp, generators, tensors, values
-from rdzv.state.declared import per_rank_of
+from rdzv.state.declared_values import per_rank_of
 from rdzv.state.errors import Refused
 from rendezvousd.common.text import listed
 

@@ -272,7 +272,7 @@ class Run:
             stopping.leave()
         return goes_on
 
-    def between_steps(self, step: int, *, asks_to_stop: bool = True) -> None:
+    def after_step(self, step: int, *, asks_to_stop: bool = True) -> None:
         """Call this when a step can be saved. In a drain it saves the step and raises SystemExit, unless the script or
         a callback asks `should_stop()` by itself."""
         if asks_to_stop and not self.is_armed:

@@ -2,7 +2,7 @@
 
 What the state is:
 
-declared.py       `rdzv.State` and `rdzv.PerRank`
+declared_values.py  the values of an `rdzv.State`, and `rdzv.PerRank`; declared.py has their earlier names
 values.py         read, copy, encode, compare and fill one value
 plain.py          a small value as plain data, which a file can have without pickled code
 tensors.py        the elements of a tensor

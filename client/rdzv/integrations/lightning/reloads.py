@@ -22,7 +22,7 @@ from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.datamodule import parts_of
 from rdzv.integrations.lightning.private import NAMES
 from rdzv.observer import GraphPart, LeftOut, attached, detached, digest_of, has_digest, unpacked
-from rdzv.rescue.drivers.trainer.run import TrainerRun
+from rdzv.rescue.drivers.trainer import FrameworkRescue
 from rdzv.rescue.tensor_keys import OTHER
 from rdzv.state import exchange, generators, tensors, values
 
@@ -63,7 +63,7 @@ class _Source:
 class Reloads:
     """Follows one call of `fit()`. All ranks make the same calls."""
 
-    def __init__(self, trainer: Any, run: TrainerRun, stack: ExitStack) -> None:
+    def __init__(self, trainer: Any, run: FrameworkRescue, stack: ExitStack) -> None:
         self._trainer, self._run, self._has_begun = trainer, run, False
         loops = {"train": trainer.fit_loop, "val": trainer.fit_loop.epoch_loop.val_loop}
         self._sources = [_Source(name, it, it.setup_data) for name, it in loops.items()]
@@ -158,7 +158,7 @@ class Reloads:
             has_moved = self._put_position_of_data(it)
             self._make(it)
         if run.resumed.size == exchange.size() and not has_moved and not has_digest(*self._content(it), call["digest"]):
-            run.left_out.note({f"the result of {it.name}_dataloader()": LeftOut("it is other data than before")})
+            run.name_left_out({f"the result of {it.name}_dataloader()": LeftOut("it is other data than before")})
 
     def _make(self, it: _Source) -> None:
         run, before = self._run, self._attributes()

@@ -26,10 +26,9 @@ from rdzv.integrations.lightning.validation import ValidationData
 from rdzv.observer import SanityChanges
 from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Description, Objects
-from rdzv.rescue.drivers.trainer.run import TrainerRun, start_workers
+from rdzv.rescue.drivers.trainer import AgreedStop, follow_framework, outermost, start_workers
 from rdzv.rescue.files.writer import WithoutCollectives
 from rdzv.rescue.identity import fingerprints
-from rdzv.rescue.run import outermost
 from rdzv.state import shards, tensors
 from rdzv.state.errors import Refused
 from rdzv.state.values import snapshot
@@ -145,7 +144,7 @@ class LightningAdapter:
         asks_newest: bool,
     ) -> None:
         """`stack` takes all changes of the trainer back."""
-        self.run = TrainerRun(self, self._restore_shared)
+        self.run = follow_framework(self, self._restore_shared)
         self._trainer, self._callback, self._stack, self._asks_newest = trainer, callback, stack, asks_newest
         self._call = importlib.import_module(f"{package}.trainer.call")
         self._epoch = trainer.fit_loop.epoch_loop
@@ -193,7 +192,7 @@ class LightningAdapter:
 
     def on_train_batch_start(self, trainer: Any, _: Any, batch: Any, *__: Any) -> None:
         if self.run.is_armed:
-            self.run.check.note_batch(batch)
+            self.run.note_batch(batch)
 
     def on_before_optimizer_step(self, *_: Any) -> None:
         if self._closure is not None:
@@ -212,7 +211,7 @@ class LightningAdapter:
             self._sums.clear()
 
     def on_exception(self, _: Any, __: Any, error: BaseException) -> None:
-        self.run.fail(error)
+        self.run.close(error)
 
     def teardown(self, *_: Any, **__: Any) -> None:
         self.run.close()
@@ -483,7 +482,7 @@ class LightningAdapter:
         """Call this before the first batch of the replayed step."""
         trainer, saved, self._must_resume = self._trainer, self.run.resumed, False
         assert saved is not None
-        self._void = self.run.record.begun_since(saved.step)
+        self._void = self.run.checkpoints_since(saved.step)
         for saver in self._savers():
             saver._last_global_step_saved = trainer.global_step  # the weights are a step further
         is_kept = not self._epoch.val_loop._should_reload_val_dl
@@ -514,8 +513,9 @@ class LightningAdapter:
             self._resume()
         if self._epoch.batch_progress.current.ready % trainer.accumulate_grad_batches == 0:
             batch = f"batch {self._epoch.batch_progress.current.ready} of epoch {trainer.current_epoch}"
-            self.run.begin_step(trainer.global_step + 1, batch, self._shared)
-            self._callback.numbers_steps = not self.run.has_ended_before
+            self.run.begin_step(trainer.global_step + 1, batch)
+            self.run.share(self._shared)
+            self._callback.numbers_steps = not (self.run.resumed and self.run.resumed.is_final)
             if self.run.is_armed:
                 data = trainer.datamodule.state_dict() if trainer.datamodule is not None else {}
                 self._position = {"loop": trainer.fit_loop.state_dict(), "data": snapshot(data)}
@@ -541,12 +541,8 @@ class LightningAdapter:
             return  # a validation between two batches of this step is done, and had other weights
         self.run.after_hooks()
         self.run.end_step()
-        if self._callback.must_stop:
-            if not self._leaves:
-                self.run.save_now()
-            elif self.run.stop(must_save=True):
-                self._callback.go_on()
-        self.run.between_steps(self._trainer.global_step, asks_to_stop=False)
+        stop = AgreedStop(self._callback.must_stop, self._leaves, self._callback.go_on)
+        self.run.between_steps(self._trainer.global_step, stop)
         if self._epoch.batch_progress.is_last_batch:  # the hooks of the epoch's end may swap the weights
             self.run.release_weights()
         stock(*more)

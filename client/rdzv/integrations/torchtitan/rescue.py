@@ -13,7 +13,7 @@ from rdzv import reporting
 from rdzv.integrations.torchtitan.private import NAMES
 from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Description, Objects
-from rdzv.rescue.drivers.trainer.run import TrainerRun
+from rdzv.rescue.drivers.trainer import follow
 from rdzv.rescue.identity import fingerprints
 from rdzv.state import exchange, values
 
@@ -70,7 +70,7 @@ class TitanAdapter:
     """The `Adapter` of one call of `train()`."""
 
     def __init__(self, manager: Any, trainer: Any) -> None:
-        self._manager, self._trainer, self._run = manager, trainer, TrainerRun(self)
+        self._manager, self._trainer, self._run = manager, trainer, follow(self)
         self._loader, self._stack = _stateful_class(trainer.dataloader), ExitStack()
         self._position: dict[str, Any] = {}  # before the present step
 
@@ -131,11 +131,6 @@ class TitanAdapter:
         self._trainer.step, self._trainer.ntokens_seen = position["step"], position["tokens"]
         self._loader.load_state_dict(self._trainer.dataloader, values.snapshot(position["loader"]))
 
-    def _noted(self, batches: Iterator[Any]) -> Iterator[Any]:
-        for batch in batches:
-            self._run.check.note_batch(batch)
-            yield batch
-
     # ------------------------------------------------------------------------------------ stand-ins for methods
 
     def _continues(self, stock: Callable[[], bool]) -> bool:
@@ -146,12 +141,12 @@ class TitanAdapter:
 
     def _step(self, stock: Callable[..., None], batches: Iterator[Any]) -> None:
         trainer, run = self._trainer, self._run
-        step, has_ended_before = trainer.step, run.has_ended_before
+        step, has_ended_before = trainer.step, run.resumed is not None and run.resumed.is_final
         if run.is_armed:
             loader = values.snapshot(self._loader.state_dict(trainer.dataloader))
             self._position = {"step": step - 1, "tokens": trainer.ntokens_seen, "loader": loader}
         run.begin_step(step, f"the batch after its first {trainer.ntokens_seen} tokens")
-        stock(self._noted(batches))
+        stock(map(run.note_batch, batches))
         run.end_step()
         reporting.report_step(None if has_ended_before else step)
         run.between_steps(step)
@@ -173,9 +168,6 @@ class TitanAdapter:
             return stock(step, last_step=last_step)
 
     def _close(self, stock: Callable[[], None]) -> None:
-        if (error := sys.exc_info()[1]) is not None:
-            self._run.fail(error)
-        else:
-            self._run.close()
+        self._run.close(sys.exc_info()[1])
         self._stack.close()
         stock()

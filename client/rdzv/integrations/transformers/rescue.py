@@ -32,10 +32,9 @@ from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.data import samplers
 from rdzv.rescue.data.draws import Draws
-from rdzv.rescue.drivers.trainer.run import TrainerRun, start_workers
+from rdzv.rescue.drivers.trainer import AgreedStop, follow_framework, outermost, start_workers
 from rdzv.rescue.files.folder import HIDDEN
-from rdzv.rescue.run import outermost
-from rdzv.state import generators
+from rdzv.state import generators, loader_private
 from rdzv.state.errors import Refused
 from rdzv.state.values import snapshot
 from rdzv.stopping import has_stopped
@@ -75,7 +74,7 @@ def _train(
                 stack.enter_context(recording_in(None))
             return train_with_callback(stock, trainer, checkpoint, *more, **named)
         except BaseException as error:
-            ours.run.fail(error)
+            ours.run.close(error)
             raise
 
 
@@ -110,7 +109,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
 
     def __init__(self, trainer: Any, callback: RendezvousCallback, stack: ExitStack, *, leaves: bool) -> None:
         """`stack` takes all changes of the trainer back. `leaves`: an agreed stop writes no regular checkpoint."""
-        self.run = TrainerRun(self, self._restore_shared)
+        self.run = follow_framework(self, self._restore_shared)
         self._trainer, self._callback, self._stack, self._leaves = trainer, callback, stack, leaves
         self._resumes = self._has_evaluated = self._was_skipped = False
         self._fetches, self._of_replay = Fetches(), stack.enter_context(ExitStack())
@@ -210,7 +209,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             NAMES.wrap(self._stack, trainer, "get_batch_samples", self._fetches.fetch)
 
         # Its collective fails if a peer has died, so each batch is recorded as it comes.
-        noted = lru_cache(1)(lambda batches: map(run.check.note_batch, batches))
+        noted = lru_cache(1)(lambda batches: map(run.note_batch, batches))
 
         def fetch(stock: Callable[..., Any], batches: Any, *more: Any, **named: Any) -> Any:
             return stock(noted(batches), *more, **named)
@@ -242,7 +241,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
                 torch.empty((), dtype=torch.int64).random_()
 
     def on_step_begin(self, _: Any, state: Any, *__: Any, **___: Any) -> None:
-        self._callback.numbers_steps = not self.run.has_ended_before
+        self._callback.numbers_steps = not (self.run.resumed and self.run.resumed.is_final)  # or it would go back
         mark = copy.copy(state)
         mark.stateful_callbacks = state.stateful_callbacks | {
             name: [snapshot(it.state()) for it in callbacks] if callbacks[1:] else snapshot(callbacks[0].state())
@@ -252,9 +251,8 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         self.run.begin_step(
             state.global_step + 1,
             f"batch {self._epoch_steps * self._trainer.args.gradient_accumulation_steps} of epoch {self._epoch}",
-            partial(shared, len(state.log_history)),
-            partial(shared, 0),
         )
+        self.run.share(partial(shared, len(state.log_history)), partial(shared, 0))
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
         self.run.begin_update()
@@ -265,13 +263,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         self.run.end_step()
         if control.should_evaluate:
             self.run.release_weights()
-        is_put_off = self.run.must_compare_all
-        if has_stopped() and not is_put_off:
-            if not self._leaves:
-                self.run.save_now()
-            elif self.run.stop(must_save=True):
-                self._callback.go_on()
-        self.run.between_steps(state.global_step, asks_to_stop=False)
+        self.run.between_steps(state.global_step, AgreedStop(has_stopped(), self._leaves, self._callback.go_on))
 
     def on_prediction_step(self, *_: Any, **__: Any) -> None:
         self._has_evaluated = True
@@ -362,7 +354,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         return hooks(args, state, *more, **named)
 
     def _save(self, stock: Callable[..., Any], *more: Any, **named: Any) -> None:
-        if self.run.end is not None:
+        if self.run.has_saved_end:
             return  # it has been written, and the folder may belong to a later training by now
         args, step = self._trainer.args, self._trainer.state.global_step
         can_resume = not args.save_only_model and not args.ignore_data_skip and self._odd_position() is None
@@ -376,11 +368,11 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
     def _finish(self) -> None:
         """The trainer loads its best model next, and removes other checkpoints."""
         self.run.finish()
-        if self.run.end is not None:
+        if self.run.has_saved_end:
             self._trainer.state.best_model_checkpoint = None
 
     def _end(self, hooks: Callable[..., Any], args: Any, state: Any, *more: Any, **named: Any) -> Any:
-        if self.run.end is not None:
+        if self.run.has_saved_end:
             state.best_model_checkpoint = self.run.restore_end()["best"]
         best = state.best_model_checkpoint
         self.run.keep_end({"best": best}, loaded=best if args.load_best_model_at_end else None)

@@ -138,7 +138,7 @@ IN_PROCESS = (
     "rdzv.inprocess.rounds",
     "rdzv.inprocess.round_store",
     "rdzv.inprocess.group",
-    "rdzv.inprocess.state",
+    "rdzv.inprocess.tracked_state",
     "rdzv.inprocess.repeat",
     "rdzv.inprocess.sharing",
     "rdzv.reporting",

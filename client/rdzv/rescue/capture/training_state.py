@@ -23,7 +23,7 @@ from rdzv.rescue.capture.large_state import LargeState
 from rdzv.rescue.capture.layer_hooks import LayerHooks
 from rdzv.rescue.tensor_keys import COPIES
 from rdzv.state import fsdp, generators, modules, shards, tensors, values
-from rdzv.state.declared import per_rank_of
+from rdzv.state.declared_values import per_rank_of
 from rdzv.state.errors import Refused
 from rdzv.state.fsdp import reshard
 from rdzv.state.shards import locals_of

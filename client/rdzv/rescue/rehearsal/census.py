@@ -24,7 +24,7 @@ from torch.utils.data import IterableDataset
 from rdzv.observer import policy
 from rdzv.rescue.check.sketches import Sketch, Sketches
 from rdzv.rescue.rehearsal.records import KEYS, LENGTH
-from rdzv.state.declared import State
+from rdzv.state.declared_values import DeclaredValues
 from rdzv.state.shards import local_of
 from rdzv.state.tensors import CONSTANT, dense, is_readable
 from rdzv.state.values import has_state_dict
@@ -188,7 +188,9 @@ def variables() -> list[tuple[str, object]]:
         elif _package(frame.f_globals) not in _MACHINERY and "Trainer" in type(frame.f_locals.get("self")).__name__:
             trainers["trainer"] = frame.f_locals["self"]
         frame = frame.f_back
-    declared = {key: it for state in own.values() if type(state) is State for key, it in vars(state).items()}
+    declared = {
+        key: it for state in own.values() if isinstance(state, DeclaredValues) for key, it in vars(state).items()
+    }
     groups = (("state.", declared), ("", trainers | own))
     return [(prefix + key, group[key]) for prefix, group in groups for key in sorted(group) if key[0] != "_"]
 

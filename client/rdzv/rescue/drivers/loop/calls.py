@@ -25,7 +25,7 @@ from rdzv.rescue.identity import fingerprints
 from rdzv.rescue.identity.recognition import COUNTER
 from rdzv.rescue.run import outermost
 from rdzv.state import exchange
-from rdzv.state.declared import State
+from rdzv.state.declared_values import DeclaredValues
 
 _inside: list[ResumableLoop] = []  # the training whose outermost iterator the script is in
 _numbers: defaultdict[str, Iterator[int]] = defaultdict(count)  # of the loops in a working directory
@@ -40,7 +40,7 @@ def is_followed() -> bool:
 class Epochs:
     """Without `--rescue` the script gets its iterable, so it may use its length, or the methods of a progress bar."""
 
-    def __init__(self, state: State, iterable: Any, caller: FrameType) -> None:
+    def __init__(self, state: DeclaredValues, iterable: Any, caller: FrameType) -> None:
         self._state, self._iterable, self._caller = state, iterable, caller
 
     def __iter__(self) -> Iterator[Any]:
@@ -53,7 +53,7 @@ class Epochs:
         return getattr(vars(self).get("_iterable"), name)
 
 
-def _epochs(state: State, iterable: Iterable[Any], caller: FrameType) -> Iterator[Any]:
+def _epochs(state: DeclaredValues, iterable: Iterable[Any], caller: FrameType) -> Iterator[Any]:
     with _training(state, iterable, caller, has_epochs=True) as loop:
         if loop is None:
             yield from iterable
@@ -72,14 +72,14 @@ def _epochs(state: State, iterable: Iterable[Any], caller: FrameType) -> Iterato
             launcher_link.name_obstacle("it has made no update inside rdzv.batches()")
 
 
-def batches(state: State, iterable: Iterable[Any], caller: FrameType) -> Iterator[tuple[int, Any]]:
+def batches(state: DeclaredValues, iterable: Iterable[Any], caller: FrameType) -> Iterator[tuple[int, Any]]:
     made = _batches(state, iterable, caller, lambda: _counter_around(weak()))
     weak = weakref.ref(made)  # a `break` must free it at once
     return made
 
 
 def _batches(
-    state: State, iterable: Iterable[Any], caller: FrameType, find_counter: Callable[[], str]
+    state: DeclaredValues, iterable: Iterable[Any], caller: FrameType, find_counter: Callable[[], str]
 ) -> Iterator[tuple[int, Any]]:
     with _training(state, iterable, caller, has_epochs=False):
         loop = next((it for it in _inside if it.declared.state is state and it.steps.is_open), None)
@@ -107,7 +107,9 @@ def _batches(
 
 
 @contextmanager
-def _training(state: State, iterable: object, caller: FrameType, *, has_epochs: bool) -> Iterator[ResumableLoop | None]:
+def _training(
+    state: DeclaredValues, iterable: object, caller: FrameType, *, has_epochs: bool
+) -> Iterator[ResumableLoop | None]:
     """Yield a new training. None: the script is inside another one, or this one cannot be followed."""
     if _inside and _inside[0].is_abandoned([it for it, _ in traceback.walk_stack(None)]):
         _inside.pop().leave()
@@ -146,7 +148,7 @@ def _from_epoch(loop: ResumableLoop, iterable: Iterable[Any]) -> Iterator[tuple[
     return enumerate(chain(skipped, items), number + 1)
 
 
-def _choose(state: State, iterable: object, caller: FrameType) -> ResumableLoop | None:
+def _choose(state: DeclaredValues, iterable: object, caller: FrameType) -> ResumableLoop | None:
     with outermost() as is_outermost:
         if not is_outermost:
             return None

@@ -15,7 +15,7 @@ from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.rescue.adapter import Objects
 from rdzv.state import modules, tensors, values
 from rdzv.state.changes import ProbedElements
-from rdzv.state.declared import State
+from rdzv.state.declared_values import DeclaredValues
 from rdzv.state.fsdp import reshard
 from rdzv.state.shards import locals_of
 
@@ -25,7 +25,7 @@ LAZY = "it has lazy layers. Make one forward pass before the training"
 class DeclaredTraining:
     """`model` joins the modules that are trained, and `untrained` has the others, as rescues of release 0.5 do."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: DeclaredValues) -> None:
         self.state = state
         found = {name: it for name, it in vars(state).items() if not name.startswith("_")}
         self.outline = f"({', '.join(sorted(name for name, it in found.items() if values.is_model_or_optimizer(it)))})"

@@ -426,7 +426,7 @@ class ResumableLoop:
         """The iteration of the boundary that was taken trains. `waits`: its copy begins with the forward pass."""
         if self.run.taken is not None and self.steps.has_updated:
             self.steps.has_updated = self.steps.has_seen_forward = False
-            self.run.between_steps(self.steps.count)
+            self.run.after_step(self.steps.count)
         if not waits:
             self.run.submit()
 

@@ -21,7 +21,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -29,7 +29,7 @@ from torch.utils.data import DataLoader
 
 from rdzv import reporting
 from rdzv.compat import loader_private
-from rdzv.observer import DataState, GraphPart, Members
+from rdzv.observer import DataState, GraphPart, LeftOut, Members
 from rdzv.page.layout import RESCUE
 from rdzv.publishing import flush
 from rdzv.rescue import launcher_link, rehearsal, resuming
@@ -38,6 +38,7 @@ from rdzv.rescue.budget import meter
 from rdzv.rescue.capture.large_state import UPDATED
 from rdzv.rescue.data import samplers
 from rdzv.rescue.data.trainer_data import PARTS, TrainerData
+from rdzv.rescue.drivers.trainer.interface import AgreedStop, Reloading
 from rdzv.rescue.files import reading, room
 from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.formats.v05_restore import V05Restore
@@ -54,6 +55,8 @@ from rdzv.state.exchange import RankStates
 from rdzv.state.finite import are_finite
 from rdzv.state.link import is_secondary
 from rdzv.state.modules import ModuleTensors
+
+T = TypeVar("T")
 
 STEPS_WITHOUT_UPDATE = 8  # a trainer may begin a step, and then find that its epoch has ended
 NO_UPDATE = "the hook for the updates of its trainer was not called"
@@ -80,24 +83,13 @@ class _LastUpdate:
     updated: dict[str, Any] | None = None  # None: it could not be read
 
 
-class Reloading(Protocol):
-    """What a trainer needs that makes new loaders during its training."""
-
-    def read(self) -> bytes:
-        """Return the `RankRow.loaders` of this rank. Raises Refused."""
-
-    def rebind(self) -> None:
-        """The replayed step has restored the small state."""
-
-
 class TrainerRun(Run):
-    """The `Run` of one call of a trainer's `train()` or `fit()`. All ranks make the same calls, from one thread."""
+    """The `Run` of one call of a trainer's `train()` or `fit()`. interface.py describes its methods."""
 
     def __init__(self, adapter: Adapter, restore_shared: Callable[[Any], object] = id) -> None:
-        """`restore_shared` gets the `SavedStep.shared` in the replayed step, when all else is restored."""
         super().__init__(adapter)
         self._ranks.waits_before_steps = False  # `_read_row` does
-        self.end: dict[str, Any] | None = None  # of `keep_end`, while it repeats a training that had ended
+        self._end: dict[str, Any] | None = None  # of `keep_end`, while it repeats a training that had ended
         self.reloads: Reloading | None = None
         self._stage, self._restore_shared = _Stage.STEPPING, restore_shared
         self._data: TrainerData | None = None
@@ -118,8 +110,11 @@ class TrainerRun(Run):
         return self._stage is _Stage.REPLAYING
 
     @property
-    def has_ended_before(self) -> bool:
-        """Whether an earlier round has finished this training. Its step would look as if the job went back."""
+    def has_saved_end(self) -> bool:
+        return self._end is not None
+
+    @property
+    def _has_ended_before(self) -> bool:
         return self.resumed is not None and self.resumed.is_final
 
     def resume(self, asked: str | None, *, asks_newest: bool, advice: str) -> str | None:
@@ -127,13 +122,12 @@ class TrainerRun(Run):
         self._stage = self._stage if self.resumed is None else _Stage.REPLAYING
         if self.resumed is not None or checkpoint is not None:
             self._guards.enter_context(self._skipping).callback(loader_private.before_each_fetch(reporting.note_skip))
-        if self.has_ended_before and self._ranks.values(self.folder.file(".end").exists())[0]:
-            self.end = reading.read(self.folder.file(".end"), mmap=True)
+        if self._has_ended_before and self._ranks.values(self.folder.file(".end").exists())[0]:
+            self._end = reading.read(self.folder.file(".end"), mmap=True)
         return checkpoint
 
     @meter.metered
     def begin(self, make_loaders: Callable[[], object] = bool) -> None:
-        """`make_loaders` runs before anything is restored, and may call `follow_data` and `restore_earlier`."""
         super().begin()
         self._guard = self.guard_updates(lambda: None if self.is_replaying else self._step, lambda: self._batch)
         self._guards.callback(self._guard.close)
@@ -149,7 +143,6 @@ class TrainerRun(Run):
                 self._data.restore_made()
 
     def restore_earlier(self, small: Mapping[str, Any], large: Mapping[str, Tensor]) -> None:
-        """Put back a result of `TrainingState.small` from before the saved step, and some large tensors by name."""
         assert isinstance(self._restore, Restore)
         graph = self.state.graph
         with self.restoring():
@@ -161,8 +154,6 @@ class TrainerRun(Run):
 
     @meter.metered
     def follow_data(self, loaders: list[Any], parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS) -> None:
-        """Call this after `begin` with the training's loaders, and again when it has made new ones. `parts_of`: see
-        `TrainerData.follow`."""
         if not self.is_armed:
             return
         roots, names, saved = {id(it) for _, it in self.state.objects.others}, self.state.graph.names, self.resumed
@@ -179,12 +170,10 @@ class TrainerRun(Run):
         self._data.follow(loaders, parts_of)
 
     def forget_loaders(self, loaders: list[Any]) -> None:
-        """Call this before the trainer replaces them."""
         self._processes.forget(loaders)
 
     @meter.metered
     def begin_epoch(self) -> bool:
-        """Call this after the hooks for that. Return whether they, or earlier steps, have changed the data."""
         self.check.note_pause()
         meter.present.note_epoch()
         rehearsal.note(rehearsal.EPOCH)
@@ -198,15 +187,10 @@ class TrainerRun(Run):
         return [table[at] if not is_cut or at in self._copied.replicas else None for at in range(len(table))]
 
     @meter.metered
-    def begin_step(
-        self, step: int, batch: str, shared: Callable[[], dict[str, Any]] = dict, trial: Callable[[], Any] | None = None
-    ) -> None:
-        """`shared` returns what a rescue of this step has once for all ranks. The writer calls it, in any thread.
-        `step` counts from 1, and `batch` says where its data begins, for people. `trial` returns the part of
-        `shared` that may be unreadable."""
+    def begin_step(self, step: int, batch: str) -> None:
         self.end_step()
         self._step, self._batch = step, batch
-        self._shared, self._trial, self._steps = shared, trial or shared, self._steps + 1
+        self._shared, self._trial, self._steps = dict, dict, self._steps + 1
         self.pause()
         if self._steps == STEPS_WITHOUT_UPDATE and self.is_replaying:
             raise RuntimeError(f"rdzv: cannot resume: {NO_UPDATE}")
@@ -215,6 +199,19 @@ class TrainerRun(Run):
         if self.is_armed and is_audit(self._steps):
             with self.disabling_on_error():
                 self.state.large.watch_until_update()
+
+    def share(self, shared: Callable[[], Any], trial: Callable[[], Any] | None = None) -> None:
+        self._shared, self._trial = shared, trial or shared
+
+    def note_batch(self, batch: T) -> T:
+        self.check.note_batch(batch)
+        return batch
+
+    def name_left_out(self, found: Mapping[str, LeftOut]) -> None:
+        self.left_out.note(found)
+
+    def checkpoints_since(self, step: int) -> set[str]:
+        return self.record.begun_since(step)
 
     @meter.metered
     def begin_update(self) -> None:
@@ -241,7 +238,6 @@ class TrainerRun(Run):
 
     @meter.metered
     def end_update(self, step: int) -> None:
-        """`step`: the number of finished steps."""
         rows, is_replayed, self._rows, self._update = self._rows, self.is_replaying, None, None
         meter.present.note_update()
         self.check.begin_step(step + 1)
@@ -249,9 +245,9 @@ class TrainerRun(Run):
             with self.restoring():
                 self._restore.restore_optimizer()
         else:
-            self.end = None  # a later job trains for longer
+            self._end = None  # a later job trains for longer
         if rows is not None:
-            known: dict[str, Any] = {"is_saved": is_replayed, "is_final": self.has_ended_before}
+            known: dict[str, Any] = {"is_saved": is_replayed, "is_final": self._has_ended_before}
             self._update = _LastUpdate(step=step, rows=rows, own=self._own, shared=self._shared, **known)
         self._stage, self._refreshes = _Stage.RESTORING if is_replayed else _Stage.REFRESHING, 0
         self.after_hooks()
@@ -273,15 +269,20 @@ class TrainerRun(Run):
             self._stage = _Stage.STEPPING
             self._settle()
 
+    def between_steps(self, step: int, stop: AgreedStop | None = None) -> None:
+        if stop is not None and stop.is_due and not self.must_compare_all:  # otherwise the stop is put off
+            if not stop.leaves:
+                self.save_now()
+            elif self.stop(must_save=True):
+                stop.go_on()
+        self.after_step(step, asks_to_stop=stop is None)
+
     def release_weights(self, *, is_update: bool = False) -> None:
-        """Call this before an evaluation, whose hooks may swap the weights, and before an update that precedes
-        `begin_update`."""
         if self.store is not None and self.store.is_armed:
             (self.state.large.before_update if is_update else self.check.note_pause)()
             self.store.release_weights(is_update=is_update)
 
     def swap(self, swap: Callable[[], None]) -> None:
-        """See `StepStore.swap`."""
         if self.store is not None and self.store.is_armed:
             self.store.swap(swap)
         else:
@@ -312,7 +313,7 @@ class TrainerRun(Run):
         rehearsal.note(rehearsal.END)
         self._stage, self._was_copied = _Stage.ENDED, self.is_copied
         self._record_end()
-        if self.record.is_kept and self.end is None:
+        if self.record.is_kept and self._end is None:
             with suppress(OSError):
                 self.folder.file(".end").unlink()
         if self._update is not None and self._update.is_saved:  # its rescue does not say that the training has ended
@@ -333,7 +334,7 @@ class TrainerRun(Run):
             return
         if loaded is not None:
             self._record_end()
-        if self._stage is _Stage.ENDED_AND_SAVED and self.end is None and self.is_shared and self.record.is_kept:
+        if self._stage is _Stage.ENDED_AND_SAVED and self._end is None and self.is_shared and self.record.is_kept:
             try:
                 end = {"values": results, "weights": {} if loaded is None else self._carried_weights()}
                 if (
@@ -348,20 +349,18 @@ class TrainerRun(Run):
             self._make_room()
 
     def restore_end(self) -> dict[str, Any]:
-        """Give the model its weights of `keep_end`, and return the results."""
-        assert self.end is not None
-        ModuleTensors(self._model).put(self.end["weights"].items())
-        return dict(self.end["values"])
+        assert self._end is not None
+        ModuleTensors(self._model).put(self._end["weights"].items())
+        return dict(self._end["values"])
 
-    def fail(self, error: BaseException) -> None:
-        """The trainer has raised this exception. If a peer is the reason, the launcher will ask for the state."""
-        self._stage = _Stage.STEPPING
-        if self.store is not None and is_secondary(error):
-            self.store.arrive()
-        else:
-            self.close()  # the script may free the model, and try again
-
-    def close(self) -> None:
+    def close(self, error: BaseException | None = None) -> None:
+        """If a peer is the reason of the error, the launcher will ask for the state. Otherwise the script may free the
+        model, and try again."""
+        if error is not None:
+            self._stage = _Stage.STEPPING
+            if self.store is not None and is_secondary(error):
+                self.store.arrive()
+                return
         self._guards.close()
         self._require_replay()
         self._close_data()
