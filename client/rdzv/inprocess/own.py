@@ -14,7 +14,7 @@ from torch.utils.data import DistributedSampler
 from rdzv.compat import torch_private
 from rdzv.inprocess import advice, contents, loaders, transfer
 from rdzv.inprocess.copies import Copy
-from rdzv.state import generators, torch_private
+from rdzv.state import generators
 from rdzv.state.declared_values import PerRank as PerRank  # pickles of releases up to 0.5 name it here
 from rdzv.state.declared_values import Resize
 from rdzv.state.generators import States

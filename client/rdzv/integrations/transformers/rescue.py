@@ -34,7 +34,7 @@ from rdzv.rescue.data import samplers
 from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.drivers.trainer import AgreedStop, follow_framework, outermost, start_workers
 from rdzv.rescue.files.folder import HIDDEN
-from rdzv.state import generators, loader_private
+from rdzv.state import generators
 from rdzv.state.errors import Refused
 from rdzv.state.values import snapshot
 from rdzv.stopping import has_stopped
