@@ -13,7 +13,7 @@ nothing of rescues.
 
 policy.py        all lists and limits
 watch.py         the calls
-graph.py         names all objects at the beginning
+graph.py         names all objects at the beginning, in a walk with the rules of visits.py
 reach.py         which members of an object count
 variables.py     the variables of running functions, as a root
 statics.py       state in classes and modules; uses.py finds the global objects that code reads
@@ -35,11 +35,12 @@ from rdzv.observer.assignments import SanityChanges
 from rdzv.observer.codec import Uncarried, detached
 from rdzv.observer.data_state import DataState
 from rdzv.observer.decoding import attached, unpacked
-from rdzv.observer.graph import GraphPart, Restoring, spelled
+from rdzv.observer.graph import Restoring, spelled
 from rdzv.observer.reach import Members, Positioned, release_locals
 from rdzv.observer.results import EpochTop
 from rdzv.observer.rows import digest_of, has_digest
 from rdzv.observer.variables import Arguments, Variables, outer_counters
+from rdzv.observer.visits import GraphPart
 from rdzv.observer.watch import LeftOut, Watch
 
 __all__ = [  # noqa: RUF022  by subject

@@ -11,9 +11,10 @@ from typing import Any
 
 from torch import Tensor
 
-from rdzv.observer.graph import GraphPart, ObjectGraph
+from rdzv.observer.graph import ObjectGraph
 from rdzv.observer.nodes import Node
 from rdzv.observer.policy import LONG
+from rdzv.observer.visits import GraphPart
 from rdzv.state import tensors
 
 _PARTS = (GraphPart.OBJECTS, GraphPart.SETTINGS, GraphPart.OUTER)

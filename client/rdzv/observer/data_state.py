@@ -23,7 +23,6 @@ from rdzv.compat.loader_private import Load
 from rdzv.observer import codec, decoding, memory, reach, setups, statics, tables, uses
 from rdzv.observer.codec import path_of
 from rdzv.observer.columns import Columns
-from rdzv.observer.graph import GraphPart, Visit
 from rdzv.observer.nodes import Node
 from rdzv.observer.policy import (
     BYTES_MAX,
@@ -39,6 +38,7 @@ from rdzv.observer.policy import (
 )
 from rdzv.observer.row_probes import RowProbe
 from rdzv.observer.sections import entries_and_table
+from rdzv.observer.visits import GraphPart, Visit
 from rdzv.observer.watch import LeftOut, Watch
 from rdzv.state import changes, tensors, values
 from rdzv.state.errors import Refused, reason

@@ -7,16 +7,14 @@ It names large tensors, but does not have their elements.
 
 from __future__ import annotations
 
-import gc
 import re
 import sys
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
-from enum import Enum
-from itertools import accumulate, islice
-from typing import Any, NamedTuple, NoReturn, cast
+from itertools import accumulate
+from typing import Any, NoReturn, cast
 
 import torch
 from torch import Tensor
@@ -27,64 +25,28 @@ from rdzv.observer import codec, contents, reach, statics, uses
 from rdzv.observer.codec import Encoder, Uncarried, path_of
 from rdzv.observer.columns import Columns, columns_of
 from rdzv.observer.decoding import Decoder
-from rdzv.observer.digests import is_of_script
 from rdzv.observer.nodes import ALL, Node
 from rdzv.observer.policy import DEPTH, FAMILY, LAYER_DEPTH, LONG, PARTS_MAX, REGISTRIES, SAMPLED, STATIC_DEPTH
 from rdzv.observer.sections import Section, entries_and_table
 from rdzv.observer.setups import loads_first
 from rdzv.observer.tensor_watch import Idle, TensorWatch
+from rdzv.observer.visits import (
+    GraphPart,
+    InnerLayers,
+    Visit,
+    has_hidden_state,
+    has_iterator,
+    has_own_object,
+    is_entered,
+    is_of_weights,
+    parts_in,
+    visits_beside,
+    without_collections,
+    without_none,
+)
 from rdzv.state import fsdp, generators, shards, tensors, values
 from rdzv.state.errors import reason
 from rdzv.state.tensors import CONSTANT
-
-
-class GraphPart(str, Enum):
-    """The parts of a graph that can be captured at different moments. Rescues have these words."""
-
-    OBJECTS = "objects"
-    SETTINGS = "settings"  # of optimizers, with all else that an update changes
-    MOMENTS = "moments"  # the state that optimizers have for each weight
-    OUTER = "outer"  # the variables around an epoch
-
-
-class Visit(NamedTuple):
-    """An object that a walk has reached."""
-
-    name: str
-    value: Any
-    part: GraphPart
-    depth: int = 0
-    is_rarely_checked: bool = False
-    static: object = None
-    family: str = ""  # the outermost container of many members that it is in
-    modules: int = 0  # around it, and itself. One of many counts as a layer at once
-
-    @property
-    def is_of_layer(self) -> bool:
-        return self.modules >= LAYER_DEPTH
-
-
-@dataclass
-class _Layers:
-    """What the walks have found in the inner layers of models. Later walks skip the layers that have not changed."""
-
-    own: set[int] = field(default_factory=set)  # the ids of the objects that were first reached there
-    entries: set[int] = field(default_factory=set)  # of those, through which a walk has entered
-    others: dict[int, Visit] = field(default_factory=dict)  # the further objects that they reach
-    codes: dict[int, object] = field(default_factory=dict)  # the classes and functions of their objects
-
-    def note(self, of: Visit, member: Visit, *, is_first: bool) -> None:
-        """Call this for each named member that a walk reaches in a layer. `is_first`: it has not reached it before."""
-        if is_first and member.is_of_layer:
-            self.own.add(id(member.value))
-            self.entries.update(() if of.is_of_layer else [id(member.value)])
-        elif of.is_of_layer and id(member.value) not in self.own:
-            self.others.setdefault(id(member.value), member._replace(modules=0))
-
-    def drop(self, ids: set[int]) -> None:
-        self.own -= ids
-        self.entries -= ids
-        self.others = {at: it for at, it in self.others.items() if at not in ids}
 
 
 @dataclass
@@ -124,7 +86,7 @@ class ObjectGraph:
         self._sections = {it: Section(seals_dicts=it in with_dicts) for it in GraphPart}
         self._sweeps = [self.tensors.sweep, self.tensors.sweep_of_weights]
         self._sweeps += (at for it in self._sections.values() for at in it.sweeps)
-        self._layers = _Layers()
+        self._layers = InnerLayers()
         self._kinds: dict[Any, dict[str, Any]] = {}  # the results of `of_kind`
         self._skipped: set[int] = set()  # by the present walk
         self._new: list[str] = []  # the names that the last walk has given
@@ -156,7 +118,7 @@ class ObjectGraph:
         self._roots += roots
         self._declared |= set(map(id, declared))
         self._logs = {at for it in self._sections.values() for at in it.logs.containers()} if skips_logs else set()
-        with _without_collections():
+        with without_collections():
             self._walk(tag, with_globals=with_globals)
         for kind, found in self._kinds.items():
             if new := {name: it for name in self._new if issubclass(type(it := self.named[name]), kind)}:
@@ -178,7 +140,7 @@ class ObjectGraph:
     def hide(self, found: Iterable[object]) -> None:
         """Follow these objects no further."""
         self._hidden |= {id(it): it for it in found}
-        self._layers = _Layers()
+        self._layers = InnerLayers()
         self.collect()
 
     def refuse(self, name: str, value: object) -> None:
@@ -192,7 +154,7 @@ class ObjectGraph:
         left_out = set(seen)
         roots = {id(it): it for it in found if id(it) not in seen and type(it) not in CONSTANT}
         seen |= roots
-        self._spread([Visit("", it, GraphPart.OBJECTS) for it in roots.values()], seen, None, _Layers(), True)
+        self._spread([Visit("", it, GraphPart.OBJECTS) for it in roots.values()], seen, None, InnerLayers(), True)
         return {self.names[at] for at in (seen.keys() - left_out) & self.names.keys()}
 
     def of_kind(self, kind: Any) -> Mapping[str, Any]:
@@ -322,11 +284,11 @@ class ObjectGraph:
         """Let go of the objects that the training has replaced."""
         replaced = (it.name for section in self._sections.values() for it in section.with_garbage())
         if any(id(self.named[it]) in self._layers.own for it in replaced):
-            self._layers = _Layers()
+            self._layers = InnerLayers()
         self._logs, skipped = set(), self._layers.entries
         seen = self._walk(None, with_globals=True)
         if not skipped <= seen.keys():  # a whole layer is gone
-            self._layers = _Layers()
+            self._layers = InnerLayers()
             seen = self._walk(None, with_globals=True)
         gone = (self.names.keys() - self._layers.own - seen.keys()) | (self.names.keys() & self._hidden.keys())
         self._drop({self.names[it] for it in gone})
@@ -392,7 +354,7 @@ class ObjectGraph:
         roots: list[Visit],
         seen: dict[int, object],
         tag: str | None,
-        layers: _Layers,
+        layers: InnerLayers,
         with_globals: bool,
         beside: Iterable[Visit] = (),
     ) -> None:
@@ -418,11 +380,11 @@ class ObjectGraph:
                     roots.append(Visit(name, value, GraphPart.OBJECTS, depth, static=value))
                 users = []
 
-    def _below(self, root: Visit, seen: dict[int, object], tag: str | None, layers: _Layers) -> Iterator[Visit]:
+    def _below(self, root: Visit, seen: dict[int, object], tag: str | None, layers: InnerLayers) -> Iterator[Visit]:
         """Visit all that a root reaches, the nearest first."""
         queue = deque([root])
         while queue:
-            for it in (*self._visit(of := queue.popleft(), tag), *_beside(of)):
+            for it in (*self._visit(of := queue.popleft(), tag), *visits_beside(of)):
                 if type(it.value) not in CONSTANT and it.depth < DEPTH:
                     if is_first := (at := id(it.value)) not in seen:
                         seen[at] = it.value
@@ -440,9 +402,9 @@ class ObjectGraph:
         ):
             if self.node_of(rows) is node:  # a shuffle must not change the answer
                 return node.columns is not None
-            parts = accumulate(map(_parts_in, rows.values() if node.is_mapping else rows))
-            return not _is_of_weights(rows) and any(it > PARTS_MAX for it in parts)
-        return len(rows) > LONG and not _is_of_weights(rows)
+            parts = accumulate(map(parts_in, rows.values() if node.is_mapping else rows))
+            return not is_of_weights(rows) and any(it > PARTS_MAX for it in parts)
+        return len(rows) > LONG and not is_of_weights(rows)
 
     def _visit(self, it: Visit, tag: str | None) -> list[Visit]:
         """Name a value, and return its members."""
@@ -480,13 +442,13 @@ class ObjectGraph:
 
     def _has_own_state(self, value: object) -> bool:
         """Return whether a call reads the state of a value, in the place of its members."""
-        return id(value) in self._declared or _has_hidden_state(value)
+        return id(value) in self._declared or has_hidden_state(value)
 
     def _visit_node(self, it: Visit, members: reach.Members, tag: str | None, *, is_new: bool) -> list[Visit]:
         name, value = it.name, it.value
         part = GraphPart.SETTINGS if issubclass(type(value), torch.optim.Optimizer) else it.part
         if is_new or (node := self.node_of(value)) is None:
-            if members.place and name.endswith(f"._parameters{tag}") and shards.is_sharded(_without_none(value)):
+            if members.place and name.endswith(f"._parameters{tag}") and shards.is_sharded(without_none(value)):
                 members = reach.Members(dict(value), None)  # FSDP puts whole weights there while it needs them
             is_large = len(members.place) == 1 and contents.size_of(members.place) > LONG
             node = Node(name, members, is_rarely_checked=it.is_rarely_checked or is_large)
@@ -524,7 +486,7 @@ class ObjectGraph:
         is_registry = stem.endswith(REGISTRIES)
         is_long = not is_registry and self._is_long(node)
         is_deep = of.depth + 1 >= DEPTH and of.static is None and not issubclass(kind, Module)
-        is_deepest = is_deep and _is_own(of.value, node)
+        is_deepest = is_deep and has_own_object(of.value, node)
         if isinstance(node.place, contents.SweptContent):
             self._unbegun += [node.place] if is_new else []
             return []
@@ -542,10 +504,10 @@ class ObjectGraph:
         for at, (key, value) in enumerate(list(node.first.items()) if is_new and node.is_mapping else node.pairs()):
             if id(value) in inner and id(value) not in entries:  # such as the weights of an optimizer
                 continue
-            if not _enters(of, value) or (key in handles and id(value) not in self.names):
+            if not is_entered(of, value) or (key in handles and id(value) not in self.names):
                 continue
             name, part = path_of(stem, key, self.names), GraphPart.OBJECTS if of.part is GraphPart.OUTER else of.part
-            if tag is not None and _has_iterator(value) and not isinstance(node.place, tuple):
+            if tag is not None and has_iterator(value) and not isinstance(node.place, tuple):
                 value = node.place[key] = self._followed(value, name + tag)
                 if is_new:
                     node.first[key] = value
@@ -557,24 +519,12 @@ class ObjectGraph:
         return found
 
     def _followed(self, value: Any, name: str) -> Any:
-        if type(value) is tuple and _has_iterator(value):
+        if type(value) is tuple and has_iterator(value):
             names = (f"{name}[{at}]" for at in range(len(value)))
             return tuple(map(self._followed, value, names))
         if reach.is_iterator(value) and id(value) not in self.followers:
             self.followers[id(value)] = self._follow(value, name)
         return self.followers.get(id(value), value)
-
-
-@contextmanager
-def _without_collections() -> Iterator[None]:
-    """A walk makes objects that all live on, and each full collection on its way would read the whole heap."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 def _take_guards(nodes: Mapping[str, Node], entries: Mapping[str, Any], decoded: Mapping[str, Any]) -> None:
@@ -596,28 +546,6 @@ def _lacks_file(owner: object, node: Node, entries: Any) -> bool:
     return is_closed and any(type(it) is tuple and it[0] == "new" for _, it in entries)
 
 
-def _is_own(value: object, node: Node) -> bool:
-    """Return whether this is an object of the script, or has one. Deep in a library, changes are those of caches."""
-    return any(map(is_of_script, (value, *(it for _, it in node.pairs()))))
-
-
-def _enters(of: Visit, member: object) -> bool:
-    """Return whether a walk goes on to a member. It gets to most global objects only through code that reads them."""
-    if type(member) in CONSTANT:
-        return False
-    is_global = type(of.value) is reach.Members and of.static is of.value
-    return not is_global or (statics.is_entered(member) and not uses.is_variable(of.value))
-
-
-def _has_iterator(value: Any) -> bool:
-    return any(map(_has_iterator, value[:SAMPLED])) if type(value) is tuple else reach.is_iterator(value)
-
-
-def _beside(of: Visit) -> list[Visit]:
-    found = statics.beside(of.value, of.name) if of.depth <= STATIC_DEPTH and type(of.value) is not dict else []
-    return [Visit(name, it, GraphPart.OBJECTS, STATIC_DEPTH, static=it) for name, it in found]
-
-
 def spelled(name: str) -> str:
     """Return a name without its tags, for people."""
     tags = r"[@^*]|<\w+>(?=\.)|\[\]|(?<=\(\))\[0\]|\._(buffers|parameters|modules)"
@@ -626,31 +554,6 @@ def spelled(name: str) -> str:
 
 def _refuse(*_: object) -> NoReturn:
     raise Uncarried("an iterator")
-
-
-def _without_none(found: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: it for name, it in found.items() if it is not None}
-
-
-def _parts_in(row: Any, depth: int = 3) -> int:
-    """Return about how many containers and arrays a row has."""
-    if type(row) not in (dict, list, tuple) or not depth:
-        return int(type(row).__name__ in ("Tensor", "ndarray"))
-    return 1 + sum(_parts_in(it, depth - 1) for it in islice(row.values() if type(row) is dict else row, SAMPLED))
-
-
-def _is_of_weights(place: Any) -> bool:
-    """Return whether a long container may be an average of the weights, and not a data set."""
-    first = next(iter(place.values() if isinstance(place, Mapping) else place))
-    return isinstance(first, Tensor) and first.is_floating_point() and len(place) <= 16 * LONG
-
-
-def _has_hidden_state(value: object) -> bool:
-    if issubclass(type(value), Module):
-        return False
-    with suppress(Exception):  # `isinstance` runs the code of a proxy
-        return reach.is_generator(value) or isinstance(value, reach.Positioned) or reach.is_input_file(value)
-    return False
 
 
 def _state_of(value: Any) -> Any:

@@ -21,11 +21,12 @@ import torch
 from rdzv.observer import codec, decoding, policy, reach, tables
 from rdzv.observer.codec import PROCESS_LOCAL, Uncarried
 from rdzv.observer.columns import Columns
-from rdzv.observer.graph import GraphPart, ObjectGraph
+from rdzv.observer.graph import ObjectGraph
 from rdzv.observer.nodes import Node
 from rdzv.observer.policy import LONG, RECORD_BYTES, ROW_DEPTH
 from rdzv.observer.results_codec import TopDecoder, TopEncoder, moved_folders, paths_in, size_of
 from rdzv.observer.rows import ContentDigests
+from rdzv.observer.visits import GraphPart
 from rdzv.state import shards, tensors, values
 from rdzv.state.tensors import CONSTANT
 

@@ -309,9 +309,9 @@ def entries_and_table(captures: Iterable[Mapping[str, Any]]) -> tuple[dict[str, 
     """Return the entries of all nodes in these results of `Section.capture`, and the new objects behind them."""
     entries, table = {}, {}
     for it in captures:
-        calm = unpacked(zlib.decompress(it["calm"]))
-        entries.update(calm["entries"] | it["entries"])
-        table.update(calm["table"] | it["table"])
+        unchanged = unpacked(zlib.decompress(it["calm"]))
+        entries.update(unchanged["entries"] | it["entries"])
+        table.update(unchanged["table"] | it["table"])
     return entries, table
 
 

@@ -130,8 +130,10 @@ class TensorWatch:
         fetch([it.joined for _, it in now or ()])
         if now is None or any(first.digest() != it.digest() for first, it in now):
             self._groups = [it for it in self._groups if self._lasts(it)]
-            calm, files, has_time = self._grouped(), memory.MappedFiles(), allowance.share()
-            self._carry_kinds([it for it in self._idle if it not in calm and self._has_changed(it, files, has_time)])
+            unchanged, files, has_time = self._grouped(), memory.MappedFiles(), allowance.share()
+            self._carry_kinds(
+                [it for it in self._idle if it not in unchanged and self._has_changed(it, files, has_time)]
+            )
             self._plan()
         if has_new or (is_audit and self._unread):
             self._unread = self._begin(list(self._idle) if has_new else self._unread, allowance.share())

@@ -10,8 +10,9 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from rdzv.observer import codec, contents, policy, reach, tables
-from rdzv.observer.graph import GraphPart, ObjectGraph, Restoring, spelled
+from rdzv.observer.graph import ObjectGraph, Restoring, spelled
 from rdzv.observer.policy import SLOW_OBJECTS
+from rdzv.observer.visits import GraphPart
 from rdzv.state import tensors
 
 UNSEEN, OF_SETUP = "memory of a compiled extension", "it seems to belong to a log, a file or a client"

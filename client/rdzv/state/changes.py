@@ -292,30 +292,30 @@ class _Owner:
         self._tensors: list[Tensor] = []
         self._stamps: tuple[list[int], list[int]] = [], []
         # None is copied or compared in this step, and `followed` lacks its tensors and stamps.
-        self._is_calm = False
+        self._is_unchanged = False
         self._has_copies = False
 
     def begin(self, tensors: list[Tensor], *, audits: bool, are_parameters: bool) -> None:
         stamps = torch_private.stamps(tensors)
-        if not self._is_calm or audits or (self._has_copies and stamps != self._stamps):
+        if not self._is_unchanged or audits or (self._has_copies and stamps != self._stamps):
             for it, tensor in zip(self.each(), tensors, strict=True):
                 it.begin(tensor, audits=audits, is_parameter=are_parameters)
-            self._is_calm = not any(it.changes_early or it.is_compared for it in self.followed)
+            self._is_unchanged = not any(it.changes_early or it.is_compared for it in self.followed)
             self._has_copies = any(it.copy is not None for it in self.followed)
-            for it in self.followed if self._is_calm else ():
+            for it in self.followed if self._is_unchanged else ():
                 it.tensor = None  # the script may replace it
         self._tensors, self._stamps = tensors, stamps
 
     def each(self) -> list[_Followed]:
-        if self._is_calm:
+        if self._is_unchanged:
             for it, tensor, address, version in zip(self.followed, self._tensors, *self._stamps, strict=True):
                 it.tensor, it.stamp = tensor, (address, version)
-        self._is_calm = False
+        self._is_unchanged = False
         return self.followed
 
     def suspects(self) -> list[_Followed]:
         """Return those that may have changed in this step."""
-        return [] if self._is_calm and torch_private.stamps(self._tensors) == self._stamps else self.each()
+        return [] if self._is_unchanged and torch_private.stamps(self._tensors) == self._stamps else self.each()
 
 
 class LargeTensors:

@@ -23,7 +23,7 @@ from rdzv.state.changes import ElementProbe, Probe, checksums
 from rdzv.state.shards import locals_of
 
 UPDATED = (GraphPart.SETTINGS, GraphPart.MOMENTS)
-CALM_STEPS = 8  # between two looks at the addresses, while no tensor moves or is replaced
+ADDRESS_STEPS = 8  # between two looks at the addresses, while no tensor moves or is replaced
 MOVING_STEPS = 16  # between two new addresses of a tensor, up to which it is staged
 
 
@@ -109,7 +109,7 @@ class LargeState:
         self._steps += 1
         if self._steps < self._next_look:
             return self._moved
-        addresses, self._next_look = list(map(Tensor.data_ptr, locals_of(found.values()))), self._steps + CALM_STEPS
+        addresses, self._next_look = list(map(Tensor.data_ptr, locals_of(found.values()))), self._steps + ADDRESS_STEPS
         if addresses != self._addresses:
             self._addresses, self._next_look = addresses, 0
             for (name, _), address in zip(found, addresses, strict=True):
