@@ -25,7 +25,7 @@ memory.py        reads their elements in slices, and recognises mapped files
 contents.py      the content of buffers, queues and tables
 columns.py       the insides of the items of long containers; digests.py notices their changes
 rows.py          recognises those items in another process
-row_probes.py       notices changes of large data in a loader's process
+row_probes.py    notices changes of large data in a loader's process
 sweep.py         spreads large comparisons over the steps, within the time of allowance.py
 codec.py         new values as data, with tables.py; decoding.py makes them again
 """
