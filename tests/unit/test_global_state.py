@@ -12,8 +12,8 @@ import torch
 
 import rdzv
 from rdzv.observer import codec, flags, statics, uses
-from rdzv.observer.visits import GraphPart
 from rdzv.observer.graph import ObjectGraph
+from rdzv.observer.visits import GraphPart
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 

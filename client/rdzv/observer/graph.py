@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
 
-from rdzv.compat import torch_private
+from rdzv.compat import fsdp, torch_private
 from rdzv.observer import codec, contents, reach, statics, uses
 from rdzv.observer.codec import Encoder, Uncarried, path_of
 from rdzv.observer.columns import Columns, columns_of
@@ -44,7 +44,7 @@ from rdzv.observer.visits import (
     without_collections,
     without_none,
 )
-from rdzv.state import fsdp, generators, shards, tensors, values
+from rdzv.state import generators, shards, tensors, values
 from rdzv.state.errors import reason
 from rdzv.state.tensors import CONSTANT
 

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from rdzv.compat import fsdp
 from rdzv.observer import GraphPart, LeftOut, Positioned, Restoring, attached, spelled, unpacked
 from rdzv.rescue import job, sharing
 from rdzv.rescue.capture.training_state import TrainingState
@@ -20,7 +21,7 @@ from rdzv.rescue.saved_step import RankRow, SavedStep, Stored, rows_in
 from rdzv.rescue.stores.slots import image
 from rdzv.rescue.stores.slots.finding import Resumed
 from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
-from rdzv.state import exchange, fsdp, generators, tensors, values
+from rdzv.state import exchange, generators, tensors, values
 from rdzv.state.declared_values import per_rank_of
 from rdzv.state.errors import Refused
 from rendezvousd.common.text import listed

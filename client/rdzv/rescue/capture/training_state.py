@@ -16,16 +16,17 @@ from torch.nn import Module, Parameter
 from torch.utils.data import DataLoader
 from torch.utils.data import Sampler as IndexSampler
 
+from rdzv.compat import fsdp
+from rdzv.compat.fsdp import reshard
 from rdzv.observer import GraphPart, LeftOut, Positioned, Watch, detached, spelled
 from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Objects
 from rdzv.rescue.capture.large_state import LargeState
 from rdzv.rescue.capture.layer_hooks import LayerHooks
 from rdzv.rescue.tensor_keys import COPIES
-from rdzv.state import fsdp, generators, modules, shards, tensors, values
+from rdzv.state import generators, modules, shards, tensors, values
 from rdzv.state.declared_values import per_rank_of
 from rdzv.state.errors import Refused
-from rdzv.state.fsdp import reshard
 from rdzv.state.shards import locals_of
 
 SCORES_BYTES = 64 << 20  # of a tensor on a GPU from which a pass may take its order

@@ -17,9 +17,9 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.hooks import unserializable_hook
 
-from rdzv.compat import torch_private
+from rdzv.compat import fsdp, torch_private
 from rdzv.rescue.torch_hooks import TorchHooks
-from rdzv.state import fsdp, shards, tensors
+from rdzv.state import shards, tensors
 
 FIRST_WEIGHTS = 4  # the smallest of these keeps its hook
 SUMS_MAX = 4096

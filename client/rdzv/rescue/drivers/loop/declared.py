@@ -11,12 +11,12 @@ from torch import Tensor
 from torch.nn import Module
 from torch.nn.parameter import is_lazy
 
+from rdzv.compat.fsdp import reshard
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.rescue.adapter import Objects
 from rdzv.state import modules, tensors, values
 from rdzv.state.changes import ProbedElements
 from rdzv.state.declared_values import DeclaredValues
-from rdzv.state.fsdp import reshard
 from rdzv.state.shards import locals_of
 
 LAZY = "it has lazy layers. Make one forward pass before the training"
