@@ -72,7 +72,10 @@ class Encoded:
 
 
 class Encoder:
-    """`named` has the objects that the other process has too, and `names` their names by id."""
+    """Turns the values that a training has made into plain data.
+
+    `named` has the objects that the other process has too, and `names` their names by id.
+    """
 
     def __init__(self, named: Mapping[str, Any], names: Mapping[int, str], is_large: Callable[[Tensor], bool]) -> None:
         self._named, self._names, self._is_large = named, names, is_large

@@ -23,7 +23,10 @@ CHANGED_ITEM = "a change deep inside one of its items"
 
 
 class Columns(SweptContent):
-    """Its members are the columns that have changed: a mark, the numbers of the rows that have the key, their cells."""
+    """Watches the rows of a long list or dictionary, key by key.
+
+    Its members are the columns that have changed: a mark, the numbers of the rows that have the key, their cells.
+    """
 
     def __init__(self, items: Iterable[Any]) -> None:
         self.rows = Rows([])

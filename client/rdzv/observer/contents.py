@@ -83,9 +83,12 @@ class SweptContent(MutableMapping[Any, Any]):
 
 
 class TableContent(_OneMember, SweptContent):
-    """Its member is None until the table has changed, and has its bytes from then on.
+    """Watches a DataFrame or a Series.
 
-    Slice 0 is the table without its large arrays, and the others are parts of these."""
+    Its member is None until the table has changed, and has its bytes from then on.
+
+    Slice 0 is the table without its large arrays, and the others are parts of these.
+    """
 
     def __init__(self, owner: Any) -> None:
         self.owner = owner

@@ -147,7 +147,10 @@ class _DataGraph(Watch):
 
 
 class DataState:
-    """Follows some objects from now on. `sources` has them by name."""
+    """Captures and restores what a data set changes while it loads.
+
+    Follows some objects from now on. `sources` has them by name.
+    """
 
     def __init__(
         self,

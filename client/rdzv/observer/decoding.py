@@ -28,8 +28,11 @@ from rdzv.state.tensors import CONSTANT
 
 
 class Decoder:
-    """Large tensors are made without their elements, and collected in `large`. It takes those of `reused` that fit.
-    `follow` returns a `Positioned` for an iterable."""
+    """Turns the data of an `Encoder` into values again.
+
+    Large tensors are made without their elements, and collected in `large`. It takes those of `reused` that fit.
+    `follow` returns a `Positioned` for an iterable.
+    """
 
     def __init__(
         self,

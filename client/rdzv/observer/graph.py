@@ -51,7 +51,7 @@ from rdzv.state.tensors import CONSTANT
 
 @dataclass
 class Restoring:
-    """What is left to do after `ObjectGraph.put`: fill the large tensors, and then call `finish`."""
+    """What is left to do after `ObjectGraph.restore_parts`: fill the large tensors, and then call `finish`."""
 
     large: dict[str, Tensor] = field(default_factory=dict)  # new ones
     lost: dict[str, str] = field(default_factory=dict)  # by name: why
@@ -66,7 +66,7 @@ class Restoring:
 
 
 class ObjectGraph:
-    """The base of `Watch` and of the graph of a data set."""
+    """Gives each object of a training a name, and captures and restores its changes. The base of `Watch`."""
 
     _collects = True  # a capture lets go of the objects that were replaced, after which `put` cannot bring them back
     _leaves_setups = True  # see `Node.leaves_setups`

@@ -34,9 +34,12 @@ ITERABLE = "the iterable of batches()"
 
 
 class EpochTop:
-    """The objects with these `names`. `assigned` has the keys of the loop's `variables` that the top has assigned,
+    """What the lines between `for epoch` and `for batch` have computed.
+
+    The objects with these `names`. `assigned` has the keys of the loop's `variables` that the top has assigned,
     with their earlier values. The iterable has the objects in `held`. A boundary has the `early` tensors too, but
-    the skip to it needs their present elements."""
+    the skip to it needs their present elements.
+    """
 
     ITERABLE = ITERABLE  # the name of `held`
 

@@ -49,7 +49,10 @@ class _Group:
 
 
 class TensorWatch:
-    """`small` and `large` have the carried tensors, and `all` also the idle ones, by name."""
+    """Notices changes in place of the tensors and arrays that existed before the training.
+
+    `small` and `large` have the carried tensors, and `all` also the idle ones, by name.
+    """
 
     def __init__(self) -> None:
         self.all: dict[str, Tensor] = {}

@@ -44,9 +44,9 @@ from rdzv.rescue.stores.slots import slots
 from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.keeper import SlotKeeper, Start
 from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.stores.slots.store import EachStep
+from rdzv.rescue.stores.slots.store import SlotStore
 from rdzv.rescue.stores.store import StepStore
-from rdzv.rescue.stores.survivor.store import AtFailure
+from rdzv.rescue.stores.survivor.store import SurvivorStore
 from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
 from rdzv.state import exchange, shards, values
 from rdzv.state.errors import NoRoom, Refused, reason
@@ -116,7 +116,7 @@ class Run:
     @property
     def is_copied(self) -> bool:
         """Whether each step is copied into slots."""
-        return isinstance(self.store, EachStep)
+        return isinstance(self.store, SlotStore)
 
     @meter.metered
     def resume(self, asked: str | None, *, asks_newest: bool, advice: str) -> str | None:
@@ -403,14 +403,14 @@ class Run:
         (self._copy_each_step if is_sharded or has_snapshot or not self.is_shared else self._write_at_failure)()
 
     def _write_at_failure(self) -> None:
-        self._replace_store(lambda: AtFailure(self.folder, self._ranks, self.state.state_bytes(), self._gpu))
+        self._replace_store(lambda: SurvivorStore(self.folder, self._ranks, self.state.state_bytes(), self._gpu))
 
     def _copy_each_step(self) -> None:
         files = Files(str(self.folder.stem), is_local=not self.is_shared)
         keeper = SlotKeeper(files, slots.of_this_worker(), self._copied, self._ranks, self._start)
         has_ended = self.resumed is not None and self.resumed.is_final
         self.record.update(has_shards=True, loaded=self.record.fields.get("loaded") if has_ended else None)
-        self._replace_store(lambda: EachStep(self.folder, self._ranks, keeper))
+        self._replace_store(lambda: SlotStore(self.folder, self._ranks, keeper))
 
     def _replace_store(self, make: Callable[[], StepStore]) -> None:
         old, self.store = self.store, make()

@@ -23,7 +23,7 @@ from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.finding import Search
 from rdzv.rescue.stores.slots.keeper import SlotKeeper
 from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.stores.slots.store import EachStep
+from rdzv.rescue.stores.slots.store import SlotStore
 from rdzv.rescue.stores.store import FinishedStep
 from rdzv.state.changes import Probe
 from rdzv.state.exchange import Exchange
@@ -43,7 +43,7 @@ if search.newest is not None:
 # They are replicas, so the shard of rank 0 alone would be a snapshot.
 parts = ShardTensors(found={("weights", ""): model["weights"]}, replicas=(0, 1))
 keeper = SlotKeeper(Files(training), slots.of_this_worker(), parts, ranks, search.start(resumes=True))
-holder = EachStep(Folder(Path(training)), ranks, keeper)
+holder = SlotStore(Folder(Path(training)), ranks, keeper)
 
 
 def summed(step):

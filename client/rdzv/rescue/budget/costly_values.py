@@ -26,12 +26,16 @@ class _Account:
 
 @dataclass(frozen=True)
 class Decision:
+    """What the last capture means for the values that take too long to copy."""
+
     named: dict[str, float]  # the values that have just proved too slow, with their seconds
     left_out: list[str]
     interval: int  # a power of two, so that ranks with different ones still have steps in common
 
 
 class CostlyValues:
+    """Keeps an account of the time by which each value exceeds the budget of a step."""
+
     def __init__(self) -> None:
         self._accounts: dict[str, _Account] = {}
         self._named: set[str] = set()

@@ -28,7 +28,7 @@ AUDIT_MIN_S = 0.01
 
 
 class Budget:
-    """That of one training. Only the thread that has made it is measured."""
+    """Measures the CPU time of one training's rescue, in the thread that has made it."""
 
     def __init__(
         self, factor: float = 1.0, *, compares_all: bool = False, clock: Callable[[], float] = time.thread_time

@@ -21,8 +21,11 @@ _OF_WEIGHT = ("_backward_hooks", "_post_accumulate_grad_hooks")
 
 
 class LayerHooks:
-    """torch numbers all hooks, so most steps compare one number. FSDP adds the same number of hooks to activations in
-    each step. If a search has shown that, the next steps with that number need none."""
+    """Lists the forward and backward hooks that the script has put on its layers and weights.
+
+    torch numbers all hooks, so most steps compare one number. FSDP adds the same number of hooks to activations in
+    each step. If a search has shown that, the next steps with that number need none.
+    """
 
     def __init__(self) -> None:
         self._owners: Mapping[str, Module | Tensor] = {}

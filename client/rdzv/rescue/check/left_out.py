@@ -17,7 +17,7 @@ LINE = "rdzv: %s %s not carried%s. After a failure, %s as the script makes %s, a
 
 
 class LeftOutValues:
-    """Those of one rank, in all rounds of a training."""
+    """Collects the values that one rank's rescues lack, and prints each name once."""
 
     def __init__(self) -> None:
         self._found: dict[str, LeftOut] = {}  # by their names for people

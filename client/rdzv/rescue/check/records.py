@@ -17,6 +17,8 @@ TRAININGS, STEPS, RECORD_BYTES = 251, 4, 4096  # only the pages that are written
 
 @dataclass(kw_only=True)
 class StepRecord:
+    """The batch, loss and gradients of one rank in one step, as a few numbers."""
+
     training: str  # see `Folder.stem`
     rounds: list[str]  # the uids of its own round, and of the one whose state that has resumed from
     rank: int

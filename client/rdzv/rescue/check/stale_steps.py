@@ -19,7 +19,10 @@ LAST_LOOK_S = 2.0  # the launcher waits 10 s for an answer
 
 
 class PossiblyStaleSteps:
-    """Writes a line of `NAME.doubts` for each late change: the first and the last step in doubt, and its name."""
+    """Records the saved steps that may lack a change, so that the next round can name it.
+
+    Writes a line of `NAME.doubts` for each late change: the first and the last step in doubt, and its name.
+    """
 
     def __init__(self, folder: Folder, graph: Watch) -> None:
         self._folder, self._graph = folder, weakref.ref(graph)  # the script may free its model

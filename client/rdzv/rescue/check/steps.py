@@ -52,7 +52,10 @@ def infers_shapes() -> bool:
 
 
 class StepCheck:
-    """Follows one training of one rank. It makes no collective. Any thread may call `flush`."""
+    """Records each step of one rank, and compares the steps that a resume repeats.
+
+    Follows one training of one rank. It makes no collective. Any thread may call `flush`.
+    """
 
     def __init__(self, on_difference: Callable[[str], None]) -> None:
         """`on_difference` gets the first one, for people."""

@@ -20,7 +20,7 @@ BYTES_MAX = 64 << 20  # of one epoch. Beyond it, the mark of the replayed batch 
 
 
 class Draws:
-    """The batches that this process reads from one stream."""
+    """Records the random state before each batch of an IterableDataset that the worker reads by itself."""
 
     def __init__(self, folder: Folder, name: str = "") -> None:
         self._folder, self._name = folder, name

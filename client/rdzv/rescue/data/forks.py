@@ -10,7 +10,7 @@ from rdzv.rescue.budget import meter
 
 
 class Forks:
-    """Knows the loaders with processes that a training has at its beginning."""
+    """Keeps the state of each data set at the moment when its loader's processes were forked."""
 
     def __init__(self) -> None:
         self._states: dict[int, DataState] = {}  # by the id of the data set

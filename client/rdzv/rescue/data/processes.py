@@ -75,7 +75,7 @@ class _Loader:
 
 
 class ProcessStates:
-    """Follows all loaders of a training from `begin` until `close`."""
+    """Saves and restores the worker processes of all DataLoaders of a training, from `begin` until `close`."""
 
     def __init__(self) -> None:
         self.forks = Forks()

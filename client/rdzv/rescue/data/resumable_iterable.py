@@ -73,7 +73,10 @@ def sources_of(iterable: Any, depth: int = samplers.DEPTH) -> list[object]:
 
 
 class Pass:
-    """Make it with the random state with which the pass begins."""
+    """One iteration over a loader or another iterable, which can skip to a saved batch.
+
+    Make it with the random state with which the pass begins.
+    """
 
     def __init__(self, iterable: Any, draws: Draws | None) -> None:
         self.iterable, self.index = iterable, 0  # of the next batch

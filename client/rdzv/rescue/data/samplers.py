@@ -69,7 +69,10 @@ def put(loader: Any, saved: Mapping[str, Any]) -> None:
 
 
 class Orders:
-    """The results of `read` for the loaders that begin in a pass, or just before it. `saved`: of a rescue."""
+    """Keeps the shuffle state of the loaders of one pass.
+
+    The results of `read` for the loaders that begin in a pass, or just before it. `saved`: of a rescue.
+    """
 
     def __init__(self, saved: Sequence[Mapping[str, Any]] = ()) -> None:
         self._saved = saved

@@ -26,7 +26,10 @@ MADE, EPOCH, UPDATE = "made", "epoch", "update"
 
 
 class TrainerData:
-    """Call `follow`, then `begin_epoch`, `restore_update` and `at_update` as the trainer gets there, and `close`."""
+    """Saves and restores the data sets, collators and samplers of a trainer.
+
+    Call `follow`, then `begin_epoch`, `restore_update` and `at_update` as the trainer gets there, and `close`.
+    """
 
     def __init__(self, saved: bytes | None, state: DataState, *, is_resized: bool) -> None:
         """`saved`: a result of `at_update` in an earlier round."""

@@ -16,6 +16,8 @@ from rdzv.rescue.files.folder import Folder
 
 @dataclass(frozen=True, kw_only=True)
 class EndedLaunch:
+    """A launch that has succeeded, and whose files are still kept."""
+
     command: str  # see `JobClaim`
     trainings: list[str]
     files: list[str]  # of its lineage

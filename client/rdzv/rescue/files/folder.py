@@ -61,7 +61,10 @@ def stamp_of(path: Path) -> Stamp | None:
 
 
 class Folder:
-    """`stem` is the path of the files without their endings. It also names the training to the launcher."""
+    """The files of one training.
+
+    `stem` is the path of the files without their endings. It also names the training to the launcher.
+    """
 
     def __init__(self, stem: Path) -> None:
         self.stem = stem

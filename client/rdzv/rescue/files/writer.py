@@ -30,7 +30,10 @@ START_WRITING = 2  # SYNC_FILE_RANGE_WRITE
 
 @dataclass(frozen=True)
 class Contents:
-    """`files` has a value for `torch.save` by name in a folder, or by "" for one file."""
+    """What a rescue writes.
+
+    `files` has a value for `torch.save` by name in a folder, or by "" for one file.
+    """
 
     files: Mapping[str, Any]
     finite: Any  # the part whose tensors must be finite. A mask or a best loss need not be
@@ -45,8 +48,11 @@ def who() -> str:
 
 
 class WithoutCollectives(TorchDispatchMode):  # type: ignore[misc]  # it has no types here
-    """For hooks of the script, which expect that all ranks call them. A collective of one rank would meet another one
-    of its peers, or wait for ever. Raises Refused instead, in this thread only."""
+    """A block in which a collective raises an exception.
+
+    For hooks of the script, which expect that all ranks call them. A collective of one rank would meet another one
+    of its peers, or wait for ever. Raises Refused instead, in this thread only.
+    """
 
     def __torch_dispatch__(self, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
         if "c10d" in func.namespace:

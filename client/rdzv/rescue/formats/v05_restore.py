@@ -23,7 +23,10 @@ from rendezvousd.common.text import listed
 
 
 class V05Restore:
-    """Has the methods of rdzv.rescue.restore.Restore that a replayed step calls. `objects` has one model."""
+    """Puts an old rescue into the objects of a training.
+
+    Has the methods of rdzv.rescue.restore.Restore that a replayed step calls. `objects` has one model.
+    """
 
     def __init__(self, saved: ResumedStep, objects: Objects) -> None:
         self._saved, self._fields, self._objects = saved, saved.whole, objects

@@ -25,7 +25,10 @@ _NO_CHECKPOINTS = ("rdzv", "importlib", "_frozen_importlib_external", "multiproc
 
 
 class Divergence:
-    """The spoiled weights of this process, from a bad update until a good one. It keeps no weight alive."""
+    """Follows a script that gets a NaN in the retry too, until it has recovered or must be halted.
+
+    The spoiled weights of this process, from a bad update until a good one. It keeps no weight alive.
+    """
 
     def __init__(self) -> None:
         self.trainings = 0

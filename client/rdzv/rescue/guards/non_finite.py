@@ -32,7 +32,7 @@ from rdzv.rescue.guards import divergence, replicas
 from rdzv.rescue.guards.late_checks import LateChecks
 from rdzv.rescue.guards.own_gradients import OwnGradients
 from rdzv.rescue.guards.speed_probe import SpeedProbe
-from rdzv.rescue.stores.slots.store import EachStep
+from rdzv.rescue.stores.slots.store import SlotStore
 from rdzv.rescue.stores.store import StepStore
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import finite, modules, updates
@@ -63,7 +63,10 @@ class Guarded:
 
 
 class NonFiniteGuard:
-    """Follows one training until `close`. All calls belong to the training thread."""
+    """Checks the gradients before each optimizer step, and halts the worker if they are not finite.
+
+    Follows one training until `close`. All calls belong to the training thread.
+    """
 
     def __init__(self, guarded: Guarded) -> None:
         self._guarded, self._stack = guarded, ExitStack()
@@ -147,7 +150,7 @@ class NonFiniteGuard:
         may_be_late &= not self._leaves_to_script(step)
         is_ready = early is not None and stamps == _stamps(found)
         norms = early if early is not None and is_ready else finite.Norms(found)
-        if not is_ready and may_be_late and isinstance(store, EachStep) and store.is_armed:
+        if not is_ready and may_be_late and isinstance(store, SlotStore) and store.is_armed:
             store.before_copy = self._late.settle
             self._late.add(norms, partial(self._halt_at(step), store))
         else:
@@ -194,7 +197,7 @@ class NonFiniteGuard:
         return step == self._words[Word.REFUSED] or self._divergence.is_expected or self._divergence.halt is not None
 
     def _mark_store(self) -> None:
-        if isinstance(store := self._guarded.store(), EachStep):
+        if isinstance(store := self._guarded.store(), SlotStore):
             store.keeper.is_spoiled = self._divergence.halt is not None
 
     def _halt_at(self, step: int, place: str = "") -> Callable[[StepStore | None], None]:

@@ -26,7 +26,10 @@ SUMS_MAX = 4096
 
 
 class OwnGradients:
-    """Its sums stay on their device, and are read only after a refused update."""
+    """Sums this rank's gradients before DDP or FSDP reduces them.
+
+    Its sums stay on their device, and are read only after a refused update.
+    """
 
     def __init__(self, model: Module | None, step: Callable[[], int | None]) -> None:
         """`step` returns the number of the step in progress. Without a `model`, all layers of FSDP2 count."""

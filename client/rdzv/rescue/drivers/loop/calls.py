@@ -38,7 +38,10 @@ def is_followed() -> bool:
 
 
 class Epochs:
-    """Without `--rescue` the script gets its iterable, so it may use its length, or the methods of a progress bar."""
+    """The result of `rdzv.epochs()`.
+
+    Without `--rescue` the script gets its iterable, so it may use its length, or the methods of a progress bar.
+    """
 
     def __init__(self, state: DeclaredValues, iterable: Any, caller: FrameType) -> None:
         self._state, self._iterable, self._caller = state, iterable, caller

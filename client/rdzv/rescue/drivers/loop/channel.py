@@ -47,7 +47,10 @@ class _SideGather(Gather):
 
 
 class SideChannel(Exchange):
-    """Calls of `submit` run in their order. Its exchanges raise ConnectionError if a rank has gone."""
+    """Runs exchanges between the ranks in a background thread.
+
+    Calls of `submit` run in their order. Its exchanges raise ConnectionError if a rank has gone.
+    """
 
     def __init__(self) -> None:
         super().__init__()

@@ -23,7 +23,10 @@ LAZY = "it has lazy layers. Make one forward pass before the training"
 
 
 class DeclaredTraining:
-    """`model` joins the modules that are trained, and `untrained` has the others, as rescues of release 0.5 do."""
+    """The models and optimizers that a loop has put into its `rdzv.State`.
+
+    `model` joins the modules that are trained, and `untrained` has the others, as rescues of release 0.5 do.
+    """
 
     def __init__(self, state: DeclaredValues) -> None:
         self.state = state

@@ -1,4 +1,4 @@
-"""One training of a hand-written loop: its epochs and passes, and the way back to a boundary.
+"""One training of a hand-written loop: its epochs and passes, and how it resumes at a boundary.
 
 The next round runs the beginning of the boundary's epoch again, with the small state that it had then. So the script
 makes the same samplers and meters. The loop skips to its batch, and then gets all that had changed up to the boundary.
@@ -131,9 +131,12 @@ class ResumableLoop:
         steps.on_forward, steps.on_update = self._before_forward, self._at_update
         steps.begin()
         self._stack.callback(run.guard_updates(lambda: None if self.resumer else steps.present(), self._batch).close)
-        if (way := self.resumer) is not None:
-            self.place, self._processes.earlier = replace(way.place, earlier=[]), list(way.position["processes"])
-            self._orders = samplers.Orders(way.began["pass"]["orders"])
+        if (resumer := self.resumer) is not None:
+            self.place, self._processes.earlier = (
+                replace(resumer.place, earlier=[]),
+                list(resumer.position["processes"]),
+            )
+            self._orders = samplers.Orders(resumer.began["pass"]["orders"])
 
     def _batch(self) -> str:
         index = self.place.index if self.present is None else self.present.index - 1
@@ -169,28 +172,30 @@ class ResumableLoop:
         step = run.record.fields.get("saves", {}).get(declared.fingerprint())
         start, taken = None if numbers is None else numbers.start, run.record.fields.get("taken", {}).get(str(step), {})
         loaded = Loaded(step=step, updates=declared.counted_updates(), start=start, taken=taken)
-        way = None if saved is None else (V05LoopResumer if saved.has_old_format else LoopResumer)(run, saved, declared)
-        wins = way is not None and is_later(loaded, way.place, way.step, has_epochs=has_epochs)
+        resumer = (
+            None if saved is None else (V05LoopResumer if saved.has_old_format else LoopResumer)(run, saved, declared)
+        )
+        wins = resumer is not None and is_later(loaded, resumer.place, resumer.step, has_epochs=has_epochs)
         rows: list[tuple[Loaded, bool, bool]]
-        rows = Exchange().values((loaded, wins, way is not None and way.place.reads_model))
-        if any(is_ahead or (way is None and (it.step or it.updates or it.start)) for it, is_ahead, _ in rows):
+        rows = Exchange().values((loaded, wins, resumer is not None and resumer.place.reads_model))
+        if any(is_ahead or (resumer is None and (it.step or it.updates or it.start)) for it, is_ahead, _ in rows):
             torn_saves.require_whole(run.folder)
         loaded, wins, _ = rows[0]
         self.steps.count, self.steps.updates = loaded.step or loaded.updates, loaded.updates
         if wins:
             run.forget_rescue("the script has loaded a later state")
-        elif way is not None:
-            self.resumer, way.place.reads_model = way, any(it[2] for it in rows)
-            way.has_later_values = may_be_later(loaded, way.place, way.step)
+        elif resumer is not None:
+            self.resumer, resumer.place.reads_model = resumer, any(it[2] for it in rows)
+            resumer.has_later_values = may_be_later(loaded, resumer.place, resumer.step)
             self.steps.numbers_steps = not any(Exchange().values(run.record.fields.get("has_ended")))
         return loaded
 
     def _drop_resumer(self) -> None:
         """The script has passed over the epoch of the boundary."""
-        if (way := self.resumer) is not None:
+        if (resumer := self.resumer) is not None:
             torn_saves.require_whole(self.run.folder)
             self.resumer = None
-            way.undo(self._outer)
+            resumer.undo(self._outer)
             self.run.forget_rescue("the script has passed over its epoch")
 
     # ------------------------------------------------------------------------------------------ epochs and passes
@@ -206,8 +211,8 @@ class ResumableLoop:
         self._outer.read()
         self._keep_beginning(self._outer)
         rehearsal.note(rehearsal.EPOCH)
-        if (way := self.resumer) is not None:
-            way.restore_epoch(self._outer, self._read_small(GraphPart.OUTER))
+        if (resumer := self.resumer) is not None:
+            resumer.restore_epoch(self._outer, self._read_small(GraphPart.OUTER))
         else:
             self._orders = samplers.Orders()
             self._counts.at_boundary(self.steps.count, is_epoch=True)
@@ -222,31 +227,31 @@ class ResumableLoop:
         self.place.reads_model |= self.steps.has_used_model
         with meter.present.new_data():
             self._follow_variables(caller, iterable)
-        way, at = self.resumer, len(self.place.earlier)
-        is_earlier = way is not None and at < len(way.place.earlier)
+        resumer, at = self.resumer, len(self.place.earlier)
+        is_earlier = resumer is not None and at < len(resumer.place.earlier)
         self._began, self._steps_before = {}, self.steps.count
-        if way is not None and is_earlier and way.place.earlier[at]:
+        if resumer is not None and is_earlier and resumer.place.earlier[at]:
             self.present, self._steps_before = Pass((), None), -1
-            way.restore_end(sum(self.place.earlier), self._inner)
+            resumer.restore_end(sum(self.place.earlier), self._inner)
             return self.present
         if not is_earlier and self._outer is not None:
             self._keep_start()
-        if way is not None and not is_earlier:
-            iterable = way.begin_pass(iterable)
+        if resumer is not None and not is_earlier:
+            iterable = resumer.begin_pass(iterable)
         self.run.at_top()
         self.run.check.note_pause()
         draws, numbers = Draws(self.run.folder), range_in(iterable)
-        draws.begin_epoch(self.place.passes, is_replayed=way is not None)
+        draws.begin_epoch(self.place.passes, is_replayed=resumer is not None)
         self.place.index, self.place.start = 0, None if numbers is None else numbers.start
         self.present = Pass(iterable, draws)
         if self._outer is None:
             self.run.iterators.passes.add(self.present)
-        if way is not None and not is_earlier:
-            self.steps.count, self.steps.updates, self._steps_before = way.step, way.place.updates, -1
-            way.skip(self.present, self._inner)
+        if resumer is not None and not is_earlier:
+            self.steps.count, self.steps.updates, self._steps_before = resumer.step, resumer.place.updates, -1
+            resumer.skip(self.present, self._inner)
             self.place.index = self.present.index
-            if not isinstance(way, V05LoopResumer):
-                self.seek(way.position)
+            if not isinstance(resumer, V05LoopResumer):
+                self.seek(resumer.position)
                 self._arrive()
         if not self._boundaries:
             with self.run.disabling_on_error():
@@ -375,12 +380,12 @@ class ResumableLoop:
             self._name_variables()
             return read()
 
-        run, way, inner, arguments = self.run, self.resumer, self._inner, self._arguments
+        run, resumer, inner, arguments = self.run, self.resumer, self._inner, self._arguments
         top, path = None, run.folder.file(f".draws-{exchange.rank()}-{self.place.passes % 2}top")
-        if self._outer is not None and (way is None or len(self.place.earlier) >= len(way.place.earlier)):
+        if self._outer is not None and (resumer is None or len(self.place.earlier) >= len(resumer.place.earlier)):
             with run.disabling_on_error():
                 top = read()
-        record = None if way is None or top is None else way.restore_top(top, path, again)
+        record = None if resumer is None or top is None else resumer.restore_top(top, path, again)
         with run.disabling_on_error():
             inner.write()
             run.state.hooks.read()  # no restart adds those of the first step again
@@ -432,7 +437,7 @@ class ResumableLoop:
 
     def _end_body(self, present: Pass) -> None:
         self.steps.is_in_body = False
-        if isinstance(way := self.resumer, V05LoopResumer) and way.end_body(present.index - 1):
+        if isinstance(resumer := self.resumer, V05LoopResumer) and resumer.end_body(present.index - 1):
             self._arrive()
 
     def _arrive(self) -> None:
@@ -449,8 +454,8 @@ class ResumableLoop:
     def _at_update(self, has_ended: bool) -> None:
         self._confirm_boundary()
         self.run.check.note_update(self.run.state.optimizers)
-        if isinstance(way := self.resumer, V05LoopResumer) and self.present is not None:
-            way.at_update(self.present.index - 1, has_ended=has_ended)
+        if isinstance(resumer := self.resumer, V05LoopResumer) and self.present is not None:
+            resumer.at_update(self.present.index - 1, has_ended=has_ended)
 
     def _require_batch(self, present: Pass, batch: object) -> None:
         """Raises RuntimeError if the script has skipped to its own checkpoint, and the round has skipped again."""
@@ -479,7 +484,8 @@ class ResumableLoop:
         return self.run.iterators.follow(loader, "") if is_kept else stock(loader)
 
     def _save(self, stock: Callable[..., None], obj: Any, f: Any, *more: Any, **named: Any) -> None:
-        """Record the weights of a checkpoint. On the way back, keep the one that the epoch's beginning has written."""
+        """Record the weights of a checkpoint. While the loop skips to its boundary, keep the one that the epoch's
+        beginning has written."""
         if self.resumer is not None and self.present is None:
             if isinstance(f, str | os.PathLike) and os.path.exists(f):
                 return

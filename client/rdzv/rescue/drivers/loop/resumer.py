@@ -35,8 +35,11 @@ def beginning_file(folder: Folder) -> Path:
 
 
 class LoopResumer:
-    """The loop calls `restore_epoch`, `restore_end` for each pass that had ended, `restore_top`, `restore_start`,
-    `begin_pass` and `skip`. All ranks do so. These raise RuntimeError if the saved state does not fit."""
+    """Skips a restarted loop to its saved epoch and batch, and restores the state on the way.
+
+    The loop calls `restore_epoch`, `restore_end` for each pass that had ended, `restore_top`, `restore_start`,
+    `begin_pass` and `skip`. All ranks do so. These raise RuntimeError if the saved state does not fit.
+    """
 
     def __init__(self, run: LoopRun, saved: ResumedStep, declared: DeclaredTraining) -> None:
         self._run, self._saved, self._declared, self.step = run, saved, declared, saved.step

@@ -37,7 +37,7 @@ from rdzv.rescue.guards.replicas import COMPARED_STEPS
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
 from rdzv.rescue.stores.slots import slots
 from rdzv.rescue.stores.slots.files import Files
-from rdzv.rescue.stores.slots.store import EachStep
+from rdzv.rescue.stores.slots.store import SlotStore
 from rdzv.rescue.stores.store import FinishedStep
 from rdzv.rescue.tensor_keys import Key
 from rdzv.state import exchange, nccl, values
@@ -147,7 +147,7 @@ class LoopRun(run.Run):
         boundary.problem = self.problem
         boundary.on_gpu = torch.cuda.current_stream().record_event() if torch.cuda.is_initialized() else None
         self._submitted = boundary, self._channel.submit(partial(self._store_or_give_up, boundary))
-        if not (isinstance(self.store, EachStep) and self.store.keeper.may_overlap):
+        if not (isinstance(self.store, SlotStore) and self.store.keeper.may_overlap):
             self.release_weights(is_update=True)
 
     @meter.metered
@@ -166,7 +166,7 @@ class LoopRun(run.Run):
                 boundary.is_read.wait()
             else:
                 boundary.small = None
-        if isinstance(store := self.store, EachStep):
+        if isinstance(store := self.store, SlotStore):
             store.release_weights(is_update=is_update)
 
     def give_up(self, why: str) -> None:
@@ -218,7 +218,7 @@ class LoopRun(run.Run):
         assert self.store is not None
         self.store.last, self._submitted, self._copied.found = None, None, {}
         del self.state, self._adapter, self._model, self._common
-        if isinstance(self.store, EachStep):
+        if isinstance(self.store, SlotStore):
             self.store.keeper.let_go()
 
     def _finish(self) -> None:
@@ -226,7 +226,7 @@ class LoopRun(run.Run):
 
         def write() -> bool:
             self._store_or_give_up(Boundary(step=-1))
-            return isinstance(self.store, EachStep) and self.is_armed and self.store.keeper.file_now()
+            return isinstance(self.store, SlotStore) and self.is_armed and self.store.keeper.file_now()
 
         if self.is_armed:
             self.taken = None
@@ -330,7 +330,7 @@ class LoopRun(run.Run):
             is_usable, _ = self._agree_on(boundary)
         self.store.end_update(self._finished(boundary, rows, own) if is_usable else None, is_settled=True)
         boundary.is_read.set()
-        if isinstance(self.store, EachStep):
+        if isinstance(self.store, SlotStore):
             self.store.agree()
         self._stored = boundary.step if is_usable else self._stored
 
@@ -339,7 +339,7 @@ class LoopRun(run.Run):
         differ in those that they had in common."""
         common = 0
         if (sharing := self.sharing) is not None and boundary.small is not None:
-            if isinstance(self.store, EachStep):
+            if isinstance(self.store, SlotStore):
                 self._copied.found = sharing.copied_here(boundary.large)
                 self.store.mark()
             if self._common[0] is not boundary.large or self._common[1] is not sharing:

@@ -9,8 +9,11 @@ SAVES_MAX = 64  # that the record has
 
 
 class SavedCounts:
-    """A script resumes at the beginning of an iteration or an epoch. So the counts of a checkpoint are those of that
-    *boundary*, which may come before or after the save."""
+    """Records the positions of a loop's iterators at each `torch.save` of the script.
+
+    A script resumes at the beginning of an iteration or an epoch. So the counts of a checkpoint are those of that
+    *boundary*, which may come before or after the save.
+    """
 
     def __init__(self, record: Record, iterators: Iterators) -> None:
         self._record, self._iterators = record, iterators

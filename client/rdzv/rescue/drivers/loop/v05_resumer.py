@@ -19,7 +19,10 @@ from rdzv.state import exchange, generators, plain, values
 
 
 class V05LoopResumer(LoopResumer):
-    """After `skip`, the loop also calls `at_update` and `end_body`."""
+    """Resumes a loop by making the saved step again.
+
+    After `skip`, the loop also calls `at_update` and `end_body`.
+    """
 
     _calls = -1  # of optimizers in the replayed step; -1: it has not begun
 

@@ -22,7 +22,10 @@ LOOK_S = 5.0  # between two looks for a new checkpoint of the script
 
 
 class LoopFile:
-    """All ranks make one at their first rescue point. Raises RuntimeError if the script has loaded a damaged rescue."""
+    """The checkpoint file that the script and its rescues share.
+
+    All ranks make one at their first rescue point. Raises RuntimeError if the script has loaded a damaged rescue.
+    """
 
     def __init__(self, folder: Folder, target: Path, shapes: str, ranks: Exchange, *, follows: bool) -> None:
         """`follows`: this process has trained another model before, whose steps say nothing about this one."""

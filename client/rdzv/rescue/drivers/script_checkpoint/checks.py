@@ -45,7 +45,10 @@ def probe_of(modules: Iterable[ModuleTensors], others: Iterable[Tensor], whole: 
 
 
 class EarlyChecks:
-    """All ranks call `before_update` once in each step."""
+    """Looks in the first steps for state that a rescue point would save wrongly.
+
+    All ranks call `before_update` once in each step.
+    """
 
     def __init__(self, model: ModuleTensors, optimizers: Iterable[Any], ranks: Exchange) -> None:
         self._model, self._optimizers, self._ranks = model, optimizers, ranks

@@ -53,6 +53,8 @@ class _ThroughStore(Exchange):
 
 @dataclass(kw_only=True)
 class Offer:
+    """A snapshot in memory that the script can load in the place of its checkpoint."""
+
     search: Search
     snapshot: Resumed | None = None  # None: nothing is offered
     is_taken: bool = False

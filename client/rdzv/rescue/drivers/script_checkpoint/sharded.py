@@ -28,7 +28,7 @@ from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.finding import Search
 from rdzv.rescue.stores.slots.keeper import SlotKeeper
 from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.stores.slots.store import EachStep
+from rdzv.rescue.stores.slots.store import SlotStore
 from rdzv.rescue.stores.store import FinishedStep, StepStore
 from rdzv.state import exchange, modules, shards
 from rdzv.state.changes import Probe
@@ -66,7 +66,7 @@ class ShardedFormat(Protocol):
 
 
 class ShardedCheckpoint:
-    """A `ScriptCheckpoint` of rdzv.rescue.drivers.script_checkpoint.driver, in a `ShardedFormat`."""
+    """A `ScriptCheckpoint` of driver.py, in a `ShardedFormat`."""
 
     def __init__(self, kind: ShardedFormat) -> None:
         self.kind, self._ranks = kind, Exchange()
@@ -139,7 +139,7 @@ class ShardedCheckpoint:
         self._record(saved_after=0)
         start = search.start(resumes=resumes)
         self._keeper = SlotKeeper(files, slots.of_this_worker(), parts, self._ranks, start)
-        self._store = EachStep(folder, self._ranks, self._keeper)
+        self._store = SlotStore(folder, self._ranks, self._keeper)
         return self._store
 
     def _agree_on_folder(self, target: Path) -> Folder:

@@ -25,7 +25,7 @@ from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.identity import fingerprints
 from rdzv.rescue.stores.gpu import Gpu
 from rdzv.rescue.stores.store import FinishedStep, StepStore
-from rdzv.rescue.stores.survivor.store import AtFailure
+from rdzv.rescue.stores.survivor.store import SurvivorStore
 from rdzv.rescue.tensor_keys import COPIES, WEIGHT
 from rdzv.state import exchange, modules, tensors, updates
 from rdzv.state.errors import Refused
@@ -68,7 +68,7 @@ class WholeCheckpoint:
         self._file = LoopFile(folder, target, shapes, self._ranks, follows=follows)
         self._checks = EarlyChecks(self.kind.model, self.kind.optimizers, self._ranks)
         size = COPIES * sum(it.nbytes for it in weights if it.requires_grad)
-        self._store = AtFailure(folder, self._ranks, size, Gpu())
+        self._store = SurvivorStore(folder, self._ranks, size, Gpu())
         self._begin_update()  # the first update is behind it
         return self._store
 

@@ -31,7 +31,10 @@ CHUNK_BYTES = 4 << 20
 
 
 class Files:
-    """`training`: see `Folder.stem`. `is_local`: each node has its own shards, on its own disk."""
+    """The snapshots of one training on disk.
+
+    `training`: see `Folder.stem`. `is_local`: each node has its own shards, on its own disk.
+    """
 
     def __init__(self, training: str, *, is_local: bool = False) -> None:
         self.is_local = is_local

@@ -64,7 +64,9 @@ class Resumed:
 
 
 class Search:
-    """All ranks make this at the beginning of a training. `newest` is None if no snapshot can be used.
+    """Finds the newest snapshot that all ranks can load.
+
+    All ranks make this at the beginning of a training. `newest` is None if no snapshot can be used.
 
     `ranks` gets only values that JSON can hold.
     """

@@ -33,6 +33,8 @@ LONG_BYTES, _BYTES = 16 << 10, "rdzv bytes"
 
 
 class Entry(NamedTuple):
+    """Where one tensor is in a shard."""
+
     name: str
     key: str
     dtype: str

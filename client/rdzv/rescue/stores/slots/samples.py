@@ -1,4 +1,4 @@
-"""ProbedElements of many tensors that are compared in each step. This runs kernels on a GPU."""
+"""Some elements of many tensors, which each step compares. This runs kernels on a GPU."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ IN_USE = threading.Lock()
 
 
 class Slot:
-    """It does not own its descriptor."""
+    """Shared memory for one shard. It does not own its descriptor."""
 
     def __init__(self, fd: int) -> None:
         self.fd = fd

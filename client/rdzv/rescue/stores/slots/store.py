@@ -17,7 +17,7 @@ from rdzv.state.exchange import Exchange, RankStates
 LAST_COPY_S = 2.0  # at a break; the launcher waits 10 s for an answer
 
 
-class EachStep(StepStore):
+class SlotStore(StepStore):
     """The store that copies. It reads only the small state of a `FinishedStep`, and `keeper` adds the tensors."""
 
     def __init__(self, folder: Folder, ranks: Exchange, keeper: SlotKeeper) -> None:

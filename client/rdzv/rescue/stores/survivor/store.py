@@ -21,7 +21,7 @@ BYTES_A_S = 500e6  # of a file system, until a save was timed
 WRITERS_MAX = 3
 
 
-class AtFailure(StepStore):
+class SurvivorStore(StepStore):
     """The store that needs no memory. All ranks must have the same large tensors, because one survivor writes them."""
 
     def __init__(self, folder: Folder, ranks: Exchange, state_bytes: int, gpu: Gpu) -> None:
