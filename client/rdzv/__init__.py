@@ -33,6 +33,7 @@ state/        what these know of a training's state
 checkpoints/  which checkpoints are complete
 samples/      which samples each step trains
 page/         the memory that a worker shares with its launcher
+compat/       private names of torch and CPython, frames, bytecode and ctypes
 secondary.py  which errors follow from the failure of another worker
 """
 

@@ -28,7 +28,7 @@ Owner = TypeVar("Owner", bound=Hashable)
 
 DEPTH = 3  # of the containers and objects in an attribute that are compared
 DECLARED = "state_dict"  # in the place of a type's name, in plain data
-_WRAPPERS = ("torch.nn.parallel.", "torch.distributed.", "torch._dynamo.")
+_WRAPPERS = ("torch.nn.parallel.", "torch.distributed.", torch_private.OF_COMPILER)
 _OF_EVERY_MODULE = frozenset(vars(Module()))
 _CONTAINERS = (list, dict, set, deque, tuple)
 _ABSENT = object()

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from rdzv.compat import frames
 from rdzv.declared import State
 from rdzv.rescue import job, launcher_link
 from rdzv.rescue.files.folder import Folder
@@ -36,7 +37,7 @@ def epochs(state: State, iterable: Iterable[T], /) -> Iterable[T]:
         return iterable
     from rdzv.rescue.drivers.loop import calls
 
-    return calls.Epochs(state, iterable, sys._getframe(1))
+    return calls.Epochs(state, iterable, frames.caller())
 
 
 def batches(state: State, iterable: Iterable[T], /) -> Iterator[tuple[int, T]]:
@@ -54,7 +55,7 @@ def batches(state: State, iterable: Iterable[T], /) -> Iterator[tuple[int, T]]:
         return enumerate(iterable)
     from rdzv.rescue.drivers.loop import calls
 
-    return calls.batches(state, iterable, sys._getframe(1))
+    return calls.batches(state, iterable, frames.caller())
 
 
 def _require_state(state: object, call: str) -> None:

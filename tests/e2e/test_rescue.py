@@ -270,6 +270,8 @@ def test_each_private_name_of_a_framework_exists(tmp_path):
         "average": lightning.callbacks.WeightAveraging(),
         "logged": result._ResultMetric(result._Metadata("hook", "name"), is_tensor=True),
         "closure": importlib.import_module("pytorch_lightning.loops.optimization.automatic").Closure(id),
+        "fit": trainer.fit_loop,
+        "epoch": trainer.fit_loop.epoch_loop,
     }
     assert missing(OF_LIGHTNING, lightning, roots) == ""
     assert "has no saver.file_exists" in missing(OF_LIGHTNING, lightning, roots | {"saver": object()})

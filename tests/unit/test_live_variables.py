@@ -5,7 +5,8 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from rdzv.observer.variables import Variables, live_at
+from rdzv.compat.liveness import live_at
+from rdzv.observer.variables import Variables
 
 
 def points(found):

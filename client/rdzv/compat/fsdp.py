@@ -9,7 +9,23 @@ from typing import Any
 from torch import Tensor
 from torch.nn import Module
 
-from rdzv.state import tensors
+MARKS = ("_fsdp_flattened", "_is_flat_param")  # attributes of the parameters of FSDP1
+LOCAL_MARKS = ("_local_shard", "_is_flat_param", "_local_tensor")  # of a parameter that keeps its elements elsewhere
+
+
+def is_flat(value: object) -> bool:
+    """Return whether this is a flat parameter of FSDP1."""
+    return hasattr(value, "_is_flat_param")
+
+
+def is_borrowed(value: object) -> bool:
+    """Return whether this is a parameter that only shows a part of a flat one of FSDP1."""
+    return hasattr(value, "_fsdp_flattened") and not is_flat(value)
+
+
+def local_shard(tensor: Tensor) -> Tensor | None:
+    """Return this rank's elements of a flat parameter. None: this is something else, or has had no forward pass."""
+    return getattr(tensor, "_local_shard", None)
 
 
 def flat_of(value: object) -> Any:
@@ -39,7 +55,7 @@ def drop_gathered(layers: Iterable[Module]) -> None:
 
 def _gathered(flat: Tensor | None) -> Tensor | None:
     found = (getattr(flat, it, None) for it in ("_full_param_padded", "_full_prec_full_param_padded"))
-    return next(filter(tensors.is_readable, found), None)
+    return next((it for it in found if it is not None and (it.untyped_storage().nbytes() or not it.numel())), None)
 
 
 def _class(name: str) -> Any:

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import cache, partial, partialmethod
+from functools import cache, partial
 from itertools import cycle, islice, repeat
 from typing import Any, Protocol
 
 import torch
 from torch.utils.data import IterableDataset, dataloader
+
+from rdzv.compat import frames, heap, loaded_torch, patching
 
 
 class Follower(Protocol):
@@ -84,7 +85,8 @@ def _hooks() -> _LoaderHooks:
             return take(batches)
         return hooks.follower.ask(LoaderProcesses(batches), partial(take, batches))
 
-    kind.__init__, kind._next_index = begin, next_index
+    patching.replace(kind, "__init__", begin)
+    patching.replace(kind, "_next_index", next_index)
     return hooks
 
 
@@ -97,13 +99,10 @@ def index_sampler(loader: Any) -> Any:
 def other_sampler(loader: Any, sampler: Any) -> Iterator[None]:
     """Give this `index_sampler` to the iterations that begin in the block. Persistent processes keep it."""
     name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-    own, vars(loader)[name] = vars(loader)[name], sampler  # a loader refuses an assignment
     if loader._iterator is not None:
         loader._iterator._index_sampler = sampler
-    try:
+    with patching.replace(loader, name, sampler):  # a loader refuses an assignment
         yield
-    finally:
-        vars(loader)[name] = own
 
 
 @contextmanager
@@ -124,8 +123,7 @@ def _skip_first_iterator(own: Callable[[int], None] | None, number: int) -> None
         own(number)
     if isinstance(torch.utils.data.get_worker_info().dataset, IterableDataset):
         kind = torch.utils.data._utils.fetch._IterableDatasetFetcher
-        stock = kind.__init__
-        kind.__init__ = lambda *_: setattr(kind, "__init__", stock)
+        patch: patching.Patch = patching.replace(kind, "__init__", lambda *_: patch.undo())
 
 
 def end_processes(loader: Any) -> None:
@@ -133,6 +131,15 @@ def end_processes(loader: Any) -> None:
     if loader._iterator is not None:
         loader._iterator._shutdown_workers()
         loader._iterator = None
+
+
+def has_iterator(loader: object) -> bool:
+    """Return whether a DataLoader keeps the iterator of its persistent processes."""
+    return getattr(loader, "_iterator", None) is not None
+
+
+def forget_iterator(loader: Any) -> None:
+    loader._iterator = None
 
 
 def starts_for_good(loader: Any) -> bool:
@@ -164,7 +171,7 @@ def is_unread(batches: Any) -> bool:
 
 def loader_of(batches: Any) -> Any:
     """Return the DataLoader of an iterator, which does not refer to it, or an equal one if it has been freed."""
-    found = (it for it in gc.get_objects() if issubclass(type(it), dataloader.DataLoader))
+    found = heap.instances_of(dataloader.DataLoader)
     alike = (it for it in found if vars(it).get("dataset") is batches._dataset and it.collate_fn is batches._collate_fn)
     sampler = batches._index_sampler
     for it in (it for it in alike if it._iterator is batches or index_sampler(it) is sampler):
@@ -200,10 +207,11 @@ def repeat_first(batches: Any, count: int, after_load: Callable[[], object]) -> 
         batch = type(batches)._next_data(batches)
         after_load()
         yield from repeat(batch, count - 1)
-        del batches._next_data
+        patch.undo()
         yield batch
 
-    batches._next_data = first().__next__
+    vars(batches).pop("_next_data", None)  # of an iteration that has not ended
+    patch = patching.replace(batches, "_next_data", first().__next__)
 
 
 class LoaderProcesses:
@@ -293,20 +301,67 @@ def _load_hooks() -> dict[int, Callable[[Load, object], object]]:
     """Return the stand-ins by the id of their process, because a forked one inherits them."""
     calls: dict[int, Callable[[Load, object], object]] = {}
 
-    def fetch(fetcher: Any, indexes: object, *, stock: Callable[[Any, object], object]) -> object:
+    def fetch(stock: Callable[[Any, object], object], fetcher: Any, indexes: object) -> object:
         call = calls.get(os.getpid())
         batch = stock(fetcher, indexes) if call is None else call(Load(fetcher, stock), indexes)
         for it in _hooks().loads:
             it(fetcher.dataset)
         return batch
 
-    module = torch.utils.data._utils.fetch
-    for kind in (module._MapDatasetFetcher, module._IterableDatasetFetcher):
-        kind.fetch = partialmethod(fetch, stock=kind.fetch)
+    around_fetches(fetch)
     return calls
 
 
 def around_ends(wrap: Callable[[tuple[Any, ...]], tuple[Any, ...]]) -> None:
     """In a loader's process, let a function change the `__reduce__` of each message that a stream has ended."""
     kind = torch.utils.data._utils.worker._IterableDatasetStopIteration
-    kind.__reduce__ = lambda it: wrap((kind, (it.worker_id,)))
+    patching.replace(kind, "__reduce__", lambda it: wrap((kind, (it.worker_id,))))
+
+
+def around_fetches(function: Callable[[Callable[[Any, object], object], Any, object], object]) -> None:
+    """Wrap each load of a batch for good. The function gets what loads, an object with `dataset`, and the indexes."""
+    module = torch.utils.data._utils.fetch
+    for kind in (module._MapDatasetFetcher, module._IterableDatasetFetcher):
+        patching.wrap(kind, "fetch", function)
+
+
+def around_batches(function: Callable[[Callable[[Any], object], Any], object]) -> None:
+    """Wrap `__next__` of the iterators of all loaders for good."""
+    patching.wrap(dataloader._BaseDataLoaderIter, "__next__", function)
+
+
+def around_process_starts(function: Callable[[Callable[[int], None] | None, int], None]) -> None:
+    """Let a function stand for the `worker_init_fn` of all loaders. It gets that, and the number of the process."""
+    both = property(  # an iterator sets this and starts its processes in the same call
+        lambda batches: partial(function, vars(batches)["_worker_init_fn"]),
+        lambda batches, own: vars(batches).update(_worker_init_fn=own),
+    )
+    patching.replace(dataloader._BaseDataLoaderIter, "_worker_init_fn", both)
+
+
+def source_of(batches: Any) -> tuple[object, object]:
+    """Return the data set and the collator of an iterator."""
+    return batches._dataset, batches._collate_fn
+
+
+def source_of_process() -> tuple[object, object, Callable[[], int]]:
+    """The same in a loader's process, with a function that returns the number of the batch that it loads."""
+    loop = next(it for it in frames.stack() if frames.function_of(it) == loaded_torch.LOADER_LOOP)
+    return (
+        frames.locals_of(loop)["dataset"],
+        frames.locals_of(loop)["collate_fn"],
+        lambda: frames.locals_of(loop)["idx"],
+    )
+
+
+def process_ids(batches: Any) -> list[int]:
+    return [it.pid for it in vars(batches).get("_workers", ())]
+
+
+def last_received(batches: Any) -> int:
+    """Return the number of the batch that an iterator has last taken from its processes."""
+    return int(batches._rcvd_idx - 1)
+
+
+def is_persistent(batches: Any) -> bool:
+    return bool(batches._persistent_workers)

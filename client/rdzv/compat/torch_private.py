@@ -7,14 +7,29 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
 from itertools import chain
-from operator import attrgetter
+from operator import attrgetter, methodcaller
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
+from torch.utils import _python_dispatch
 
+from rdzv.compat import patching
+
+CHILDREN = "_modules"  # the attribute of a module that has them
+REGISTRIES = ("_parameters", "_buffers", CHILDREN)
+COMPILED = "_orig_mod"  # the module inside the wrapper of torch.compile
+COUNTERS = ("_step_count", "_growth_tracker")  # keys in the states of a scheduler and of a GradScaler
+OF_OPERATORS = ("torch", "torch._C._nn")  # their modules
+OF_COMPILER = "torch._dynamo."  # its modules begin with this
+HOOKS_OF_LAYER = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
+HOOKS_OF_WEIGHT = ("_backward_hooks", "_post_accumulate_grad_hooks")
 _VERSION = attrgetter("_version")
+
+DispatchMode, without_dispatch_modes = _python_dispatch.TorchDispatchMode, _python_dispatch._disable_current_modes
+sparse_indices, sparse_values = methodcaller("_indices"), methodcaller("_values")  # also if it is not coalesced
+base_of = attrgetter("_base")  # the tensor whose view this is, or None
 
 
 def version(tensor: torch.Tensor) -> int:
@@ -73,6 +88,10 @@ def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -
     torch._foreach_copy_(targets, sources, non_blocking=True)
 
 
+def norms(tensors: Sequence[torch.Tensor], order: float) -> Sequence[torch.Tensor]:
+    return torch._foreach_norm(tensors, order)  # type: ignore[no-any-return]
+
+
 def modules(model: torch.nn.Module) -> list[torch.nn.Module]:
     """Return a module and all modules in it."""
     found, seen = [model], {id(model), id(None)}
@@ -98,6 +117,21 @@ def registries(modules: Sequence[torch.nn.Module]) -> list[Any]:
 def buffers(modules: Sequence[torch.nn.Module]) -> list[tuple[torch.nn.Module, str, Any]]:
     """Return the modules' own buffers, also those that are None."""
     return [(module, name, it) for module in modules if module._buffers for name, it in module._buffers.items()]
+
+
+def buffer_places(module: torch.nn.Module) -> list[tuple[dict[str, Any], str, bool]]:
+    """Return the dictionary and the name of each of a module's own buffers, and whether `state_dict()` has it."""
+    return [(module._buffers, name, name not in module._non_persistent_buffers_set) for name in module._buffers]
+
+
+def is_lazy(module: torch.nn.Module) -> bool:
+    """Return whether a module will make its weights in its first forward pass."""
+    return "_initialize_hook" in vars(module)
+
+
+def has_hooks(attribute: str) -> bool:
+    """Return whether torch keeps hooks in an attribute of this name."""
+    return "_hooks" in attribute
 
 
 def sharded_layers() -> torch.nn.Module:
@@ -183,13 +217,10 @@ def put_bucket_layout(wrapper: Any, layout: list[list[int]]) -> None:
     parameters, _ = wrapper._build_params_for_reducer()
     if sorted(chain(*layout)) != list(range(len(parameters))) or wrapper._has_rebuilt_buckets:
         return
-    stock = dist._compute_bucket_assignment_by_size
-    dist._compute_bucket_assignment_by_size = lambda *_: (layout[::-1], [wrapper.bucket_bytes_cap] * len(layout))
-    try:
+    buckets = layout[::-1], [wrapper.bucket_bytes_cap] * len(layout)
+    with patching.replace(dist, "_compute_bucket_assignment_by_size", lambda *_: buckets):
         wrapper._remove_autograd_hooks()
         wrapper.__setstate__({"process_group": wrapper.process_group})  # makes a new reducer
-    finally:
-        dist._compute_bucket_assignment_by_size = stock
     for hook, state in wrapper._comm_hooks:
         dist._register_comm_hook(wrapper.reducer, state, hook)
 

@@ -7,11 +7,11 @@ for RANK, the worker would act as a second rank 0. So each lookup is seen, and s
 from __future__ import annotations
 
 import os
-import sys
 import threading
 from types import FrameType
 from typing import TYPE_CHECKING
 
+from rdzv.compat import frames
 from rdzv.inprocess.launcher_link import ROUND_UID, VARIABLE
 from rdzv.state.link import Link, inherited
 from rdzv.worker import OF_ROUND
@@ -39,7 +39,7 @@ def watch() -> None:
         def __getitem__(self, name: str) -> str:
             if name in listed:
                 listed.discard(name)
-            elif name in OF_ROUND and os.getpid() == pid and (need := _need(name, sys._getframe(1))):
+            elif name in OF_ROUND and os.getpid() == pid and (need := _need(name, frames.caller())):
                 end()
                 _report(address, need, waits=not has_round)
             return _PLAIN.__getitem__(self, name)
@@ -53,13 +53,13 @@ def end() -> None:
         os.environ.__class__ = _PLAIN
 
 
-def _need(name: str, frame: FrameType | None) -> str:
+def _need(name: str, frame: FrameType) -> str:
     """Return what the code in this frame does with the variable, and where. Empty: it can do without it."""
-    callers = []
-    while frame is not None:
-        if (module := f"{frame.f_globals.get('__name__')}") not in ("os", "collections.abc"):
-            callers.append((module, f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"))
-        frame = frame.f_back
+    callers = [
+        (module, f"{os.path.basename(frames.file_of(it))}:{frames.line_of(it)}")
+        for it in frames.stack(frame)
+        if (module := f"{frames.module_of(it)}") not in ("os", "collections.abc")
+    ]
     if not callers or (callers[0][0].startswith(_HARMLESS) and not callers[0][0].startswith(_NEEDS_ROUND)):
         return ""
     place = next((place for module, place in callers if not module.startswith(_HARMLESS)), callers[0][1])

@@ -7,14 +7,14 @@ script. Listening sockets are left alone: gloo ends the process if accept() fail
 
 from __future__ import annotations
 
-import ctypes
 import os
 import re
 import socket
 import stat
-import struct
 import time
 from collections.abc import Iterable, Iterator
+
+from rdzv.compat import native
 
 LOOP = "gloo_tcp_loop"  # the name of these threads
 # Old versions of torch do not name them. They ask epoll_wait for at most 64 events within 10 ms.
@@ -24,9 +24,6 @@ _WATCHED = re.compile(r"^tfd:\s*(\d+) .*\bino:([0-9a-f]+)", re.MULTILINE)
 _READS = 3  # a thread that runs at this moment shows no system call
 _VISIBLE_S, _PAUSE_S = 1.0, 0.001  # on a busy machine it may take this long to see one asleep
 
-_libc = ctypes.CDLL(None)
-_ADDRESS_BYTES = 128  # of sockaddr_storage
-_FAMILY_AND_PORT = struct.Struct("=H2s")  # the port has the order of the network
 
 Socket = tuple[int, int]  # descriptor and inode; a descriptor may be reused at any time
 
@@ -45,21 +42,9 @@ def open_sockets(to_port: int | None = None) -> set[Socket]:
             status = os.stat(f"/proc/self/fd/{name}")
         except OSError:
             continue  # closed meanwhile, like the descriptor of the listing itself
-        if stat.S_ISSOCK(status.st_mode) and (to_port is None or _peer_port(int(name)) == to_port):
+        if stat.S_ISSOCK(status.st_mode) and (to_port is None or native.peer_port(int(name)) == to_port):
             found.add((int(name), status.st_ino))
     return found
-
-
-def _peer_port(descriptor: int) -> int:
-    """Return the TCP port that a socket is connected to; 0: there is none.
-
-    A `socket` object would make the connection non-blocking if the script has called `socket.setdefaulttimeout`.
-    """
-    address = ctypes.create_string_buffer(_ADDRESS_BYTES)
-    if _libc.getpeername(descriptor, address, ctypes.byref(ctypes.c_uint32(_ADDRESS_BYTES))):
-        return 0
-    family, port = _FAMILY_AND_PORT.unpack_from(address.raw)
-    return int.from_bytes(port, "big") if family in (socket.AF_INET, socket.AF_INET6) else 0
 
 
 def are_visible() -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import copy
-import ctypes
 import logging
 import math
 import os
@@ -19,7 +18,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from rdzv.compat import torch_private
+from rdzv.compat import heap, torch_private
 from rdzv.inprocess import gloo_sockets, kept_group
 from rdzv.inprocess.errors import RoundBroken
 from rdzv.state import nccl
@@ -60,7 +59,7 @@ class _Used:
     @property
     def is_held(self) -> bool:
         """Return whether something else refers to one of the groups."""
-        return any(sys.getrefcount(self.groups[at]) > _REFERENCES for at in range(len(self.groups)))
+        return any(heap.is_held_outside(self.groups, at) for at in range(len(self.groups)))
 
 
 class Groups:
@@ -279,18 +278,11 @@ class Groups:
     def _leave_alone(self) -> None:
         """Let no destructor of a group run while the interpreter ends."""
         for group in [self.kept, *self._side, *(group for used in self._earlier for group in used.groups)]:
-            ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
+            heap.keep_for_ever(group)
 
 
 def _release(used: _Used) -> None:
     used.groups.clear()  # before its store
-
-
-def _references(groups: list[Any]) -> int:
-    return sys.getrefcount(groups[0])
-
-
-_REFERENCES = _references([object()])  # of an object that only such a list refers to
 
 
 def default_device() -> torch.device:

@@ -7,7 +7,6 @@ the next round begins. torch calls it experimental, and its names are private, s
 from __future__ import annotations
 
 import secrets
-import sys
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -16,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from rdzv.compat import torch_private
+from rdzv.compat import frames, torch_private
 
 OPTION = "enable_reconfigure"  # of init_process_group
 _SYNCS = (
@@ -52,7 +51,7 @@ class KeptGroup:
     def _record(self, parent: torch.nn.Module, *_: object) -> None:
         """Record a new wrapper of this group. torch calls this when the wrapper's constructor sets its module."""
         if isinstance(parent, DistributedDataParallel) and parent.process_group is self.group:
-            if sys._getframe(2).f_locals.get("init_sync"):  # DDP does not keep this argument
+            if frames.locals_of(frames.caller(2)).get("init_sync"):  # DDP does not keep this argument
                 raise ValueError(_SYNCS)
             self._wrappers.add(parent)
 

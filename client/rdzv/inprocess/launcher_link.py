@@ -26,13 +26,13 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 import threading
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NoReturn
 
 from rdzv.bare.wire import to_bytes
+from rdzv.compat import frames
 from rdzv.state.link import Link, inherited
 
 if TYPE_CHECKING:
@@ -198,12 +198,12 @@ class LauncherLink:
 def _position(thread: int) -> Position | None:
     """Return where a thread is, if that is in a call of torch that may be a collective. A thread that computes, like in
     a long backward pass, never has the same position twice."""
-    frame = sys._current_frames().get(thread)
-    if frame is None or not any(part in frame.f_code.co_filename for part in _COLLECTIVES):
+    frame = frames.of_threads().get(thread)
+    if frame is None or not any(part in frames.file_of(frame) for part in _COLLECTIVES):
         return None
     own_s = time.clock_gettime(time.pthread_getcpuclockid(thread))
     others_s = time.process_time() - time.thread_time() - own_s
-    return id(frame), frame.f_lasti, own_s, int(others_s / OTHERS_UNIT_S)
+    return id(frame), frames.position_of(frame)[1], own_s, int(others_s / OTHERS_UNIT_S)
 
 
 def _give_up() -> NoReturn:

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
+from rdzv.compat import loader_private
 from rdzv.samples.draws import LoaderDraws
 from rdzv.state.values import copied, has_state_dict
 
@@ -54,7 +55,7 @@ class Position:
 
     def adopt_iteration(self) -> None:
         """Count an iteration that the script has begun before this object was made."""
-        self._is_iterating = getattr(self.loader, "_iterator", None) is not None
+        self._is_iterating = loader_private.has_iterator(self.loader)
 
     def forget_iteration(self) -> None:
         """Ignore batches that the script has only looked at before its training."""

@@ -8,7 +8,6 @@ still make the step that others have made. And the values of an earlier round ar
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 
+from rdzv.compat import heap
 from rdzv.compat.torch_private import forget_meshes
 from rdzv.inprocess import shards, transfer
 from rdzv.inprocess.errors import StateLostError
@@ -141,7 +141,7 @@ class PerRoundValues:
         confirm_collectives(check)
         if self._records:
             self._records.clear()
-            gc.collect()  # modules refer to themselves, and the old ones hold the threads and sockets of their round
+            heap.collect()  # modules refer to themselves, and the old ones hold the threads and sockets of their round
         self.were_loaded = True
 
 

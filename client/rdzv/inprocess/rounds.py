@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import rdzv.publishing as publishing
 import rdzv.reporting as reporting
+from rdzv.compat import frames
 from rdzv.inprocess import before_loop, launcher_link
 from rdzv.inprocess.errors import RoundBroken
 from rdzv.state.link import is_secondary
 
 if TYPE_CHECKING:
-    from types import CodeType, FrameType, TracebackType
+    from types import CodeType, TracebackType
 
     from rdzv.inprocess.channel import Channel
     from rdzv.inprocess.group import Groups
@@ -392,12 +393,7 @@ class _Group:
 
 def _place() -> _Place:
     """Return where the script calls `process_group`: the present instruction of each function that runs."""
-    frame: FrameType | None = sys._getframe(2)
-    found = []
-    while frame is not None:
-        found.append((frame.f_code, frame.f_lasti))
-        frame = frame.f_back
-    return tuple(found)
+    return tuple(map(frames.position_of, frames.stack(frames.caller(2))))
 
 
 def round_number() -> int:

@@ -9,7 +9,7 @@ torchtitan/       its Trainer
 In the first three, private.py lists the names of the framework that it replaces, batch.py keeps the global batch, and
 rescue.py has its rdzv.rescue.adapter.Adapter.
 
-private_names.py  checks and replaces such names
+private_names.py  checks such names, and replaces only those that are listed
 peers.py          refuses nodes of a release whose callbacks send other messages
 phases.py         a phase between two callbacks
 global_batch.py   the numbers that keep the global batch at another world size

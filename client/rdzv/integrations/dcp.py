@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import io
 import operator
-import sys
 import threading
 import time
-import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
@@ -21,7 +19,7 @@ from torch.distributed.checkpoint import metadata
 from torch.distributed.checkpoint.planner import LoadItemType
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from rdzv.integrations.private_names import wrap_method
+from rdzv.compat import frames, patching, torch_private
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters, position_in
 from rdzv.rescue.drivers.script_checkpoint.offer import Offer, packed, unpacked
 from rdzv.rescue.files import reading
@@ -35,7 +33,7 @@ from rdzv.state.exchange import Exchange, RankStates
 from rdzv.state.shards import locals_of
 
 NAME = "dcp"
-_NO_POSITION = ("last_epoch", "_step_count", "_growth_tracker", "num_batches_tracked")  # no script resumes by these
+_NO_POSITION = ("last_epoch", "num_batches_tracked", *torch_private.COUNTERS)  # no script resumes by these
 
 
 class _Flat(ShardTensors):
@@ -147,8 +145,8 @@ class OfDcp:
 
 def _is_saving() -> bool:
     """Return whether another thread is in torch.distributed.checkpoint, as after `async_save`."""
-    stacks = (traceback.walk_stack(it) for of, it in sys._current_frames().items() if of != threading.get_ident())
-    return any(frame.f_globals.get("__name__", "").startswith(dcp.__name__) for it in stacks for frame, _ in it)
+    stacks = (frames.stack(it) for of, it in frames.of_threads().items() if of != threading.get_ident())
+    return any(frames.module_of(frame, "").startswith(dcp.__name__) for it in stacks for frame in it)
 
 
 class _SnapshotReader:
@@ -217,5 +215,5 @@ def serve(offer: Offer) -> None:
     def read_data(stock: Callable[..., Any], reader: Any, plan: Any, planner: Any) -> Any:
         return stock(reader, plan, planner) if (ours := reader_for(reader)) is None else ours.read(plan, planner)
 
-    wrap_method(offer.stack, dcp.FileSystemReader, "read_metadata", read_metadata)
-    wrap_method(offer.stack, dcp.FileSystemReader, "read_data", read_data)
+    offer.stack.enter_context(patching.wrap(dcp.FileSystemReader, "read_metadata", read_metadata))
+    offer.stack.enter_context(patching.wrap(dcp.FileSystemReader, "read_data", read_data))

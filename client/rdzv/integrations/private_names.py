@@ -6,8 +6,10 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import partial, wraps
+from functools import partial
 from typing import Any
+
+from rdzv.compat import patching
 
 _MISSING = object()
 
@@ -38,32 +40,12 @@ class PrivateNames:
     def replace(self, stack: ExitStack, target: Any, name: str, value: Any) -> None:
         """Give one object another attribute until the stack is closed."""
         assert any(path.endswith(f".{name}") for path in self.replaced), f"{name} is not in the list"
-        stack.callback(_put_back, target, name, vars(target).get(name, _MISSING))
-        vars(target)[name] = value
+        stack.enter_context(patching.replace(target, name, value))
 
     def wrap(self, stack: ExitStack, target: Any, name: str, method: Callable[..., Any]) -> None:
         """The same for a method. `method` gets the present one as its first argument."""
         self.replace(stack, target, name, partial(method, getattr(target, name)))
 
 
-def wrap_method(stack: ExitStack, kind: type, name: str, method: Callable[..., Any]) -> None:
-    """Replace a public method of a class until the stack is closed. `method` gets the present one first."""
-    stock = getattr(kind, name)
-
-    @wraps(stock)  # a library may ask for its signature
-    def wrapper(*args: Any, **named: Any) -> Any:
-        return method(stock, *args, **named)
-
-    stack.callback(setattr, kind, name, stock)
-    setattr(kind, name, wrapper)
-
-
 def _numbers(version: str) -> list[int]:
     return [int(it) for it in re.findall(r"\d+", version)[:2]]
-
-
-def _put_back(target: Any, name: str, before: Any) -> None:
-    if before is _MISSING:
-        vars(target).pop(name, None)
-    elif name in vars(target):  # otherwise the owner of `before` has ended, and removed both
-        vars(target)[name] = before

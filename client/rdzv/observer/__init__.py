@@ -36,7 +36,7 @@ from rdzv.observer.codec import Uncarried, detached
 from rdzv.observer.data_state import DataState
 from rdzv.observer.decoding import attached, unpacked
 from rdzv.observer.graph import Restoring, spelled
-from rdzv.observer.reach import Members, Positioned, release_locals
+from rdzv.observer.reach import Members, Positioned
 from rdzv.observer.results import EpochTop
 from rdzv.observer.rows import digest_of, has_digest
 from rdzv.observer.variables import Arguments, Variables, outer_counters
@@ -46,5 +46,5 @@ from rdzv.observer.watch import LeftOut, Watch
 __all__ = [  # noqa: RUF022  by subject
     "Watch", "GraphPart", "Restoring", "LeftOut", "Members", "Positioned", "Uncarried", "spelled", "policy",
     "DataState", "EpochTop", "beginning", "SanityChanges", "attached", "detached", "unpacked", "digest_of",
-    "Variables", "Arguments", "outer_counters", "release_locals", "allowance", "has_digest",
+    "Variables", "Arguments", "outer_counters", "allowance", "has_digest",
 ]  # fmt: skip

@@ -31,6 +31,7 @@ from torch.nn import Module, Parameter
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from rdzv.compat import bytecode, torch_private
 from rdzv.observer import policy, reach, tables
 from rdzv.observer.growth import Chunk, Logs
 from rdzv.observer.policy import CHUNK, INLINE_BYTES
@@ -217,9 +218,9 @@ class Encoder:
         if not isinstance(value, types.FunctionType) or hasattr(value, "__wrapped__") or policy.is_foreign(name[0]):
             return PROCESS_LOCAL
         codes = [] if value.__closure__ or value.__defaults__ or value.__kwdefaults__ else inner_codes(name)
-        if value.__code__ not in codes:
+        if (code := bytecode.code_of(value)) not in codes:
             raise Uncarried("a new function")
-        return "inner", name, codes.index(value.__code__), len(codes)
+        return "inner", name, codes.index(code), len(codes)
 
     def _mutable(self, value: Any, key: str) -> Any:
         kind, result = type(value), self.result
@@ -321,10 +322,11 @@ class Encoder:
             return "wrapper", name_of(type(value)), parts, list(value.shape), list(value.stride())
         if value.layout is torch.sparse_coo:
             self.result.is_volatile = True
-            return "sparse", value._indices().clone(), value._values().clone(), list(value.shape), value.device.type
+            indices, elements = torch_private.sparse_indices(value), torch_private.sparse_values(value)
+            return "sparse", indices.clone(), elements.clone(), list(value.shape), value.device.type
         if not tensors.is_readable(plain := tensors.plain_alias(value)):
             return PROCESS_LOCAL
-        base, is_large = value._base, self._is_large(value)
+        base, is_large = torch_private.base_of(value), self._is_large(value)
         is_view = base is not None and base.dtype == value.dtype and not base.requires_grad and base.is_contiguous()
         if is_view and (id(base) in self._names or self._is_large is always):
             at = value.storage_offset() - base.storage_offset()
@@ -373,7 +375,7 @@ def may_be_bound(function: Any) -> bool:
     """Return whether a rescue may give this function arguments: it is the script's, or an operation of torch."""
     function = function.__func__ if type(function) is types.MethodType else function
     if type(function) is types.BuiltinFunctionType:
-        return function.__module__ in ("torch", "torch._C._nn") and function is not torch.from_file
+        return function.__module__ in torch_private.OF_OPERATORS and function is not torch.from_file
     return type(function) is types.FunctionType and (
         function.__module__ == "torch.nn.functional" or not policy.is_library(function.__module__)
     )
@@ -417,10 +419,7 @@ def name_of(value: Any) -> tuple[str, str]:
 def inner_codes(name: tuple[str, str]) -> list[types.CodeType]:
     """Return the code of the functions with this name inside their outermost function, such as all its lambdas."""
     outer = inspect.unwrap(find((name[0], name[1].partition(".<locals>.")[0])))
-    found = [outer.__code__] if hasattr(outer, "__code__") else []
-    for code in found:
-        found += (it for it in code.co_consts if isinstance(it, types.CodeType))
-    return [it for it in found if it.co_name == name[1].rpartition(".")[2] and not it.co_freevars]
+    return bytecode.named_in(outer, name[1].rpartition(".")[2])
 
 
 def find(name: tuple[str, str]) -> Any:

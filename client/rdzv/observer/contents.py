@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import array
 import queue
-import sys
 import threading
-import traceback
 from abc import abstractmethod
 from collections.abc import Container, Iterator, MutableMapping
 from operator import is_
 from typing import Any
 
+from rdzv.compat import frames, library_private
 from rdzv.observer import allowance, codec, decoding, policy, reach, tables
 from rdzv.observer.digests import Digest, work_in
 from rdzv.observer.sweep import Readings
@@ -186,6 +185,6 @@ class _Content(_OneMember):
 
 def _may_serve_thread(found: Any) -> bool:
     """Return whether a queue may belong to the process: a thread waits for it, or the script has one of its own."""
-    others = (it for at, it in sys._current_frames().items() if at != threading.get_ident())
-    names = (frame.f_globals.get("__name__") for it in others for frame, _ in traceback.walk_stack(it))
-    return bool(found.not_empty._waiters or found.not_full._waiters) or not all(map(policy.is_library, names))
+    others = (it for at, it in frames.of_threads().items() if at != threading.get_ident())
+    names = (frames.module_of(frame) for it in others for frame in frames.stack(it))
+    return library_private.has_waiters(found) or not all(map(policy.is_library, names))

@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import IterableDataset
 
+from rdzv.compat import native
 from rdzv.compat.loader_private import Load
 from rdzv.observer import codec, decoding, memory, reach, setups, statics, tables, uses
 from rdzv.observer.codec import path_of
@@ -322,7 +323,7 @@ class DataState:
 
 def is_shared(value: Any) -> bool:
     """Return whether this is memory that forked processes change for all."""
-    return reach.is_shared_value(value) or (type(value) is Tensor and bool(value.is_shared()))
+    return native.is_shared_value(value) or (type(value) is Tensor and bool(value.is_shared()))
 
 
 def _copy_smallest(found: Mapping[str, Tensor], bytes_left: int, files: memory.MappedFiles) -> dict[str, Tensor]:

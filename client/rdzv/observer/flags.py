@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import dis
 import functools
 import inspect
 import sys
-import traceback
-from collections.abc import Container
-from itertools import pairwise
 from types import CodeType, FunctionType
 from typing import NamedTuple
 
+from rdzv.compat import branches, bytecode, frames
+from rdzv.compat.branches import Branch
 from rdzv.observer import statics
 from rdzv.observer.policy import SETUPS, TRACKERS
-from rdzv.observer.uses import arguments_of, methods_of
-
-_STATEMENT_ENDS = ("STORE_", "POP_TOP", "RETURN_", "FOR_ITER")
+from rdzv.observer.uses import methods_of
 
 
 class GuardedCode(NamedTuple):
@@ -31,139 +27,44 @@ class GuardedCode(NamedTuple):
 @functools.lru_cache(maxsize=4096)
 def guarded_by(owner: type | str | None, name: str) -> GuardedCode | None:
     """`owner` is a class, or the name of a module. None: no code of the owner assigns this flag."""
-    store = "STORE_GLOBAL" if isinstance(owner, str) else "STORE_ATTR"
-    codes = _codes_of(owner)
-    if not (writers := [it for it in codes if name in it.co_names and name in arguments_of(it, store)]):
+    if (found := branches.around_flag(_codes_of(owner), name, is_global=isinstance(owner, str))) is None:
         return None
-    tests = {name, *(it.co_name for it in codes if it.co_names == (name,) and it not in writers)}  # or its getter
-    readers = [it for it in codes if it not in writers and not tests.isdisjoint(it.co_names)]
-    lines = []
-    for code in writers:
-        before, branch = _around(code, store, name)
-        if not tests.isdisjoint(_names(before)) or any(code.co_name in it.co_names for it in readers):
-            lines += branch
-    called = _names(lines)
-    lines += (line for it in codes if it.co_name in called for line in dis.get_instructions(it))
-    names, callers = _names(lines), {it.co_name for it in writers}
-    is_private = all(it.co_name in tests or not callers.isdisjoint(it.co_names) for it in readers)
-    is_setup = (is_private and not SETUPS.isdisjoint(names)) or {"wandb", "init"} <= names or "start_run" in names
-    return GuardedCode(names, any(it.opname == "IMPORT_NAME" for it in lines), is_setup, frozenset(callers))
+    names = found.names
+    is_setup = (found.is_private and not SETUPS.isdisjoint(names)) or {"wandb", "init"} <= names or "start_run" in names
+    return GuardedCode(names, found.has_import, is_setup, found.writers)
 
 
-class Branch(NamedTuple):
-    """The lines that depend on one test of a member, with the functions that they call."""
-
-    names: frozenset[str]
-    assigned: frozenset[str]  # attributes, keys and global variables
-    variables: frozenset[str]  # the local ones that they assign
-    calls: int  # whose result is not used, apart from those functions and the making of folders
-    starts_tracker: bool  # not in a function that has its own guard
-
-    def assigns(self, name: str) -> bool:
-        return name in self.assigned or name in self.variables
-
-
-def only_starts_tracker(name: str, branches: list[Branch | None]) -> bool:
+def only_starts_tracker(name: str, found: list[Branch | None]) -> bool:
     """Return whether a flag with these branches guards the start of a tracker, and decides nothing else."""
-    is_of_tracker = all(it and it.assigned <= {name} and it.names & dict(TRACKERS).keys() for it in branches)
-    return is_of_tracker and any(it and it.starts_tracker and it.assigns(name) for it in branches)
+    is_of_tracker = all(it and it.assigned <= {name} and it.names & dict(TRACKERS).keys() for it in found)
+    return is_of_tracker and any(it and not it.pairs.isdisjoint(TRACKERS) and it.assigns(name) for it in found)
+
+
+def other_calls(branch: Branch) -> int:
+    """Return the calls of a branch whose result is not used, apart from the making of folders and logs."""
+    return branch.calls - len(branch.names & SETUPS)
 
 
 def branches_of(owner: type | str | None, name: str) -> list[Branch | None]:
     """Return one for each read of a member by its owner's code, or else by the running parts of the script.
     None: that read is no test, so any line may depend on it."""
-    frames = [it for it, _ in traceback.walk_stack(None) if statics.is_own(it.f_globals.get("__name__"))]
-    modules = dict.fromkeys(it.f_globals["__name__"] for it in frames)
-    return _branches_of(owner, name, tuple(it.f_code for it in frames), tuple(modules))
+    own = [it for it in frames.stack() if statics.is_own(frames.module_of(it))]
+    modules = dict.fromkeys(map(frames.module_of, own))
+    return _branches_of(owner, name, tuple(frames.position_of(it)[0] for it in own), tuple(modules))
 
 
 @functools.lru_cache(maxsize=4096)
 def _branches_of(
     owner: type | str | None, name: str, running: tuple[CodeType, ...], modules: tuple[str, ...]
 ) -> list[Branch | None]:
-    if found := _branches_in(_codes_of(owner), name, ()):
+    if found := branches.at_reads(_codes_of(owner), name, ()):
         return found
-    inner = [it for code in running for it in code.co_consts if type(it) is CodeType]
+    inner = [it for code in running for it in bytecode.inner_of(code)]
     beside = [it for module in modules for it in _codes_of(module)]
-    return _branches_in(list(dict.fromkeys((*running, *inner, *beside))), name, running if owner is dict else ())
-
-
-def _branches_in(codes: list[CodeType], name: str, with_locals: Container[CodeType]) -> list[Branch | None]:
-    found: list[Branch | None] = []
-    for code in codes:
-        if name not in (*code.co_names, *code.co_consts, *code.co_varnames, *code.co_cellvars, *code.co_freevars):
-            continue
-        lines = list(dis.get_instructions(code))
-        for at, it in enumerate(lines):
-            is_read = "LOAD_" in it.opname and it.opname != "LOAD_CLOSURE" and name in _words(it)
-            if is_read and lines[at + 1].opname != "STORE_SUBSCR" and (code in with_locals or "FAST" not in it.opname):
-                found.append(_branch(name, code, tested, codes) if (tested := _tested(lines[at:])) else None)
-    return found
-
-
-def _tested(lines: list[dis.Instruction]) -> list[dis.Instruction]:
-    """Return the `if` whose test begins with the first instruction, and all that it can skip. Empty: there is none."""
-    test = next((it for it in lines[1:] if it.opname.startswith(("POP_JUMP", *_STATEMENT_ENDS))), lines[0])
-    if not test.opname.startswith("POP_JUMP"):
-        return []
-    jumps = {it.offset: it.argval for it in lines if it.opcode in (*dis.hasjrel, *dis.hasjabs)}
-    end, last = test.offset + 1, lines[-1].offset
-    for it in lines:
-        if it.offset < end and (target := jumps.get(it.offset)) is not None:
-            loop_end = max((at for at, to in jumps.items() if to == target), default=end)
-            end = max(end, target, loop_end if target < it.offset else 0)
-        elif it.offset < end and it.opname.startswith("RETURN_"):
-            end = last
-    return [it for it in lines if it.offset < end]
-
-
-def _branch(name: str, code: CodeType, lines: list[dis.Instruction], codes: list[CodeType]) -> Branch:
-    own, called = lines, set[str]()
-    while new := (_names(lines) - called) & {it.co_name for it in codes if it is not code}:
-        called |= new
-        lines = [*lines, *(line for it in codes if it.co_name in new for line in dis.get_instructions(it))]
-    procedures = {it.co_name for it in codes if it.co_name in called and _returns_nothing(it)}
-    names = frozenset(word for it in lines for word in _words(it))
-    keys = (str(key.argval) for key, it in pairwise(lines) if it.opname in ("STORE_SUBSCR", "STORE_SLICE"))
-    local = (_words(it)[0] for it in own if it.opname.startswith(("STORE_FAST", "STORE_NAME")))
-    others = (it.argval for it in lines if it.opname in ("STORE_ATTR", "STORE_GLOBAL", "STORE_DEREF"))
-    calls = sum(it.opname.startswith("CALL") and after.opname == "POP_TOP" for it, after in pairwise(lines))
-    near = own + [at for it in codes if it.co_name in called and name in it.co_names for at in dis.get_instructions(it)]
-    return Branch(
-        starts_tracker=any((one.argval, other.argval) in TRACKERS for one, other in pairwise(near)),
-        names=names,
-        assigned=frozenset((*keys, *others)),
-        variables=frozenset(local),
-        calls=calls - len(procedures) - len(names & SETUPS),
-    )
-
-
-def _returns_nothing(code: CodeType) -> bool:
-    pairs = pairwise(dis.get_instructions(code))
-    return all(it.opname == "LOAD_CONST" for it, after in pairs if after.opname == "RETURN_VALUE")
-
-
-def _words(line: dis.Instruction) -> tuple[str, ...]:
-    """Return the names and texts of an instruction. Since Python 3.13, one can have two variables."""
-    if type(line.argval) is tuple and "FAST" in line.opname:
-        return line.argval
-    return (line.argval,) if type(line.argval) is str else ()
+    return branches.at_reads(list(dict.fromkeys((*running, *inner, *beside))), name, running if owner is dict else ())
 
 
 def _codes_of(owner: type | str | None) -> list[CodeType]:
     members = list(getattr(sys.modules.get(owner), "__dict__", {}).values()) if isinstance(owner, str) else [owner]
     members += [it for of in members if issubclass(type(of), type) for name, it in methods_of(of) if name != "__init__"]
-    return [getattr(inspect.unwrap(it), "__code__", it.__code__) for it in members if type(it) is FunctionType]
-
-
-def _around(code: CodeType, store: str, name: str) -> tuple[list[dis.Instruction], list[dis.Instruction]]:
-    """Return the instructions before the first assignment of a name, and those of its innermost `if` or function."""
-    found = list(dis.get_instructions(code))
-    at = next(it.offset for it in found if it.opname == store and it.argval == name)
-    jumps = [(it.offset, it.argval) for it in found if it.opname.startswith("POP_JUMP") and it.offset < at < it.argval]
-    start, end = max(jumps, default=(0, len(code.co_code)))
-    return [it for it in found if it.offset < at], [it for it in found if start <= it.offset < end]
-
-
-def _names(lines: list[dis.Instruction]) -> frozenset[str]:
-    return frozenset(it.argval for it in lines if it.opcode in dis.hasname)
+    return [bytecode.code_of(inspect.unwrap(it)) or bytecode.code_of(it) for it in members if type(it) is FunctionType]

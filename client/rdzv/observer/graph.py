@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
 
-from rdzv.compat import fsdp, torch_private
+from rdzv.compat import fsdp, heap, torch_private
 from rdzv.observer import codec, contents, reach, statics, uses
 from rdzv.observer.codec import Encoder, Uncarried, path_of
 from rdzv.observer.columns import Columns, columns_of
@@ -41,7 +41,6 @@ from rdzv.observer.visits import (
     is_of_weights,
     parts_in,
     visits_beside,
-    without_collections,
     without_none,
 )
 from rdzv.state import generators, shards, tensors, values
@@ -118,7 +117,7 @@ class ObjectGraph:
         self._roots += roots
         self._declared |= set(map(id, declared))
         self._logs = {at for it in self._sections.values() for at in it.logs.containers()} if skips_logs else set()
-        with without_collections():
+        with heap.without_collections():
             self._walk(tag, with_globals=with_globals)
         for kind, found in self._kinds.items():
             if new := {name: it for name in self._new if issubclass(type(it := self.named[name]), kind)}:
@@ -470,14 +469,14 @@ class ObjectGraph:
             return [
                 it._replace(name=f"{it.name}.{at}", value=getattr(tensor, at)) for at in tensor.__tensor_flatten__()[0]
             ]
-        if is_new and not shards.is_borrowed(it.value) and not reach.is_view_of_weight(tensor):
+        if is_new and not fsdp.is_borrowed(it.value) and not reach.is_view_of_weight(tensor):
             own = tensor if shards.is_distributed(tensor) else tensors.plain_alias(tensor)
             is_weight = isinstance(it.value, Parameter) or (tensor.requires_grad and tensor.is_leaf)
             if own.layout is torch.strided:
                 own = own if own.grad_fn is None else own.detach()
                 idle = Idle() if is_weight else Idle(it.is_rarely_checked, it.family)
                 self.tensors.add(it.name, own, idle, is_weight=is_weight)
-                self.tensors.flat |= {it.name: it.value} if shards.is_flat(it.value) else {}
+                self.tensors.flat |= {it.name: it.value} if fsdp.is_flat(it.value) else {}
         return []
 
     def _members(self, node: Node, of: Visit, tag: str | None, *, is_new: bool) -> list[Visit]:

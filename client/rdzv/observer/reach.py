@@ -6,9 +6,8 @@ what matters of these. Modules, optimizers and their helpers are followed wherev
 
 from __future__ import annotations
 
-import ctypes
-import dis
 import functools
+import inspect
 import io
 import socket
 import sys
@@ -29,6 +28,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from rdzv.compat import bytecode, frames, fsdp, native, torch_private
 from rdzv.observer import policy
 from rdzv.observer.policy import ADDED, FOREIGN, OF_LOADER, OF_MODULE, STATE_OF, is_foreign, is_inert, is_library
 from rdzv.state import shards, values
@@ -38,8 +38,6 @@ _FOLLOWED = (Module, Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.
 _HOOKS = frozenset(vars(Module())) - OF_MODULE
 _HANDLES = (threading.Thread, socket.socket, type(threading.Lock()), type(threading.RLock()))
 _COMPILED_METHODS = (types.MethodDescriptorType, types.WrapperDescriptorType, types.BuiltinFunctionType)
-_OF_CTYPES = ctypes.Array.__mro__[1]  # the base of all its types has no public name
-_STORE_ATTR = dis.opmap["STORE_ATTR"]
 
 
 class Positioned(ABC):
@@ -82,7 +80,7 @@ class IdentityCheck:
 
 
 def _is_of_layer(place: dict[Any, Any]) -> bool:
-    return "_modules" in place or issubclass(type(next(iter(place.values()))), Module | torch.nn.Parameter)
+    return torch_private.CHILDREN in place or issubclass(type(next(iter(place.values()))), Module | torch.nn.Parameter)
 
 
 class _Fields(MutableMapping[str, Any]):
@@ -161,23 +159,15 @@ def members_of(value: Any) -> Members | None:
     return None
 
 
-def release_locals(found: Any) -> None:
-    """Before Python 3.13 a frame keeps this copy of its variables, and with it the activations of the last step. The
-    script has the same copy if it keeps a result of `locals()`."""
-    if type(found) is dict and sys.getrefcount(found) <= 4 + (sys.version_info < (3, 11)) and sys.gettrace() is None:
-        found.clear()
-
-
 def is_iterator(value: object) -> bool:
     """Return whether this has a position that its attributes do not show."""
     kind = type(value)
     if not hasattr(kind, "__next__") or issubclass(kind, Positioned | io.IOBase):
         return False
     if isinstance(value, types.GeneratorType):  # not one that has ended, or that runs the loop itself
-        is_ours = value.gi_frame is None or value.gi_frame.f_globals.get("__name__", "").startswith(
-            "rdzv.rescue.drivers.loop"
-        )
-        return not (is_ours or value.gi_running)
+        frame = frames.of_generator(value)
+        is_ours = frame is None or frames.module_of(frame, "").startswith("rdzv.rescue.drivers.loop")
+        return not (is_ours or inspect.getgeneratorstate(value) == inspect.GEN_RUNNING)
     return kind.__module__.partition(".")[0] in ("builtins", "torchdata", *FOREIGN)
 
 
@@ -199,7 +189,9 @@ def is_input_file(value: Any) -> bool:
 
 def is_view_of_weight(tensor: Tensor) -> bool:
     """Return whether a forward pass has made this from a weight, as that of FSDP1 does."""
-    return (base := tensor._base) is not None and ((base.is_leaf and base.requires_grad) or shards.is_flat(base))
+    return (base := torch_private.base_of(tensor)) is not None and (
+        (base.is_leaf and base.requires_grad) or fsdp.is_flat(base)
+    )
 
 
 def as_tensor(value: Any, *, as_bytes: bool = False) -> Tensor | None:
@@ -212,12 +204,7 @@ def as_tensor(value: Any, *, as_bytes: bool = False) -> Tensor | None:
             return torch.from_numpy(value)
         with suppress(TypeError, ValueError):
             return torch.from_numpy(value.view("u1")) if as_bytes else None
-    return torch.frombuffer(value, dtype=torch.uint8) if as_bytes and is_shared_value(value) else None
-
-
-def is_shared_value(value: Any) -> bool:
-    """Return whether this is the memory of a `multiprocessing.Value` or `Array`."""
-    return issubclass(type(value), _OF_CTYPES) and "_wrapper" in vars(value) and ctypes.sizeof(value) > 0
+    return torch.frombuffer(value, dtype=torch.uint8) if as_bytes and native.is_shared_value(value) else None
 
 
 def leads_to_extension(value: object) -> bool:
@@ -240,7 +227,7 @@ def has_compiled_state(kind: type) -> bool:
         return is_bound or any(getattr(part, "__objclass__", getattr(part, "__self__", None)) is it for part in methods)
 
     is_code = issubclass(kind, type | Enum) or hasattr(kind, "__get__") or hasattr(kind, "__members__")
-    found = (it for it in kind.__mro__ if is_compiled(it) or it is ctypes.CDLL)
+    found = (it for it in kind.__mro__ if is_compiled(it) or it is native.Library)
     return not is_code and not is_inert(kind.__module__) and any(not is_inert(it.__module__) for it in found)
 
 
@@ -279,9 +266,7 @@ def _assigned_by(kind: type) -> frozenset[str]:
         names.update(annotationlib.get_annotations(kind, format=annotationlib.Format.STRING))
     for member in vars(kind).values():
         function = getattr(member, "fset", None) or getattr(member, "fget", member)
-        while (code := getattr(function, "__code__", None)) is not None:
-            words = code.co_code  # the module `dis` would take a tenth of a second for a Trainer
-            for at in (at for at in range(2, len(words), 2) if words[at] == _STORE_ATTR):
-                names.add(code.co_names[words[at + 1] + 256 * words[at - 1] * (words[at - 2] == dis.EXTENDED_ARG)])
+        while (code := bytecode.code_of(function)) is not None:
+            names.update(bytecode.attributes_assigned_in(code))
             function = getattr(function, "__wrapped__", None)
     return frozenset(names)

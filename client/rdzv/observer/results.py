@@ -7,7 +7,6 @@ make it. The next round fills the objects that its own run of those lines has ma
 
 from __future__ import annotations
 
-import gc
 import zlib
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
@@ -18,6 +17,7 @@ from typing import Any
 
 import torch
 
+from rdzv.compat import fsdp, heap, library_private
 from rdzv.observer import codec, decoding, policy, reach, tables
 from rdzv.observer.codec import PROCESS_LOCAL, Uncarried
 from rdzv.observer.columns import Columns
@@ -133,7 +133,11 @@ class EpochTop:
 
         if tables.is_dataset(value):
             self._compared.append((name, None))
-            table[name] = "indexes", attempt(encoder.encode, tables.indexes_of(value)), value._fingerprint
+            table[name] = (
+                "indexes",
+                attempt(encoder.encode, library_private.indexes_of(value)),
+                library_private.fingerprint_of(value),
+            )
         elif tables.is_image(value):
             self._compared.append((name, None))
             return
@@ -163,7 +167,7 @@ class EpochTop:
         """Return whether this belongs to the process, or has a state that the boundary restores."""
         kind, node = type(value), self._node_of(value)
         if issubclass(kind, torch.Tensor):
-            return reach.is_view_of_weight(value) or shards.is_borrowed(value)
+            return reach.is_view_of_weight(value) or fsdp.is_borrowed(value)
         if kind.__name__ == "memmap":  # it stands for its file, unless it is a choice from that
             return bool(value.flags.writeable or type(value.base) is not kind)
         if kind in CONSTANT or _has_cells(value) or tables.is_dataset(value) or _is_value(value, self._graph):
@@ -231,7 +235,7 @@ class EpochTop:
         """These have no names, so they look like results if the top has chosen them. They must not be filled."""
         level, found = [row for it in self._encoder.columns.values() for row in it.rows.items], set[int]()
         for _ in range(ROW_DEPTH):
-            parts = {id(it): it for it in gc.get_referents(*level) if type(it) not in CONSTANT}
+            parts = {id(it): it for it in heap.referents(*level) if type(it) not in CONSTANT}
             unseen = ((at, it) for at, it in parts.items() if at not in found)
             is_new = (it for at, it in unseen if at in self._encoder.others or at not in self._names)
             level = [it for it in is_new if not issubclass(type(it), type | ModuleType | FunctionType)]
@@ -244,7 +248,7 @@ class EpochTop:
             return True
         if data[0] == "indexes":
             if data[1] != PROCESS_LOCAL and may_resize:  # its digest shows whether it has the same data
-                tables.put_indexes(value, decoder.decode(data[1]), data[2])
+                library_private.put_indexes(value, decoder.decode(data[1]), data[2])
         elif node.place is value and data[0] != "members":
             if len(new := decoder.another(name)) != len(value) and not may_resize:
                 return False

@@ -21,6 +21,7 @@ from typing import Any
 
 from torch import Tensor
 
+from rdzv.compat import bytecode, library_private, torch_private
 from rdzv.observer import codec, memory, reach, tables
 from rdzv.observer.digests import is_of_script
 from rdzv.observer.policy import DIGEST_DEPTH, HASHED_BYTES, PROCESS_LOCAL_BYTES, SAMPLED
@@ -146,7 +147,7 @@ def _elements_of(value: Any) -> Any:
     kind = type(value)
     if issubclass(kind, Tensor):
         if value.is_sparse:
-            return list(value.shape), value._indices(), value._values()
+            return list(value.shape), torch_private.sparse_indices(value), torch_private.sparse_values(value)
         if not tensors.is_readable(local := tensors.plain_alias(shards.local_of(value))):
             return [value.shape]
         is_small = local.nbytes <= HASHED_BYTES
@@ -172,7 +173,7 @@ def _cells_of(value: Any) -> Any:
     if tables.is_image(value):  # reading its pixels would load its file
         return str(getattr(value, "filename", "")) or (value.size, blake2b(value.tobytes()).digest())
     if tables.is_dataset(value):
-        return value._data.table, tables.indexes_of(value)
+        return library_private.arrow_table_of(value), library_private.indexes_of(value)
     if kind.__module__.startswith("pyarrow") and hasattr(value, "to_batches"):
         batches = value.to_batches()[:: 1 + value.nbytes // changes.SUMMED_BYTES]
         return len(value), [zlib.crc32(it.serialize()) for it in batches]
@@ -183,7 +184,7 @@ def _cells_of(value: Any) -> Any:
 
 def _constants_of(value: Any) -> Any:
     if (kind := type(value)) is FunctionType:
-        return value.__qualname__, value.__code__.co_firstlineno, value.__defaults__, value.__closure__
+        return value.__qualname__, bytecode.first_line_of(value), value.__defaults__, value.__closure__
     if issubclass(kind, type):
         return value.__qualname__
     is_value = codec.VALUES.get(kind.__name__) is kind or issubclass(kind, Enum | int | float | str | bytes)

@@ -13,6 +13,7 @@ from typing import Any
 
 from torch.nn import Module
 
+from rdzv.compat.branches import Branch
 from rdzv.observer import flags, reach
 from rdzv.observer.codec import GUARD, PROCESS_LOCAL, Encoder, Uncarried
 from rdzv.observer.policy import KEYS_MAX
@@ -51,7 +52,7 @@ class Guards:
         """`owner`: the class, or the name of the module, whose code uses the members. `name`: that of the node."""
         self._owner, self._name, self._is_global = owner, name, is_global
         self._restored: dict[str, Any] = {}  # these count as older than the handles of this process
-        self._branches: dict[str, list[flags.Branch | None]] = {}
+        self._branches: dict[str, list[Branch | None]] = {}
 
     @property
     def own_names(self) -> set[str]:
@@ -91,15 +92,15 @@ class Guards:
         is_unseen = code.is_setup and self._is_global and type(value) is bool
         return is_unseen or any(code.has_import or not code.names.isdisjoint(it) for it in handles.values())
 
-    def _may_open(self, branch: flags.Branch | None, handles: Handles) -> bool:
+    def _may_open(self, branch: Branch | None, handles: Handles) -> bool:
         """An unknown function may fill an object, but not the variables of a loop. Each test of an attribute has the
         name of its object, so that name does not count."""
-        if branch is None or (branch.calls > 0 and self._owner is not dict):
+        if branch is None or (flags.other_calls(branch) > 0 and self._owner is not dict):
             return True
         names = branch.names if self._owner is dict else branch.names - self.own_names
         return any(not names.isdisjoint(it) for it in handles.values())
 
-    def _branches_of(self, key: str) -> list[flags.Branch | None]:
+    def _branches_of(self, key: str) -> list[Branch | None]:
         """A dictionary of samples has too many keys to look for each."""
         if key not in self._branches and len(self._branches) < KEYS_MAX:
             self._branches[key] = flags.branches_of(self._owner, in_code(key))

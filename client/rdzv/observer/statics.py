@@ -17,6 +17,7 @@ from typing import Any
 from torch import Tensor
 from torch.nn import Parameter
 
+from rdzv.compat import heap, library_private
 from rdzv.observer import policy, reach
 from rdzv.state import values
 
@@ -55,7 +56,7 @@ def beside(value: Any, name: str) -> list[tuple[str, Any]]:
         own = [(f"{name}.attributes", vars(value)), (f"{name}.defaults", value.__defaults__)]
         return (module := _of_module(value.__globals__.get("__name__"))) and module + own
     found = _of_class(value if issubclass(kind, type) else kind)
-    has_both = found and issubclass(kind, reach.CONTAINERS) and kind.__dictoffset__
+    has_both = found and issubclass(kind, reach.CONTAINERS) and heap.has_dict(kind)
     return [*found, (f"{name}.attributes", vars(value))] if has_both else found
 
 
@@ -105,7 +106,7 @@ def _of_module(name: str | None) -> list[tuple[str, Any]]:
 
 @functools.cache
 def _of_class(kind: type) -> list[tuple[str, Any]]:
-    if not (module := _of_module(getattr(kind, "__module__", None))) or hasattr(kind, "_member_map_"):
+    if not (module := _of_module(getattr(kind, "__module__", None))) or library_private.is_enum(kind):
         return []
     if kind.__module__ == "__mp_main__":  # a spawned process has only a copy of the script's variables in that module
         places = (it.__globals__ for it in vars(kind).values() if type(it) is types.FunctionType)

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from types import BuiltinFunctionType, FunctionType
 from typing import Any
 
+from rdzv.compat import library_private
 from rdzv.observer.policy import TABLE_MAKERS, TABLE_PARTS, TABLE_SCALARS, TABLE_TYPES
 
 PROTOCOL = 4
@@ -39,16 +40,6 @@ def is_image(value: object) -> bool:
     return type(value).__module__.startswith("PIL.") and hasattr(value, "tobytes")
 
 
-def indexes_of(dataset: Any) -> Any:
-    return None if dataset._indices is None else dataset._indices.column(0).to_numpy().astype("int64")
-
-
-def put_indexes(dataset: Any, indexes: Any, fingerprint: str) -> None:
-    make = sys.modules["datasets.table"].InMemoryTable.from_pydict
-    dataset._indices = None if indexes is None else make({"indices": indexes.astype("uint64")})
-    dataset._fingerprint = fingerprint
-
-
 def bytes_in(table: Any) -> int:
     return int(table.memory_usage().sum() if type(table).__name__ == "DataFrame" else table.nbytes)
 
@@ -69,7 +60,7 @@ def unpacked(data: bytes, others: list[object]) -> Any:
 
 def arrays_of(table: Any) -> list[weakref.ref[Any]]:
     """Return the arrays with the columns of a table. Python has one such reference to each while that is kept."""
-    return [weakref.ref(it.values) for it in _blocks_of(table)]
+    return [weakref.ref(it.values) for it in library_private.blocks_of(table)]
 
 
 def memory_of(column: Any) -> list[Any]:
@@ -85,14 +76,10 @@ def overwrite(table: Any, other: Any, kept: Sequence[Any] = ()) -> None:
     if type(table).__name__ == "ndarray":
         table[...] = other
         return
-    for block, old in zip(_blocks_of(other), kept, strict=False):
+    for block, old in zip(library_private.blocks_of(other), kept, strict=False):
         if is_table(old) and (old.shape, old.dtype) == (block.values.shape, block.values.dtype):
             old[...], block.values = block.values, old
     table.__setstate__(other.__getstate__())
-
-
-def _blocks_of(table: Any) -> Sequence[Any]:
-    return getattr(getattr(table, "_mgr", None), "blocks", ())
 
 
 class _TableWriter(pickle.Pickler):
@@ -129,5 +116,5 @@ class _TableReader(pickle.Unpickler):
 def _is_allowed(module: str, name: str, found: object) -> bool:
     package = module.partition(".")[0]
     is_type = isinstance(found, type) and any(it.__name__ in TABLE_TYPES for it in found.__mro__)
-    is_own = package in ("pandas", "numpy") and (is_type or (name.startswith("_") and "_unpickle" in name))
+    is_own = package in ("pandas", "numpy") and (is_type or library_private.is_unpickler(name))
     return found is not None and (is_own or name in TABLE_MAKERS.get(package, ()))

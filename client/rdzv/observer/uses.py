@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import dis
 import functools
 import sys
 from collections.abc import Iterable, Iterator
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
+from rdzv.compat import bytecode
+from rdzv.compat.bytecode import globals_in, names_in
 from rdzv.observer import reach, statics
 from rdzv.state.tensors import CONSTANT
 
@@ -48,20 +49,9 @@ def code_of(value: Any) -> Any:
 def attributes_of(method: MethodType) -> set[str]:
     """Return the attributes that a method may use, also through other methods of its object."""
     methods, found = list(methods_of(type(method.__self__))), {getattr(method, "__name__", "")}
-    while new := {at for name, it in methods if name in found for at in _names_in(it.__code__)} - found:
+    while new := {at for name, it in methods if name in found for at in names_in(bytecode.code_of(it))} - found:
         found |= new
     return found
-
-
-def arguments_of(code: CodeType, operation: str) -> frozenset[str]:
-    return frozenset(it.argval for it in dis.get_instructions(code) if it.opname == operation)
-
-
-@functools.lru_cache(maxsize=4096)
-def globals_in(code: CodeType) -> frozenset[str]:
-    """Return the variables of a module that some code and its inner functions read."""
-    own = arguments_of(code, "LOAD_GLOBAL")
-    return own.union(*(globals_in(it) for it in code.co_consts if isinstance(it, CodeType)))
 
 
 class _Only(str):
@@ -83,18 +73,14 @@ def _variable(module: str, name: str) -> reach.Members:
     return reach.Members(vars(sys.modules[module]), _Only(name))
 
 
-def _names_in(code: CodeType) -> set[str]:
-    return set(code.co_names).union(*(_names_in(it) for it in code.co_consts if isinstance(it, CodeType)))
-
-
 def _read_by(function: FunctionType) -> Iterator[tuple[str, str, Any]]:
-    place, code = function.__globals__, function.__code__
+    place, code = function.__globals__, bytecode.code_of(function)
     if not statics.is_own(module := place.get("__name__", "")):
         return
     for name in sorted(globals_in(code) & place.keys()):
         yield module, name, (value := place[name])
         if type(value) is ModuleType and statics.is_own(value.__name__):
-            yield from ((value.__name__, it, vars(value)[it]) for it in sorted(_names_in(code) & {*vars(value)}))
+            yield from ((value.__name__, it, vars(value)[it]) for it in sorted(names_in(code) & {*vars(value)}))
 
 
 def methods_of(kind: Any) -> Iterator[tuple[str, FunctionType]]:

@@ -6,37 +6,23 @@ not. Numbers and short texts are carried in any case, so that no error of this a
 
 from __future__ import annotations
 
-import ctypes
-import dis
-import functools
-import gc
 import inspect
-import sys
-import traceback
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import pairwise
-from types import CodeType, FrameType, GeneratorType
+from types import FrameType, GeneratorType
 from typing import Any
 
+from rdzv.compat import bytecode, frames, heap, liveness
 from rdzv.observer.codec import OVER_SEQUENCES, PROCESS_LOCAL
 from rdzv.observer.policy import TEXT_MAX, WRAPPERS, is_foreign, is_library
-from rdzv.observer.reach import release_locals
-from rdzv.observer.uses import globals_in
 from rdzv.state.tensors import CONSTANT
-
-_ENDS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE")
-_JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
-_OF_VARIABLES = ("LOAD_FAST", "LOAD_NAME", "DELETE_FAST", "DELETE_NAME", "STORE_FAST", "STORE_NAME")
-_OF_CELLS = ("LOAD_CLOSURE", "LOAD_DEREF", "DELETE_DEREF", "STORE_DEREF")
 
 
 class Variables:
     """`values` has them by name, from the script's present function out to the last of `callers` that still runs."""
 
     def __init__(self, callers: Sequence[FrameType]) -> None:
-        running = (it for it, _ in traceback.walk_stack(sys._getframe()))
-        frames = [it for it in running if it in callers or not is_foreign(it.f_globals.get("__name__"))]
-        self.frames = frames[: 1 + max((at for at, it in enumerate(frames) if it in callers), default=0)]
+        found = [it for it in frames.stack() if it in callers or not is_foreign(frames.module_of(it))]
+        self.frames = found[: 1 + max((at for at, it in enumerate(found) if it in callers), default=0)]
         self.values: dict[str, Any] = {}
         self._places: dict[str, tuple[FrameType | dict[str, Any], str]] = {}
         self.read()
@@ -45,17 +31,17 @@ class Variables:
         """`may_end`: the loop that is fetching its next item need not get one."""
         modules: dict[int, tuple[dict[str, Any], Collection[str]]] = {}
         for at, frame in enumerate(self.frames):
-            code, place = frame.f_code, frame.f_globals
-            live = live_at(code, frame.f_lasti, may_end or at > 0)
-            if code.co_name == "<module>":
+            function, place = frames.function_of(frame), frames.globals_of(frame)
+            live = liveness.live_at(*frames.position_of(frame), may_end or at > 0)
+            if function == "<module>":
                 modules[id(place)] = place, live
                 continue
             modules.setdefault(id(place), (place, place))
-            found, names = frame.f_locals, (*code.co_varnames, *code.co_cellvars, *code.co_freevars)
-            self._take(frame, found, names, live, f"{code.co_name}." * (at > 0))
-            release_locals(found)
+            found, names = frames.locals_of(frame), frames.variables_of(frame)
+            self._take(frame, found, names, live, f"{function}." * (at > 0))
+            frames.release_locals(found)
         for place, read in modules.values():
-            is_innermost = self.frames[0].f_code.co_name == "<module>" and place is self.frames[0].f_globals
+            is_innermost = place is frames.globals_of(top := self.frames[0]) and frames.function_of(top) == "<module>"
             self._take(place, place, list(place), read, "" if is_innermost else f"{place.get('__name__')}.")
 
     def assigned_since(self, earlier: Variables) -> dict[str, Any]:
@@ -71,7 +57,7 @@ class Variables:
     def write(self) -> None:
         """Give the script the present `values`."""
         for key, value in self.values.items():
-            owner, name = self._places.get(key) or (self.frames[0].f_globals, key.rpartition(".")[2])
+            owner, name = self._places.get(key) or (frames.globals_of(self.frames[0]), key.rpartition(".")[2])
             if isinstance(owner, dict):
                 owner[name] = value
             else:
@@ -115,11 +101,14 @@ class Arguments:
         elif package == "tqdm":
             parts = [getattr(value, "iterable", None)]
         elif type(value) is not GeneratorType:
-            found = gc.get_referents(value) if package in ("builtins", "itertools") else []
+            found = heap.referents(value) if package in ("builtins", "itertools") else []
             parts = [part for it in found for part in (it if type(it) is tuple and it and _is_wrapper(it[0]) else [it])]
-        elif (frame := value.gi_frame) is not None and inspect.getgeneratorstate(value) == inspect.GEN_CREATED:
-            self.used += (*frame.f_locals.values(), *map(frame.f_globals.get, sorted(globals_in(frame.f_code))))
-            parts = [it for name, it in list(frame.f_locals.items()) if not self._take(frame, name, it)]
+        elif (frame := frames.of_generator(value)) is not None and inspect.getgeneratorstate(
+            value
+        ) == inspect.GEN_CREATED:
+            read = sorted(bytecode.globals_in(frames.position_of(frame)[0]))
+            self.used += (*frames.locals_of(frame).values(), *map(frames.globals_of(frame).get, read))
+            parts = [it for name, it in list(frames.locals_of(frame).items()) if not self._take(frame, name, it)]
         for it in parts if depth else ():
             yield from self._unwrapped(it, depth - 1)
 
@@ -127,7 +116,7 @@ class Arguments:
         """Return False for a wrapper."""
         if is_iterated := type(value) in OVER_SEQUENCES and not any(value.__reduce__()[2:]):
             value = value.__reduce__()[1][0]
-        is_shared = name in frame.f_code.co_freevars and (name, id(value)) in self._shared
+        is_shared = frames.is_of_closure(frame, name) and (name, id(value)) in self._shared
         if not _is_wrapper(value) and not is_shared:
             key = name + "'" * sum(it[1] == name for it in self._places.values())
             self.values[key], self._places[key] = value, (frame, name, value, is_iterated)
@@ -143,76 +132,21 @@ def _is_wrapper(value: object) -> bool:
 
 
 def _assign(frame: FrameType, name: str, value: object) -> None:
-    if (found := frame.f_locals).get(name, frame) is not value:
-        found[name] = value
-        if sys.version_info < (3, 13):  # since then, that mapping writes to the frame
-            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
+    if frames.locals_of(frame).get(name, frame) is not value:
+        frames.assign(frame, {name: value})
 
 
 def outer_counters(caller: FrameType) -> dict[str, str]:
     """Return the integers of the script's `for` statements around this call, such as an epoch or a fold."""
     found: dict[str, str] = {}
-    for frame, _ in traceback.walk_stack(caller):
-        if is_library(frame.f_globals.get("__name__")):
+    for frame in frames.stack(caller):
+        if is_library(frames.module_of(frame)):
             continue
-        if names := list(_targets_around(frame.f_code, frame.f_lasti)):
-            known = frame.f_locals
+        if names := list(bytecode.loop_variables_at(*frames.position_of(frame))):
+            known = frames.locals_of(frame)
             found = {it: str(known[it]) for it in names if type(known.get(it)) is int} | found
-            if frame.f_code.co_flags & inspect.CO_OPTIMIZED:
-                release_locals(known)
-        if frame.f_code.co_name == "<module>":
+            if frames.is_function(frame):
+                frames.release_locals(known)
+        if frames.function_of(frame) == "<module>":
             break
     return found
-
-
-def _targets_around(code: CodeType, offset: int) -> Iterator[str]:
-    is_target = False
-    for it in dis.get_instructions(code):
-        if it.opname == "FOR_ITER":
-            is_target = it.offset + 2 < offset < it.argval
-        elif is_target and it.opname.startswith("STORE_"):
-            yield from it.argval[: it.opname.count("STORE")] if isinstance(it.argval, tuple) else [it.argval]
-        elif not it.opname.startswith(("UNPACK_", "EXTENDED_ARG")):
-            is_target = False
-
-
-@functools.lru_cache(maxsize=256)
-def live_at(code: CodeType, offset: int, may_end: bool) -> tuple[str, ...]:
-    """Return the variables that code after this instruction can read before it assigns them."""
-    listing = dis.Bytecode(code)
-    found = list(listing)
-    after = {one.offset: [] if one.opname.startswith(_ENDS) else [other.offset] for one, other in pairwise(found)}
-    handlers = {it.offset: list[int]() for it in found}
-    for entry in getattr(listing, "exception_entries", ()):
-        for at in handlers.keys() & range(entry.start, entry.end):
-            handlers[at].append(entry.target)
-    jumps = {it.offset: [it.argval] for it in found if it.opcode in _JUMPS}
-    # A block such as that of `autocast` lets exceptions through, so the lines after it see only what it has assigned.
-    for it in (it for it in found if it.opname == "WITH_EXCEPT_START" and "suppress" not in code.co_names):
-        del jumps[min(at for at in jumps if at > it.offset)]
-    live, has_grown = {it.offset: frozenset[str]() for it in found}, True
-    while has_grown:
-        has_grown = False
-        for it in reversed(found):
-            following = [*after.get(it.offset, ()), *jumps.get(it.offset, ())]
-            names = _before(it, frozenset[str]().union(*(live[at] for at in following)))
-            names = names.union(*(live[at] for at in handlers[it.offset]))
-            has_grown, live[it.offset] = has_grown or names != live[it.offset], names
-    present = next(it for it in reversed(found) if it.offset <= max(offset, 0))
-    start = after[present.offset][0] if present.opname == "FOR_ITER" and not may_end else present.offset
-    # Any line may call a closure that an earlier one has made. Python 3.13 loads its cells with LOAD_FAST.
-    loads = (it for it in found if it.offset < offset and ("LOAD_FAST" in it.opname or it.opname == "LOAD_CLOSURE"))
-    cells = {name for it in loads for name in _before(it, frozenset()) if name in code.co_cellvars}
-    shared = globals_in(code) if code.co_name == "<module>" else {*cells, *code.co_freevars}
-    return tuple(sorted(live[start] | shared))
-
-
-def _before(instruction: dis.Instruction, live: frozenset[str]) -> frozenset[str]:
-    """Since Python 3.12, a comprehension reads the variables that it hides, to assign them again at its end. Since
-    3.13, an instruction can stand for two."""
-    if instruction.opname.startswith(_OF_VARIABLES + _OF_CELLS):
-        names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
-        verbs = [it for it in instruction.opname.split("_") if it in ("LOAD", "STORE", "DELETE")]
-        for verb, name in reversed(list(zip(verbs, names, strict=False))):
-            live = live - {name} if verb == "STORE" else live | {name}
-    return live

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import gc
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import islice
@@ -67,18 +66,6 @@ class InnerLayers:
         self.own -= ids
         self.entries -= ids
         self.others = {at: it for at, it in self.others.items() if at not in ids}
-
-
-@contextmanager
-def without_collections() -> Iterator[None]:
-    """A walk makes objects that all live on, and each full collection on its way would read the whole heap."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 def has_own_object(value: object, node: Node) -> bool:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, suppress
+
+from rdzv.compat import loaded_torch
 
 
 def follow(enter: Callable[[], AbstractContextManager[object]]) -> bool:
     """Run each compilation inside a new context of `enter`. Return False if the compiler is not imported yet."""
-    module = sys.modules.get("torch._dynamo.callback")
+    module = loaded_torch.compiler_callbacks()
     if module is None:
         return False
     entered = ExitStack()

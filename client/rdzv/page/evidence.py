@@ -8,7 +8,6 @@ returns the collectives that its Flight Recorder has recorded.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import faulthandler
 import os
 import signal
@@ -16,13 +15,13 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from rdzv.compat import heap, loaded_torch, native
 from rdzv.page.layout import SOCKET, STACK, Word
 from rdzv.page.mine import Page
 from rendezvousd.common.memory_file import memory_file
 
 # No scheduler sends a real-time signal. The workers' SIGUSR1 and SIGUSR2 belong to their scripts.
 STACK_SIGNAL = signal.SIGRTMIN + 9
-PR_SET_PTRACER = 0x59616D61
 
 _kept: list[Any] = []  # what must live as long as this process
 
@@ -32,8 +31,7 @@ def prepare(page: Page) -> None:
     if not page.words[Word.EVIDENCE] or page.words[Word.PID]:
         return
     page.words[Word.PID] = os.getpid()
-    # With Yama only a parent may read the memory of another process. py-spy is a child of the launcher.
-    ctypes.CDLL(None).prctl(PR_SET_PTRACER, ctypes.c_ulong(page.words[Word.LAUNCHER]), 0, 0, 0)
+    native.allow_tracing(page.words[Word.LAUNCHER])  # py-spy is a child of the launcher
     with contextlib.suppress(OSError, ValueError, RuntimeError):  # such as a full file system
         if signal.getsignal(STACK_SIGNAL) is signal.SIG_DFL:
             file = open(page.path + STACK, "w")  # noqa: SIM115  # the handler writes to it
@@ -55,11 +53,10 @@ def _serve_recorder(path: str) -> None:
     """Start torch's server at a Unix socket, if the process has loaded torch.distributed."""
     if "torch.distributed" not in sys.modules:
         return
-    torch_c = sys.modules["torch._C"]
     with _without_lines("WorkerServer.cpp"):
-        server = torch_c._distributed_c10d._WorkerServer(path)
+        server = loaded_torch.worker_server(path)
     # It ends with the process. A shutdown waits for its thread without a limit, and may have missed it.
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(server))
+    heap.keep_for_ever(server)
 
 
 @contextlib.contextmanager

@@ -7,13 +7,14 @@ only the wait for data counts, and rdzv.rescue.guards.speed_probe times the devi
 
 from __future__ import annotations
 
-import gc
 import itertools
 import os
 import sys
 import threading
 import time
+from contextlib import nullcontext
 
+from rdzv.compat import frames, heap
 from rdzv.page.layout import Word
 
 SAMPLE_S = 0.04
@@ -70,14 +71,5 @@ def _has_gpu() -> bool:
 def _files(thread: int) -> list[str]:
     """Raises KeyError if the thread has ended."""
     # Python 3.11 can deadlock if it collects garbage while it makes the objects for another thread's frames.
-    if pauses := sys.version_info[:2] == (3, 11) and gc.isenabled():
-        gc.disable()
-    try:
-        frame = sys._current_frames()[thread]
-        files = [frame.f_code.co_filename]
-        while len(files) < FRAMES and (outer := frame.f_back) is not None:
-            files.append((frame := outer).f_code.co_filename)
-        return files
-    finally:
-        if pauses:
-            gc.enable()
+    with heap.without_collections() if sys.version_info[:2] == (3, 11) else nullcontext():
+        return list(map(frames.file_of, itertools.islice(frames.stack(frames.of_threads()[thread]), FRAMES)))

@@ -12,12 +12,12 @@ import _thread  # `threading` may forget a thread that is started during a fork
 import contextlib
 import os
 import signal
-import sys
 import time
 from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from rdzv.compat import loaded_torch
 from rdzv.page import mine
 from rdzv.page.layout import PATH, Sigterm, Word
 
@@ -75,7 +75,12 @@ def after_fork() -> None:
     """Give a forked child the default action. A worker of torch's DataLoader obeys only the SIGTERM of its parent."""
     if _is_protected():
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    if os.environ.get(PATH) and _is_loader() and (page := mine.open_page()) is not None and page.words[Word.SIGTERM]:
+    if (
+        os.environ.get(PATH)
+        and loaded_torch.is_forked_by_loader()
+        and (page := mine.open_page()) is not None
+        and page.words[Word.SIGTERM]
+    ):
         protect_loader(None)
 
 
@@ -121,16 +126,6 @@ def _follow(page: mine.Page) -> None:
         time.sleep(LOOK_S)
     if _is_protected():
         os.kill(os.getpid(), signal.SIGKILL)
-
-
-def _is_loader() -> bool:
-    """Return whether a DataLoader has called this fork."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_code.co_name != "_worker_loop":  # otherwise a data set forks
-        if frame.f_code.co_name == "__init__" and frame.f_code.co_filename.endswith("dataloader.py"):
-            return True
-        frame = frame.f_back
-    return False
 
 
 def _obey_parent(worker: Any) -> None:

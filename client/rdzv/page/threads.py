@@ -5,6 +5,8 @@ from __future__ import annotations
 import functools
 import threading
 
+from rdzv.compat import patching
+
 PREFIX = "rdzv-"  # of the name of each thread that we start in a worker
 
 
@@ -16,5 +18,5 @@ def hide() -> None:
     def listed() -> list[threading.Thread]:
         return [it for it in stock() if not it.name.startswith(PREFIX)]
 
-    threading.enumerate = listed
-    threading.active_count = functools.wraps(threading.active_count)(lambda: len(listed()))
+    patching.replace(threading, "enumerate", listed)
+    patching.replace(threading, "active_count", functools.wraps(threading.active_count)(lambda: len(listed())))

@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from rdzv.bare.wire import RESCUE_SOCKET
+from rdzv.compat import frames, loaded_torch
 from rdzv.page import mine
 from rdzv.page.layout import Word
 from rdzv.state.link import Link, inherited, is_secondary
@@ -188,9 +189,9 @@ def note_optimizer_step(_: object) -> None:
 
 def _running_trainer() -> str:
     """Return the name and version of the framework whose trainer has made this call. Empty: none has."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        package = str(frame.f_globals.get("__package__")).partition(".")[0]
-        if package in _WITH_ADAPTER and "Trainer" in type(frame.f_locals.get("self")).__name__:
+    for frame in frames.stack():
+        package = str(frames.globals_of(frame).get("__package__")).partition(".")[0]
+        if package in _WITH_ADAPTER and "Trainer" in type(frames.locals_of(frame).get("self")).__name__:
             return f"{package} {getattr(sys.modules.get(package), '__version__', '')}".strip()
     return ""
 
@@ -198,7 +199,7 @@ def _running_trainer() -> str:
 def enter_join(stock: Callable[[Any], Any], join: Any) -> Any:
     """Stands for `Join.__enter__`. A rank that has run out of data answers only DDP's own collectives, so the exchange
     of the others would wait for ever. All ranks come here between the same two steps."""
-    if getattr(join, "_enable", True):
+    if loaded_torch.is_join_enabled(join):
         _worker.has_joined = True
         if _worker.holder is not None:
             _worker.holder.give_up(UNEVEN)

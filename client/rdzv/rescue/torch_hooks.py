@@ -16,6 +16,8 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from rdzv.compat import patching
+
 
 class TorchHooks:
     """Its functions are called only in the thread that has made it, outside of compiled code, until `stack` closes."""
@@ -30,7 +32,7 @@ class TorchHooks:
         if (owner, name) in self._replaced:
             return
         self._replaced.add((owner, name))
-        stock, is_own = getattr(owner, name), name in vars(owner)
+        stock = getattr(owner, name)
 
         @functools.wraps(stock)
         def method(*args: Any, **named: Any) -> Any:
@@ -38,14 +40,9 @@ class TorchHooks:
                 return stock(*args, **named)
             return function(stock, *args, **named)
 
-        def put_back() -> None:
-            if vars(owner).get(name) is method:  # otherwise another library has wrapped ours
-                setattr(owner, name, stock) if is_own else delattr(owner, name)
-
         if isinstance(owner, ModuleType):
             method.__module__ = owner.__name__  # or it could not be pickled
-        setattr(owner, name, method)
-        self._stack.callback(put_back)
+        self._stack.callback(patching.replace(owner, name, method).undo_if_last)
 
     def before(self, owner: Any, name: str, function: Callable[..., object]) -> None:
         """Call a function with the arguments of each call of a method."""

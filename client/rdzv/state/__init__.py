@@ -10,7 +10,6 @@ shards.py         a tensor as a part of a whole; a replica is the part that cove
 modules.py        the tensors and modes of modules, and the groups of optimizers
 generators.py     the random state of torch, Python and numpy
 finite.py         whether tensors are finite
-fsdp.py           flat parameters and gathered weights, with the private names of FSDP
 
 When it may be read:
 

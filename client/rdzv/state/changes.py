@@ -10,7 +10,6 @@ the optimizers do. So a constant table costs nothing in a step, and neither does
 
 from __future__ import annotations
 
-import ctypes
 import zlib
 from collections import defaultdict
 from collections.abc import Sequence
@@ -22,7 +21,7 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor
 
-from rdzv.compat import torch_private
+from rdzv.compat import native, torch_private
 from rdzv.state.tensors import (
     PLAIN,
     SAMPLE,
@@ -174,7 +173,7 @@ def checksums(tensors: Sequence[Tensor]) -> list[int]:
         if (size := it.nbytes) >= LARGE_BYTES or (size and not it.is_cpu):
             summed[it.device][_INTEGERS.get(it.element_size(), torch.int32)].append(at)
         elif type(it) in PLAIN and it.is_contiguous() and not (it.is_conj() or it.is_neg()) and it.data_ptr():
-            found[at] = zlib.crc32(ctypes.string_at(it.data_ptr(), size))
+            found[at] = zlib.crc32(native.bytes_at(it.data_ptr(), size))
         else:
             found[at] = zlib.crc32(bytes_of(it))
     for kinds in summed.values():

@@ -41,7 +41,7 @@ class Norms:
             for device, found in _by_device(given).items():
                 # The greatest magnitude cannot overflow. On a CPU, it would take several times as long.
                 found = _joined(found) if device.type == "cpu" else found
-                norms = torch.stack(torch._foreach_norm(found, 2 if device.type == "cpu" else torch.inf))
+                norms = torch.stack(torch_private.norms(found, 2 if device.type == "cpu" else torch.inf))
                 self._norms.append(norms.to("cpu", non_blocking=device.type == "cuda"))
                 self._events += [torch.cuda.current_stream(device).record_event()] if device.type == "cuda" else []
                 self._on_cpu.append(found if device.type == "cpu" else [])
@@ -73,7 +73,7 @@ def are_on_gpus(given: list[Tensor]) -> bool:
 
 def _readable(given: Iterable[Tensor]) -> Iterator[Tensor]:
     for it in map(shards.local_of, given):
-        dense = it._values() if it.is_sparse else it
+        dense = torch_private.sparse_values(it) if it.is_sparse else it
         is_inexact = dense.is_floating_point() or dense.is_complex()
         if tensors.is_readable(dense) and is_inexact and dense.itemsize > 1 and dense.numel():
             yield dense

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import random
 import struct
 import sys
@@ -11,7 +10,7 @@ from typing import Any, TypeAlias
 
 import torch
 
-from rdzv.compat import torch_private
+from rdzv.compat import library_private, native, torch_private
 
 # By library. Checkpoints have these bytes, so their layout must not change.
 States: TypeAlias = dict[str, bytes]
@@ -34,8 +33,7 @@ def read() -> States:
 
 def _trackers() -> dict[str, dict[str, Any]]:
     """Return the states that libraries swap in for their tensor-parallel regions, by the prefix of their keys."""
-    megatron = getattr(sys.modules.get("megatron.core.tensor_parallel.random"), "_CUDA_RNG_STATE_TRACKER", None)
-    return {"dtensor ": torch_private.random_states_of_dtensor(), "megatron ": getattr(megatron, "states_", {})}
+    return {"dtensor ": torch_private.random_states_of_dtensor(), "megatron ": library_private.megatron_states()}
 
 
 def of_host() -> States:
@@ -51,7 +49,7 @@ def _of_numpy(numpy: ModuleType) -> bytes:
     """Empty: the script has set another kind of generator, and can give that to the state."""
     generator: Any = numpy.get_bit_generator() if hasattr(numpy, "get_bit_generator") else None
     # get_state() takes 0.1 ms, and most steps draw nothing from numpy. A stored normal variate is not in these bytes.
-    raw = ctypes.string_at(generator.ctypes.state_address, _TWISTER) if type(generator) is numpy.MT19937 else b""
+    raw = native.bytes_at(generator.ctypes.state_address, _TWISTER) if type(generator) is numpy.MT19937 else b""
     if raw in _last_of_numpy:
         return _last_of_numpy[raw]
     _last_of_numpy.clear()
@@ -87,7 +85,7 @@ def differ(one: States, other: States) -> bool:
 
 
 def _bytes(state: torch.Tensor) -> bytes:
-    return ctypes.string_at(state.data_ptr(), state.nbytes)
+    return native.bytes_at(state.data_ptr(), state.nbytes)
 
 
 def _as_tensor(state: bytes) -> torch.Tensor:

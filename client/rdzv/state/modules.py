@@ -105,9 +105,9 @@ class ModuleTensors:
         self.layers = dict(module.named_modules())
         self._lists = list(self.layers.values()), list(self.parameters.values())
         self._buffers = [  # by their place, because a module may replace a buffer
-            (f"{prefix}.{name}".lstrip("."), layer._buffers, name, name not in layer._non_persistent_buffers_set)
+            (f"{prefix}.{name}".lstrip("."), place, name, is_persistent)
             for prefix, layer in self.layers.items()
-            for name in layer._buffers
+            for place, name, is_persistent in torch_private.buffer_places(layer)
         ]
 
     @property

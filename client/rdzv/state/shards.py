@@ -10,13 +10,13 @@ from typing import Any, TypeAlias
 from torch import Tensor
 from torch.nn import Parameter
 
-from rdzv.compat import torch_private
+from rdzv.compat import fsdp, torch_private
 
 Region: TypeAlias = tuple[tuple[int, int], ...]  # begin and end in each dimension of the whole tensor
 
 # Frameworks that show only a rank's elements, and not where they belong, by an attribute of their parameters.
-_PRIVATE_MARKS = ("ds_id", "_fsdp_flattened", "_is_flat_param")
-_LOCAL_MARKS = frozenset(("ds_tensor", "_local_shard", "_is_flat_param", "_local_tensor"))
+_PRIVATE_MARKS = ("ds_id", *fsdp.MARKS)
+_LOCAL_MARKS = frozenset(("ds_tensor", *fsdp.LOCAL_MARKS))
 _PRIVATE_KINDS = ("ZeroRedundancyOptimizer", "FullyShardedDataParallel")
 
 
@@ -51,20 +51,12 @@ def local_of(tensor: Tensor) -> Tensor:
         return tensor
     if kind.__name__ == "DTensor":
         return torch_private.local(tensor)
-    local: Tensor | None = getattr(tensor, "ds_tensor", getattr(tensor, "_local_shard", None))
-    if local is None and is_flat(tensor):  # before its first forward pass, which gives it other elements for a while
+    local: Tensor | None = getattr(tensor, "ds_tensor", fsdp.local_shard(tensor))
+    if local is None and fsdp.is_flat(
+        tensor
+    ):  # before its first forward pass, which gives it other elements for a while
         return tensor.data
     return torch_private.local(tensor) if local is None else local
-
-
-def is_flat(value: object) -> bool:
-    """Return whether this is a flat parameter of FSDP1."""
-    return hasattr(value, "_is_flat_param")
-
-
-def is_borrowed(value: object) -> bool:
-    """Return whether this is a parameter that only shows a part of a flat one of FSDP1."""
-    return hasattr(value, "_fsdp_flattened") and not is_flat(value)
 
 
 def shards_of(tensors: Mapping[str, Tensor]) -> list[Shard]:

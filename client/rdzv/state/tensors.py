@@ -6,7 +6,6 @@ use and may wait for all streams. So `on_cpu`, `bytes_of` and `fingerprint` run 
 
 from __future__ import annotations
 
-import ctypes
 import functools
 import threading
 import zlib
@@ -17,7 +16,7 @@ from typing import Any, TypeAlias, TypeVar
 import torch
 from torch import Tensor
 
-from rdzv.compat import torch_private
+from rdzv.compat import native, torch_private
 from rdzv.publishing import wait_for_gpu
 from rdzv.state.errors import Refused
 
@@ -31,9 +30,6 @@ SAMPLE = 16  # elements of a tensor
 SPREAD = 4  # tensors of a group
 CONSTANT = frozenset({int, float, bool, str, bytes, type(None)})
 PLAIN = (Tensor, torch.nn.Parameter)
-_memcmp = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(
-    ("memcmp", ctypes.CDLL(None))
-)
 
 
 def is_plain(value: Any) -> bool:
@@ -99,7 +95,7 @@ def dense(tensor: Tensor) -> Tensor:
     """Return the tensor, or the values of a sparse one."""
     if tensor.layout is torch.strided:
         return tensor
-    return tensor._values() if tensor.is_sparse else tensor.values()
+    return torch_private.sparse_values(tensor) if tensor.is_sparse else tensor.values()
 
 
 @functools.lru_cache(maxsize=1024)
@@ -178,7 +174,7 @@ def bytes_of(tensor: Tensor) -> bytes:
 
 def memory_of(block: Tensor) -> memoryview:
     """Return the memory of a contiguous tensor on the CPU. The caller keeps the tensor alive."""
-    return memoryview((ctypes.c_ubyte * block.nbytes).from_address(block.data_ptr()))
+    return native.memory_at(block.data_ptr(), block.nbytes)
 
 
 def from_bytes(content: bytes, dtype: torch.dtype, shape: tuple[int, ...], device: str = "cpu") -> Tensor:
@@ -192,7 +188,7 @@ def same_bits(one: Tensor, other: Tensor) -> bool:
     if (one.shape, one.dtype, one.device) != (other.shape, other.dtype, other.device):
         return False
     if all(it.is_cpu and it.is_contiguous() and not it.is_conj() and not it.is_neg() for it in (one, other)):
-        return not _memcmp(one.data_ptr(), other.data_ptr(), one.nbytes)  # torch.equal takes twice as long
+        return not native.memcmp(one.data_ptr(), other.data_ptr(), one.nbytes)  # torch.equal takes twice as long
     return bool(torch.equal(one, other)) or bytes_of(one) == bytes_of(other)
 
 

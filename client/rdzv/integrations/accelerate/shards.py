@@ -9,9 +9,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from rdzv.compat import patching
 from rdzv.integrations.accelerate.private import NAMES
 from rdzv.integrations.deepspeed import rescue as deepspeed
-from rdzv.integrations.private_names import wrap_method
 from rdzv.observer import GraphPart
 from rdzv.rescue import launcher_link, sharing
 from rdzv.rescue.adapter import Objects
@@ -147,4 +147,4 @@ def serve(offer: Offer) -> None:
             return stock(accelerator, input_dir, *args, **named)
         return OfShardedAccelerator(accelerator).load(snapshot)
 
-    wrap_method(offer.stack, Accelerator, "load_state", load_state)
+    offer.stack.enter_context(patching.wrap(Accelerator, "load_state", load_state))

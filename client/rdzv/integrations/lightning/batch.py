@@ -13,6 +13,7 @@ from typing import Any
 
 from torch.utils.data import DistributedSampler
 
+from rdzv.compat import loader_private
 from rdzv.integrations.global_batch import Batch, Fixed, describe, describe_unknown, is_one_step_longer
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.loader import Batches
@@ -155,7 +156,7 @@ def skip_trained(trainer: Any, saved: dict[str, Any]) -> None:
         batches.sampler.set_epoch(trainer.current_epoch)
     if is_within:
         batches.resume(saved["seed"] if "seed" in saved else batches.next_seed(), trained)
-    loader._iterator = None  # with persistent workers, it would reuse the iterator that Lightning has made
+    loader_private.forget_iterator(loader)  # with persistent workers, it would reuse the one that Lightning has made
     iter(trainer.fit_loop._data_fetcher)
 
 

@@ -1,7 +1,7 @@
 """All names of Lightning that this folder replaces, and the private ones that it reads.
 
 `trainer` is a new Trainer, and `call` the module of that name. Only a test looks at the other roots: a ModelCheckpoint,
-a WeightAveraging, a logged value, and the closure of a step.
+a WeightAveraging, a logged value, the closure of a step, and the loops of a fit and of an epoch.
 """
 
 from __future__ import annotations
@@ -56,5 +56,8 @@ NAMES = PrivateNames(
         *(f"saver.{name}" for name in OF_SAVER),
         *(f"logged.{name}" for name in ("_forward_cache", "_computed", "_defaults", "has_reset")),
         "closure._result",
+        "fit._restarting",
+        "epoch._batches_that_stepped",
+        "epoch._is_training_done",
     ),
 )

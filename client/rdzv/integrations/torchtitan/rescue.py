@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from rdzv import reporting
+from rdzv.compat import frames
 from rdzv.integrations.torchtitan.private import NAMES
 from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Description, Objects
@@ -24,8 +25,8 @@ _SHAPING = ("model", "optimizer", "lr_scheduler", "training", "parallelism", "de
 def load(stock: Callable[..., bool], manager: Any, step: int = -1) -> bool:
     """Stands for `CheckpointManager.load`, with which `Trainer.train` begins; see rdzv.bare.hooks. That class itself
     may be in the main module."""
-    caller = sys._getframe(2)  # above the wrapper of the hook
-    trainer = caller.f_locals.get("self") if caller.f_code.co_name == "train" else None
+    caller = frames.caller(2)  # above the wrapper of the hook
+    trainer = frames.locals_of(caller).get("self") if frames.function_of(caller) == "train" else None
     if getattr(trainer, "checkpointer", None) is not manager or not launcher_link.is_open():
         return stock(manager, step)
     if why := _obstacle(manager, trainer):

@@ -18,6 +18,7 @@ from typing import Any
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
+from rdzv.compat import patching
 from rdzv.integrations.peers import check_peers
 from rdzv.integrations.phases import CurrentPhase
 from rdzv.integrations.transformers.batch import RECORD, RECORD_VERSION, GlobalBatch, keeping
@@ -161,12 +162,5 @@ def train_with_callback(
 
 @functools.cache
 def _wrap_train() -> None:
-    original: Callable[..., Any] = Trainer.train
-    if hasattr(original, "rdzv_hook"):  # that wrapper calls `train_with_callback`, once it knows the checkpoint
-        return
-
-    @functools.wraps(original)
-    def train(trainer: Any, *more: Any, **named: Any) -> Any:
-        return train_with_callback(original, trainer, *more, **named)
-
-    Trainer.train = train
+    if not hasattr(Trainer.train, "rdzv_hook"):  # that wrapper calls `train_with_callback` once it knows the checkpoint
+        patching.wrap(Trainer, "train", train_with_callback)

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import ctypes
-import sys
-import traceback
 from collections.abc import Callable
 from contextlib import ExitStack
 from types import FrameType
 from typing import Any
 
-from rdzv.integrations.transformers.private import OLD_NAMES
+from rdzv.compat import frames
+from rdzv.integrations.transformers.private import OF_OLD_LOOP, OLD_NAMES, OLD_SKIPPED, OLD_STEP
 
-_EPOCH, _BATCHES, _IN_EPOCH = "epochs_trained", "steps_trained_in_current_epoch", "num_update_steps_per_epoch"
+_EPOCH, _BATCHES, _IN_EPOCH, _LOSS = OF_OLD_LOOP
 
 
 def is_old(trainer: object) -> bool:
@@ -21,8 +19,7 @@ def is_old(trainer: object) -> bool:
 
 def running_loop() -> FrameType | None:
     """Return the frame of the loop that has made this call. A subclass may have a copy of that method."""
-    frames = (it for it, _ in traceback.walk_stack(sys._getframe()))
-    return next((it for it in frames if {_EPOCH, _BATCHES, _IN_EPOCH, "tr_loss"} <= {*it.f_code.co_varnames}), None)
+    return next((it for it in frames.stack() if {*OF_OLD_LOOP} <= {*frames.variables_of(it)}), None)
 
 
 class OldLoop:
@@ -38,22 +35,17 @@ class OldLoop:
     @property
     def loss(self) -> Any:
         """The sum since the last line of the log, as a tensor."""
-        return self._frame.f_locals["tr_loss"]
+        return frames.locals_of(self._frame)[_LOSS]
 
     def move(self, choose: Callable[[int, int, int], tuple[int, int]]) -> None:
         """`choose` gets the first epoch, its skipped batches and the steps of an epoch, and returns the first two."""
-        epoch, batches = choose(*(self._frame.f_locals[it] for it in (_EPOCH, _BATCHES, _IN_EPOCH)))
-        self._assign({_EPOCH: epoch, _BATCHES: batches})
-
-    def _assign(self, values: dict[str, int]) -> None:
-        self._frame.f_locals.update(values)
-        if sys.version_info < (3, 13):  # since then, that mapping writes to the frame
-            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self._frame), 0)
+        epoch, batches = choose(*(frames.locals_of(self._frame)[it] for it in (_EPOCH, _BATCHES, _IN_EPOCH)))
+        frames.assign(self._frame, {_EPOCH: epoch, _BATCHES: batches})
 
     def _fetch(self, stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
         """Some versions count a resumed epoch from 0, and then miss the update after a short last step."""
-        if skipped := self._frame.f_locals.get("steps_skipped"):
-            self._assign({"step": skipped - 1, "steps_skipped": 0})
+        if skipped := frames.locals_of(self._frame).get(OLD_SKIPPED):
+            frames.assign(self._frame, {OLD_STEP: skipped - 1, OLD_SKIPPED: 0})
         return stock(*more, **named)
 
     def _load_best(self, stock: Callable[[], None]) -> None:
@@ -66,5 +58,5 @@ class OldLoop:
         stock()
 
     def _note_caller(self) -> None:
-        if self._finish and sys._getframe(2) is self._frame:
+        if self._finish and frames.caller(2) is self._frame:
             self._finish.pop()()

@@ -12,6 +12,9 @@ from rdzv.integrations.private_names import PrivateNames
 
 # Sums for the log. Older versions lack some.
 SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
+# Local variables of the loop before 5.2: its first epoch, the skipped batches and the steps of that, and the loss.
+OF_OLD_LOOP = ("epochs_trained", "steps_trained_in_current_epoch", "num_update_steps_per_epoch", "tr_loss")
+OLD_STEP, OLD_SKIPPED = "step", "steps_skipped"
 
 NAMES = PrivateNames(
     tested=("4.52", "5.27"),
@@ -38,6 +41,7 @@ NAMES = PrivateNames(
         "trainer._get_train_sampler",
         "trainer._train_batch_size",
         "trainer.accelerator.scaler",
+        "training.args._n_gpu",
         "training.optimizer._is_overflow",
         *(f"training.{it}" for it in SUMS),
     ),

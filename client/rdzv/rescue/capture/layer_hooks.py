@@ -11,13 +11,12 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.hooks import RemovableHandle
 
+from rdzv.compat.torch_private import HOOKS_OF_LAYER, HOOKS_OF_WEIGHT
 from rdzv.observer import policy, spelled
 
 Hook: TypeAlias = tuple[str, str]  # the names of its owner and of its function
 
 SKIPS_MAX = 15  # steps in a row that add hooks and make no search
-_OF_LAYER = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
-_OF_WEIGHT = ("_backward_hooks", "_post_accumulate_grad_hooks")
 
 
 class LayerHooks:
@@ -68,7 +67,7 @@ class LayerHooks:
             self._tables = [
                 (spelled(name).strip("`"), table)
                 for name, it in self._owners.items()
-                for kind in (_OF_LAYER if isinstance(it, Module) else _OF_WEIGHT)
+                for kind in (HOOKS_OF_LAYER if isinstance(it, Module) else HOOKS_OF_WEIGHT)
                 if (table := getattr(it, kind, None)) and any(map(_name_of, table.values()))
             ]
         for owner, table in self._tables:

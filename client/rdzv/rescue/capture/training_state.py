@@ -72,7 +72,7 @@ class TrainingState:
         self._parameters: dict[str, Any] = {}
         self._weights = [it for model in models for it in model.parameters()]
         self.add(self._roots(), with_globals=objects.declared is None)  # a loop adds its variables first
-        if any(shards.is_borrowed(it) and id(it) not in self._lenders for it in self._parameters.values()):
+        if any(fsdp.is_borrowed(it) and id(it) not in self._lenders for it in self._parameters.values()):
             raise Refused("it has a model without its outermost wrapper of FSDP1")
         kinds = set(map(type, self.of_kind((Module, torch.optim.Optimizer, Tensor)).values()))
         for package in sorted(_UNTESTED.intersection(it.__module__.partition(".")[0] for it in kinds)):

@@ -7,9 +7,7 @@ nondeterministic, and the next step has other weights. No step waits for a GPU, 
 from __future__ import annotations
 
 import os
-import sys
 import threading
-import traceback
 import zlib
 from array import array
 from collections import Counter, deque
@@ -24,6 +22,7 @@ import torch
 from torch import Tensor
 
 from rdzv import worker
+from rdzv.compat.loaded_torch import infers_shapes
 from rdzv.rescue import launcher_link
 from rdzv.rescue.check import records
 from rdzv.rescue.check.records import StepRecord
@@ -41,14 +40,6 @@ LEAST_LOSS = 0.01  # rounding is measured against this, because the loss of a po
 def kernels() -> Kernels:
     is_exact = torch.are_deterministic_algorithms_enabled()
     return "deterministic" if is_exact else "gpu" if torch.cuda.is_initialized() else "cpu"
-
-
-def infers_shapes() -> bool:
-    """A stage of torch's pipelines begins each process with a pass of made-up inputs."""
-    if (stage := sys.modules.get("torch.distributed.pipelining.stage")) is None:
-        return False
-    frames = traceback.walk_stack(sys._getframe())
-    return any(it.f_globals is vars(stage) and "_inference" in it.f_code.co_name for it, _ in frames)
 
 
 class StepCheck:

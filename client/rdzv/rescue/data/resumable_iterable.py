@@ -23,7 +23,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from rdzv import reporting
-from rdzv.compat import loader_private
+from rdzv.compat import frames, library_private, loader_private
 from rdzv.observer import DataState, Members, Positioned
 from rdzv.rescue.budget import meter
 from rdzv.rescue.data import cursors, loader_restart, samplers
@@ -41,9 +41,7 @@ fetching: list[Pass] = []  # the passes that are fetching a batch, the innermost
 
 def _has_state(iterable: Any) -> bool:
     """Each loader of Accelerate has the methods. The state of a stream of `datasets` lacks its buffer for shuffling."""
-    streams = [getattr(_stream_in(iterable), "_ex_iterable", None)]
-    for it in streams:
-        streams += filter(None, [getattr(it, "ex_iterable", None), *getattr(it, "ex_iterables", ())])
+    streams = library_private.stages_of(_stream_in(iterable))
     is_whole = not isinstance(iterable, Positioned) and not any(hasattr(it, "buffer_size") for it in streams)
     return is_whole and values.has_state_dict(iterable) and getattr(iterable, "use_stateful_dataloader", True)
 
@@ -66,8 +64,8 @@ def sources_of(iterable: Any, depth: int = samplers.DEPTH) -> list[object]:
     what the reading of their samples has changed."""
     if isinstance(iterable, DataLoader | list | tuple) or _is_table(iterable):
         return [iterable]
-    frame = iterable.gi_frame if type(iterable) is GeneratorType else None
-    inner = vars(iterable) if hasattr(iterable, "__dict__") else {} if frame is None else frame.f_locals
+    frame = frames.of_generator(iterable) if type(iterable) is GeneratorType else None
+    inner = vars(iterable) if hasattr(iterable, "__dict__") else {} if frame is None else frames.locals_of(frame)
     wrapped = [it for it in inner.values() if depth and hasattr(type(it), "__iter__")]
     return [it for part in wrapped for it in sources_of(part, depth - 1) if isinstance(it, DataLoader)]
 
@@ -145,8 +143,8 @@ class Pass:
             batch = next(self.open(), END)
         finally:
             fetching.remove(self)
-        if self._has_state and getattr(stream := _stream_in(self.iterable), "_starting_state_dict", None):
-            stream._starting_state_dict = None  # `datasets` would begin each later epoch there
+        if self._has_state:
+            library_private.forget_start(_stream_in(self.iterable))
         if batch is END:
             return END
         if self._draws is not None:

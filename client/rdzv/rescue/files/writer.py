@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import shutil
 import threading
@@ -14,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from rdzv.compat import native, torch_private
 from rdzv.publishing import flush
 from rdzv.rescue import launcher_link
 from rdzv.rescue.files.folder import Folder
@@ -25,7 +24,6 @@ from rdzv.state.tensors import is_finite, leaves
 from rendezvousd.common.text import size_text
 
 REPORT_S = 0.2  # between two reports of the progress
-START_WRITING = 2  # SYNC_FILE_RANGE_WRITE
 
 
 @dataclass(frozen=True)
@@ -47,7 +45,7 @@ def who() -> str:
     return f"rank {os.environ.get('RANK', 0)}"
 
 
-class WithoutCollectives(TorchDispatchMode):  # type: ignore[misc]  # it has no types here
+class WithoutCollectives(torch_private.DispatchMode):  # type: ignore[misc]  # it has no types here
     """A block in which a collective raises an exception.
 
     For hooks of the script, which expect that all ranks call them. A collective of one rank would meet another one
@@ -102,8 +100,7 @@ def _flushing(paths: list[Path], doing: str, total: int) -> Iterator[None]:
 
     Each file is opened once, and not synced: an object store behind FUSE would upload all of it at each sync or close.
     """
-    is_done, start_writing = threading.Event(), ctypes.CDLL(None).sync_file_range
-    start_writing.argtypes = ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint
+    is_done = threading.Event()
 
     def follow() -> None:
         reported, growing, finished = -1, None, 0
@@ -123,7 +120,7 @@ def _flushing(paths: list[Path], doing: str, total: int) -> Iterator[None]:
                             "writes", written, f"{doing}: {size_text(min(written, total))} of {size_text(total)}"
                         )
                         if growing is not None:
-                            start_writing(growing.fileno(), 0, 0, START_WRITING)
+                            native.start_writing(growing.fileno())
                 if is_done.wait(REPORT_S):
                     return
 

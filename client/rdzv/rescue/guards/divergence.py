@@ -6,7 +6,6 @@ import os
 import sys
 import threading
 import time
-import traceback
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
@@ -14,6 +13,7 @@ from typing import Any
 
 import torch
 
+from rdzv.compat import audit, frames, library_private
 from rdzv.rescue import launcher_link
 from rdzv.rescue.guards import last_weights, late_checks
 from rdzv.rescue.torch_hooks import TorchHooks
@@ -21,7 +21,7 @@ from rdzv.state import finite, tensors
 from rendezvousd.common.vitals import GRADIENTS
 
 STEPS_MAX, SECONDS_MAX = 1000, 600.0  # with spoiled weights
-_NO_CHECKPOINTS = ("rdzv", "importlib", "_frozen_importlib_external", "multiprocessing", "tempfile")  # their writes
+_NO_CHECKPOINTS = ("rdzv", "importlib", library_private.IMPORTER, "multiprocessing", "tempfile")  # their writes
 
 
 class Divergence:
@@ -59,7 +59,7 @@ class Divergence:
             launcher_link.alert(GRADIENTS, f"{text}; the job fails if it saves the result, or only goes on with it")
         if not self._until[0]:
             self._until = step + STEPS_MAX, time.monotonic() + SECONDS_MAX
-            late_checks.audit_with(self._before_event)
+            audit.audit_with(self._before_event)
         self._was_left_bad = True
         self._weights.update({id(it): it for it in weights if not _is_mask(it)})
         if step > self._until[0] or time.monotonic() > self._until[1]:
@@ -76,7 +76,7 @@ class Divergence:
         """The script may write the results of a trial from now on."""
         if self._until[0]:
             self._until, self._was_left_bad = (0, 0.0), self._is_bad()
-            late_checks.audit_with()
+            audit.audit_with()
 
     def _is_bad(self) -> bool:
         return not finite.are_finite(list(self._weights.values()))
@@ -106,8 +106,8 @@ def _is_mask(weight: torch.Tensor) -> bool:
 
 def _is_of_script() -> bool:
     """Return whether the script or one of its libraries has begun the present write."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        if (module := str(frame.f_globals.get("__name__"))) not in (__name__, TorchHooks.__module__):
+    for frame in frames.stack():
+        if (module := str(frames.module_of(frame))) not in (__name__, TorchHooks.__module__):
             if (package := module.partition(".")[0]) in _NO_CHECKPOINTS:
                 return False
             if package not in sys.stdlib_module_names:

@@ -12,29 +12,17 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from functools import cache, partial
 from typing import Any
 
 import torch
 from torch.nn import Module
 
-from rdzv.compat import torch_private
+from rdzv.compat import audit, torch_private
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import finite
 
 _USING = ((Module, "state_dict"), (Module, "eval"), (torch, "save"))
 _DESTROYING = frozenset(("os.remove", "os.rename", "os.truncate", "shutil.rmtree"))  # audit events
-
-
-@cache
-def _audit_hook() -> Any:
-    sys.addaudithook(hook := partial(slice))
-    return hook
-
-
-def audit_with(function: Callable[[str, Any], object] = slice) -> None:
-    """An audit hook cannot be removed, and each `id()` calls it. So it is an idle C function while no check is open."""
-    _audit_hook().__setstate__((function, (), None, None))
 
 
 def destroys(event: str, args: tuple[Any, ...]) -> bool:
@@ -60,7 +48,7 @@ class LateChecks:
         self._open[check] = refuse
         for owner, name in _USING:
             self._hooks.before(owner, name, self.settle)
-        audit_with(self._audit)
+        audit.audit_with(self._audit)
         if hasattr(safetensors := sys.modules.get("safetensors.torch"), "serialize_file"):
             self._hooks.before(safetensors, "serialize_file", self.settle)
 
@@ -68,7 +56,7 @@ class LateChecks:
         """Return only if all updates so far had finite gradients."""
         if self._open and not finite.is_capturing():
             if self._is_here():  # another thread could undo the next `add`
-                audit_with()
+                audit.audit_with()
             for check, refuse in self._open.copy().items():
                 if not check.is_finite():
                     refuse()
@@ -88,5 +76,5 @@ class LateChecks:
     def _close(self) -> None:
         with suppress(RuntimeError):  # an error of CUDA has ended the training, and nothing can be saved
             self.settle()
-        if _audit_hook.cache_info().currsize:  # another thread may have read the last result
-            audit_with()
+        if audit.is_installed():  # another thread may have read the last result
+            audit.audit_with()

@@ -7,10 +7,8 @@ worker after the rescue. Nothing is aborted while the script runs, so it never g
 from __future__ import annotations
 
 import atexit
-import ctypes
 import functools
 import os
-import signal
 import threading
 from collections.abc import Callable
 from datetime import timedelta
@@ -19,6 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from rdzv.compat import native
 from rdzv.rescue import launcher_link
 from rdzv.state import nccl
 
@@ -74,15 +73,11 @@ def _start() -> None:
 def _watch(is_ending: threading.Event) -> None:
     """Report the first failure. A blocked call may hold the GIL, so a timer of the kernel ends the process if this
     thread does not run for longer than a collective may take."""
-    system, timer, failed = ctypes.CDLL("librt.so.1"), ctypes.c_void_p(), 0
-    event = (ctypes.c_int * 16)(0, 0, signal.SIGABRT)  # struct sigevent
-    has_timer = system.timer_create(1, event, ctypes.byref(timer)) == 0  # CLOCK_MONOTONIC
+    timer, failed = native.AbortTimer(), 0
     more_s = int(given) if (given := os.environ.get(MONITOR, "")).isdecimal() else MONITOR_S
     while not is_ending.wait(POLL_S):
-        if has_timer:
-            system.timer_settime(timer, 0, (ctypes.c_long * 4)(0, 0, int(max(_timeouts_s)) + more_s, 0), None)
+        timer.start(int(max(_timeouts_s)) + more_s)
         failed = failed + 1 if (text := nccl.any_failure()) else 0
         if failed == POLLS:
             launcher_link.send("victim", text=text)
-    if has_timer:
-        system.timer_delete(timer)
+    timer.close()

@@ -7,7 +7,6 @@ updates. Any other difference is only named.
 
 from __future__ import annotations
 
-import gc
 import itertools
 import zlib
 from collections import Counter
@@ -16,7 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
-from rdzv.compat import torch_private
+from rdzv.compat import heap, torch_private
 from rdzv.observer import spelled
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
@@ -161,7 +160,7 @@ def report_step(step: int, rank: int, **fields: int) -> None:
 
 def _declared() -> set[int]:
     """Return the addresses of the weights that DDP keeps equal. A script need not give its wrapper to a rescue."""
-    wrappers = (it for it in gc.get_objects() if issubclass(type(it), DistributedDataParallel))
+    wrappers = heap.instances_of(DistributedDataParallel)
     return {_address(weight) for it in wrappers for weight in torch_private.replicated_weights(it)}
 
 

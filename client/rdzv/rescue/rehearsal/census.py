@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import math
 import random
 import sys
@@ -21,6 +20,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import IterableDataset
 
+from rdzv.compat import bytecode, frames, torch_private
 from rdzv.observer import policy
 from rdzv.rescue.check.sketches import Sketch, Sketches
 from rdzv.rescue.rehearsal.records import KEYS, LENGTH
@@ -79,10 +79,11 @@ def _parts(name: str, value: Any) -> Iterator[tuple[str, object]]:
             yield f"{name}[{key if is_stable else at!r}]", it  # other keys may be addresses
         return
     found: dict[str, object] = {}
-    if isinstance(value, GeneratorType) and value.gi_frame and _package(value.gi_frame.f_globals) not in _MACHINERY:
-        found = inspect.getgeneratorlocals(value)
+    frame = frames.of_generator(value) if isinstance(value, GeneratorType) else None
+    if frame is not None and _package(frames.globals_of(frame)) not in _MACHINERY:
+        found = frames.locals_of(frame)
     elif isinstance(value, FunctionType):
-        found = dict(zip(value.__code__.co_freevars, (it.cell_contents for it in value.__closure__ or ()), strict=True))
+        found = bytecode.closure_of(value)
         found = {} if _is_library(value.__globals__) else found | vars(value)
     elif isinstance(value, type | ModuleType):
         module = vars(sys.modules[value.__module__] if isinstance(value, type) else value)
@@ -92,9 +93,10 @@ def _parts(name: str, value: Any) -> Iterator[tuple[str, object]]:
         is_own = type(value).__module__.partition(".")[0] not in _MACHINERY
         if is_own or isinstance(value, torch.optim.lr_scheduler.LRScheduler):
             slots = {it: getattr(value, it, None) for it in getattr(type(value), "__slots__", ())}
-            found = {key: it for key, it in (slots | getattr(value, "__dict__", {})).items() if "_hooks" not in key}
+            members = slots | getattr(value, "__dict__", {})
+            found = {key: it for key, it in members.items() if not torch_private.has_hooks(key)}
         if isinstance(value, torch.nn.Module):
-            for registry in ("_parameters", "_buffers", "_modules"):
+            for registry in torch_private.REGISTRIES:
                 found |= {registry: None, **vars(value)[registry]}
     yield from ((f"{name}.{key}", it) for key, it in found.items())
 
@@ -155,7 +157,7 @@ def _parts_of_data(name: str, value: Any) -> Iterator[tuple[str, object]]:
         yield from _parts(name, value)
         for it in vars(value).values() if isinstance(value, type) else [value]:
             if isinstance(it, FunctionType) and not _is_library(it.__globals__):
-                yield from ((key, it.__globals__.get(key)) for key in it.__code__.co_names)
+                yield from ((key, it.__globals__.get(key)) for key in bytecode.own_names_of(it))
     elif kind.__module__.startswith(("torch.utils.data.", "datasets.")) and _is_library(module):
         # A stream of `datasets` writes the same position in other numbers after a resume.
         yield from ((f"{name}.{key}", it) for key, it in vars(value).items() if not key.endswith("state_dict"))
@@ -181,13 +183,11 @@ def variables() -> list[tuple[str, object]]:
     """Return the declared values, the variables of the script's running functions, and a library's trainer."""
     own: dict[str, object] = {}
     trainers: dict[str, object] = {}
-    frame = inspect.currentframe()
-    while frame is not None:
-        if not _is_library(frame.f_globals):
-            own = {**frame.f_globals, **frame.f_locals, **own}
-        elif _package(frame.f_globals) not in _MACHINERY and "Trainer" in type(frame.f_locals.get("self")).__name__:
-            trainers["trainer"] = frame.f_locals["self"]
-        frame = frame.f_back
+    for frame in frames.stack():
+        if not _is_library(module := frames.globals_of(frame)):
+            own = {**module, **frames.locals_of(frame), **own}
+        elif _package(module) not in _MACHINERY and "Trainer" in type(frames.locals_of(frame).get("self")).__name__:
+            trainers["trainer"] = frames.locals_of(frame)["self"]
     declared = {
         key: it for state in own.values() if isinstance(state, DeclaredValues) for key, it in vars(state).items()
     }

@@ -6,7 +6,6 @@ A loader's process leaves it in a file, so that a rescue finds the indexes and t
 from __future__ import annotations
 
 import functools
-import inspect
 import json
 import math
 import os
@@ -17,9 +16,9 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
-from torch.utils.data import IterableDataset, dataloader
-from torch.utils.data._utils import fetch
+from torch.utils.data import IterableDataset
 
+from rdzv.compat import loader_private
 from rdzv.rescue.check.sketches import Sketch
 from rdzv.rescue.rehearsal.census import census, census_of_data
 from rdzv.rescue.rehearsal.records import LoadRecord
@@ -29,32 +28,31 @@ def watch(
     folder: Path, deliver: Callable[[LoadRecord], None], aside: Callable[[], AbstractContextManager[object]]
 ) -> None:
     """Call `deliver` for each batch that any DataLoader returns. A census in this process runs inside `aside`."""
-    kind, counts = dataloader._BaseDataLoaderIter, Counter[int]()
-    stock, reader = kind.__next__, _reader()
+    counts, reader = Counter[int](), _reader()
 
-    def next_batch(batches: Any) -> object:
-        load, workers = LoadRecord(), vars(batches).get("_workers", ())
-        reader.asked[data := id(batches._dataset)] = batches._collate_fn, functools.partial(_fill, load)
+    def next_batch(stock: Callable[[Any], object], batches: Any) -> object:
+        load, workers = LoadRecord(), loader_private.process_ids(batches)
+        dataset, collator = loader_private.source_of(batches)
+        reader.asked[data := id(dataset)] = collator, functools.partial(_fill, load)
         try:
             batch = stock(batches)
         finally:
             reader.asked.pop(data, None)
         with aside():
-            for path in filter(Path.exists, (folder / f"{it.pid}-{batches._rcvd_idx - 1}" for it in workers)):
+            names = (f"{it}-{loader_private.last_received(batches)}" for it in workers)
+            for path in filter(Path.exists, map(folder.joinpath, names)):
                 _fill(load, *json.loads(path.read_bytes()))
                 path.unlink()
-            load.loader, load.processes = workers[0].pid if workers else data, len(workers)
+            load.loader, load.processes = workers[0] if workers else data, len(workers)
             load.number = counts[load.loader] = counts[load.loader] + 1
             with suppress(Exception):  # a stream has no length
-                load.last = len(batches) if workers and not batches._persistent_workers else math.inf
+                load.last = len(batches) if workers and not loader_private.is_persistent(batches) else math.inf
         deliver(load)
         return batch
 
-    kind.__next__, reader.aside = next_batch, aside
-    kind._worker_init_fn = property(  # an iterator sets this and starts its processes in the same call
-        lambda batches: functools.partial(_begin_process, folder, vars(batches)["_worker_init_fn"]),
-        lambda batches, function: vars(batches).update(_worker_init_fn=function),
-    )
+    reader.aside = aside
+    loader_private.around_batches(next_batch)
+    loader_private.around_process_starts(functools.partial(_begin_process, folder))
 
 
 def _fill(load: LoadRecord, key: str, *both: dict[str, Any]) -> None:
@@ -64,13 +62,13 @@ def _fill(load: LoadRecord, key: str, *both: dict[str, Any]) -> None:
 
 def _begin_process(folder: Path, own: Callable[[int], None] | None, number: int) -> None:
     """Stands for `worker_init_fn`, which also reaches a process that is not forked."""
-    [loop, *_] = [it.frame for it in inspect.stack(0) if it.function == "_worker_loop"]
+    dataset, collator, index = loader_private.source_of_process()
 
     def write(*record: object) -> None:
         with suppress(OSError):  # the rehearsal is over
-            (folder / f"{os.getpid()}-{loop.f_locals['idx']}").write_text(json.dumps(record))
+            (folder / f"{os.getpid()}-{index()}").write_text(json.dumps(record))
 
-    _reader().asked = {id(loop.f_locals["dataset"]): (loop.f_locals["collate_fn"], write)}
+    _reader().asked = {id(dataset): (collator, write)}
     if own is not None:
         own(number)
 
@@ -81,8 +79,7 @@ class _LoadCensus:
     def __init__(self) -> None:
         self.asked: dict[int, tuple[object, Callable[..., None]]] = {}  # by data set: its collator, and what to call
         self.aside: Callable[[], AbstractContextManager[object]] = nullcontext
-        for kind in (fetch._MapDatasetFetcher, fetch._IterableDatasetFetcher):
-            kind.fetch = lambda fetcher, indexes, stock=kind.fetch: self._load(stock, fetcher, indexes)
+        loader_private.around_fetches(self._load)
 
     def _load(self, stock: Callable[[Any, Any], object], fetcher: Any, indexes: object) -> object:
         if id(data := fetcher.dataset) not in self.asked:

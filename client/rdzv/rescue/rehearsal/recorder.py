@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import json
 import os
 import pickle
@@ -20,9 +19,9 @@ from typing import Any, TypeVar
 import torch
 from torch.nn import Module
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
-from torch.utils._python_dispatch import _disable_current_modes
 
 from rdzv import reporting
+from rdzv.compat import frames, patching, torch_private
 from rdzv.rescue import rehearsal
 from rdzv.rescue.budget import meter
 from rdzv.rescue.check.steps import kernels
@@ -63,16 +62,13 @@ class StepRecorder:
             if Module.__call__ is stock:  # an inner layer, whose class has a wrapper around this function
                 return stock(module, *args, **named)
             self._before_forward(module, {f"argument {at}": it for at, it in enumerate(args, 1)} | named)
-            Module.__call__ = stock
-            try:
+            with patching.replace(Module, "__call__", stock):
                 return stock(module, *args, **named)
-            finally:
-                Module.__call__ = call
 
         def before_step(optimizer: Optimizer, args: tuple[Any, ...], options: dict[str, Any]) -> object:
             return updates.before_step(lambda: self._before_update(optimizer), optimizer, args, options)
 
-        Module.__call__ = call
+        patching.replace(Module, "__call__", call)
         register_optimizer_step_pre_hook(torch.compiler.disable(before_step))
 
     def _read_plan(self) -> Plan:
@@ -170,7 +166,7 @@ class StepRecorder:
             if step is not None and step == plan.step:  # it has replayed the rescued step
                 take.moments, self._next, self._called = [], Moment(), {}
         elif plan.task == "rescue" and not self._records and made and self._steps >= plan.after and self._is_due():
-            callers = " ".join(f"{it.frame.f_globals.get('__name__')}:{it.function}" for it in inspect.stack(0))
+            callers = " ".join(f"{frames.module_of(it)}:{frames.function_of(it)}" for it in frames.stack())
             take.style = "point" if ":rescue_point" in callers else "loop" if ".drivers.loop." in callers else "trainer"
             take.spent = replace(meter.present.spent)
             with self._aside() as now:
@@ -209,7 +205,7 @@ class StepRecorder:
             torch.cuda.synchronize()
         began_at = time.monotonic()
         # Selective activation checkpointing raises an error for an operator that only its second pass has.
-        with reporting.phase("rehearsal"), _disable_current_modes():
+        with reporting.phase("rehearsal"), torch_private.without_dispatch_modes():
             yield began_at
         self._began_at += time.monotonic() - began_at
 
@@ -244,7 +240,7 @@ def is_too_early(of_step: list[LoadRecord], waited: int) -> bool:
 def _inner(value: T) -> T | Module:
     """Return the module inside the wrappers of DDP and torch.compile."""
     children = dict(value.named_children()) if isinstance(value, Module) else {}
-    return _inner(*children.values()) if list(children) in (["module"], ["_orig_mod"]) else value
+    return _inner(*children.values()) if list(children) in (["module"], [torch_private.COMPILED]) else value
 
 
 def _kind(value: object) -> str:

@@ -6,36 +6,25 @@ share a few hardware queues: only one with CUDA_DEVICE_MAX_CONNECTIONS=1. So the
 
 from __future__ import annotations
 
-import ctypes
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 import torch
 
-from rdzv.compat import torch_private
+from rdzv.compat import native, torch_private
 from rdzv.state import nccl
 from rdzv.state.errors import Refused
 
 GPU_S = 3.0  # for the kernels of the last update
 HIGH_PRIORITY = -1
-_RELAXED = 2  # cudaStreamCaptureModeRelaxed
 
 
 def allow_captures() -> None:
     """Call this in a thread of ours. By default, its calls would fail a CUDA graph that the script captures."""
     if threading.current_thread() is not threading.main_thread():
-        with suppress(AttributeError):  # torch has linked the runtime statically
-            ctypes.CDLL(None).cudaThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_RELAXED)))
-
-
-def _wait_for_ever(_: object) -> int:
-    threading.Event().wait()
-    return 0
-
-
-_WAIT_FOR_EVER = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)(_wait_for_ever)
+        native.relax_stream_capture()
 
 
 class Gpu:
@@ -56,7 +45,7 @@ class Gpu:
             return
         self._wait_for(update)
         groups = [it for it in torch_private.all_groups() if torch_private.nccl_collectives(it)]
-        if groups and ctypes.pythonapi.Py_AddPendingCall(_WAIT_FOR_EVER, None) == 0:
+        if groups and native.stop_main_thread():
             for group in groups:
                 nccl.begin_abort(group)
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import gc
 import os
-import traceback
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
@@ -15,6 +13,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from rdzv.compat import frames, heap
 from rdzv.observer import outer_counters
 from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Description
@@ -114,7 +113,7 @@ def _training(
     state: DeclaredValues, iterable: object, caller: FrameType, *, has_epochs: bool
 ) -> Iterator[ResumableLoop | None]:
     """Yield a new training. None: the script is inside another one, or this one cannot be followed."""
-    if _inside and _inside[0].is_abandoned([it for it, _ in traceback.walk_stack(None)]):
+    if _inside and _inside[0].is_abandoned(list(frames.stack(frames.caller()))):
         _inside.pop().leave()
     if _inside or (loop := _choose(state, iterable, caller)) is None:
         yield None
@@ -187,10 +186,10 @@ def _details_of(frame: FrameType, iterable: object) -> dict[str, str]:
     `rdzv.epochs()` gets no loader, so this looks at the variables of its caller. A difference without a meaning only
     repeats a training.
     """
-    known = dict(frame.f_locals)
-    found = {"places in its script": f"{frame.f_code.co_name}:{frame.f_lineno}"}
-    if frame.f_locals is not frame.f_globals:  # those of a module include the results of earlier trainings
-        arguments = frame.f_code.co_varnames[: frame.f_code.co_argcount + frame.f_code.co_kwonlyargcount]
+    known = dict(frames.locals_of(frame))
+    found = {"places in its script": f"{frames.function_of(frame)}:{frames.line_of(frame)}"}
+    if frames.locals_of(frame) is not frames.globals_of(frame):  # those of a module have results of earlier trainings
+        arguments = frames.arguments_of(frame)
         found |= fingerprints.settings_of({it: known.get(it) for it in arguments}, "values of ")
     for name, value in (known | {"its loader": iterable}).items():
         if isinstance(value, DataLoader):
@@ -200,10 +199,10 @@ def _details_of(frame: FrameType, iterable: object) -> dict[str, str]:
 
 def _counter_around(made: object) -> str:
     """Return an obstacle if the script counts an iterator of `rdzv.batches()` by wrapping it."""
-    found = gc.get_referrers(made)
+    found = heap.referrers(made)
     kinds = set(map(type, found))
     if tuples := [it for it in found if type(it) is tuple]:  # of the iterators of a zip
-        kinds |= set(map(type, gc.get_referrers(*tuples)))
+        kinds |= set(map(type, heap.referrers(*tuples)))
     for name in (it.__name__ for it in kinds & {islice, zip, enumerate}):
         return f"{name}() around rdzv.batches() would begin again. Put it inside: rdzv.batches(state, {name}(...))"
     return ""

@@ -4,7 +4,6 @@ make different steps cannot block each other through them."""
 from __future__ import annotations
 
 import atexit
-import ctypes
 import itertools
 import os
 import queue
@@ -19,7 +18,7 @@ from typing import Any, TypeVar
 import torch
 import torch.distributed as dist
 
-from rdzv.compat import torch_private
+from rdzv.compat import heap, torch_private
 from rdzv.state import exchange, nccl
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange, Gather
@@ -66,7 +65,7 @@ class SideChannel(Exchange):
         if self._size > 1:
             store = dist.PrefixStore(f"rdzv/points/{next(_groups)}", torch_private.default_store())
             self._group = dist.ProcessGroupGloo(store, exchange.rank(), self._size, NO_LIMIT)
-            ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))  # the group's destructor waits for its collectives
+            heap.keep_for_ever(self)  # the group's destructor waits for its collectives
 
     def submit(self, call: Callable[[], T]) -> Future[T]:
         self._calls.put((result := Future[T](), call))

@@ -8,11 +8,8 @@ A pass without an update is an evaluation, and the next round repeats it as it i
 
 from __future__ import annotations
 
-import dis
 import functools
-import inspect
 import os
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -24,7 +21,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from rdzv import reporting
-from rdzv.compat import loader_private
+from rdzv.compat import bytecode, frames, loader_private
 from rdzv.observer import Arguments, EpochTop, GraphPart, LeftOut, Variables, beginning, detached
 from rdzv.rescue import launcher_link, rehearsal
 from rdzv.rescue.adapter import Description, Objects
@@ -144,12 +141,12 @@ class ResumableLoop:
 
     def is_abandoned(self, stack: Sequence[FrameType]) -> bool:
         """Return whether the loop's function has returned, while one of its variables still has the iterator."""
-        return self._first not in stack and not self._first.f_code.co_flags & inspect.CO_GENERATOR
+        return self._first not in stack and not frames.is_generator(self._first)
 
     def leave(self, *, has_run_out: bool = False) -> None:
         """The script has left the loop, maybe with an exception."""
         self.end_pass(self.present)
-        if has_run_out or _breaks(self.caller):
+        if has_run_out or bytecode.breaks(self.caller):
             rehearsal.note(rehearsal.END)
             self.run.check.note_pause()
         if has_run_out:
@@ -468,7 +465,7 @@ class ResumableLoop:
     # ------------------------------------------------------------------------------------- stand-ins for torch's
 
     def _iterate(self, stock: Callable[..., Any], loader: Any) -> Any:
-        if not fetching and _calls_iter(sys._getframe(2)):
+        if not fetching and bytecode.calls_iter(frames.caller(2)):
             return self.run.iterators.follow(loader, "")
         begin, starts = functools.partial(stock, loader), loader_private.starts_for_good(loader)
         had_started = starts and self._processes.note_start(loader)
@@ -480,7 +477,7 @@ class ResumableLoop:
         return fetching[-1].iterate(loader, begin) if fetching else begin()
 
     def _follow_iterator(self, stock: Callable[..., Any], loader: Any) -> Any:
-        is_kept = not fetching and _calls_iter(sys._getframe(2))
+        is_kept = not fetching and bytecode.calls_iter(frames.caller(2))
         return self.run.iterators.follow(loader, "") if is_kept else stock(loader)
 
     def _save(self, stock: Callable[..., None], obj: Any, f: Any, *more: Any, **named: Any) -> None:
@@ -505,13 +502,3 @@ class ResumableLoop:
 def _may_be_result(tensor: torch.Tensor) -> bool:
     """Indexes and large tables are data, which the top of an epoch must split again at another size."""
     return bool(tensor.is_floating_point() and tensors.is_small(tensor))
-
-
-def _breaks(frame: FrameType) -> bool:
-    """Return whether the script leaves its loop with `break` or `return`, and not with an exception."""
-    return dis.opname[frame.f_code.co_code[frame.f_lasti]].startswith(("POP_", "RETURN_"))
-
-
-def _calls_iter(frame: FrameType) -> bool:
-    """Return whether the script may keep the iterator that it is making."""
-    return "iter" in frame.f_code.co_names and frame.f_code.co_code[frame.f_lasti] != dis.opmap["GET_ITER"]

@@ -13,9 +13,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from rdzv import reporting
 from rdzv.compat import torch_private
+from rdzv.compat.loaded_torch import infers_shapes
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.rescue.budget import meter
-from rdzv.rescue.check.steps import infers_shapes
 from rdzv.rescue.drivers.evaluations import Evaluations
 from rdzv.rescue.drivers.loop.declared import LAZY, DeclaredTraining
 from rdzv.rescue.drivers.loop.run import LoopRun
@@ -68,7 +68,7 @@ class StepWatch:
         if (found := self._run.state.of_kind(Module)) is self._found:
             return
         self._found = found
-        if any("_initialize_hook" in vars(it) for it in found.values()):
+        if any(map(torch_private.is_lazy, found.values())):
             self._run.problem = LAZY
         inner = {
             id(child) for it in found.values() if type(it).forward is not Module.forward for child in it.children()
@@ -149,10 +149,11 @@ class StepWatch:
         if id(module) not in self._models or not self.is_followed:
             return
         self.has_used_model = True
-        if self._has_resumed and isinstance(wrapper := getattr(module, "_orig_mod", module), DistributedDataParallel):
+        wrapper = getattr(module, torch_private.COMPILED, module)
+        if self._has_resumed and isinstance(wrapper, DistributedDataParallel):
             _sort_before_evaluation(wrapper)
         if self.is_in_body and torch.is_grad_enabled() and module.training and not infers_shapes():
-            if (wrapper := getattr(module, "_orig_mod", module)) in self._wrappers.values():
+            if wrapper in self._wrappers.values():
                 torch_private.sort_buckets(wrapper)  # as this very call would
             with self._declared.on_device():
                 self.on_forward((args, named))

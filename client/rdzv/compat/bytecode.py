@@ -1,0 +1,96 @@
+"""What the code of a function reads and assigns. Other modules may keep and compare code, but not look into it."""
+
+from __future__ import annotations
+
+import dis
+import functools
+from collections.abc import Iterator
+from types import CodeType, FrameType
+from typing import Any
+
+_STORE_ATTR = dis.opmap["STORE_ATTR"]
+
+
+def code_of(function: object) -> Any:
+    """Return the code of a function. None: this is something else."""
+    return getattr(function, "__code__", None)
+
+
+def first_line_of(function: Any) -> int:
+    return int(function.__code__.co_firstlineno)
+
+
+def closure_of(function: Any) -> dict[str, object]:
+    """Return the variables of enclosing functions that a function uses."""
+    return dict(
+        zip(function.__code__.co_freevars, (it.cell_contents for it in function.__closure__ or ()), strict=True)
+    )
+
+
+def own_names_of(function: Any) -> tuple[str, ...]:
+    """Return the global variables and the attributes that a function uses, without its inner functions."""
+    return tuple(function.__code__.co_names)
+
+
+def inner_of(code: CodeType) -> list[CodeType]:
+    """Return the code of the functions that are defined directly in this one."""
+    return [it for it in code.co_consts if isinstance(it, CodeType)]
+
+
+def named_in(function: object, name: str) -> list[CodeType]:
+    """Return the code of all functions with this name in a function, at any depth, that have no closure."""
+    found = [] if (own := code_of(function)) is None else [own]
+    for code in found:
+        found += inner_of(code)
+    return [it for it in found if it.co_name == name and not it.co_freevars]
+
+
+def arguments_of(code: CodeType, operation: str) -> frozenset[str]:
+    """Return the names that the instructions of one kind have."""
+    return frozenset(it.argval for it in dis.get_instructions(code) if it.opname == operation)
+
+
+@functools.lru_cache(maxsize=4096)
+def globals_in(code: CodeType) -> frozenset[str]:
+    """Return the variables of a module that some code and its inner functions read."""
+    own = arguments_of(code, "LOAD_GLOBAL")
+    return own.union(*map(globals_in, inner_of(code)))
+
+
+def names_in(code: CodeType) -> set[str]:
+    """Return the global variables and the attributes that some code and its inner functions use."""
+    return set(code.co_names).union(*map(names_in, inner_of(code)))
+
+
+@functools.lru_cache(maxsize=256)
+def variables_assigned_in(code: CodeType) -> list[str]:
+    stores = (it.argval for it in dis.get_instructions(code) if it.opname.startswith(("STORE_FAST", "STORE_DEREF")))
+    return sorted({it[0] if type(it) is tuple else it for it in stores})
+
+
+def attributes_assigned_in(code: CodeType) -> Iterator[str]:
+    words = code.co_code  # the module `dis` would take a tenth of a second for a Trainer
+    for at in (at for at in range(2, len(words), 2) if words[at] == _STORE_ATTR):
+        yield code.co_names[words[at + 1] + 256 * words[at - 1] * (words[at - 2] == dis.EXTENDED_ARG)]
+
+
+def loop_variables_at(code: CodeType, offset: int) -> Iterator[str]:
+    """Yield the variables of the `for` statements around an instruction."""
+    is_target = False
+    for it in dis.get_instructions(code):
+        if it.opname == "FOR_ITER":
+            is_target = it.offset + 2 < offset < it.argval
+        elif is_target and it.opname.startswith("STORE_"):
+            yield from it.argval[: it.opname.count("STORE")] if isinstance(it.argval, tuple) else [it.argval]
+        elif not it.opname.startswith(("UNPACK_", "EXTENDED_ARG")):
+            is_target = False
+
+
+def breaks(frame: FrameType) -> bool:
+    """Return whether the script leaves its loop with `break` or `return`, and not with an exception."""
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]].startswith(("POP_", "RETURN_"))
+
+
+def calls_iter(frame: FrameType) -> bool:
+    """Return whether the script may keep the iterator that it is making."""
+    return "iter" in frame.f_code.co_names and frame.f_code.co_code[frame.f_lasti] != dis.opmap["GET_ITER"]

@@ -1,0 +1,83 @@
+"""The private names of the standard library, and of libraries that have no folder in rdzv.integrations."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+IMPORTER = "_frozen_importlib_external"  # the module that writes the caches of bytecode
+
+
+def is_enum(kind: type) -> bool:
+    return hasattr(kind, "_member_map_")
+
+
+def has_waiters(queue: Any) -> bool:
+    """Return whether a thread waits for a `queue.Queue`."""
+    return bool(queue.not_empty._waiters or queue.not_full._waiters)
+
+
+def start_method_of(process: Any) -> str | None:
+    """Return how a process of multiprocessing starts. None: by the default method."""
+    return process._start_method or None
+
+
+def new_fork_server() -> Any:
+    """Return another fork server of multiprocessing, which imports the same modules."""
+    module = sys.modules["multiprocessing.forkserver"]
+    (server := module.ForkServer()).set_forkserver_preload(module._forkserver._preload_modules)
+    return server
+
+
+def megatron_states() -> dict[str, Any]:
+    """Return the random states that Megatron swaps in for its tensor-parallel regions."""
+    tracker = getattr(sys.modules.get("megatron.core.tensor_parallel.random"), "_CUDA_RNG_STATE_TRACKER", None)
+    return getattr(tracker, "states_", {})
+
+
+# ------------------------------------------------------------------------------------------------------------ pandas
+
+
+def blocks_of(table: Any) -> Sequence[Any]:
+    return getattr(getattr(table, "_mgr", None), "blocks", ())
+
+
+def is_unpickler(name: str) -> bool:
+    """Return whether a function of pandas or numpy makes a pickled value again."""
+    return name.startswith("_") and "_unpickle" in name
+
+
+# ---------------------------------------------------------------------------------------------------------- datasets
+
+
+def arrow_table_of(dataset: Any) -> Any:
+    return dataset._data.table
+
+
+def fingerprint_of(dataset: Any) -> str:
+    return dataset._fingerprint  # type: ignore[no-any-return]
+
+
+def indexes_of(dataset: Any) -> Any:
+    return None if dataset._indices is None else dataset._indices.column(0).to_numpy().astype("int64")
+
+
+def put_indexes(dataset: Any, indexes: Any, fingerprint: str) -> None:
+    make = sys.modules["datasets.table"].InMemoryTable.from_pydict
+    dataset._indices = None if indexes is None else make({"indices": indexes.astype("uint64")})
+    dataset._fingerprint = fingerprint
+
+
+def stages_of(stream: object) -> list[Any]:
+    """Return the stages through which a stream reads its samples."""
+    found = [getattr(stream, "_ex_iterable", None)]
+    for it in found:
+        found += filter(None, [getattr(it, "ex_iterable", None), *getattr(it, "ex_iterables", ())])
+    return found
+
+
+def forget_start(stream: Any) -> None:
+    """Keep a stream from beginning each later epoch at the state that it has loaded."""
+    if getattr(stream, "_starting_state_dict", None):
+        stream._starting_state_dict = None

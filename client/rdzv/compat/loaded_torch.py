@@ -1,0 +1,58 @@
+"""The private names of torch for code that must not import it. These functions use it if the script has loaded it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from rdzv.compat import frames, patching
+
+LOADER_LOOP = "_worker_loop"  # the function that a process of a DataLoader runs
+
+
+def is_loader_process(process: Any) -> bool:
+    """Return whether a process of multiprocessing belongs to a DataLoader."""
+    return getattr(process._target, "__name__", "") == LOADER_LOOP
+
+
+def around_loader_loop(process: Any, function: Callable[..., None]) -> None:
+    """Let a process that has not started run this function. It gets the loader's loop, and the arguments of that."""
+    process._target = partial(function, process._target)
+
+
+def around_loader_signals(function: Callable[[Callable[[], None]], None]) -> None:
+    """In a loader's process, let a function stand for the one that sets torch's signal handlers."""
+    patching.wrap(sys.modules["torch.utils.data._utils.signal_handling"], "_set_worker_signal_handlers", function)
+
+
+def is_forked_by_loader() -> bool:
+    """Return whether a DataLoader has called this fork."""
+    for frame in frames.stack():
+        if (function := frames.function_of(frame)) == LOADER_LOOP:  # a data set forks
+            break
+        if function == "__init__" and frames.file_of(frame).endswith("dataloader.py"):
+            return True
+    return False
+
+
+def compiler_callbacks() -> Any:
+    """Return the module with `on_compile_start` and `on_compile_end`. None: the compiler is not imported."""
+    return sys.modules.get("torch._dynamo.callback")
+
+
+def worker_server(path: str) -> object:
+    """Start the server of the flight recorder at a Unix socket."""
+    return sys.modules["torch._C"]._distributed_c10d._WorkerServer(path)
+
+
+def is_join_enabled(join: object) -> bool:
+    return bool(getattr(join, "_enable", True))
+
+
+def infers_shapes() -> bool:
+    """Return whether this call is part of the pass of made-up inputs with which a stage of a pipeline begins."""
+    if (stage := sys.modules.get("torch.distributed.pipelining.stage")) is None:
+        return False
+    return any(frames.globals_of(it) is vars(stage) and "_inference" in frames.function_of(it) for it in frames.stack())

@@ -1,0 +1,65 @@
+"""The one way to replace an attribute of another library's class, module or object, and to take that back.
+
+`wrapt` does not serve, because its wrappers cannot be pickled, and a worker's Python may lack that package.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any
+
+_MISSING = object()
+
+
+class Patch:
+    """A replaced attribute. As a context manager, it calls `undo` at the end of the block."""
+
+    def __init__(self, owner: Any, name: str, value: object) -> None:
+        self._owner, self._name, self._value = owner, name, value
+        self._before = vars(owner).get(name, _MISSING)
+
+    def undo(self) -> None:
+        """Put the earlier value back. Later patches of the same attribute end too."""
+        if self._name in vars(self._owner):  # otherwise an earlier patch has ended, and removed both
+            _put(self._owner, self._name, self._before)
+
+    def undo_if_last(self) -> None:
+        """The same, unless another library has wrapped ours. Use this for a patch that does no harm if it stays."""
+        if vars(self._owner).get(self._name) is self._value:
+            self.undo()
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        self.undo()
+
+
+def replace(owner: Any, name: str, value: object) -> Patch:
+    """Give a class, a module or one object another attribute. An object's own `__setattr__` does not run."""
+    patch = Patch(owner, name, value)
+    _put(owner, name, value)
+    return patch
+
+
+def wrap(owner: Any, name: str, function: Callable[..., Any]) -> Patch:
+    """Let a function stand for a method or a module's function. It gets the present one as its first argument."""
+    stock = getattr(owner, name)
+    if not isinstance(owner, type):
+        return replace(owner, name, partial(function, stock))
+
+    @wraps(stock)  # a library may ask for its signature
+    def method(*args: Any, **named: Any) -> Any:
+        return function(stock, *args, **named)
+
+    return replace(owner, name, method)
+
+
+def _put(owner: Any, name: str, value: object) -> None:
+    if isinstance(owner, type):
+        delattr(owner, name) if value is _MISSING else setattr(owner, name, value)
+    elif value is _MISSING:
+        del vars(owner)[name]
+    else:
+        vars(owner)[name] = value
