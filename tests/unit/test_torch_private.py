@@ -2,6 +2,7 @@
 
 import ast
 import pkgutil
+import re
 from functools import reduce
 from pathlib import Path
 
@@ -84,13 +85,31 @@ NAMES = {
     "wrapper._get_ddp_logging_data": (2, 4),
     "wrapper.logger.set_runtime_stats_and_log": (2, 4),
     "static_wrapper._static_graph_delay_allreduce_enqueued": (2, 4),
-    # outside of state/
+    "torch:_foreach_norm": (2, 4),
+    "torch:_C._nn": (2, 4),
+    "torch._dynamo.callback:on_compile_start": (2, 4),
+    "torch.utils._python_dispatch:TorchDispatchMode": (2, 4),
+    "torch.utils._python_dispatch:_disable_current_modes": (2, 4),
+    "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers": (2, 4),
+    "torch.distributed._composable_state:_module_state_mapping": (2, 4),
+    "torch:_C._distributed_c10d._WorkerServer": (2, 4),
+    "tensor._base": (2, 4),
+    "tensor._indices": (2, 4),
+    "tensor._values": (2, 4),
+    "module._forward_hooks": (2, 4),
+    "module._forward_pre_hooks": (2, 4),
+    "module._backward_pre_hooks": (2, 4),
+    "module._non_persistent_buffers_set": (2, 4),
+    "lazy._initialize_hook": (2, 4),
+    "scaler._scale": (2, 4),
+    "scaler._growth_tracker": (2, 4),
+    "scaler._get_growth_tracker": (2, 4),
+    # outside of a worker
     f"{C10D}:_new_process_group_helper": (2, 4),
     "torch.numa.binding:_get_logical_cpus_to_bind_to": (2, 9),
     "torch:_C._get_privateuse1_backend_name": (2, 4),
     "torch:_C._c10d_init": (2, 4),
     "torch:_C._distributed_c10d.TCPStore": (2, 4),
-    "torch:_C._distributed_c10d._WorkerServer": (2, 4),
     "torch:_logging._init_logs": (2, 4),
     "torch._dynamo.package:DiskDynamoCache": (2, 9),
     "torch._dynamo.package:DynamoCache": (2, 9),
@@ -99,6 +118,23 @@ NAMES = {
     "agent._remaining_restarts": (2, 4),
     "disabled._torchdynamo_disable": (2, 4),
 }
+# Only a running training, or one on a GPU, has these. So the test looks for them in the source of torch.
+IN_SOURCE = {
+    "_dynamo/eval_frame.py": ("_orig_mod", "skip_code"),
+    "optim/lr_scheduler.py": ("_step_count",),
+    "distributed/algorithms/join.py": ("_enable",),
+    "distributed/pipelining/stage.py": ("_inference",) * (TORCH >= (2, 6)),
+    "distributed/checkpoint/_async_process_executor.py": ("_save_process",) * (TORCH >= (2, 7)),
+    "distributed/fsdp/fully_sharded_data_parallel.py": ("_handle",),
+    "distributed/fsdp/_flat_param.py": (
+        *("_params", "_local_shard", "_is_flat_param", "_fsdp_flattened"),
+        *("_full_param_padded", "_full_prec_full_param_padded"),
+    ),
+    "distributed/fsdp/_fully_shard/_fsdp_state.py": ("_fsdp_param_group",) * (TORCH >= (2, 6)),
+    "distributed/fsdp/_fully_shard/_fsdp_param.py": ("_unsharded_param",) * (TORCH >= (2, 6)),
+}
+# The code does without these: only some versions have them, or only torchdata or the backend for NCCL.
+OPTIONAL = {"_tensor", "_composable", "_fsdp_param_groups", "_sampler_iter_yielded", "_comm_ptr", "_hooks"}
 
 
 @pytest.fixture(scope="module")
@@ -115,6 +151,7 @@ def made():
         "loader": torch.utils.data.DataLoader([1]),
         "tensor": torch.ones(1),
         "module": torch.nn.Linear(1, 1),
+        "lazy": torch.nn.LazyLinear(1),
         "scaler": torch.amp.GradScaler("cpu"),
         "group": dist.group.WORLD,
         "wrapper": torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1)),
@@ -141,13 +178,18 @@ def test_the_installed_torch_has_every_private_name(made):
     assert missing == []
 
 
-@pytest.mark.parametrize("module", ["torch_private", "loader_private"])
-def test_the_list_has_every_private_name_of_a_module(module):
-    tree = ast.parse((Path(rdzv.__file__).parent / f"compat/{module}.py").read_text())
-    used = {
-        node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self"
-    }
-    listed = {part for name in NAMES for part in name.replace(":", ".").split(".")}
-    listed.add("_save_process")  # only a running helper has it, as in tests/e2e/test_same_training.py
-    listed |= {"_fsdp_param_group", "_unsharded_param"}  # only a model that has run, as in tests/e2e/test_alerts.py
-    assert {name for name in used if name.startswith("_") and not name.endswith("__")} <= listed
+def test_the_source_of_the_installed_torch_has_the_other_ones():
+    folder = Path(torch.__file__).parent
+    assert [it for file, names in IN_SOURCE.items() for it in names if it not in (folder / file).read_text()] == []
+
+
+def test_the_lists_have_every_private_name_of_rdzv_compat():
+    listed = {part for name in NAMES for part in name.replace(":", ".").split(".")}.union(OPTIONAL, *IN_SOURCE.values())
+    listed |= {"_getframe", "_current_frames", "_target", "_wrapper"}  # of CPython; see test_cpython.py
+    paths = (it for it in (Path(rdzv.__file__).parent / "compat").glob("*.py") if it.stem != "library_private")
+    nodes = [node for it in paths for node in ast.walk(ast.parse(it.read_text()))]
+    used = [it.attr for it in nodes if isinstance(it, ast.Attribute) and ast.unparse(it.value) != "self"]
+    used += (it.value for it in nodes if isinstance(it, ast.Constant) and isinstance(it.value, str))
+    used += (it.module for it in nodes if isinstance(it, ast.ImportFrom))
+    parts = {part for it in used if re.fullmatch(r"[\w.]+", it) for part in it.split(".")}
+    assert {it for it in parts if re.match("_[a-zA-Z]", it)} - listed == set()
