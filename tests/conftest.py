@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import shutil
 import signal
 import sys
 from pathlib import Path
@@ -72,6 +73,16 @@ def _no_watched_files():
     if (room := sys.modules.get("rdzv.rescue.files.room")) is not None:
         with room._files.lock:
             room._files.kept.clear()
+
+
+@pytest.fixture
+def browser():
+    """Yield Debian's chromium, driven by Playwright."""
+    with pytest.importorskip("playwright.sync_api").sync_playwright() as driver:
+        program = shutil.which("chromium")
+        chromium = driver.chromium.launch(executable_path=program, args=["--disable-background-networking"])
+        yield chromium
+        chromium.close()
 
 
 def pytest_addoption(parser):

@@ -6,11 +6,10 @@ import signal
 import pytest
 
 from tests.cuda.conftest import IS_NCCL2, WORKERS
+from tests.cuda.rescues import QUICK, resumed
 from tests.slow import slow
 
 HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
-# torch waits a minute for all ranks to dump their Flight Recorders, and takes seconds to find the names in a stack.
-QUICK = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100", "TORCH_DISABLE_ADDR2LINE": "1"}
 MONITOR = {"TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "5"}
 STEP_4 = {"4: [8.0, 8.0, 8.0, 8.0] [8.0, 8.0, 8.0, 8.0]"}
 WARNING = "so torch may end a worker before it has written its rescue"
@@ -25,13 +24,6 @@ def launch(jobs, host, arguments, *, name="a", nodes=1, restarts=1, options=(), 
     env = {**host.env, **QUICK, "TORCH_FR_DUMP_TEMP_FILE": str(jobs.directory / "trace"), **(env or {})}
     worker = [str(WORKERS / "rescued.py"), *arguments.split()]
     return jobs.launch(name, str(nodes), nproc=2 // nodes, restarts=restarts, options=options, worker=worker, env=env)
-
-
-def resumed(node):
-    """Return the step, the weights and the loss that the second round has loaded."""
-    assert node.ends() == 0
-    assert node.printed("round 2")
-    return set(re.findall(r"resumes from step (.*)", node.text()))
 
 
 @pytest.mark.parametrize(

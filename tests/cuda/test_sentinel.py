@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from tests.cuda import test_trainers
-from tests.e2e.test_alerts import WARM
+from tests.cuda import trainer_jobs
+from tests.e2e.common import WARM
 from tests.slow import slow
 
 
@@ -50,7 +50,7 @@ def test_a_script_saves_nothing_of_an_unchecked_update(jobs, stand_ins, words):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_deepspeed_discards_an_update_that_it_has_not_checked(jobs, stand_ins):
-    wanted, _, own_waits = test_trainers.train(jobs, host := stand_ins(), "zero2", "unchecked", rescue=False)
-    digests, step, waits = test_trainers.train(jobs, host, "zero2", "unchecked", "nan", rescue=True)
+    wanted, _, own_waits = trainer_jobs.train(jobs, host := stand_ins(), "zero2", "unchecked", rescue=False)
+    digests, step, waits = trainer_jobs.train(jobs, host, "zero2", "unchecked", "nan", rescue=True)
     assert (digests, step) == (wanted, 6)
-    assert waits <= own_waits + test_trainers.MORE_WAITS_MAX
+    assert waits <= own_waits + trainer_jobs.MORE_WAITS_MAX

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.cuda.conftest import WORKERS
-from tests.cuda.test_rescue import QUICK, resumed
+from tests.cuda.rescues import QUICK, resumed
 from tests.slow import slow
 
 

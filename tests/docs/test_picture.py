@@ -9,18 +9,16 @@ from pathlib import Path
 
 import pytest
 
+from tests import needs
 from tests.e2e.harness import ALL_AT_FIRST
-from tests.e2e.test_page import CHROMIUM, browser
 from tests.ports import free_port
-
-__all__ = ["browser"]
 
 WIDTH = 1000
 STEPS_OF_A_ROUND = 100
 
 
 @pytest.mark.slow
-@pytest.mark.system("" if CHROMIUM else "chromium is not installed")
+@pytest.mark.system(needs.program("chromium"))
 def test_the_page_of_a_job_that_loses_a_worker_and_a_node(jobs, browser, tmp_path):
     port = free_port()
     jobs.daemon(f"--http=127.0.0.1:{port}")

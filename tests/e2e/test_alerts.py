@@ -8,13 +8,13 @@ import urllib.request
 import pytest
 
 from tests.e2e import rescue_plans, shard_plans
+from tests.e2e.common import WARM
 from tests.e2e.harness import RDZVRUN, WORKERS
-from tests.e2e.test_shards import DEEPSPEED
+from tests.e2e.sharded_jobs import DEEPSPEED
 from tests.ports import free_port
 from tests.slow import slow
 
 SLOW = pytest.mark.slow
-WARM = ("--start-method=zygote", "--preload=torch._dynamo", "--no-learn-imports")
 
 
 def launch(jobs, name, words, nnodes="1", nproc=2, options=()):

@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.e2e.common import WARM_ENV
 from tests.e2e.harness import RDZVRUN
-from tests.e2e.test_failed_resumes import WARM
 
 SCRIPT = """
 import os, sys, threading, time, numpy, torch, torch.distributed as dist, rdzv
@@ -35,7 +35,7 @@ def console(jobs, option, *words):
     (folder := jobs.directory / "project" / "run").mkdir(parents=True)
     (folder / "train.py").write_text(SCRIPT)
     line = (*option.split(), "--standalone", "--nproc-per-node=2", "--max-restarts=1", "train.py", *words)
-    node = jobs.start("a", str(RDZVRUN), *line, env=WARM, directory=folder)
+    node = jobs.start("a", str(RDZVRUN), *line, env=WARM_ENV, directory=folder)
     assert node.ends() == 0
     return node.text()
 

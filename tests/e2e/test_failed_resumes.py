@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.common import WARM_ENV
 from tests.e2e.harness import RDZVRUN
 from tests.slow import SEED, slow
 
 PLANTED = str(Path(__file__).with_name("workers") / "planted.py")
-WARM = {"PET_START_METHOD": "zygote", "PET_PRELOAD": "torch._dynamo", "PET_NO_LEARN_IMPORTS": "1"}
 LOOP = """
 import os, sys, torch, rdzv
 name, model = sys.argv[1], torch.nn.Linear(4, 4)
@@ -27,7 +27,7 @@ for step, _ in rdzv.batches(rdzv.State(model=model, optimizer=optimizer), range(
 def start(jobs, name, *arguments, folder="run", **env):
     (directory := jobs.directory / folder / "work").mkdir(parents=True, exist_ok=True)
     (directory / "loop.py").write_text(LOOP)
-    return jobs.start(name, str(RDZVRUN), *arguments, env=WARM | env, directory=directory)
+    return jobs.start(name, str(RDZVRUN), *arguments, env=WARM_ENV | env, directory=directory)
 
 
 def steps_of(node, name):

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from tests.e2e.test_frameworks import workers
+from tests.e2e.common import workers
 from tests.slow import SEED
 
 SCRIPT = "examples/frameworks/finetune.py"

@@ -2,28 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import subprocess
-from pathlib import Path
 
 import pytest
 
 from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
 from tests.chaos import sandbox
-from tests.e2e.test_moving_daemon import Site
+from tests.e2e.common import small_disk
+from tests.e2e.moving_site import Site
 
 pytestmark = [pytest.mark.torch(False), pytest.mark.slow, pytest.mark.system(sandbox.missing())]
-
-
-@contextlib.contextmanager
-def small_disk(directory: Path, size: str = "1m"):
-    """Mount it in a new namespace. Yield the command that runs another one there."""
-    directory.mkdir()
-    script = f'mount -t tmpfs -o size={size} small "$0" && echo && read -r _'
-    command = ["unshare", "--mount", "sh", "-c", script, directory]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
-        assert holder.stdout.readline()
-        yield ["nsenter", "--mount", f"--target={holder.pid}", "--wd=."]
 
 
 @pytest.mark.parametrize(

@@ -5,17 +5,12 @@ from __future__ import annotations
 import importlib.util
 import re
 
-import psutil
 import pytest
 
+from tests.e2e.common import workers
 from tests.e2e.harness import JobHarness
 
 STEPS = 40
-
-
-def workers(jobs: JobHarness, node: str, script: str) -> list[psutil.Process]:
-    """Return the workers of a node. The launcher, and the helpers of a worker, have other command lines."""
-    return [process for process in jobs.alive(node, script) if process.cmdline()[1] == "-u"]
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from tests.cuda.host import NO_COMPILER, Host, NvmlError
 from tests.e2e.harness import STAND_IN
 from tests.ports import free_port
 from tests.slow import slow
-from tests.wire.test_http import get
+from tests.wire.http_client import get
 
 pytestmark = pytest.mark.torch(False)
 needs_nvml = pytest.mark.skipif(bool(NO_COMPILER), reason=NO_COMPILER)

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tests.e2e.harness import until
-from tests.e2e.test_shards import SLOW, WARM, run_loop
+from tests.e2e.sharded_jobs import SLOW, WARM, run_loop
 from tests.slow import slow
 
 SCRIPT = "kinds_of_state"

@@ -11,7 +11,7 @@ from rendezvousd.common.exit_codes import USAGE
 from rendezvousd.common.releases import is_before
 from rendezvousd.rpc.version_skew import KNOWN_OPTIONS
 from tests.e2e.harness import STAND_IN, WORKERS
-from tests.e2e.test_upgrade import DAEMON, LAUNCHER, serve
+from tests.e2e.versioned import DAEMON, LAUNCHER, serve
 from tests.ports import free_port
 from tests.releases import COMMITS, check_out
 from tests.slow import slow

@@ -3,63 +3,24 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
-import subprocess
 import sys
 import time
-from pathlib import Path
 
 import pytest
 
-from rdzv.net.arbiters import Etcd, parse_place
+from rdzv.net.arbiters import Etcd
 from rdzv.net.endpoints import parse_endpoints
-from rdzv.net.resolver import Resolver
 from rdzv.node.hosting.etcd_or_daemon import is_etcd
 from rendezvousd.common.exit_codes import DRAINED, USAGE
 from tests.e2e.harness import STAND_IN, WORKERS, frozen, until
+from tests.e2e.moving_site import BIN, HERE, Site
 from tests.etcd import etcd
 from tests.ports import free_port
 from tests.slow import slow
-from tests.wire.test_etcd_access import Authority, lock_up, speak_tls
+from tests.wire.secured_etcd import Authority, lock_up, speak_tls
 
 pytestmark = pytest.mark.torch(False)
-
-BIN = Path(sys.executable).parent
-HERE = "--local-addr=127.0.0.1"
-FAST = {"trust_folder": "1", "leader_ttl": "2"}
-
-
-class Site:
-    """An arbiter, and the nodes of one job that meet there."""
-
-    def __init__(self, jobs, endpoint, cluster=None):
-        self.jobs, self.endpoint, self.cluster = jobs, endpoint, cluster
-        self.nodes = {}
-
-    def launch(self, names, nnodes, **more):
-        conf = {**FAST, **more.pop("conf", {})}
-        more["options"] = [HERE, *more.get("options", ())]
-        for name in names:
-            self.nodes[name] = self.jobs.launch(name, nnodes, endpoint=self.endpoint, conf=conf, **more)
-
-    def ctl(self, *arguments):
-        command = [BIN / "rdzvctl", f"--endpoint={self.endpoint}", *arguments]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
-
-    def host(self):
-        return self.nodes[json.loads(self.ctl("daemon", "-o", "json"))[0]["hosted_by"]]
-
-    def hint(self):
-        return Resolver(parse_place(self.endpoint), "job").hint()
-
-    def remains(self):
-        """Return the keys or the state files that are left of the job."""
-        if self.cluster is None:
-            return os.listdir(self.jobs.directory / "meet/job/data")
-        return self.cluster.members[0].ask("kv/range", key="AA==", range_end="AA==").get("kvs", [])
 
 
 @pytest.fixture

@@ -5,9 +5,9 @@ import signal
 import pytest
 
 from tests import needs
-from tests.e2e import test_shards
-from tests.e2e.test_rehearsal import PASSED
-from tests.e2e.test_shards import SLOW, WARM, assert_continued, reach, run_loop, text_of, workers
+from tests.e2e import sharded_jobs
+from tests.e2e.common import PASSED, workers
+from tests.e2e.sharded_jobs import SLOW, WARM, assert_continued, reach, run_loop, text_of
 
 pytestmark = [SLOW, pytest.mark.system(needs.root())]
 
@@ -89,9 +89,9 @@ def test_a_new_node_gets_the_checkpoint_of_a_rescue_point(jobs):
 def test_a_trainer_loses_at_most_two_steps_in_a_hang(jobs, sharding):
     jobs.daemon()
     more = {"sharding": sharding, "options": ("--hang-timeout=8",)}
-    nodes = [test_shards.launch(jobs, it, "at=7", before=own_disk(jobs, it), **more)[0] for it in "ab"]
+    nodes = [sharded_jobs.launch(jobs, it, "at=7", before=own_disk(jobs, it), **more)[0] for it in "ab"]
     reach(jobs, 7)
-    workers(jobs, "b", test_shards.SCRIPT)[0].send_signal(signal.SIGSTOP)
+    workers(jobs, "b", sharded_jobs.SCRIPT)[0].send_signal(signal.SIGSTOP)
     jobs.order("go")
     assert_continued(jobs, nodes, repeated=2)
 

@@ -4,32 +4,21 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from rendezvousd.http.server import STATIC
+from tests import needs
 from tests.daemon import daemon
 from tests.e2e.harness import ALL_AT_FIRST, RDZVRUN, WORKERS, JobHarness
 from tests.ports import free_port
 
-playwright = pytest.importorskip("playwright.sync_api")
 axe = pytest.importorskip("axe_playwright_python.sync_playwright")
-CHROMIUM = shutil.which("chromium")
 
-pytestmark = pytest.mark.system("" if CHROMIUM else "chromium is not installed")
-
-
-@pytest.fixture
-def browser() -> Iterator[Any]:
-    with playwright.sync_playwright() as driver:
-        chromium = driver.chromium.launch(executable_path=CHROMIUM, args=["--disable-background-networking"])
-        yield chromium
-        chromium.close()
+pytestmark = pytest.mark.system(needs.program("chromium"))
 
 
 def violations(page: Any) -> list[str]:

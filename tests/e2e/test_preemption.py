@@ -7,7 +7,7 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from tests.e2e.test_rescue import reach, steps
+from tests.e2e.step_logs import reach, steps
 
 SLOW = pytest.mark.slow
 

@@ -8,14 +8,12 @@ import pytest
 import torch
 
 import rdzv
+from tests.e2e.common import PASSED, WARM_ENV
 from tests.e2e.harness import RDZVRUN
 from tests.slow import slow
 
 SCRIPT = str(Path(__file__).with_name("workers") / "rehearsed.py")
 ALONE = ("--standalone", "--nproc-per-node=2")
-# The workers of both rounds then share one import of torch.
-WARM = {"PET_START_METHOD": "zygote", "PET_PRELOAD": "torch._dynamo", "PET_NO_LEARN_IMPORTS": "1"}
-PASSED = "rehearsal passed: the training is the same on 2 ranks, in the 3 steps after the rescue of step 7\n"
 
 
 @pytest.fixture
@@ -25,7 +23,7 @@ def project(jobs):
 
 
 def rehearse(jobs, project, *arguments, name="a"):
-    return jobs.start(name, str(RDZVRUN), "--rehearse", *arguments, env=WARM, directory=project)
+    return jobs.start(name, str(RDZVRUN), "--rehearse", *arguments, env=WARM_ENV, directory=project)
 
 
 def left_in(project):

@@ -4,15 +4,16 @@ import importlib
 import itertools
 import json
 import signal
-from itertools import groupby, pairwise
+from itertools import pairwise
 
 import pytest
 
 from tests import needs
+from tests.e2e.common import workers
 from tests.e2e.harness import RDZVRUN
 from tests.e2e.rescue_plans import SHAPES, differences, harm, plan_of
-from tests.e2e.test_frameworks import workers
-from tests.e2e.test_wrap import PARENT, TORCHRUN
+from tests.e2e.step_logs import reach, steps
+from tests.e2e.wrapped_commands import PARENT, TORCHRUN
 from tests.paths import ROOT
 from tests.slow import SEED, slow
 
@@ -106,17 +107,6 @@ def launch(jobs, kind, names, *words, nnodes="2", options=(), **more):
     worker = ("-m", SCRIPT, kind, str(jobs.directory / "out"), *words)
     more = {"restarts": 5, "env": {"OMP_NUM_THREADS": "1"}} | more
     return [jobs.launch(it, nnodes, options=("--rescue", *options), worker=worker, **more) for it in names]
-
-
-def steps(jobs):
-    """Return the steps of each round that has made any."""
-    path = jobs.directory / "steps"
-    lines = [line.split() for line in path.read_text().splitlines()] if path.exists() else []
-    return [[int(step) for _, step in group] for _, group in groupby(lines, key=lambda it: it[0])]
-
-
-def reach(jobs, step):
-    jobs.until(lambda: any(step in it for it in steps(jobs)), f"step {step}")
 
 
 def assert_whole(jobs, nodes, *, repeated=1):

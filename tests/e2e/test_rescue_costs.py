@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests import needs
-from tests.e2e.test_folder_faults import small_disk
+from tests.e2e.common import small_disk
 
 pytestmark = pytest.mark.slow
 

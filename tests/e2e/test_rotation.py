@@ -12,7 +12,7 @@ import pytest
 from rdzv.net import credentials
 from tests.certificates import make_ca, make_certificate
 from tests.e2e.harness import STAND_IN, WITH_STORE, JobHarness
-from tests.e2e.test_torchrun_plugin import torchrun
+from tests.e2e.stock_torchrun import torchrun
 from tests.ports import free_port
 from tests.proxy import threaded_proxy
 from tests.slow import slow

@@ -16,8 +16,8 @@ from tests.certificates import make_certificates
 from tests.chaos import sandbox
 from tests.e2e.harness import LIMIT_S, RDZVRUN, STAND_IN, TOGETHER, WITH_STORE, JobHarness
 from tests.e2e.named_hosts import NamedHost, named_hosts
+from tests.e2e.stock_torchrun import torchrun
 from tests.e2e.store_users import check_store_users
-from tests.e2e.test_torchrun_plugin import torchrun
 from tests.paths import ROOT
 from tests.ports import free_port
 from tests.slow import slow

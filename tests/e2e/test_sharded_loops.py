@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.e2e.test_shards import DEEPSPEED, SLOW, run_loop
+from tests.e2e.sharded_jobs import DEEPSPEED, SLOW, run_loop
 
 WITH_DEEPSPEED = ("accelerate:zero2:fp16", "accelerate:zero3:bf16")
 

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.e2e.test_shards import DEEPSPEED, SLOW, WARM
+from tests.e2e.sharded_jobs import DEEPSPEED, SLOW, WARM
 from tests.slow import slow
 
 FAULTS = ("update-4", "load-3", "copy-8", "save-12")

@@ -6,20 +6,26 @@ import signal
 import subprocess
 import sys
 from importlib.util import find_spec
-from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
+from tests.e2e.common import workers
 from tests.e2e.rescue_plans import differences
 from tests.e2e.shard_plans import SHARDINGS, plan_of
-from tests.e2e.test_frameworks import workers
+from tests.e2e.sharded_jobs import (
+    DEEPSPEED,
+    SCRIPT,
+    SLOW,
+    WARM,
+    assert_continued,
+    launch,
+    reach,
+    run_loop,
+    starts,
+    text_of,
+)
 from tests.slow import SEED, slow
-
-SCRIPT = "tests.e2e.workers.sharded_user"
-SLOW = pytest.mark.slow
-WARM = ("--start-method=zygote", "--preload=torch._dynamo,torch.distributed.fsdp")
-DEEPSPEED = pytest.mark.skipif(not find_spec("deepspeed"), reason="needs deepspeed: make test-packages")
 
 
 @pytest.mark.parametrize("faults", [1, slow(3)])
@@ -59,14 +65,6 @@ def test_deepspeed_still_loads_its_best_checkpoint_after_it_has_resumed(jobs):
     jobs.daemon()
     faults = [{"kind": "kill", "call": 0, "step": 9, "place": "copy", "rank": 2}]
     assert differences(jobs, [plan_of(21, "zero3", (2, 2), early=False, lora=True, faults=faults)]) == []
-
-
-def run_loop(jobs, name, size, *words, options=("--rescue",), script="sharded_loop"):
-    worker = ("-m", f"tests.e2e.workers.{script}", str(jobs.directory / name), *words)
-    more = {"restarts": 9, "env": {"OMP_NUM_THREADS": "1"}, "run_id": name}
-    node = jobs.launch(name, "1", nproc=size, options=(*WARM, *options), worker=worker, **more)
-    assert node.ends() == 0
-    return [(jobs.directory / name / it).read_text().split() for it in ("result", "steps")]
 
 
 @pytest.mark.parametrize(("size", "sharding"), [(2, "fsdp2"), slow(4, "hsdp")])
@@ -180,43 +178,9 @@ def test_lightning_under_its_other_name_resumes_and_follows_an_average(jobs):
     assert "--rescue cannot save" not in node.text()
 
 
-def launch(jobs, names, *words, sharding="fsdp2", nnodes="2", options=(), **more):
-    worker = ("-m", SCRIPT, sharding, str(jobs.directory / "out"), *words)
-    options = ("--rescue", "--start-method=zygote", "--preload=transformers.trainer", *options)
-    more = {"restarts": 5, "env": {"OMP_NUM_THREADS": "1"}} | more
-    return [jobs.launch(it, nnodes, options=options, worker=worker, **more) for it in names]
-
-
-def starts(jobs):
-    """Return the finished steps and the digest before each step, for each round."""
-    path, rounds = jobs.directory / "steps", []
-    for _, step, digest in map(str.split, path.read_text().splitlines() if path.exists() else ()):
-        if not rounds or int(step) <= max(rounds[-1]):
-            rounds.append({})
-        rounds[-1][int(step)] = digest
-    return rounds
-
-
-def reach(jobs, step):
-    jobs.until(lambda: any(step in it for it in starts(jobs)), f"step {step}")
-
-
-def assert_continued(jobs, nodes, *, repeated):
-    """The state after the replayed step is the one that the round before had there."""
-    assert [it.ends() for it in nodes] == [0] * len(nodes)
-    ((last, now),) = pairwise(starts(jobs))
-    assert 1 <= max(last) - min(now) <= repeated
-    assert now[min(now) + 1] == last[min(now) + 1]
-    assert not list(jobs.directory.rglob("*.rescue"))
-
-
 def assert_replayed(jobs, step):
     first, second = re.findall(rf"^\d+ {step} (.*)", (jobs.directory / "ends").read_text(), re.MULTILINE)
     assert first == second
-
-
-def text_of(nodes):
-    return "".join(it.text() for it in nodes)
 
 
 @SLOW

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests import needs
+from tests.e2e.common import small_disk
 from tests.e2e.harness import until
-from tests.e2e.test_folder_faults import small_disk
 
 pytestmark = pytest.mark.slow
 

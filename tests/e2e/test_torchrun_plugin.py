@@ -7,9 +7,8 @@ import os
 import re
 import shlex
 import signal
-import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import psutil
@@ -17,72 +16,18 @@ import pytest
 
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.docs.pages import blocks
-from tests.e2e.harness import CONF, STAND_IN, TOGETHER, Event, JobHarness, LauncherProcess, TrainingRound, ask
+from tests.e2e.harness import STAND_IN, TOGETHER, Event, JobHarness, LauncherProcess, TrainingRound, ask
+from tests.e2e.stock_torchrun import PROGRAMS, TORCHRUN, finish, start, torchrun
 from tests.e2e.torch_version import TORCH
 from tests.paths import ROOT
 from tests.ports import free_port
 from tests.slow import slow
 
-PROGRAMS = Path(__file__).with_name("programs")
 ENV_PROBE = str(Path(__file__).resolve().parents[2] / "examples" / "env_probe.py")
-# torch 2.4 does not read entry points yet.
-TORCHRUN = (
-    (str(Path(sys.executable).with_name("torchrun")),) if TORCH >= (2, 5) else (sys.executable, "-m", "rdzv.torchrun")
-)
 
 # Workers of torch 2.4 and 2.5 use the restart count in the name of their store, so it is the job's on each node. Later
 # versions receive the count of their own agent: one.
 COUNTED = int(TORCH >= (2, 6))
-
-
-def torchrun(
-    jobs: JobHarness,
-    name: str,
-    nnodes: str,
-    *,
-    nproc: int = 1,
-    restarts: int = 0,
-    conf: Mapping[str, str] | None = None,
-    endpoint: str | None = None,
-    options: Sequence[str] = (),
-    worker: Sequence[str] = STAND_IN,
-    program: Sequence[str] = TORCHRUN,
-) -> LauncherProcess:
-    """Start a stock torchrun at the test's daemon."""
-    texts = {**CONF, "node_name": name, **(conf or {})}
-    where = endpoint if endpoint is not None else jobs.daemons[-1].endpoint
-    return start(
-        jobs,
-        name,
-        *program,
-        "--rdzv-backend=rendezvousd",
-        f"--rdzv-endpoint={where}",
-        "--rdzv-id=job",
-        f"--rdzv-conf={','.join(f'{k}={v}' for k, v in texts.items())}",
-        f"--nnodes={nnodes}",
-        f"--nproc-per-node={nproc}",
-        f"--max-restarts={restarts}",
-        *options,
-        *worker,
-    )
-
-
-def start(jobs: JobHarness, name: str, *command: str, **env: str) -> LauncherProcess:
-    """Start a program as a launcher of the test."""
-    log = jobs.directory / f"{name}-{len(jobs.launchers)}.log"
-    with log.open("wb") as out:
-        process = subprocess.Popen(
-            command,
-            stdin=subprocess.DEVNULL,
-            stdout=out,
-            stderr=out,
-            env=jobs.environment(name, env),
-            cwd=jobs.directory,
-            start_new_session=True,
-        )
-    launcher = LauncherProcess(name, process, log)
-    jobs.launchers.append(launcher)
-    return launcher
 
 
 def kill_node(launcher: LauncherProcess) -> None:
@@ -99,15 +44,6 @@ def starts(jobs: JobHarness, world: TrainingRound, node: str) -> Sequence[Event]
     """Return the start events of a node's workers, by local rank."""
     found = [e for e in jobs.progress(event="start", node=node) if e["round"] == world.round]
     return sorted(found, key=lambda e: int(e["env"]["LOCAL_RANK"]))
-
-
-def finish(jobs: JobHarness, *launchers: LauncherProcess) -> None:
-    """Let all workers succeed. All other processes must then succeed too."""
-    jobs.order("finish")
-    for launcher in launchers:
-        assert launcher.ends() == 0, launcher.text()
-    job = jobs.job()
-    assert (job.phase, job.ended.outcome) == (pb.JOB_ENDED, pb.OUTCOME_SUCCEEDED)
 
 
 @pytest.mark.slow  # CI runs it on Python 3.10

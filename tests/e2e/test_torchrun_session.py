@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from tests.e2e.harness import STAND_IN, JobHarness, LauncherProcess, until
-from tests.e2e.test_torchrun_plugin import PROGRAMS, TORCHRUN, finish, start, torchrun
+from tests.e2e.stock_torchrun import PROGRAMS, TORCHRUN, finish, start, torchrun
 from tests.slow import slow
 
 

@@ -1,6 +1,6 @@
 """`rdzv.batches()` on ranks that take different paths through their loop."""
 
-from tests.e2e.test_shards import SLOW, run_loop
+from tests.e2e.sharded_jobs import SLOW, run_loop
 
 
 @SLOW

@@ -10,6 +10,7 @@ import pytest
 import rendezvousd
 from rendezvousd.common.exit_codes import USAGE
 from tests.e2e.harness import WITH_STORE, JobHarness, until
+from tests.e2e.versioned import DAEMON, LAUNCHER, serve
 from tests.etcd import etcd
 from tests.ports import free_port
 from tests.releases import COMMITS, check_out
@@ -23,16 +24,6 @@ from rendezvousd.rpc import version_skew
 version_skew.KNOWN_OPTIONS = frozenset()
 raise SystemExit(cli.main())
 """
-# -P: from PYTHONPATH, and not from this directory
-DAEMON, LAUNCHER = (sys.executable, "-P", "-m", "rendezvousd"), (sys.executable, "-P", "-m", "rdzv.run")
-
-
-def serve(jobs: JobHarness, *command: str, env: dict[str, str] | None = None) -> str:
-    """Start a daemon, and return its endpoint."""
-    endpoint = f"127.0.0.1:{free_port()}"
-    daemon = jobs.start("daemon", *command, f"--listen={endpoint}", env=env)
-    until(lambda: "serves on" in daemon.text(), "the daemon serves")
-    return endpoint
 
 
 def test_an_option_that_the_daemon_does_not_know_is_refused(jobs: JobHarness) -> None:

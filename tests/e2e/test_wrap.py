@@ -20,16 +20,13 @@ from rdzv.node.cli.arguments import read
 from rdzv.node.wrap import wrapper
 from rdzv.node.wrap.settings import settings_of
 from tests.e2e.harness import RDZVRUN, STAND_IN, TOGETHER, JobHarness, LauncherProcess, until
+from tests.e2e.wrapped_commands import PARENT, PYTHON, TORCHRUN, TRAIN
 from tests.paths import python_path
 from tests.ports import free_port
 from tests.slow import slow
 
 HERE = Path(__file__).parent
-PYTHON, TRAIN = shlex.quote(sys.executable), shlex.join(STAND_IN)
 LAUNCH = f"{PYTHON} -m deepspeed.launcher.launch"
-TORCHRUN = shlex.quote(str(RDZVRUN.with_name("torchrun")))
-# Like LLaMA-Factory: it dies of SIGTERM, kills its child after Ctrl-C, and exits with 1 after any failure.
-PARENT = f"{PYTHON} -c 'import subprocess, sys; subprocess.run(sys.argv[1:], check=True)'"
 SHOWS = """
 import json, os, sys
 site = getattr(sys.modules.get("sitecustomize"), "NAME", None)

@@ -15,8 +15,8 @@ from rdzv import stopping
 from rdzv.node.agent import agreed_stop as node
 from rdzv.node.launcher.watch.pages import Pages
 from rendezvousd.core.rules import agreed_stop as daemon
+from tests.mutations import Mutation, mutated
 from tests.sim.agreed_stop.world import Schedule
-from tests.sim.test_mutations import Mutation, mutated
 from tests.slow import SEED
 
 SCHEDULES = int(os.environ.get("SCHEDULES", "250"))

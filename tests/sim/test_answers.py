@@ -12,7 +12,7 @@ from rendezvousd.core.events import RestartRequested
 from rendezvousd.core.model import JobSpec
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import ANSWER_A_NODE_S, SMALL_MAX
-from tests.sim.test_engine import SimNode, beating, engine_running
+from tests.sim.engine_sim import SimNode, beating, engine_running
 from tests.simloop import simulate
 
 LARGE = 4 * SMALL_MAX

@@ -10,8 +10,8 @@ import pytest
 from rendezvousd.backends.baton import Baton, Name
 from rendezvousd.backends.folder_state import Tables
 from rendezvousd.leader.folder_arbiter import FolderArbiter
+from tests.mutations import mutated
 from tests.sim.baton.world import play
-from tests.sim.test_mutations import mutated
 from tests.slow import HUNT, slow
 
 SEEDS = 500 if HUNT else 3

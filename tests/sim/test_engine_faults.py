@@ -29,7 +29,8 @@ from rendezvousd.rpc.admission import Shares
 from rendezvousd.rpc.join import JoinStream
 from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from tests.sim.test_engine import (
+from tests.sim.engine_sim import (
+    ALONE,
     LIMITS,
     TIMING,
     SimNode,
@@ -40,9 +41,6 @@ from tests.sim.test_engine import (
     pair,
 )
 from tests.simloop import simulate
-
-ALONE = JobSpec(min_nodes=1, max_nodes=1)
-
 
 # -------------------------------------------------------------------------------------- a fault is the fault of one job
 

@@ -16,8 +16,7 @@ from rendezvousd.core.model import Job, JobSpec, NodeReport, NodeSpec, NodeUid, 
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import ABSENT
 from rendezvousd.engine.node_leases import NodeLease, NodeLeases
-from tests.sim.test_engine import TIMING, SimNode, SlowBackend, beating, engine_running, pair
-from tests.sim.test_engine_faults import ALONE
+from tests.sim.engine_sim import ALONE, TIMING, SimNode, SlowBackend, beating, engine_running, pair
 from tests.simloop import simulate
 from tests.slow import HUNT
 

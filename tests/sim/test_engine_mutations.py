@@ -18,6 +18,7 @@ from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import Delivery
 from rendezvousd.engine.namespaces import Lifetimes
 from rendezvousd.engine.node_leases import NodeLease, NodeLeases
+from tests.mutations import Mutation, mutated
 from tests.sim import (
     test_answers,
     test_engine,
@@ -26,7 +27,6 @@ from tests.sim import (
     test_engine_streams,
     test_engine_takeover,
 )
-from tests.sim.test_mutations import Mutation, mutated
 from tests.unit import test_node_leases, test_rules_admit, test_rules_lost, test_rules_recover, test_rules_worker_lease
 
 STORIES = (

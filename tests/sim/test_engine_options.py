@@ -18,7 +18,7 @@ from rendezvousd.engine.actor import Engine
 from rendezvousd.rpc.render import Renderer
 from rendezvousd.rpc.spec import read_spec
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from tests.sim.test_engine import SimNode, beating
+from tests.sim.engine_sim import SimNode, beating
 from tests.simloop import simulate
 from tests.slow import slow
 

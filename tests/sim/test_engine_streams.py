@@ -6,7 +6,7 @@ import asyncio
 
 from rendezvousd.core.model import JobSpec
 from rendezvousd.engine.actor import Engine
-from tests.sim.test_engine import SimNode, beating, engine_running
+from tests.sim.engine_sim import SimNode, beating, engine_running
 from tests.simloop import simulate
 
 ALONE = JobSpec(min_nodes=2, max_nodes=2)

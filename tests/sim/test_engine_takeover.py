@@ -15,7 +15,7 @@ from rendezvousd.core.model import Job, WorkerGroupStatus
 from rendezvousd.core.record_reader import load
 from rendezvousd.core.record_writer import dump
 from rendezvousd.engine.actor import Engine
-from tests.sim.test_engine import LIMITS, TIMING, SimNode, beating, engine_running
+from tests.sim.engine_sim import LIMITS, TIMING, SimNode, beating, engine_running
 from tests.simloop import simulate
 
 SHARED = Shared(daemon_id="one", takeover_s=5.0, check_lead=lambda: None, trouble=lambda: "")

@@ -18,7 +18,7 @@ from rendezvousd.core.work import Work
 from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import paths_pb
-from tests.sim.test_engine import SimNode, beating, engine_running
+from tests.sim.engine_sim import SimNode, beating, engine_running
 from tests.simloop import simulate
 
 

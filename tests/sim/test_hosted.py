@@ -11,7 +11,7 @@ from rendezvousd.app import hosted
 from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core.model import JobSpec, WorkerGroupStatus
 from rendezvousd.engine.leader_gate import LeaderGate
-from tests.sim.test_engine import TIMING, SimNode, beating, engine_running
+from tests.sim.engine_sim import TIMING, SimNode, beating, engine_running
 from tests.simloop import simulate
 
 SPEC = JobSpec(min_nodes=1, max_nodes=2)

@@ -9,7 +9,7 @@ from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core.events import CloseRequested, NodeRemoved
 from rendezvousd.core.model import Job, WorkerGroupStatus
 from rendezvousd.engine.actor import Engine
-from tests.sim.test_engine import LIMITS, TIMING, SimNode, beating, engine_running, pair
+from tests.sim.engine_sim import LIMITS, TIMING, SimNode, beating, engine_running, pair
 from tests.simloop import simulate
 
 RETRIES = 20

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rendezvousd.backends.etcd_order import OrderedWrites
+from tests.mutations import mutated
 from tests.sim.marks import KILLS_PROCESSES
-from tests.sim.test_mutations import mutated
 from tests.sim.world.cluster import carry_out
 from tests.sim.world.plan import Fault, Wide
 from tests.sim.world.wide import plan

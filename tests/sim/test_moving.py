@@ -10,8 +10,8 @@ import pytest
 
 from rdzv.node.agent import left_out
 from rendezvousd.core.rules import hand_over, node_loss
+from tests.mutations import mutated
 from tests.sim.marks import KILLS_PROCESSES
-from tests.sim.test_mutations import mutated
 from tests.sim.world import moving
 from tests.sim.world.plan import Fault, Wide
 from tests.slow import HUNT, slow

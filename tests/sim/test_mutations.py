@@ -8,11 +8,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-import textwrap
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from types import FunctionType
-from typing import TypeAlias
+from collections.abc import Callable
 
 import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
@@ -20,7 +16,8 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from rendezvousd.core import counts, machine, ranks
 from rendezvousd.core.rules import admit, ending, growth, hangs, node_loss, report, root_cause, sealing, suspects
-from tests.sim.test_invariants import JobHistory
+from tests.mutations import Mutation, mutated
+from tests.sim.job_history import JobHistory
 from tests.slow import mostly_slow
 from tests.unit import (
     test_rules_admit,
@@ -33,8 +30,6 @@ from tests.unit import (
     test_rules_suspects,
     test_rules_unreachable,
 )
-
-Mutation: TypeAlias = tuple[Callable[..., object], str, str]  # a function, its guard, and the replacement
 
 SEEDS = range(1, 31)  # many short searches find more than a long one, which varies the histories that it has
 SEARCH = settings(
@@ -175,26 +170,6 @@ BY_STORIES: dict[str, Mutation] = {
         "",
     ),
 }
-
-
-@contextmanager
-def mutated(function: Callable[..., object], guard: str, instead: str) -> Iterator[None]:
-    """Let `function` run with `instead` in place of `guard`, for every module that has imported it."""
-    assert isinstance(function, FunctionType)
-    source = textwrap.dedent(inspect.getsource(function))
-    assert source.count(guard) == 1, f"{guard!r} is not in {function.__qualname__} once"
-    space: dict[str, object] = {}
-    future = "from __future__ import annotations\n"
-    exec(compile(future + source.replace(guard, instead), function.__code__.co_filename, "exec"), space)
-    changed = space[function.__name__]
-    changed = changed.fget if isinstance(changed, property) else changed
-    assert isinstance(changed, FunctionType)
-    whole = function.__code__
-    function.__code__ = changed.__code__
-    try:
-        yield
-    finally:
-        function.__code__ = whole
 
 
 def fails(number: int) -> bool:

@@ -11,7 +11,7 @@ from rendezvousd.core.model import Failure, JobSpec, WorkerGroupStatus
 from rendezvousd.engine.actor import Engine
 from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from tests.sim.test_engine import TIMING, SimNode, beating, engine_running, pair
+from tests.sim.engine_sim import TIMING, SimNode, beating, engine_running, pair
 from tests.simloop import simulate
 
 

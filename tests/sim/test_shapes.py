@@ -14,7 +14,7 @@ from rendezvousd.core.machine import wakes_at
 from rendezvousd.core.rules import growth, health, sealing
 from tests.invariants import _largest
 from tests.job_sim import JobSim, failure
-from tests.sim.test_mutations import mutated
+from tests.mutations import mutated
 from tests.slow import HUNT, SEED
 
 SHAPES = [(1, 0, "2:5"), (2, 0, "2:6"), (3, 0, "3:9"), (1, 2, "2:8"), (1, 3, "3:9"), (4, 2, "4:8"), (2, 3, "6:12")]

@@ -18,7 +18,7 @@ import pytest
 
 from rdzv.rescue.stores.slots import choice
 from rdzv.rescue.stores.slots.label import Label, Name
-from tests.sim.test_mutations import mutated
+from tests.mutations import mutated
 from tests.slow import HUNT, SEED
 
 ROUNDS = 12

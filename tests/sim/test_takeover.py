@@ -14,7 +14,7 @@ from rendezvousd.core.events import TimePassed
 from rendezvousd.core.model import LONG_AGO_S
 from rendezvousd.core.record_reader import LATER_S, load
 from rendezvousd.core.record_writer import Record, dump
-from tests.sim.test_invariants import JobHistory
+from tests.sim.job_history import JobHistory
 from tests.slow import HUNT
 
 

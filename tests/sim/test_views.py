@@ -12,7 +12,7 @@ from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.rpc.views import Views
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from tests.sim.test_engine import SimNode, beating, engine_running, pair
+from tests.sim.engine_sim import SimNode, beating, engine_running, pair
 from tests.simloop import simulate
 
 MANY = 640

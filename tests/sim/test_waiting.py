@@ -14,7 +14,7 @@ from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.node_leases import Clock
 from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from tests.sim.test_engine import SimNode, beating, engine_running
+from tests.sim.engine_sim import SimNode, beating, engine_running
 from tests.simloop import simulate
 
 SPEC = JobSpec(min_nodes=1, max_nodes=4, timing=Timing(join_s=30.0))

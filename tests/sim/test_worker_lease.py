@@ -20,7 +20,7 @@ from rendezvousd.core import lease_math, record_reader
 from rendezvousd.core.rules import sealing, worker_lease
 from rendezvousd.engine.actor import Engine
 from rendezvousd.rpc.render import Renderer
-from tests.sim.test_mutations import Mutation, mutated
+from tests.mutations import Mutation, mutated
 from tests.sim.worker_lease.node import LeasedNode
 from tests.sim.worker_lease.plan import NEVER
 from tests.sim.worker_lease.world import LeaseWorld

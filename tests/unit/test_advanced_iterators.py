@@ -1,6 +1,5 @@
 """A script that loads its own checkpoint may also bring its iterators to that step. The rescue must not skip again."""
 
-# ruff: noqa: F811
 import itertools
 import weakref
 from functools import partial
@@ -14,29 +13,17 @@ from torch.utils.data import DataLoader
 import rdzv
 from rdzv.rescue.data.cursors import cursor_of
 from tests.slow import mostly_slow
-from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
-from tests.unit.test_global_state import lines
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+from tests.unit.loop_job import Script
+from tests.unit.scripts import advanced, endless, lines
 
 STEPS, EPOCH = 16, 4
 ROWS = torch.arange(128.0).view(-1, 4).sin()
-
-
-def advanced(iterator, start):
-    for _ in range(start):
-        next(iterator)
-    return iterator
 
 
 def in_stages(step=0):
     while True:
         yield step // 11
         step += 1
-
-
-def endless(loader):
-    while True:
-        yield from loader
 
 
 SOURCES = {

@@ -1,6 +1,5 @@
 """A script that skips batches up to its own checkpoint shuffles them with other random numbers than the training."""
 
-# ruff: noqa: F811
 import random
 from functools import partial
 from itertools import count, islice, pairwise
@@ -13,10 +12,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 import rdzv
 from tests.slow import mostly_slow, slow
 from tests.unit.data_sets import end_loader_processes
-from tests.unit.loop_job import BATCHES, Samples, Script, job  # noqa: F401  a fixture
-from tests.unit.test_advanced_iterators import advanced, endless
-from tests.unit.test_global_state import lines
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+from tests.unit.loop_job import BATCHES, Samples, Script
+from tests.unit.scripts import advanced, endless, lines
 
 STEPS, SAVES = 20, 4
 

@@ -14,9 +14,10 @@ from rdzv.node.agent.step import report, wakes_at
 from rendezvousd.common.exit_codes import DRAINED
 from rendezvousd.common.model import Outcome, RescueState, WorkerGroupPhase
 from rendezvousd.core.model import Drain
-from tests.unit import test_rules_rescue as daemon
+from tests.unit import rescuing_job as daemon
 from tests.unit.agent_node import AgentSim, none, only
-from tests.unit.test_agent_rescue import armed, wakes
+from tests.unit.rescuing_node import armed, wakes
+from tests.unit.stories import Unchecked
 
 TERM = Signalled(signal=int(signal.SIGTERM))
 
@@ -82,7 +83,7 @@ def test_own_handler_has_its_time_before_workers_in_a_long_step_are_held():
 
 def test_save_first_the_daemon_names_a_writer_for_a_drained_node_that_holds():
     sim, a, b = daemon.armed("ab")
-    sim.checker = daemon.Unchecked()
+    sim.checker = Unchecked()
     a.drain = Drain("got SIGTERM", 300.0)
     daemon.reports(sim, a, RescueState.HOLDS, 8)
     daemon.reports(sim, b, RescueState.NONE)

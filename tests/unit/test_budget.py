@@ -9,8 +9,6 @@ import rdzv
 from rdzv.observer import Watch, allowance
 from rdzv.rescue.budget.costly_values import GRACE_S, SLOW_CAPTURES, CostlyValues
 from rdzv.rescue.budget.meter import Budget
-from tests.unit.loop_job import job  # noqa: F401
-from tests.unit.test_rescue_worker import worker  # noqa: F401
 
 STEP_S, PAUSE_S = 0.003, 0.1
 
@@ -93,7 +91,7 @@ def test_a_value_that_exceeds_a_pause_is_left_out_of_a_loop_unless_it_is_declare
 
 
 @pytest.mark.parametrize(("seconds", "result"), [(0.09, "the loop saves fewer steps"), (0.2, "it is left out")])
-def test_a_loop_with_a_slow_value_says_so_and_resumes_exactly(job, caplog, monkeypatch, seconds, result):  # noqa: F811
+def test_a_loop_with_a_slow_value_says_so_and_resumes_exactly(job, caplog, monkeypatch, seconds, result):
     stock = Watch.costs
     monkeypatch.setattr(Watch, "costs", lambda it: {name: seconds * ("notes" in name) for name in stock(it)})
 

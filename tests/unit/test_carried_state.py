@@ -1,6 +1,5 @@
 """Whatever a step changes is carried over a failure, wherever the loop keeps it. Nothing else is."""
 
-# ruff: noqa: F811
 import array
 import copy
 import dataclasses
@@ -32,8 +31,7 @@ from rdzv.rescue.sharing import divide
 from rdzv.state import values
 from rdzv.state.changes import checksums
 from tests.slow import mostly_slow
-from tests.unit.loop_job import Notes, Script, gradients, job  # noqa: F401  fixtures
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+from tests.unit.loop_job import Notes, Script
 
 Stage = enum.Enum("Stage", "EARLY LATE")
 Pair = namedtuple("Pair", "step loss")

@@ -15,11 +15,10 @@ from rdzv.node.cli import confines
 from rdzv.node.cli.options import UsageError, parse
 from rdzv.node.hosting.host_plan import host_hint
 from rdzv.node.hosting.loopback import at_first_host, hosts_alone
-from tests.unit import test_wording
 from tests.unit.agent_node import AgentSim
+from tests.unit.examples import fits
 
 STEP = {"SLURM_STEP_NUM_NODES": "3", "SLURM_STEP_NUM_TASKS": "3", "SLURM_STEP_NODELIST": "gpu[07,09],a"}
-fits = test_wording.test_a_message_fits_80_columns_without_a_break_inside_a_fact
 
 
 def root_with(root: Path, files: dict[str, str]) -> Path:

@@ -1,6 +1,5 @@
 """A failure in each step of two epochs changes nothing. Loaders draw random numbers at their beginning and end."""
 
-# ruff: noqa: F811
 from functools import partial
 from itertools import islice
 
@@ -9,13 +8,9 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Subset, WeightedRandomSampler
 
 import rdzv
-from tests.unit import test_trainer_data as trainers
+from tests.unit import trainer_script as trainers
 from tests.unit.data_sets import end_loader_processes
-from tests.unit.loop_job import job  # noqa: F401  a fixture
-from tests.unit.test_advanced_iterators import endless
-from tests.unit.test_global_state import lines
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
-from tests.unit.test_trainer_data import framework  # noqa: F401  a fixture
+from tests.unit.scripts import endless, lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # the frameworks have many
 STEPS, SAMPLES = 12, 11

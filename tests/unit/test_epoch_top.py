@@ -1,6 +1,5 @@
 """The next round runs the top of an epoch again, with other weights, and gets the original results."""
 
-# ruff: noqa: F811
 import json
 import tempfile
 import time
@@ -24,8 +23,7 @@ from rdzv.observer import results_codec
 from rdzv.rescue import launcher_link
 from rdzv.worker import JOB_UID, RESCUE_JOB
 from tests.slow import mostly_slow, slow
-from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+from tests.unit.loop_job import Script
 
 
 def with_results_of_the_top(script, rows=30):

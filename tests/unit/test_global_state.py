@@ -1,6 +1,5 @@
 """What steps assign in a module or a class of the script is carried or named. What a process sets up is left to it."""
 
-# ruff: noqa: F811
 import importlib
 import sys
 from functools import partial
@@ -11,11 +10,11 @@ import pytest
 import torch
 
 import rdzv
-from rdzv.observer import codec, flags, statics, uses
+from rdzv.observer import codec
 from rdzv.observer.graph import ObjectGraph
 from rdzv.observer.visits import GraphPart
-from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+from tests.unit.loop_job import Script
+from tests.unit.scripts import forget, lines
 
 HELPERS = """
 import functools, importlib, io, logging, os, torch
@@ -73,18 +72,6 @@ def run(job, monkeypatch, tmp_path):
 
     yield run
     forget()
-
-
-def forget():
-    """Stand for a new process."""
-    for name in ("helpers", "plugin"):
-        sys.modules.pop(name, None)
-    for it in (statics._of_module, flags.guarded_by, flags._branches_of, uses._variable):
-        it.cache_clear()
-
-
-def lines(caplog):
-    return [it for it in caplog.messages if "resuming" not in it]
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ from rendezvousd.rpc.convert import read_tally
 from rendezvousd.v1.values import tally_pb
 from tests.job_sim import failure
 from tests.slow import slow
-from tests.unit.test_history import RecordedSim
+from tests.unit.recorded_sim import RecordedSim
 
 POINTS = 0.02
 

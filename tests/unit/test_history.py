@@ -6,38 +6,11 @@ import asyncio
 
 import pytest
 
-from rendezvousd.core.events import Event
 from rendezvousd.core.history import Activity, JobEventKind, activity
 from rendezvousd.core.model import CauseKind
 from rendezvousd.engine import history as histories
-from rendezvousd.engine.history import History, Recorded
-from tests.job_sim import JobSim, failure
-
-
-class RecordedSim(JobSim):
-    """A job whose history is recorded after each step."""
-
-    def __init__(self, nnodes: str, max_restarts: int = 0) -> None:
-        super().__init__(nnodes, max_restarts=max_restarts)
-        self.history = History(now=lambda: self.now, unix=lambda: 1e9 + self.now)
-
-    def apply(self, event: Event) -> None:
-        before = self.job_or_none
-        super().apply(event)
-        self.history.record(before, self.job, [event])
-
-    def recorded(self) -> list[Recorded]:
-        reader, found = self.history.read("", follow=False), []
-
-        async def read() -> None:
-            while (recorded := await reader.next()) is not None:
-                found.append(recorded)
-
-        asyncio.run(read())
-        return found
-
-    def texts(self) -> list[str]:
-        return [it.event.text for it in self.recorded()]
+from tests.job_sim import failure
+from tests.unit.recorded_sim import RecordedSim
 
 
 def test_the_history_of_a_job_names_nodes_rounds_causes_and_who_asked() -> None:

@@ -1,6 +1,5 @@
 """A change in data that is too large for each step is carried or named. No rescue that lacks it is used."""
 
-# ruff: noqa: F811
 import copy
 import os
 import random
@@ -25,8 +24,7 @@ from rdzv.rescue import launcher_link
 from rdzv.rescue.capture import large_state
 from rdzv.rescue.stores.slots import copier
 from tests.slow import mostly_slow, slow
-from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+from tests.unit.loop_job import Notes, Script
 
 NAMED = "`rows` (a change deep inside one of its items) is not carried"
 LARGE = {

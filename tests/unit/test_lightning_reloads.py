@@ -1,6 +1,5 @@
 """With `reload_dataloaders_every_n_epochs`, a rescued Trainer of Lightning gets the loaders that it had."""
 
-# ruff: noqa: F811
 import io
 import os
 import random
@@ -13,9 +12,8 @@ from torch.utils.data import DataLoader, Dataset, Subset
 
 from rdzv.rescue import launcher_link
 from tests.unit.data_sets import end_loader_processes
-from tests.unit.loop_job import Broken, job  # noqa: F401  a fixture
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
-from tests.unit.test_trainer_data import lines
+from tests.unit.loop_job import Broken
+from tests.unit.trainer_script import lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("optimizers"), pytest.mark.filterwarnings("ignore")]
 

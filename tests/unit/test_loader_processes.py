@@ -1,6 +1,5 @@
 """The processes of a loader augment each sample after a rescue as they would have without one."""
 
-# ruff: noqa: F811
 import itertools
 import random
 
@@ -14,9 +13,8 @@ from rdzv.observer import data_state
 from rdzv.rescue.data import processes
 from tests.slow import slow
 from tests.unit.data_sets import CACHES, CARRIED, KINDS, LEFT_OUT, OF_PROCESSES, ROWS, end_loader_processes, stacked
-from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
-from tests.unit.test_rescue_loops import read_ahead
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+from tests.unit.loop_job import Script
+from tests.unit.scripts import read_ahead
 
 
 class Noise:

@@ -1,6 +1,5 @@
 """A loop that also loads its own checkpoint resumes from the later of that and its rescue."""
 
-# ruff: noqa: F811
 import os
 from functools import partial
 from itertools import count
@@ -10,8 +9,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import rdzv
-from tests.unit.loop_job import BATCHES, Notes, Script, job  # noqa: F401  a fixture
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+from tests.unit.loop_job import BATCHES, Script
 
 
 @pytest.mark.parametrize(

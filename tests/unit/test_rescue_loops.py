@@ -1,6 +1,5 @@
 """`rdzv.epochs()` and `rdzv.batches()`. This process is the worker of each round, and the test its launcher."""
 
-# ruff: noqa: F811
 import copy
 import gc
 import os
@@ -20,8 +19,8 @@ from rdzv.rescue import launcher_link
 from rdzv.rescue.drivers.evaluations import Evaluations
 from rdzv.rescue.drivers.loop.place import LoopPlace
 from tests.slow import slow
-from tests.unit.loop_job import BATCHES, Notes, Script, job  # noqa: F401  a fixture
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+from tests.unit.loop_job import BATCHES, Notes, Script
+from tests.unit.scripts import read_ahead
 
 
 def test_without_the_flag_they_are_the_iterable_and_enumerate():
@@ -57,14 +56,6 @@ def test_persistent_processes_draw_their_seed_once(job, request, steps):
         return script
 
     job.resume(Script.by_epochs, ("begin", steps), make)
-
-
-def read_ahead(loader):
-    last, *_ = islice(batches := iter(loader), 1)
-    for batch in batches:
-        yield last
-        last = batch
-    yield last
 
 
 def in_pairs(loader):

@@ -17,7 +17,7 @@ from rendezvousd.rpc import replies
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.job_sim import JobSim
 from tests.unit.agent_node import GATHERING, AgentSim
-from tests.unit.test_agent_rescue import armed, breaks, says, writing
+from tests.unit.rescuing_node import armed, breaks, says, writing
 
 SAVED = Rescued(saved=True, step=8, was_tried=True)
 FULL = Rescued(why_not="the disk is full", was_tried=True)

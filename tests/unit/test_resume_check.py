@@ -1,6 +1,5 @@
 """A repeated step is compared with its record, whatever the observer has seen."""
 
-# ruff: noqa: F811
 import copy
 import hashlib
 import json
@@ -20,8 +19,7 @@ from rdzv.node.launcher.checks import Checks
 from rdzv.observer import Variables
 from rdzv.rescue.check.sketches import Sketch, rounding_gap
 from tests.slow import mostly_slow
-from tests.unit.loop_job import Notes, Script, gradients, job  # noqa: F401  fixtures
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+from tests.unit.loop_job import Notes, Script
 
 pytestmark = pytest.mark.usefixtures("gradients")
 

@@ -7,7 +7,7 @@ import pytest
 from rendezvousd.common.exit_codes import USAGE
 from rendezvousd.common.releases import release_of
 from tests.job_sim import JobSim
-from tests.unit.test_rules_rerun import take_over
+from tests.unit.stories import take_over
 
 OLD, PLAIN, RESCUES, LATER = ("0.4.0", 0), ("0.5.0", 0), ("0.5.0", 2), ("0.10.1", 3)
 

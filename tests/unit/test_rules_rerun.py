@@ -6,34 +6,17 @@ import pytest
 from msgspec.structs import replace
 
 from rendezvousd.common.model import Outcome
-from rendezvousd.core import record_reader, record_writer
 from rendezvousd.core.command import Command
 from rendezvousd.core.model import CauseKind
 from tests.job_sim import JobSim, failure
+from tests.unit.stories import Unchecked, take_over
 
 TRAIN = Command(script="train", arguments="lr=1", directory="here")
-
-
-class Unchecked:
-    """Replaces the invariant checker, which knows one leader only."""
-
-    def saw(self, *_):
-        pass
-
-    new_job = saw
 
 
 def running(*names, nnodes="1:3", **options):
     sim = JobSim(nnodes, checker=Unchecked(), **options)
     return sim, *sim.run(*names, command=TRAIN)
-
-
-def take_over(sim):
-    record = record_writer.dump(sim.job)
-    sim.now += 6
-    sim.job_or_none = record_reader.load(record.head, record.parts, seed="next", now=sim.now)
-    sim.reported_at.clear()
-    sim.wait(0.1)
 
 
 def test_a_node_that_died_with_the_leader_comes_before_the_failure_of_a_survivor():

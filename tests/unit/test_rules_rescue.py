@@ -4,30 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from rendezvousd.common.model import Outcome, Rescue, RescueState
+from rendezvousd.common.model import Outcome
 from rendezvousd.core.assignment import urgent
 from rendezvousd.core.model import CauseKind
 from rendezvousd.core.rules import rescue
-from rendezvousd.core.work import Work
 from tests.job_sim import JobSim, failure
-from tests.unit.test_rules_rerun import Unchecked, take_over
+from tests.unit.rescuing_job import ARMED, FAILED, HOLDS, NONE, SAVED, WRITES, armed, reports, writer
+from tests.unit.stories import Unchecked, take_over
 
-NONE, ARMED, HOLDS, WRITES, SAVED, FAILED = RescueState
 GROWS = "rank 1 rescues step 8: 20.0 GB of 80.0 GB"
 LONG_S = 500  # far beyond the stop grace and a lease
-
-
-def reports(sim, node, state, step=0, text="", busy="", **more):
-    node.work = Work(rescue=Rescue(state=state, step=step, text=text, **more), busy=busy)
-    sim.report(node)
-
-
-def armed(names="abc"):
-    sim = JobSim(f"1:{len(names)}", max_restarts=3)
-    nodes = sim.run(*names)
-    for node in nodes:
-        reports(sim, node, ARMED)
-    return sim, *nodes
 
 
 def holding(*steps):
@@ -37,11 +23,6 @@ def holding(*steps):
     for node, step in zip(nodes, steps, strict=True):
         reports(sim, node, HOLDS, step)
     return sim, *nodes
-
-
-def writer(sim):
-    plan = rescue.plan_of(sim.job)
-    return plan.writer if plan is not None else ""
 
 
 def stops(sim, *nodes):

@@ -7,23 +7,10 @@ import pytest
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
 from rendezvousd.common.model import Outcome, WaitReason, WorkerGroupPhase
 from rendezvousd.core.assignment import Waiting
-from rendezvousd.core.model import Cause, CauseKind, WorkerGroupStatus
+from rendezvousd.core.model import CauseKind, WorkerGroupStatus
 from rendezvousd.core.work import Work
-from tests.job_sim import FakeNode, JobSim, failure
-
-
-def cause(sim: JobSim) -> Cause:
-    assert sim.round.cause is not None
-    return sim.round.cause
-
-
-def stop(sim: JobSim, *nodes: FakeNode) -> None:
-    """Let these nodes receive that the round is over, stop their workers, and report it."""
-    for node in nodes:
-        sim.send(node)
-        if node.alive:
-            node.stopped()
-        sim.report(node)
+from tests.job_sim import JobSim, failure
+from tests.unit.stories import cause, stop
 
 
 def test_root_cause_the_first_failure_breaks_the_round_for_good() -> None:

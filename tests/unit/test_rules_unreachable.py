@@ -11,7 +11,7 @@ from rendezvousd.core.model import CauseKind
 from rendezvousd.core.record_reader import load
 from rendezvousd.core.record_writer import dump
 from tests.job_sim import FakeNode, JobSim, failure
-from tests.unit.test_rules_root_cause import cause, stop
+from tests.unit.stories import cause, stop
 
 # ------------------------------------------------------------------------------------------- Unreachable peers
 

@@ -1,6 +1,5 @@
 """The lines that open a log on first use run again in the next round."""
 
-# ruff: noqa: F811
 import importlib
 import re
 from functools import partial
@@ -9,9 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.slow import mostly_slow
-from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
-from tests.unit.test_global_state import forget, lines
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+from tests.unit.loop_job import Script
+from tests.unit.scripts import forget, lines
 
 SCRIPT = """
 import io, os, types, torch, rdzv

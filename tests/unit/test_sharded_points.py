@@ -20,7 +20,7 @@ from rdzv.node.launcher.rescues import Rescues
 from rdzv.rescue.drivers.script_checkpoint import offer
 from rdzv.rescue.files.folder import Folder
 from rdzv.state import generators
-from tests.unit.test_trainings import options
+from tests.unit.examples import options
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 

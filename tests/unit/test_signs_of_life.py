@@ -1,6 +1,5 @@
 """A healthy training reports to its launcher, also without a rescue. Otherwise it would be ended as one that hangs."""
 
-# ruff: noqa: F811
 import copy
 
 import pytest
@@ -12,8 +11,8 @@ from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.page import mine
 from rdzv.page.layout import PATH
 from rdzv.rescue import launcher_link
-from tests.unit.loop_job import BATCHES, Notes, Script, job  # noqa: F401  a fixture
-from tests.unit.test_rescue_worker import Worker, worker  # noqa: F401  a fixture
+from tests.unit.loop_job import BATCHES, Notes, Script
+from tests.unit.worker import Worker
 
 
 @pytest.fixture

@@ -1,6 +1,5 @@
 """The launcher removes a checkpoint that a kill has cut short, and no other file."""
 
-# ruff: noqa: F811
 import os
 from pathlib import Path
 
@@ -10,8 +9,7 @@ import torch
 from rdzv.rescue.drivers.loop import calls
 from rdzv.rescue.files import torn_saves
 from rdzv.worker import ROUND_UID
-from tests.unit.loop_job import Broken, Notes, Script, job  # noqa: F401  a fixture
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+from tests.unit.loop_job import Broken, Notes, Script
 
 
 class Kill:

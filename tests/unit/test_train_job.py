@@ -18,7 +18,7 @@ from rdzv.node.launcher.train_job import CA_FILE, TOKEN_FILE, URL, Pace, Reporte
 from rendezvousd.common.model import Progress
 from tests.paths import ROOT
 from tests.train_job_server import TrainJobServer, train_job_server
-from tests.unit.test_worker_env import ASSIGNED
+from tests.unit.examples import ASSIGNED
 
 FIRST = WorkerGroup(assignment=replace(ASSIGNED, first_rank=0))
 PATIENCE_S = 60.0  # for a busy machine

@@ -15,7 +15,7 @@ from rdzv.node.agent.facts import DaemonAway, TrainingUsed
 from rdzv.node.agent.orders import Exit
 from rdzv.node.agent.rescue import is_fault_of_script
 from rdzv.node.agent.step import report
-from rdzv.node.cli.options import UsageError, parse
+from rdzv.node.cli.options import UsageError
 from rdzv.node.connection import convert as of_node
 from rdzv.node.launcher.lineage_file import LineageFile
 from rdzv.node.launcher.rescues import Rescues
@@ -29,14 +29,11 @@ from rendezvousd.rpc import replies
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.job_sim import JobSim
 from tests.unit.agent_node import GATHERING, AgentSim
-from tests.unit.test_rules_rerun import Unchecked, take_over
+from tests.unit.examples import options
+from tests.unit.stories import Unchecked, take_over
 
 A, B, C = "/out/a/training", "/out/b/training", "/out/c/training"
 REQUEUED = {"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": "1"}
-
-
-def options(*argv, args=(), **environ):
-    return parse([*argv, "-m", "train", *args], environ)
 
 
 def test_the_list_is_bounded_and_has_only_absolute_paths():

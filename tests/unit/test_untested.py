@@ -1,6 +1,5 @@
 """Versions, layouts and devices that no test has are named, and only a missing hook or name is an obstacle."""
 
-# ruff: noqa: F811
 import asyncio
 import sys
 from types import SimpleNamespace
@@ -14,8 +13,7 @@ from rdzv.node.agent import hardware
 from rdzv.node.cli import devices
 from rdzv.node.launcher.health.checks import HealthChecks
 from rdzv.rescue import launcher_link
-from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+from tests.unit.loop_job import Script
 
 
 @pytest.mark.parametrize(("version", "lines"), [("4.52.4", 0), ("5.3.0.dev0", 0), ("4.9", 1), ("6.0rc1", 1), ("?", 1)])

@@ -9,19 +9,13 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import messages
 from rdzv.node.agent.facts import DrainRequested, LeaveRequested, WorkerEnded
-from rdzv.node.agent.model import Assignment, Cause, Ended, Failure, Removed, Waiting
-from rdzv.node.output.console import wrapped
+from rdzv.node.agent.model import Cause, Ended, Failure, Removed, Waiting
 from rdzv.node.processes.facts import NotPreloaded, SlowImport
 from rendezvousd.common.model import Outcome, WaitReason
 from rendezvousd.core.explain import explain_spare
 from tests.job_sim import JobSim
+from tests.unit.examples import SEAT, fits
 
-PREFIX = "[node-abc] "
-SEAT = Assignment(
-    round=12, round_uid="r", group_rank=7, group_size=8, first_rank=56, slots=8, world_size=64,
-    role_first_rank=56, role_world_size=64, restart_count=2, max_restarts=3, master_addr="10.20.30.40",
-    master_port=40123, master_offer_id="o",
-)  # fmt: skip
 CAUSE = Cause(kind="WORKER_FAILED", text="rank 63 on node-8 was killed: out of memory")
 FAILURE = Failure(rank=63, local_rank=7, exit_code=1, signal=0, text="KeyError: 'loss'", ended_at=0.0)
 ENDED = WorkerEnded(round_uid="r", local_rank=7, exit_code=1, signal=0, at=0.0, text=FAILURE.text)
@@ -148,10 +142,7 @@ def test_each_message_has_an_example() -> None:
 
 @pytest.mark.parametrize("text", [*itertools.chain(*LINES.values()), WARNINGS + messages.FOREIGN_PROC])
 def test_a_message_fits_80_columns_without_a_break_inside_a_fact(text: str) -> None:
-    for line in text.splitlines():
-        *others, last = wrapped(line, 80 - len(PREFIX))
-        assert len(PREFIX + last) <= 80
-        assert [part for part in others if part[-1] not in ";:"] == []
+    fits(text)
 
 
 def test_neither_a_wait_nor_its_cause_is_printed_twice() -> None:

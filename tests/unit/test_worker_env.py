@@ -10,34 +10,16 @@ from unittest.mock import ANY
 import pytest
 from msgspec.structs import replace
 
-from rdzv.node.agent.model import Assignment
 from rdzv.node.cli.options import parse
 from rdzv.node.launcher.worker_env import script_missing, worker_argv, worker_environment
 from rendezvousd.config.load import Config, load
+from tests.unit.examples import ASSIGNED
 
 PROBE = """
 import json, os, sys
 with open(os.path.join(os.environ["PROBE"], os.environ["RANK"]), "w") as file:
     json.dump({"environ": dict(os.environ), "argv": sys.orig_argv}, file)
 """
-
-ASSIGNED = Assignment(
-    round=3,
-    round_uid="round-uid",
-    group_rank=1,
-    group_size=2,
-    first_rank=4,
-    slots=2,
-    world_size=6,
-    role_first_rank=1,
-    role_world_size=3,
-    restart_count=2,
-    max_restarts=5,
-    master_addr="10.0.0.1",
-    master_port=1234,
-    master_offer_id="offer",
-    store_generation="generation",
-)
 
 
 def environment(base: dict[str, str], local_rank: int = 1, *, virtual: bool = False) -> dict[str, str]:

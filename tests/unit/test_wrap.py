@@ -21,7 +21,7 @@ from rdzv.node.wrap import link
 from rdzv.node.wrap.course import Course, outcome, refusal
 from rdzv.node.wrap.settings import settings_of
 from rdzv.node.wrap.translation import Request, python_exec, translate
-from tests.unit.test_wording import SEAT
+from tests.unit.examples import SEAT
 
 DEEPSPEED = {
     "nnodes": 2,

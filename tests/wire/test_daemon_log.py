@@ -13,7 +13,7 @@ import grpc
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon import daemon
 from tests.wire.node import WireNode, arrive, cast
-from tests.wire.test_operator import Operator
+from tests.wire.operator_calls import Operator
 
 Story = Callable[[Callable[..., WireNode], Operator], Any]
 

@@ -18,7 +18,7 @@ from tests.daemon import daemon
 from tests.etcd import EtcdCluster, connected, etcd, until
 from tests.wire.calls import call
 from tests.wire.node import WireNode, cast
-from tests.wire.test_operator import Operator
+from tests.wire.operator_calls import Operator
 
 
 def on_etcd(cluster: EtcdCluster) -> tuple[str, str]:

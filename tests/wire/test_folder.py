@@ -37,7 +37,7 @@ from rendezvousd.common.hints import Hint, escaped, unescaped
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.leader.folder_arbiter import FolderArbiter
 from tests.etcd import until
-from tests.sim.test_mutations import mutated
+from tests.mutations import mutated
 
 MOUNTS = os.environ.get("RENDEZVOUSD_TEST_MOUNTS", "").split()
 

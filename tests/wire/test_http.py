@@ -11,8 +11,6 @@ import socket
 import ssl
 import subprocess
 import sys
-import urllib.error
-import urllib.request
 from pathlib import Path
 from typing import Any
 
@@ -27,16 +25,8 @@ from tests.daemon import DaemonProcess, daemon
 from tests.e2e.harness import until
 from tests.in_thread import in_thread
 from tests.ports import free_port
+from tests.wire.http_client import get
 from tests.wire.node import arrive, cast
-
-
-def get(port: int, path: str) -> tuple[int, str]:
-    """Return the status and the text of a reply."""
-    try:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=60) as reply:
-            return reply.status, reply.read().decode()
-    except urllib.error.HTTPError as error:
-        return error.code, error.read().decode()
 
 
 def samples(port: int) -> dict[str, float]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from tests.wire.test_session import ScriptedDaemon, attending, run, until, waiting
+from tests.wire.scripted_daemon import ScriptedDaemon, attending, run, until, waiting
 
 HOUR_MS = 3_600_000
 

@@ -38,7 +38,7 @@ from rendezvousd.engine.node_leases import Clock, NodeLease, NodeLeases
 from rendezvousd.leader.election import Election
 from rendezvousd.rpc.durable import Durable
 from rendezvousd.rpc.render import Renderer
-from tests.sim.test_mutations import Mutation, mutated
+from tests.mutations import Mutation, mutated
 
 MARGIN = 40
 
