@@ -68,8 +68,8 @@ test-all: $(VENV)/.installed-packages test-signals-ignored test-newest-torch tes
 
 # nohup, background jobs of a shell and some CI runners start programs with these signals ignored.
 test-signals-ignored: $(VENV)/.installed  ## run some tests with SIGINT, SIGQUIT and SIGHUP ignored
-	trap '' INT QUIT HUP; $(PYTEST) -n 3 tests/unit/test_signal_state.py \
-	  tests/wire/test_daemon.py tests/e2e/test_signals.py tests/e2e/test_zygote_fidelity.py \
+	trap '' INT QUIT HUP; $(PYTEST) -n 3 tests/unit/project/test_signal_state.py \
+	  tests/wire/test_daemon.py tests/e2e/node/test_signals.py tests/e2e/bare/test_zygote_fidelity.py \
 	  -m 'not slow' -k 'not test_zygote_fidelity or interrupts_itself or hangs'
 
 test-tutorial: $(VENV)/.installed  ## follow docs/tutorial.md in a shell
@@ -90,13 +90,13 @@ newest-torch: $(NEW_TORCH)/.installed  ## install the newest torch and its torch
 
 test-kept-wrappers: $(VENV)/.installed newest-torch  ## test DDP wrappers that outlive a round, which need torch 2.14 or newer (5 GB)
 	$(WITH_NEW_TORCH) $(PYTEST) --no-skips -k kept $(KEPT_TESTS)
-KEPT_TESTS = tests/unit/test_kept_group.py tests/e2e/test_inprocess.py
-test-all: KEPT_TESTS += tests/e2e/test_inprocess_soak.py
+KEPT_TESTS = tests/unit/inprocess/test_kept_group.py tests/e2e/inprocess/test_inprocess.py
+test-all: KEPT_TESTS += tests/e2e/inprocess/test_soak.py
 
 test-newest-torch: test-kept-wrappers  ## test what depends on the version of torch, with the newest one (5 GB); needs c++
-	$(WITH_NEW_TORCH) $(PYTEST) -n 3 --no-skips -m 'not slow' tests/unit/test_options.py tests/unit/test_torch_private.py \
-	  tests/e2e/test_torchrun_plugin.py::test_two_nodes_of_two_workers \
-	  tests/e2e/test_torchruns_extras.py::test_workers_run_on_the_cpus_that_torch_selects \
+	$(WITH_NEW_TORCH) $(PYTEST) -n 3 --no-skips -m 'not slow' tests/unit/node/cli/test_options.py tests/unit/state/test_torch_private.py \
+	  tests/e2e/torchrun/test_plugin.py::test_two_nodes_of_two_workers \
+	  tests/e2e/torchrun/test_extras.py::test_workers_run_on_the_cpus_that_torch_selects \
 	  tests/cuda/test_root_causes.py::test_after_the_timeout_the_rank_that_has_not_entered_the_collective_is_named \
 	  tests/cuda/test_root_causes.py::test_a_hang_names_the_rank_in_its_loader_and_not_the_one_that_logs \
 	  'tests/cuda/test_inprocess.py::test_survivors_keep_their_state_if_the_new_worker_dies_too[init]' \
@@ -133,26 +133,26 @@ WITH_3.10 = pandas omegaconf
 WITH_3.14 = $(WITH_3.10)
 
 # These read bytecode, frames or the layout of classes.
-OF_THE_INTERPRETER = tests/unit/test_live_variables.py tests/unit/test_global_state.py tests/unit/test_carried_state.py \
-  tests/unit/test_rescue_loops.py
+OF_THE_INTERPRETER = tests/unit/observer/test_live_variables.py tests/unit/observer/test_global_state.py tests/unit/observer/test_carried_state.py \
+  tests/unit/rescue/drivers/loop/test_loops.py
 
 test-python310: build/python3.10/.installed  ## recover a job of two nodes on conda's Python 3.10, and test what depends on it; needs micromamba
 	$(<D)/bin/python -m pytest -n 2 -m 'not slow' $(OF_THE_INTERPRETER)
-	$(<D)/bin/python -m pytest --no-skips tests/e2e/test_oldest_python.py \
-	  tests/e2e/test_wrap.py::test_code_after_a_launch_in_the_process_runs_as_under_torch \
-	  tests/e2e/test_torchrun_plugin.py::test_two_nodes_of_two_workers \
-	  'tests/e2e/test_inprocess.py::test_a_blocked_collective_ends_and_no_other_socket_does[hidden]'
+	$(<D)/bin/python -m pytest --no-skips tests/e2e/node/test_oldest_python.py \
+	  tests/e2e/node/test_wrap.py::test_code_after_a_launch_in_the_process_runs_as_under_torch \
+	  tests/e2e/torchrun/test_plugin.py::test_two_nodes_of_two_workers \
+	  'tests/e2e/inprocess/test_inprocess.py::test_a_blocked_collective_ends_and_no_other_socket_does[hidden]'
 
 test-python313: build/python3.13/.installed  ## rescue a loop, both trainers and FSDP2 on conda's Python 3.13; needs micromamba
-	$(<D)/bin/python -m pytest -n 2 --no-skips tests/e2e/test_rescue.py::test_a_kill_changes_no_kind_of_training \
-	  'tests/e2e/test_shards.py::test_kills_change_no_sharded_loop[2-fsdp2]'
+	$(<D)/bin/python -m pytest -n 2 --no-skips tests/e2e/rescue/test_rescue.py::test_a_kill_changes_no_kind_of_training \
+	  'tests/e2e/rescue/test_shards.py::test_kills_change_no_sharded_loop[2-fsdp2]'
 
 test-python314: build/python3.14/.installed  ## test what depends on the interpreter, on conda's Python 3.14; needs micromamba
 	$(<D)/bin/python -m pytest -n 2 -m 'not slow' $(OF_THE_INTERPRETER)
-	$(<D)/bin/python -m pytest --no-skips 'tests/unit/test_loader_processes.py::test_a_persistent_stream_goes_on_in_processes_that_are_not_forked[forkserver]'
+	$(<D)/bin/python -m pytest --no-skips 'tests/unit/rescue/data/test_loader_processes.py::test_a_persistent_stream_goes_on_in_processes_that_are_not_forked[forkserver]'
 
 test-finetune: $(VENV)/.installed  ## fine-tune a model from the Hugging Face hub through ten kills, with --rescue
-	$(BIN)/python -m pytest tests/e2e/test_finetune.py
+	$(BIN)/python -m pytest tests/e2e/rescue/test_finetune.py
 
 INSTALL_OLD = $(BIN)/python -m pip install --disable-pip-version-check $(PIP_FLAGS) --quiet --no-deps --upgrade --target
 BESIDE_4 = huggingface_hub==0.36.2 peft==0.15.2 kernels==0.9.0 datasets==3.6.0
@@ -168,9 +168,9 @@ $(VENV)/.installed-packages: $(VENV)/.installed
 WITH_PACKAGES = PYTHONPATH='$(abspath $(NEW_TORCH)):$(abspath build/packages)'
 
 test-packages: $(VENV)/.installed-packages newest-torch  ## compare the learned packages in forked workers and in new Pythons
-	$(WITH_PACKAGES) $(BIN)/python -m pytest --no-skips tests/e2e/test_learned_packages.py \
-	  tests/e2e/test_shards.py::test_seeded_faults_change_no_training_of_torchtitan
-	$(BIN)/python -m pytest --no-skips tests/e2e/test_layouts.py
+	$(WITH_PACKAGES) $(BIN)/python -m pytest --no-skips tests/e2e/bare/test_learned_packages.py \
+	  tests/e2e/rescue/test_shards.py::test_seeded_faults_change_no_training_of_torchtitan
+	$(BIN)/python -m pytest --no-skips tests/e2e/rescue/test_layouts.py
 
 test-wheel: $(VENV)/.installed  ## build the packages, install them in a new environment, and run the tests there
 	$(BIN)/python -m tests.installed

@@ -22,7 +22,7 @@ SOURCE = ("rendezvousd", "client", "build", "dist")
 DOWNLOAD_MAX_MB = 30
 # Without tests of the source itself.
 TESTS = ("tests/unit", "tests/wire", "tests/e2e")
-OF_THE_SOURCE = ("tests/unit/test_no_code_from_data.py",)
+OF_THE_SOURCE = ("tests/unit/project/test_no_code_from_data.py",)
 
 
 @dataclass(frozen=True)

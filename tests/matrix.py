@@ -29,19 +29,19 @@ OF_THE_DAEMON = (
     "tests/sim/test_engine.py",
     "tests/wire/test_daemon.py",
     "tests/wire/test_service.py",
-    "tests/unit/test_legacy.py",
+    "tests/unit/daemon/test_legacy.py",
 )
 WITH_TORCH = (
     *OF_THE_DAEMON,
-    "tests/unit/test_kept_group.py",
-    "tests/unit/test_torch_private.py",
-    "tests/unit/test_live_variables.py",
+    "tests/unit/inprocess/test_kept_group.py",
+    "tests/unit/state/test_torch_private.py",
+    "tests/unit/observer/test_live_variables.py",
     "tests/wire/test_store_torch.py",
-    "tests/e2e/test_rescue.py::test_seeded_faults_change_no_loop_with_batches",
-    "tests/e2e/test_scenarios_basic.py",
-    "tests/e2e/test_torchrun_plugin.py::test_two_nodes_of_two_workers",
-    "tests/e2e/test_inprocess.py::test_a_blocked_collective_ends_and_no_other_socket_does",
-    "tests/e2e/test_inprocess.py::test_survivors_keep_their_processes_and_the_training_its_losses",
+    "tests/e2e/rescue/test_rescue.py::test_seeded_faults_change_no_loop_with_batches",
+    "tests/e2e/node/test_scenarios_basic.py",
+    "tests/e2e/torchrun/test_plugin.py::test_two_nodes_of_two_workers",
+    "tests/e2e/inprocess/test_inprocess.py::test_a_blocked_collective_ends_and_no_other_socket_does",
+    "tests/e2e/inprocess/test_inprocess.py::test_survivors_keep_their_processes_and_the_training_its_losses",
 )
 NOT_RUN = "not run"
 HEADER = ("Python", "torch", "oldest", "newest")

@@ -172,7 +172,7 @@ class NodeLease:
         late answer, it has its whole lease to return.
         Why: A node sends nothing before the first answer, and tries other daemons if an answer is late. Otherwise,
         nodes would be lost because etcd stores nothing for a while.
-        Checked in tests/unit/test_node_leases.py.
+        Checked in tests/unit/daemon/engine/test_node_leases.py.
         """
         # a late answer may have crossed the end of the stream
         was_late = self._is_late(heartbeat_s, now) or now < self.late_at + ROUND_TRIP_MAX_S

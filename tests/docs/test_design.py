@@ -46,7 +46,10 @@ NAMED = re.compile(r"\(([A-Z][\w -]*(?:, [A-Z][\w -]*)*)\)\.$")
 
 
 def _about_rules() -> list[Path]:
-    return [*(ROOT / "rendezvousd/core/rules").glob("[a-z]*.py"), *(ROOT / "tests/unit").glob("test_rules_*.py")]
+    return [
+        *(ROOT / "rendezvousd/core/rules").glob("[a-z]*.py"),
+        *(ROOT / "tests/unit/daemon/core/rules").glob("test_*.py"),
+    ]
 
 
 @pytest.mark.parametrize("path", _about_rules(), ids=lambda path: path.name)

@@ -27,16 +27,17 @@ from tests.sim import (
     test_engine_streams,
     test_engine_takeover,
 )
-from tests.unit import test_node_leases, test_rules_admit, test_rules_lost, test_rules_recover, test_rules_worker_lease
+from tests.unit.daemon.core.rules import test_admit, test_lost, test_recover, test_worker_lease
+from tests.unit.daemon.engine import test_node_leases
 
 STORIES = (
     test_node_leases,
     test_engine_streams,
     test_engine_takeover,
-    test_rules_admit,
-    test_rules_worker_lease,
-    test_rules_lost,
-    test_rules_recover,
+    test_admit,
+    test_worker_lease,
+    test_lost,
+    test_recover,
     test_answers,
     test_engine,
     test_engine_faults,

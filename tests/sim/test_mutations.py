@@ -19,16 +19,16 @@ from rendezvousd.core.rules import admit, ending, growth, hangs, node_loss, repo
 from tests.mutations import Mutation, mutated
 from tests.sim.job_history import JobHistory
 from tests.slow import mostly_slow
-from tests.unit import (
-    test_rules_admit,
-    test_rules_ending,
-    test_rules_growth,
-    test_rules_hangs,
-    test_rules_ranks,
-    test_rules_root_cause,
-    test_rules_sealing,
-    test_rules_suspects,
-    test_rules_unreachable,
+from tests.unit.daemon.core.rules import (
+    test_admit,
+    test_ending,
+    test_growth,
+    test_hangs,
+    test_ranks,
+    test_root_cause,
+    test_sealing,
+    test_suspects,
+    test_unreachable,
 )
 
 SEEDS = range(1, 31)  # many short searches find more than a long one, which varies the histories that it has
@@ -195,16 +195,16 @@ def test_a_removed_guard_fails_some_history(name: str) -> None:
 
 def stories() -> list[Callable[[], None]]:
     """Return the tests of the rules that need no pytest fixture, the slowest last."""
-    modules = (test_rules_admit, test_rules_ending, test_rules_ranks, test_rules_sealing)
+    modules = (test_admit, test_ending, test_ranks, test_sealing)
     functions = [
         f
         for m in (
             *modules,
-            test_rules_hangs,
-            test_rules_suspects,
-            test_rules_root_cause,
-            test_rules_unreachable,
-            test_rules_growth,
+            test_hangs,
+            test_suspects,
+            test_root_cause,
+            test_unreachable,
+            test_growth,
         )
         for n, f in vars(m).items()
         if n.startswith("test_")

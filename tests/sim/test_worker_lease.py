@@ -87,7 +87,7 @@ BY_NODE: dict[str, Mutation] = {
     ),
 }
 # How long the daemon waits. (The clocks differ by 9 ms here, which this test cannot see, because the daemon checks its
-# timers ten times a second. tests/unit/test_rules_worker_lease.py checks it.)
+# timers ten times a second. tests/unit/daemon/core/rules/test_worker_lease.py checks it.)
 BY_DAEMON: dict[str, Mutation] = {
     "a bare lease": (lease_math.worker_bound_s, "(lease_s / (1 - CLOCK_RATE) + kill_s) * (1 + CLOCK_RATE)", "lease_s"),
     "killed workers are gone at once": (lease_math.worker_bound_s, " + kill_s", ""),

@@ -1,4 +1,7 @@
-"""The private names of torch that a recovery uses, but for loaders. tests/unit/test_torch_private.py resolves them."""
+"""The private names of torch that a recovery uses, but for loaders.
+
+tests/unit/state/test_torch_private.py resolves them.
+"""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ def settle(job: Job) -> Job:
     job ends, unless one node was the origin both times and a spare can try. A fault counts for its node only
     when a retry has passed, and a node with two faults gives its seat to a spare.
     Why: A fault of the hardware rarely returns at the same step, and one of the data or the model always does.
-    Checked in tests/unit/test_rules_vitals.py.
+    Checked in tests/unit/daemon/core/rules/test_vitals.py.
     """
     round_, retry = job.round, job.vitals.retry
     if round_ is None or job.ending is not None or len(round_.ends) < len(round_.seats):
@@ -125,7 +125,7 @@ def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...])
     once for a node, and does not count as its fault.
     Why: Replicas share only their gradients, so a wrong weight stays wrong. But a script can change one without a
     trace. Those that never were equal differ by design, or by the rounding of their hardware.
-    Checked in tests/unit/test_rules_vitals.py.
+    Checked in tests/unit/daemon/core/rules/test_vitals.py.
     """
     step, known = sums[0].step, alerts.of_round(job)
     is_same_step = next(iter(known.sums.values()), sums)[0].step == step

@@ -69,7 +69,7 @@ def fail_if_hopeless(job: Job, now: float) -> Job:
     Rule "End": A job succeeds when all members of a round succeeded. It fails when no restart is left, after the join
     timeout with too few nodes, or after too many short rounds.
     Why: No job may wait for ever.
-    Checked in tests/unit/test_rules_ending.py.
+    Checked in tests/unit/daemon/core/rules/test_ending.py.
     """
     if job.ending is not None or job.cause_open:
         return job
@@ -106,7 +106,7 @@ def let_go(job: Job, now: float) -> Job:
 
     Rule "End in two steps": Nodes exit when all have received the outcome, or after one lease.
     Why: All consoles and exit codes must agree.
-    Checked in tests/unit/test_rules_ending.py.
+    Checked in tests/unit/daemon/core/rules/test_ending.py.
     """
     due_at = may_exit_at(job)
     if job.ending is None or due_at is None or (job.counts.seen < len(job.nodes) and now < due_at):

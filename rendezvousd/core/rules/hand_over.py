@@ -54,6 +54,6 @@ def moves_first(job: Job, host: Node | None) -> bool:
 
     Rule "Lead moves first": A daemon that moves resigns as soon as its node is drained, if it has a successor.
     Why: The node may disappear before its workers have saved their state.
-    Checked in tests/e2e/test_moving_daemon.py.
+    Checked in tests/e2e/daemon/test_moving_daemon.py.
     """
     return job.ending is None and host is not None and host.drain is not None and host.leaving is None

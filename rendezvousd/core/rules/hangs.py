@@ -77,7 +77,7 @@ def settle(job: Job, now: float) -> Job:
     Rule "Hang": If a worker makes no progress for longer than its limit, all nodes are asked what their workers do.
     Unless they wait for a worker in a phase, the round breaks after the replies, or after 3 s, and uses a restart.
     Why: In a hang all ranks have the same step, and only all of them together show which one is the reason.
-    Checked in tests/unit/test_rules_hangs.py.
+    Checked in tests/unit/daemon/core/rules/test_hangs.py.
     """
     round_ = job.running
     if round_ is None or (at := due_at(job)) is None:

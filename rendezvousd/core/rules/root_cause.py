@@ -70,7 +70,7 @@ def has_succeeded(job: Job, uid: NodeUid) -> bool:
     Rule "Success is kept": If all workers of a node succeeded before the round broke, this success stands when the node
     leaves or is lost.
     Why: A finished node has nothing left to lose.
-    Checked in tests/unit/test_rules_root_cause.py.
+    Checked in tests/unit/daemon/core/rules/test_root_cause.py.
     """
     return job.round is not None and job.round.ends.get(uid) is MembershipEnd.SUCCEEDED
 
@@ -97,7 +97,7 @@ def fix_root_cause(job: Job, now: float) -> Job:
     lost node comes before the failures that follow from it, and secondary failures come last. A member that never
     reports to a new leader counts as lost before all failures, unless it is known to have outlived the break.
     Why: A collective fails faster than a lease expires, so the first report often blames the wrong node.
-    Checked in tests/unit/test_rules_root_cause.py.
+    Checked in tests/unit/daemon/core/rules/test_root_cause.py.
 
     While only peers of a failed worker have ended on a node, its other workers have 2 s to end by themselves, because
     the first one to fail may exit last (rdzv.node.agent.first_failure).
@@ -157,7 +157,7 @@ def _charge(job: Job, round_: Round, cause: Cause, now: float) -> Job:
     Rule "Charge": A worker that fails or hangs uses one of the job's restarts, at most one for each round. Lost nodes,
     growth, operators and failures that a resume may have caused use none.
     Why: All nodes must agree on the restart count, also after the daemon was restarted.
-    Checked in tests/unit/test_rules_root_cause.py.
+    Checked in tests/unit/daemon/core/rules/test_root_cause.py.
 
     The budget belongs to the job. torchrun counts restarts on each node, so its nodes can disagree.
     """
@@ -193,7 +193,7 @@ def _cool_down(job: Job, round_: Round, now: float) -> Job:
     Rule "Unreachable peers": A node that cannot reach the round's bootstrap store sits out for a growing time. If most
     nodes cannot, in one round or one after the other, the store's host sits out. This uses no restart.
     Why: A broken link between two hosts must not use up the restarts of the job.
-    Checked in tests/unit/test_rules_unreachable.py.
+    Checked in tests/unit/daemon/core/rules/test_unreachable.py.
     """
     culprits, master = round_.unreachable, round_.master.uid
     earlier = {uid for uid, node in job.nodes.items() if node.unreachables and uid not in round_.index}

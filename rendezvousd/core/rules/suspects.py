@@ -41,7 +41,7 @@ def weigh(job: Job, round_: Round, now: float) -> tuple[Job, frozenset[NodeUid]]
     Rule "Suspects": A node that fails in two rounds in a row, also by its hardware, while the others do not fail by
     themselves, sits out for a growing time.
     Why: One bad host must not fail the job.
-    Checked in tests/unit/test_rules_suspects.py.
+    Checked in tests/unit/daemon/core/rules/test_suspects.py.
 
     The time doubles with each further failure, from `--cooldown` to `--cooldown-max`. Ten minutes without a break clear
     the record of the node's name.

@@ -24,7 +24,7 @@ class Steps(Struct, frozen=True, kw_only=True):
         Rule "No progress": If workers fail or hang in several rounds in a row, and none reaches a greater step, the job
         ends.
         Why: More restarts would only repeat the failure.
-        Checked in tests/unit/test_agent_hangs.py.
+        Checked in tests/unit/node/agent/test_hangs.py.
         """
         if round_.step is None:
             return self

@@ -43,7 +43,7 @@ def after_round(agent: Agent, seat: Assignment, cause: Cause | None) -> tuple[Ag
     aside if it does not fit, if two such rounds fail without a new step, or if more fail than restarts are left. A
     failure that then comes again without a resume is the script's own, and uses restarts as usual.
     Why: A job that torchrun would finish must finish, and one failure must not cost the steps since the checkpoint.
-    Checked in tests/unit/test_agent_resumes.py.
+    Checked in tests/unit/node/agent/test_resumes.py.
     """
     if (last := agent.worker_group) is None:
         return agent, []

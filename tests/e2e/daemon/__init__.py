@@ -1,0 +1,1 @@
+"""Jobs whose daemon is hosted, moves, fails or is replaced."""

@@ -1,0 +1,1 @@
+"""Schedulers and containers, with stand-ins."""

@@ -1,0 +1,1 @@
+"""The launcher, in whole jobs and with single processes."""

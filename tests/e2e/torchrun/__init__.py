@@ -1,0 +1,1 @@
+"""What works as under torchrun, and torchrun with our daemon."""

@@ -1,0 +1,1 @@
+"""The calls of a script that have one module each in `rdzv`."""

@@ -1,0 +1,1 @@
+"""The zygote, and other programs that run by path."""

@@ -1,0 +1,1 @@
+"""Leases, the history and the timeline of a job."""

@@ -1,0 +1,1 @@
+"""Which node hosts the daemon."""

@@ -1,0 +1,1 @@
+"""What runs the orders of the agent, and watches the workers."""

@@ -1,0 +1,1 @@
+"""`rdzvrun --wrap`."""

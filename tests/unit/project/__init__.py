@@ -1,0 +1,1 @@
+"""Promises of the whole source, and the tools of the tests."""

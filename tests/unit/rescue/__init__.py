@@ -1,0 +1,1 @@
+"""`rdzvrun --rescue` in a worker."""

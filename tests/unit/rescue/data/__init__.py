@@ -1,0 +1,1 @@
+"""The data goes on where it was."""

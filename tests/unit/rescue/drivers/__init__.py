@@ -1,0 +1,1 @@
+"""When the state is read, and what resumes."""

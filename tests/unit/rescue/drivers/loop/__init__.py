@@ -1,0 +1,1 @@
+"""`rdzv.epochs()` and `rdzv.batches()`."""

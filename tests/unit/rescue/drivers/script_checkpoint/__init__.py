@@ -1,0 +1,1 @@
+"""`rdzv.rescue_point()`."""

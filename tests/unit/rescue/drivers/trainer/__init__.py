@@ -1,0 +1,1 @@
+"""A trainer that replays a step."""

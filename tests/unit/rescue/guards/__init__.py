@@ -1,0 +1,1 @@
+"""Bad numbers, and replicas that differ."""

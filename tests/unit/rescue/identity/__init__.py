@@ -1,0 +1,1 @@
+"""Which earlier training this one continues."""
