@@ -133,7 +133,7 @@ class Prompts(Rows):
 
 
 def transformed():
-    import datasets
+    datasets = pytest.importorskip("datasets")
 
     rows, noise = datasets.Dataset.from_dict({"x": torch.rand(ROWS, 4).tolist()}), np.random.default_rng(0)
     return rows.with_transform(lambda batch: {"x": [torch.tensor(it) + noise.random() for it in batch["x"]]})

@@ -7,7 +7,7 @@ import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import rdzv
-from rdzv.state.declared import per_rank_of
+from rdzv.state.declared_values import per_rank_of
 from tests.unit.inprocess.trainings import with_torchdata
 
 pytestmark = with_torchdata
