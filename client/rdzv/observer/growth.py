@@ -174,7 +174,7 @@ class Logs:
 
     def __init__(self, *, with_dicts: bool) -> None:
         self.kinds: Any = (list, deque, dict) if with_dicts else (list, deque)
-        self.sweep = Sweep(SWEPT)
+        self.sweep = Sweep(SWEPT, is_timed=True)
         self._logs: dict[str, Log] = {}
         self._ends: dict[str, tuple[int, int]] = {}  # the length of each container, and the id of a deque's last item
         self._used: set[str] = set()
