@@ -94,7 +94,7 @@ KEPT_TESTS = tests/unit/inprocess/test_kept_group.py tests/e2e/inprocess/test_in
 test-all: KEPT_TESTS += tests/e2e/inprocess/test_soak.py
 
 test-newest-torch: test-kept-wrappers  ## test what depends on the version of torch, with the newest one (5 GB); needs c++
-	$(WITH_NEW_TORCH) $(PYTEST) -n 3 --no-skips -m 'not slow' tests/unit/node/cli/test_options.py tests/unit/state/test_torch_private.py \
+	$(WITH_NEW_TORCH) $(PYTEST) -n 3 --no-skips -m 'not slow' tests/unit/node/cli/test_options.py tests/unit/compat/test_torch_private.py \
 	  tests/e2e/torchrun/test_plugin.py::test_two_nodes_of_two_workers \
 	  tests/e2e/torchrun/test_extras.py::test_workers_run_on_the_cpus_that_torch_selects \
 	  tests/cuda/test_root_causes.py::test_after_the_timeout_the_rank_that_has_not_entered_the_collective_is_named \
@@ -134,7 +134,7 @@ WITH_3.14 = $(WITH_3.10)
 
 # These read bytecode, frames or the layout of classes.
 OF_THE_INTERPRETER = tests/unit/observer/test_live_variables.py tests/unit/observer/test_global_state.py tests/unit/observer/test_carried_state.py \
-  tests/unit/rescue/drivers/loop/test_loops.py
+  tests/unit/rescue/drivers/loop/test_loops.py tests/unit/compat/test_cpython.py
 
 test-python310: build/python3.10/.installed  ## recover a job of two nodes on conda's Python 3.10, and test what depends on it; needs micromamba
 	$(<D)/bin/python -m pytest -n 2 -m 'not slow' $(OF_THE_INTERPRETER)
@@ -144,6 +144,7 @@ test-python310: build/python3.10/.installed  ## recover a job of two nodes on co
 	  'tests/e2e/inprocess/test_inprocess.py::test_a_blocked_collective_ends_and_no_other_socket_does[hidden]'
 
 test-python313: build/python3.13/.installed  ## rescue a loop, both trainers and FSDP2 on conda's Python 3.13; needs micromamba
+	$(<D)/bin/python -m pytest --no-skips tests/unit/compat/test_cpython.py
 	$(<D)/bin/python -m pytest -n 2 --no-skips tests/e2e/rescue/test_rescue.py::test_a_kill_changes_no_kind_of_training \
 	  'tests/e2e/rescue/test_shards.py::test_kills_change_no_sharded_loop[2-fsdp2]'
 

@@ -34,7 +34,8 @@ OF_THE_DAEMON = (
 WITH_TORCH = (
     *OF_THE_DAEMON,
     "tests/unit/inprocess/test_kept_group.py",
-    "tests/unit/state/test_torch_private.py",
+    "tests/unit/compat/test_cpython.py",
+    "tests/unit/compat/test_torch_private.py",
     "tests/unit/observer/test_live_variables.py",
     "tests/wire/test_store_torch.py",
     "tests/e2e/rescue/test_rescue.py::test_seeded_faults_change_no_loop_with_batches",

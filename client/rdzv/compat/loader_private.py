@@ -1,4 +1,4 @@
-"""The private names of torch's DataLoader that a rescue uses. tests/unit/state/test_torch_private.py resolves them."""
+"""The private names of torch's DataLoader that a rescue uses."""
 
 from __future__ import annotations
 
