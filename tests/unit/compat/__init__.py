@@ -1,0 +1,1 @@
+"""The private names of torch, and the functions that depend on the version of CPython."""
