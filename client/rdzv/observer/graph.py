@@ -113,7 +113,7 @@ class ObjectGraph:
         """Name all objects that these roots and the earlier ones reach now. Return the new names, which end with `tag`.
         `declared`: objects whose `state_dict()` has their state. `with_globals`: also the global objects that their
         code reads. Ask for those only before the training, when each process has the same ones.
-        `skips_logs`: the items of containers that have grown get no names. Do not ask for that before a `put`."""
+        `skips_logs`: the items of named containers that have grown get no names. Do not ask for that before a `put`."""
         self._roots += roots
         self._declared |= set(map(id, declared))
         self._logs = {at for it in self._sections.values() for at in it.logs.containers()} if skips_logs else set()
@@ -408,8 +408,6 @@ class ObjectGraph:
     def _visit(self, it: Visit, tag: str | None) -> list[Visit]:
         """Name a value, and return its members."""
         value, name = it.value, self.names.get(id(it.value))
-        if name is None and id(value) in self._logs:  # it stays a new object
-            return []
         if is_new := name is None and tag is not None:
             name = f"{it.name}{tag}"
             while name in self.named:
@@ -493,7 +491,7 @@ class ObjectGraph:
             node.columns = columns_of(node.first)
             self._unseen.update([node.name] if is_deepest and reach.leads_to_extension(of.value) else ())
         columns = [] if node.columns is None else [Visit(f"{stem}[]", node.columns, of.part)]
-        if is_long or is_deepest or issubclass(kind, set) or id(of.value) in self._logs:
+        if is_long or is_deepest or issubclass(kind, set) or (not is_new and id(of.value) in self._logs):
             return columns
         stem, step = stem.rpartition(".")[0] if is_registry else stem, 1 + count // SAMPLED
         is_uniform = node.place is of.value and not is_registry and of.depth > 0

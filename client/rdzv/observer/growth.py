@@ -1,7 +1,8 @@
 """Carry a long list, deque or dictionary by its new tail. Its older items are encoded once, in *chunks*.
 
 A dictionary counts as a sequence of keys and values. The chunks of a container that has only grown are compared in
-turns. Those of any other one are compared in each step.
+turns. Those of any other one are compared in each step. Chunks do not keep which of their objects are shared, so a
+container whose old items change inside gets none.
 """
 
 from __future__ import annotations
@@ -67,7 +68,8 @@ class Log:
     def split(self, seal: Seal) -> tuple[list[Any], list[tuple[str, bytes]], list[Any]]:
         """Return the items before the chunks, the chunks as data, and the items after them."""
         head = self._align(seal)
-        tail = self._seal(_tail_of(self.container, len(head) + len(self._items)), seal)
+        tail = _tail_of(self.container, len(head) + len(self._items))
+        tail = tail if self._is_mutated else self._seal(tail, seal)
         if self._data is None:
             self._data = list(self._grouped())
             self.nbytes = sum(len(it[1]) for it in self._data)
@@ -110,9 +112,10 @@ class Log:
             other = compress(count(), map(is_not, islice(now, len(head), None), self._items))
             changed = {at // self._size for at in other}
             self._is_rewritten |= bool(changed or head)
-        if self._is_mutated or not self.has_grown:
-            inside = {at for at, it in enumerate(self.chunks) if not it.is_unchanged()}
-            changed, self._is_mutated = changed | inside, self._is_mutated or bool(inside)
+        self._is_mutated |= not self.has_grown and not all(it.is_unchanged() for it in self.chunks)
+        if self._is_mutated:
+            self._keep(0, 0)
+            return []
         now = _tail_of(self.container, len(head)) if changed else []
         for at in sorted(changed):
             if (chunk := seal(now[at * self._size : (at + 1) * self._size])) is None:

@@ -172,7 +172,8 @@ class TensorWatch:
             return False
         old, idle.stamp, form = idle.stamp, torch_private.stamp(tensor), (tensor.shape, tensor.dtype)
         if old is None:
-            idle.is_mapped, idle.form = tensor in files, form
+            # from_pretrained() maps its weights, and an average of them changes through `.data`.
+            idle.is_mapped, idle.form = name not in self._weights and tensor in files, form
             idle.is_rarely_checked &= not idle.is_mapped
             idle.readings = None if idle.is_mapped else Readings(memory.slices_in(tensor))
             idle.sample = None if idle.is_mapped or idle.is_rarely_checked else tensors.sample(tensor).clone()

@@ -59,6 +59,7 @@ TOO_SLOW = (
     "keep a cache in functools.cache, or raise --rescue-budget"
 )
 LEFT_OUT = "it is left out"
+PACED = "rdzv: a copy of %s takes too long on rank %d, so the loop saves fewer steps"
 TOO_LARGE = (
     "a comparison of {} would take about {:.1f} s, so it is spread over the steps. If the training changes a few "
     "elements there, a rescue may lack that. --rehearse compares all"
@@ -104,7 +105,7 @@ class Run:
         self._has_put_off = False  # a stop
         self._may_be_set_aside = False
         self._costly, self._interval = CostlyValues(), 1  # steps from one capture to the next
-        self._has_named_unread = False
+        self._has_named_unread = self._has_paced = False
         self._has_skipped = False  # the capture of the last step
         meter.present = meter.Budget(self._job.budget, compares_all=worker.REHEARSAL in os.environ)
         self.check, self.left_out = StepCheck(self._on_difference), left_out.LeftOutValues()
@@ -365,6 +366,9 @@ class Run:
         decision = self._costly.note(
             graph.costs(), limits.step_s, limits.pause_s, may_pace=may_pace, is_kept=self.state.is_declared
         )
+        if exchange.rank() and decision.interval > 1 and not self._has_paced:  # rank 0 may not have such a value
+            self._has_paced, costs = True, graph.costs()
+            launcher_link.log.warning(PACED, spelled(max(costs, key=costs.__getitem__)), exchange.rank())
         self._interval = decision.interval
         for name, seconds in decision.named.items():
             is_carried = self.state.is_declared(name) or (may_pace and seconds <= limits.pause_s)

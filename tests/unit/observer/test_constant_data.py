@@ -169,6 +169,14 @@ def test_torch_shows_the_change_of_a_mapped_file(tmp_path):
     assert list(watch.large()) == ["data.rows"]
 
 
+def test_a_mapped_weight_that_changes_through_its_data_is_carried(tmp_path):
+    watch = watching(weight := torch.nn.Parameter(mapped(tmp_path, "tensor"), requires_grad=False))
+    watch.capture(is_audit=False)
+    weight.data.add_(1)
+    watch.capture(is_audit=False)
+    assert list(watch.large()) == ["data.rows"]
+
+
 def test_shared_memory_is_no_file():
     values = torch.multiprocessing.RawArray(ctypes.c_float, 9)
     assert not any(it in memory.MappedFiles() for it in (torch.ones(9).share_memory_(), np.frombuffer(values, "f4")))

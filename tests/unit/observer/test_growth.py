@@ -92,7 +92,7 @@ def test_each_capture_has_the_whole_container_whatever_happens_to_it(container, 
             grow(root.log, ITEMS[item](count), count)
         if number > 20 and dice.random() < 0.5:
             disturb(root.log, dice, ITEMS[item])
-        data = step(watch)
+        data = step(watch, is_audit=number > 20)
         if number % 3 == 0:
             assert plain(restored(data, make_root()).log) == plain(root.log)
 
@@ -128,6 +128,32 @@ def test_a_first_change_deep_in_a_long_log_is_found_late_and_in_time_from_then_o
     assert watch.overlooked(float("inf")) == ["root.log"]
     root.log[50_000] = -2.0
     assert restored(step(watch), SimpleNamespace(log=[])).log == root.log
+
+
+def test_old_items_that_change_inside_stay_shared():
+    def make_root():
+        return SimpleNamespace(by_id={}, by_name={})
+
+    watch = watch_of(root := make_root())
+    for at in range(200):
+        root.by_id[at] = root.by_name[str(at)] = {"seen": 0}
+        root.by_id[at // 3]["seen"] += 1
+        data = step(watch)
+    found = restored(data, make_root())
+    assert all(found.by_id[at] is found.by_name[str(at)] for at in range(200))
+
+
+def test_a_log_in_an_object_that_an_earlier_epoch_has_made_is_carried():
+    watch = watch_of(root := SimpleNamespace(meters={}))
+    for at in range(300):
+        root.meters.setdefault("loss", SimpleNamespace(values=[])).values.append({"loss": at})
+        before = step(watch)
+    watch.add([], tag="@", skips_logs=True)
+    root.meters["loss"].values.append({"loss": -1})
+    (other := watch_of(twin := SimpleNamespace(meters={}))).restore(unpacked(before))
+    other.add([], tag="@")
+    assert not other.restore(unpacked(step(watch))).lost
+    assert twin.meters["loss"].values == root.meters["loss"].values
 
 
 def blocks(count):

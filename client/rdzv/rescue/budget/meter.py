@@ -118,7 +118,7 @@ class Budget:
     def _for_comparisons(self) -> float:
         """The rest of the budget is for the work that cannot be left out."""
         if self._is_step():
-            return min(self.step_s, self.pause_s) / 4 * (self._last_s < self.step_s)
+            return min(self.step_s, self.pause_s) / self._factor / 4 * (self._last_s < self.step_s)
         is_start = self._updates < START_STEPS
         whole_s = self._factor * (START_S / 3 if is_start else EPOCH_S / 4)
         return max(whole_s - self._own_s - self.spent.start_s * is_start, whole_s / 20)

@@ -102,7 +102,7 @@ class LoopRun(run.Run):
         places = (step, *place), (step, *place[:-1], torch_private.collectives())
         boundary = self.taken = Boundary(step=step, places=places, is_audit=is_audit)
         self._processes.mark()
-        self._has_skipped = step % self._interval > 0 and not (is_audit or self.must_compare_all)
+        self._has_skipped = step % self._interval > 0 and not (is_audit or self.must_compare_all or self._has_put_off)
         self._skipped = self._skipped + 1 if self._has_skipped else 0
         if self._skipped < CHECKED_STEPS:
             self.check.begin_step(step + 1)
