@@ -1,8 +1,9 @@
 """A training on two nodes that survives faults: `make demo`.
 
-It starts a daemon and two nodes on this machine, each with two workers that learn handwritten digits. Then it kills a
-worker, kills a whole node, and starts that node again. At the end it prints how long each recovery took, and how many
-steps it repeated. Each step waits for the output of other processes, never for a fixed time.
+It starts a daemon and two nodes on this machine, each with two workers that learn handwritten digits. Their script,
+digits.py, has the four lines of a hand-written loop, and saves no checkpoint. The demo kills a worker, kills a whole
+node, and starts that node again. At the end it prints how long each recovery took, and how many steps it repeated. It
+waits for the output of other processes, never for a fixed time.
 """
 
 from __future__ import annotations
@@ -25,11 +26,12 @@ from pathlib import Path
 
 import psutil
 
-TRAINING = Path(__file__).with_name("digits_ddp.py")
+TRAINING = Path(__file__).with_name("digits.py")
 WORKERS = 2  # per node
 EPOCHS = 1000  # the demo ends the training sooner
 STEP_DELAY_S = 0.06  # makes an epoch last about 1.5 s, so that there is time for faults
-UNSAVED_STEPS = 10  # before a fault; an epoch has 23
+STEPS_BEFORE_FAULT = 10  # after the end of an epoch, which has 23
+REPEATED_MAX = 2  # steps for each fault
 ACCURACY_MIN = 0.95
 
 START_BOUND_S = 120.0  # to import torch and scikit-learn four times on a busy machine
@@ -37,6 +39,7 @@ NOTICE_BOUND_S = 30.0
 AGAIN_BOUND_S = 120.0
 END_BOUND_S = 180.0
 
+RESUMES = r"rdzv: resuming from the \w+ of step \d+"
 COLOURS = {"demo": "1", "daemon": "35", "node-a": "36", "node-b": "33"}
 
 
@@ -105,7 +108,7 @@ class Processes:
 
     output: Output
     port: int
-    checkpoint: Path
+    folder: Path
     token: str = field(default_factory=secrets.token_hex)
     running: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
     _started: set[str] = field(default_factory=set)
@@ -125,6 +128,7 @@ class Processes:
         """Start one launcher, as on a separate machine."""
         options = [
             "--rescue",
+            f"--rescue-dir={self.folder / 'rescues'}",
             "--nnodes=1:2",
             f"--nproc-per-node={WORKERS}",
             "--max-restarts=3",
@@ -136,21 +140,20 @@ class Processes:
             str(TRAINING),
             f"--epochs={EPOCHS}",
             f"--step-delay={STEP_DELAY_S}",
-            f"--checkpoint={self.checkpoint}",
-            f"--stop-file={self.checkpoint.with_name('stop')}",
-            f"--step-log={self.checkpoint.with_name('steps')}",
+            f"--stop-file={self.folder / 'stop'}",
+            f"--step-log={self.folder / 'steps'}",
         ]
         self._start(name, [command("rdzvrun"), *options, *script])
 
-    def last_step(self, in_round: int | None = None) -> int:
-        """Return the greatest step that any worker has finished, by the script's own log."""
-        lines = re.findall(r"(\d+) (\d+)\n", self.checkpoint.with_name("steps").read_text())
-        return max(int(step) for number, step in lines if in_round in (None, int(number)))
+    def steps(self, in_round: int | None = None) -> list[int]:
+        """Return the steps that any worker has finished, by the script's own log."""
+        lines = re.findall(r"(\d+) (\d+)\n", (self.folder / "steps").read_text())
+        return [int(step) for number, step in lines if in_round in (None, int(number))]
 
     def wait_for_middle_of_epoch(self) -> None:
-        """The script has just saved its checkpoint. Wait until a fault would cost steps without a rescue."""
-        wanted, give_up_at = self.last_step() + UNSAVED_STEPS, time.monotonic() + AGAIN_BOUND_S
-        while self.last_step() < wanted:
+        """Wait for some steps. Call it at the end of an epoch."""
+        wanted, give_up_at = max(self.steps()) + STEPS_BEFORE_FAULT, time.monotonic() + AGAIN_BOUND_S
+        while max(self.steps()) < wanted:
             if time.monotonic() > give_up_at:
                 raise DemoFailed(f"step {wanted}: not within {AGAIN_BOUND_S:.0f} s")
             self.output.wait_for_more(0.02)
@@ -271,7 +274,7 @@ class Recovery:
     what: str
     noticed_s: float | None  # until a launcher prints that the round is over
     ranks_s: float  # until a launcher has new ranks and starts its workers
-    training_s: float  # until all workers have imported torch, connected, and loaded the checkpoint
+    training_s: float  # until all workers have imported torch, connected, and restored the last step
     repeated: int | None = None  # finished steps that were made again
 
 
@@ -282,7 +285,7 @@ def run_steps(processes: Processes) -> list[str]:
     began = time.monotonic()
     processes.start_node("node-a")
     processes.start_node("node-b")
-    training = wait_for_training(processes, 2 * WORKERS, began, START_BOUND_S)
+    training = wait_for_training(processes, 2 * WORKERS, began, START_BOUND_S, "ready to train")
     recoveries = [Recovery("both nodes started", None, wait_for_ranks(processes, began) - began, training.at - began)]
     processes.wait_for_zygotes()
 
@@ -299,7 +302,7 @@ def run_steps(processes: Processes) -> list[str]:
     )
 
     processes.wait_for("20 epochs", r"epoch ([2-9]\d|\d{3})/", 0.0, END_BOUND_S)
-    processes.checkpoint.with_name("stop").touch()
+    (processes.folder / "stop").touch()
     for name in ("node-a", "node-b"):
         processes.wait_for_end(name, END_BOUND_S)
     finished_at = time.monotonic()
@@ -343,8 +346,9 @@ def wait_for_recovery(processes: Processes, what: str, killed_at: float, world: 
     ranks_at = wait_for_ranks(processes, killed_at)
     training = wait_for_training(processes, world, killed_at, AGAIN_BOUND_S)
     broken = int(re.findall(r"round (\d+) is over", noticed.text)[0])
-    repeated = processes.last_step(broken) - int(training.text.rpartition(" ")[2])
-    if repeated > 1:
+    resumed = int(re.findall(r"of step (\d+)", training.text)[0])
+    repeated = max(processes.steps(broken)) - resumed
+    if repeated > REPEATED_MAX:
         raise DemoFailed(f"{what}: {repeated} steps were repeated")
     return Recovery(what, noticed.at - killed_at, ranks_at - killed_at, training.at - killed_at, repeated)
 
@@ -354,11 +358,9 @@ def wait_for_ranks(processes: Processes, since: float) -> float:
     return processes.wait_for("new ranks", r"round \d+: \d+ nodes?, ranks? ", since, AGAIN_BOUND_S).at
 
 
-def wait_for_training(processes: Processes, world: int, since: float, bound_s: float) -> Line:
-    """Wait until training runs in a world of this size, which the next epoch proves."""
-    line = processes.wait_for(
-        f"training in a world of {world}", rf"world of {world}: training from epoch", since, bound_s
-    )
+def wait_for_training(processes: Processes, world: int, since: float, bound_s: float, begins: str = RESUMES) -> Line:
+    """Wait until training runs in a world of this size, which the next epoch proves. Return the line `begins`."""
+    line = processes.wait_for(f"training in a world of {world}", begins, since, bound_s)
     processes.wait_for(f"an epoch in a world of {world}", rf"epoch \d+/.* world of {world}$", line.at, bound_s)
     return line
 
@@ -396,9 +398,9 @@ def free_port() -> int:
 
 @contextlib.contextmanager
 def cast_on_stage() -> Iterator[Processes]:
-    """Provide the processes and their checkpoint directory, and remove both at the end."""
+    """Provide the processes and their folder, and remove both at the end."""
     with tempfile.TemporaryDirectory(prefix="rdzv-demo-") as folder:
-        processes = Processes(Output(), free_port(), Path(folder, "digits.pt"))
+        processes = Processes(Output(), free_port(), Path(folder))
         try:
             yield processes
         finally:
