@@ -13,7 +13,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: help picture newest-torch test-newest-torch test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: help picture newest-torch test-newest-torch test-nfs demo test test-deep test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -50,8 +50,11 @@ JOBS ?= 6
 PYTEST = $(BIN)/python -m pytest --dist loadgroup --durations=10
 FOLDERS = tests/e2e tests/docs tests/wire tests/sim tests/transcripts tests/unit
 
-test: $(VENV)/.installed  ## test every feature; needs no root and no other programs
-	$(PYTEST) -n $(JOBS) -m 'not slow and not system' $(FOLDERS) tests/chaos
+test: $(VENV)/.installed  ## test each main feature, in 8 minutes on two cores; needs no root and no other programs
+	$(PYTEST) -n $(JOBS) -m 'not deep and not slow and not system' $(FOLDERS) tests/chaos
+
+test-deep: $(VENV)/.installed  ## run the further jobs and simulations that CI runs; needs no root either
+	$(PYTEST) -n $(JOBS) -m 'deep and not slow and not system' $(FOLDERS) tests/chaos
 
 # Chaos has limits for pauses of the training, so it does not share the machine with other tests.
 test-system: $(VENV)/.installed  ## run the tests that need root or the programs that .ci/run installs

@@ -104,8 +104,12 @@ def pytest_collection():
         gc.enable()
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items):
     for item in items:
+        # Jobs cost the most time, so a new one is not in `make test` by default.
+        if item.nodeid.startswith("tests/e2e/") and not item.get_closest_marker("smoke"):
+            item.add_marker(pytest.mark.deep)
         if why_not := ", ".join(mark.args[0] for mark in item.iter_markers("system") if mark.args[0]):
             item.add_marker(pytest.mark.skip(reason=why_not))
 

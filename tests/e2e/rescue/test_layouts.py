@@ -8,7 +8,7 @@ from tests.e2e import rescue_plans
 from tests.e2e.harness import ROOT
 from tests.e2e.layouts import differences, verdict
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 LOOPS = (
     "fsdp1 fsdp1+orig+bf16+evaluated fsdp1+grad_op+evaluated fsdp2+muon+evaluated fsdp2+factored+bf16 pipeline experts"
 )
@@ -21,28 +21,38 @@ def use(monkeypatch, *names):
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(map(str, (*folders, ROOT))))
 
 
+def test_a_kill_changes_no_loop_with_fsdp1_or_fsdp2(jobs):
+    jobs.daemon()
+    assert differences(jobs, ["loop:fsdp1", "loop:fsdp2+muon+evaluated"], "", faults="worker-4") == []
+
+
+@pytest.mark.slow
 def test_kills_change_no_loop_with_any_layout(jobs):
     jobs.daemon()
     assert differences(jobs, [f"loop:{it}" for it in LOOPS.split()], "") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LOOPS.split())
 def test_each_layout_passes_its_rehearsal(jobs, layout):
     assert "rehearsal passed" in verdict(jobs, f"loop:{layout}", "")
 
 
+@pytest.mark.slow
 def test_kills_change_no_pipeline_and_no_experts_of_torchtitan_0_3(jobs, monkeypatch):
     use(monkeypatch, "torchtitan-0.3", "torch-2.*")
     jobs.daemon()
     assert differences(jobs, ["titan:pipeline+saves", "titan:experts"], "") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["pipeline", "experts"])
 def test_torchtitan_0_3_passes_its_rehearsal(jobs, monkeypatch, layout):
     use(monkeypatch, "torchtitan-0.3", "torch-2.*")
     assert "rehearsal passed" in verdict(jobs, f"titan:{layout}", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["4.52", "4.57"])
 def test_kills_change_no_training_of_transformers_4(jobs, monkeypatch, version):
     use(monkeypatch, f"transformers-{version}")

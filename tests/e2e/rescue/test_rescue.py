@@ -74,6 +74,18 @@ def test_seeded_faults_change_no_loop_with_batches(jobs):
     assert differences(jobs, [plan]) == []
 
 
+def test_a_survivor_writes_the_step_of_a_loop(jobs):
+    """Two scripts that resume from their own checkpoints, and a loop with batches and no memory for slots."""
+    jobs.daemon()
+    fixed = {"loaders": 0, "persistent": False, "calls": 1, "accumulation": 1, "samples": 40, "precision": "fp32"}
+    fixed |= dict.fromkeys(("stream", "compile", "early", "lora", "resumes"), False)
+    fixed["faults"] = [{"kind": "kill", "call": 0, "step": 7, "place": "begin", "rank": 1}]
+    plans = [plan_of(seed, "loop", (1, 2), format=it, **fixed) for seed, it in enumerate(("dict", "accelerate"))]
+    plans.append(plan_of(2, "batches", (1, 2), style="epochs", loader="accelerate", no_memory=True, **fixed))
+    assert differences(jobs, plans) == []
+    assert jobs.launchers[-1].text().count("has rescued step") == 3
+
+
 @SLOW
 def test_the_end_of_a_loop_is_kept_for_later_ones_if_a_round_has_resumed_at_its_last_step(jobs):
     jobs.daemon()

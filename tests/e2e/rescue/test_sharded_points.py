@@ -6,7 +6,7 @@ from itertools import pairwise
 import pytest
 
 from tests.e2e.sharded_jobs import DEEPSPEED, SLOW, WARM
-from tests.slow import slow
+from tests.slow import deep, slow
 
 FAULTS = ("update-4", "load-3", "copy-8", "save-12")
 
@@ -45,7 +45,7 @@ def deepspeed(word):
         slow(3, "fixed"),
         slow(4, "hsdp"),
         slow(4, "tp numbered"),
-        slow(2, "accelerate:fsdp2"),
+        deep(2, "accelerate:fsdp2"),
         slow(2, "accelerate:fsdp2:bf16 numbered"),
         *map(deepspeed, ("accelerate:zero0", "accelerate:zero2:fp16", "accelerate:zero3:bf16 numbered")),
     ],

@@ -8,6 +8,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
+from rdzv.rescue.stores.slots import pace
 from tests.e2e.workers.rescued.common import Case
 
 folder = Path(sys.argv[1])
@@ -19,6 +20,8 @@ for plan in plans:
     case = Case(folder / str(plan["seed"]), plan)
     if not case.result.exists():
         case.guard()
+        if case["no_memory"]:  # for this plan and all later ones
+            pace.room_for_slots = lambda *_, **__: 0
         result = trainings[plan["kind"]].train(case)
         dist.barrier()
         if dist.get_rank() == 0:
