@@ -22,6 +22,7 @@ PACKAGES = {
 }
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("framework", "kills"), [("dcp", 4), *(slow(name, 30) for name in PACKAGES)])
 def test_no_finished_save_is_lost_and_no_torn_one_is_loaded(jobs, framework, kills):
     if not all(map(importlib.util.find_spec, PACKAGES[framework].split())):

@@ -10,6 +10,7 @@ from tests.e2e.harness import JobHarness, ask
 REPORTER = ("-m", "tests.e2e.workers.reporter")
 
 
+@pytest.mark.smoke
 @pytest.mark.torch(False)
 def test_the_daemon_shows_the_progress_of_the_workers(jobs: JobHarness) -> None:
     jobs.daemon()

@@ -507,6 +507,7 @@ time.sleep(3600)
 """
 
 
+@pytest.mark.smoke
 def test_rdzvrun_shows_its_start_and_falls_back_without_a_restart(jobs):
     install(jobs.directory, sly="import os; PID = os.readlink('/proc/self')", threaded=HAZARDS["thread"][0])
     install(jobs.directory, slow="import time; time.sleep(0.06)")

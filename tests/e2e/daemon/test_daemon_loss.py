@@ -62,6 +62,7 @@ def stubborn(jobs: JobHarness, world: TrainingRound, node: str) -> None:
 # ------------------------------------------------------------------------------------- no two at the same time
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("obeys", "recovery"),
     [slow(True, "process"), (False, "process"), pytest.param(False, "inprocess", marks=SLOW_WITH_TORCH)],

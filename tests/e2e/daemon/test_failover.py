@@ -181,6 +181,7 @@ def test_a_counter_in_the_job_store_counts_once_with_every_leader(jobs: JobHarne
     assert all(event["current"] for event in counted if event["round"] == max(e["round"] for e in counted))
 
 
+@pytest.mark.smoke
 def test_a_standby_names_the_leader_and_a_launcher_finds_it(jobs: JobHarness) -> None:
     with site(jobs) as at:
         leader = at.leader()

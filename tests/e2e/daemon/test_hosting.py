@@ -21,6 +21,7 @@ def launch(jobs: JobHarness, name: str, port: int, *options: str, nnodes: str = 
     return jobs.launch(name, nnodes, run_id="", endpoint=f"localhost:{port}", options=options, restarts=1)
 
 
+@pytest.mark.smoke
 def test_the_first_node_at_the_endpoint_hosts_the_daemon_and_ends_last(jobs: JobHarness) -> None:
     port = free_port()
     first, second = launch(jobs, "a", port), launch(jobs, "b", port)

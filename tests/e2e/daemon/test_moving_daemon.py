@@ -36,6 +36,7 @@ def with_arbiters(*arbiters):
     return pytest.mark.parametrize("site", arbiters or [slow("etcd"), slow("folder")], indirect=True)
 
 
+@pytest.mark.smoke
 @with_arbiters(slow("etcd"), "folder")
 def test_hosts_die_one_after_another_and_the_job_keeps_its_state(jobs, site):
     site.launch("abc", "1:3", restarts=2)

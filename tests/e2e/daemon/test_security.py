@@ -26,6 +26,7 @@ from tests.wire.ctl import Rdzvctl
 SECRET, NEW_SECRET = "0123456789abcdef-of-the-nodes", "another-0123456789abcdef"
 
 
+@pytest.mark.smoke
 def test_a_job_with_stores_runs_over_mutual_tls_with_a_token(jobs: JobHarness) -> None:
     """Its workers get a token of their own, and lose a peer on the way."""
     make_certificates(jobs.directory)

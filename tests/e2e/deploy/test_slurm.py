@@ -47,6 +47,7 @@ def test_a_model_is_trained(jobs: JobHarness) -> None:
     assert re.search(r"accuracy .* 0\.9", batch.text())
 
 
+@pytest.mark.smoke
 @pytest.mark.torch(False)
 def test_a_job_goes_back_into_the_queue_shortly_before_its_end(jobs: JobHarness) -> None:
     shutil.copy(WORKERS / "saver.py", jobs.directory / "train.py")

@@ -41,6 +41,7 @@ ROUNDS = (str(WORKERS / "stand_in.py"), "--rounds")
 LOOPS = (str(WORKERS / "stand_in.py"), "--loops")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("env", [{}, pytest.param(KEEP, marks=needs_reconfigure)], ids=["new wrapper", "kept wrapper"])
 def test_survivors_keep_their_processes_and_the_training_its_losses(jobs: JobHarness, env: Mapping[str, str]) -> None:
     jobs.daemon()

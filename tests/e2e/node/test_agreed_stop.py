@@ -49,6 +49,7 @@ def check_no_step_is_lost_or_done_twice(jobs: JobHarness) -> None:
         first = max(stopped, default=0)
 
 
+@pytest.mark.smoke
 def test_a_drained_node_leaves_and_the_others_continue_with_the_next_step(jobs: JobHarness) -> None:
     a, b, c = training(jobs, "a", "b", "c", nnodes="2:3")
     drain(jobs, "c")

@@ -11,6 +11,7 @@ from tests.e2e.harness import ALL_AT_FIRST, JobHarness
 pytestmark = pytest.mark.torch(False)
 
 
+@pytest.mark.smoke
 def test_workers_are_killed_at_intervals_and_the_job_recovers_each_time(jobs: JobHarness) -> None:
     jobs.daemon()
     # A fault right after a round has formed makes it a short one. Several of these in a row must not fail the job.

@@ -38,6 +38,7 @@ def numbered(data: bytes, workers: int) -> tuple[list[int], int]:
     return seen, dropped
 
 
+@pytest.mark.smoke
 def test_large_outputs_of_several_workers_arrive_complete_with_whole_lines(jobs: JobHarness) -> None:
     lines = 30_000  # of 85 bytes each, from three workers: less than a console keeps, however slow its reader is
     ours, theirs = os.pipe()

@@ -48,6 +48,7 @@ def play(jobs: JobHarness, hangs: Sequence[tuple[str, int, int]], nodes: int, np
     return named(launchers[0].text())
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "hangs", [(("sleep", 3, 7), ("stop", 0, 12), ("pipeline", 1, 9)), slow((("gil", 2, 3), ("other", 1, 5)))]
 )

@@ -30,6 +30,7 @@ def states(jobs):
     return {node.node_name: node.state for node in jobs.job().nodes}
 
 
+@pytest.mark.smoke
 @needs_nvml
 def test_a_spare_takes_over_from_a_broken_gpu_without_a_restart(jobs):
     port = free_port()

@@ -253,6 +253,7 @@ def test_signals_meant_for_a_launcher_do_not_end_the_spawner() -> None:
     asyncio.run(story())
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("wishes", [[], ["deaf", "stopped"]])
 def test_a_killed_launcher_leaves_no_process(wishes: list[str]) -> None:
     async def story() -> None:

@@ -38,6 +38,7 @@ def probed(text: str) -> list[dict[str, Any]]:
 # ---------------------------------------------------------------------------------------------------- ranks
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("nodes", [slow(1), 2])
 @pytest.mark.torch(True)
 def test_an_unmodified_script_gets_its_ranks_and_a_process_group(jobs: JobHarness, nodes: int) -> None:
@@ -106,6 +107,7 @@ def test_a_running_launcher_replies_to_health_checks(jobs: JobHarness) -> None:
 # ---------------------------------------------------------------------------------------------------- failures
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("order", "code", "words"),
     [
@@ -305,6 +307,7 @@ def test_many_parallel_jobs_do_not_clash(jobs: JobHarness) -> None:
     assert not {"29400", "29500"} & {port for _, port in ports}
 
 
+@pytest.mark.smoke
 def test_one_node_needs_no_daemon_and_no_name(jobs: JobHarness) -> None:
     node = jobs.run("alone", "--nproc-per-node=2", *STAND_IN)
     jobs.world(2)

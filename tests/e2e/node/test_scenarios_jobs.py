@@ -191,6 +191,7 @@ def test_stall_no_node_is_lost_when_the_daemon_is_stopped_for_longer_than_a_leas
     assert "lost" not in served.text()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("number", [slow(signal.SIGTERM), signal.SIGKILL])
 def test_recover_no_worker_notices_a_restart_of_a_daemon_without_memory(
     jobs: JobHarness, number: signal.Signals

@@ -23,6 +23,7 @@ def gone_from_job(jobs: JobHarness, name: str) -> None:
 # ---------------------------------------------------------------------------------------------------- arriving
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("first", "second"), [("a", "b"), slow("b", "a")])
 def test_grow_a_second_node_is_let_into_a_running_job_in_any_order_of_names(
     jobs: JobHarness, first: str, second: str
@@ -60,6 +61,7 @@ def test_a_node_killed_before_the_round_is_sealed_is_not_in_it(jobs: JobHarness)
 # ---------------------------------------------------------------------------------------------------- spares
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("rank", [slow(1), 0])
 def test_a_spare_takes_the_seat_and_the_rank_of_a_killed_node(jobs: JobHarness, rank: int) -> None:
     jobs.daemon()
@@ -238,6 +240,7 @@ def test_root_cause_a_node_killed_in_a_collective_is_the_cause_and_uses_no_resta
     assert (survivor.ends(), returned.ends()) == (0, 0)
 
 
+@pytest.mark.smoke
 @pytest.mark.torch(True)
 def test_root_cause_the_first_failure_is_the_cause_and_not_those_that_follow_from_it(jobs: JobHarness) -> None:
     jobs.daemon()

@@ -25,6 +25,7 @@ from tests.slow import slow
 pytestmark = pytest.mark.torch(False)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("number", [slow(signal.SIGTERM), signal.SIGINT, slow(signal.SIGQUIT), slow(signal.SIGHUP)])
 def test_workers_are_stopped_with_the_signal_that_the_launcher_received(
     jobs: JobHarness, number: signal.Signals

@@ -66,6 +66,7 @@ def printed(node: LauncherProcess, text: str) -> None:
     until(lambda: text in node.text(), f"it prints {text}", lambda: node.process.poll() is not None)
 
 
+@pytest.mark.smoke
 def test_a_script_launches_twice_with_our_options_and_its_workers_see_nothing_of_it(jobs: JobHarness) -> None:
     (site := jobs.directory / "site").mkdir()
     (site / "sitecustomize.py").write_text("NAME = 'own'")

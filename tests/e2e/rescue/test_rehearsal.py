@@ -31,6 +31,7 @@ def left_in(project):
     return sorted({*os.listdir(project), *os.listdir(project.parent)} - {project.name})
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("style", "written"),
     [

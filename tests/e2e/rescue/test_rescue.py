@@ -22,6 +22,7 @@ BOTH = pytest.mark.parametrize("kind", ["trainer", "lightning"])
 SLOW = pytest.mark.slow
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("seeds", [(2, 3), slow((7, 6, 4))])
 def test_seeded_faults_change_no_training(jobs, seeds):
     """One node, so that the imports happen once."""
@@ -64,6 +65,7 @@ def test_the_loader_processes_of_a_trainer_draw_the_same_numbers_again(jobs):
     assert differences(jobs, [plan_of(seed, kind, (1, 2), persistent=it, **fixed) for seed, (kind, it) in cases]) == []
 
 
+@pytest.mark.smoke
 def test_seeded_faults_change_no_loop_with_batches(jobs):
     jobs.daemon()
     fixed = {"loaders": 0, "persistent": False, "calls": 1, "stream": False, "average": True, "by_epoch": False}

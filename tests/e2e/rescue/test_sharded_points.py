@@ -37,6 +37,7 @@ def deepspeed(word):
     return pytest.param(2, word, marks=[SLOW, DEEPSPEED])
 
 
+@pytest.mark.smoke
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("size", "words"),

@@ -242,6 +242,7 @@ def running(jobs: JobHarness, nodes: int) -> bool:
     return job.phase == pb.JOB_RUNNING and [n.state for n in job.nodes] == ["running"] * nodes
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("worker", [STAND_IN, slow(TOGETHER)], ids=["alone", "together"])
 def test_torchrun_and_rdzvrun_form_one_round(jobs: JobHarness, worker: Sequence[str]) -> None:
     jobs.daemon()

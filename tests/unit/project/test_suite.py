@@ -1,6 +1,11 @@
 """The tests themselves are in order."""
 
 import ast
+import re
+import subprocess
+import sys
+
+import pytest
 
 from tests.paths import ROOT
 
@@ -23,3 +28,15 @@ def test_no_module_imports_a_test_file():
         if any(name.startswith("tests.") and ".test_" in name for name in imported(path))
     }
     assert importers == MUTATION_TESTS, "move what they share to a module without `test_`, or to conftest.py"
+
+
+@pytest.mark.deep
+def test_ci_runs_each_rescue_of_the_table():
+    section = (ROOT / "tests/README.md").read_text().partition("## The rescues that CI runs")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\| (.+?) \| (\w+) \|.* `(\S+)` \|$", section, re.MULTILINE)
+    drivers = "trainer", "loop", "script's checkpoint"
+    assert {it[:2] for it in rows} == {(driver, store) for driver in drivers for store in ("survivor", "slots")}
+    named = {f"tests/e2e/rescue/{it[2]}" for it in rows}
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "not slow and not system", *named]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert named - set(done.stdout.splitlines()) == set(), done.stdout + done.stderr
