@@ -12,7 +12,7 @@ from importlinter import Contract, ContractCheck, fields, output
 CLIENT = Path(__file__).parent.parent / "client"
 OF_CPYTHON = re.compile(
     r"f_(back|builtins|code|globals|lasti|lineno|locals|trace)|co_\w+|(gi|cr|ag|tb)_(frame|code|running|yieldfrom)"
-    r"|__(code|basicsize|dictoffset)__|getrefcount|walk_stack|walk_tb"
+    r"|__(code|basicsize|dictoffset)__|getrefcount|(walk|extract|format|print)_stack|walk_tb"
 )
 OF_INSPECT = re.compile(r"stack|trace|currentframe|get(\w*frame\w*|\w+locals|argvalues)")
 PRIVATE = re.compile(r"_(?!rdzv)[a-zA-Z]\w*")
@@ -50,11 +50,18 @@ def violations(source, allowed=()):
         for name in _names_in(node):
             if name not in known and (PRIVATE.fullmatch(name) or OF_CPYTHON.fullmatch(name)):
                 yield node.lineno, f"{name} belongs in rdzv.compat, or in the private.py of its framework"
-        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in imported:
-            if node.value.id == "inspect" and OF_INSPECT.fullmatch(node.attr):
-                yield node.lineno, f"use rdzv.compat.frames for inspect.{node.attr}"
-            if isinstance(node.ctx, ast.Store) and ast.unparse(node) not in known:
-                yield node.lineno, f"use rdzv.compat.patching for {ast.unparse(node)}"
+        if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "inspect" and OF_INSPECT.fullmatch(node.attr):
+            yield node.lineno, f"use rdzv.compat.frames for inspect.{node.attr}"
+        if (patched := _patched_by(node, imported)) and patched not in known:
+            yield node.lineno, f"use rdzv.compat.patching for {patched}"
+
+
+def _patched_by(node, imported):
+    """Return what a node assigns in an imported library, or the class that it swaps."""
+    is_store = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+    is_call = isinstance(node, ast.Call) and ast.unparse(node.func) in ("setattr", "delattr")
+    text = ast.unparse(node.args[0] if is_call else node) if is_store or is_call else ""
+    return text if text.partition(".")[0] in imported or text.endswith(".__class__") else ""
 
 
 def _names_in(node):

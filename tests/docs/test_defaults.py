@@ -89,7 +89,7 @@ def test_another_value_is_noticed():
 def test_the_help_of_the_launcher_has_its_defaults(name):
     argument = ARGUMENTS[name]
     shown = [it for it in re.findall(r"\(([\w.,]+)\)", argument.help) if it not in ("never", "all", "detected")]
-    needed = ["--rehearse"] * (argument.name == "rehearse-after")
+    needed = ["--rehearse"] * (argument.name in ("rehearse-after", "rescue-budget"))
     assert [it for it in shown if launcher(*needed, f"--{argument.name}={it}") != launcher(*needed)] == []
 
 

@@ -83,7 +83,7 @@ def test_the_design_links_each_rule_to_its_file() -> None:
 def test_every_path_exists() -> None:
     contributing = (ROOT / "CONTRIBUTING.md").read_text()
     paths = re.findall(r"`(\w+/[\w/]+(?:\.\w+)?)`", DESIGN + contributing)
-    bases = (ROOT, ROOT / "rendezvousd", ROOT / "client/rdzv", ROOT / "client/rdzv/node")
+    bases = (ROOT, ROOT / "rendezvousd", ROOT / "client/rdzv", ROOT / "client/rdzv/node", ROOT / "client/rdzv/rescue")
     missing = [path for path in paths if not any((base / path).exists() for base in bases)]
     assert len(paths) > 10
     assert missing == []

@@ -8,4 +8,6 @@ names.py        what a name shows
 files.py        whether one file was written to its end
 unknown.py      what looks like a checkpoint, but has no known layout
 placeholder.py  a folder that stands for a snapshot in memory
+
+It may import rdzv.compat and the small modules of a worker, but no kind of recovery.
 """

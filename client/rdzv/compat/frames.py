@@ -26,6 +26,13 @@ def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
         frame = frame.f_back
 
 
+def summaries() -> list[Any]:
+    """Return the file, the line and the function of each frame of the function that asks, the outermost first."""
+    import traceback
+
+    return list(traceback.extract_stack(sys._getframe(1)))
+
+
 def of_threads() -> dict[int, FrameType]:
     """Return the innermost frame of each thread, by its id."""
     return sys._current_frames()

@@ -56,6 +56,12 @@ def wrap(owner: Any, name: str, function: Callable[..., Any]) -> Patch:
     return replace(owner, name, method)
 
 
+def replace_class(value: Any, kind: type) -> None:
+    """Give one object other special methods, which Python looks up only in its class. Call it again with the earlier
+    class to take that back. Raises TypeError if the class is written in C."""
+    value.__class__ = kind
+
+
 def _put(owner: Any, name: str, value: object) -> None:
     if isinstance(owner, type):
         delattr(owner, name) if value is _MISSING else setattr(owner, name, value)

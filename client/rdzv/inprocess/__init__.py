@@ -30,4 +30,6 @@ errors.py         RoundBroken and StateLostError
 
 rdzv.state describes the state.
 A script uses the names in `rdzv`. Only functions import torch, because `import rdzv` must work without it.
+
+It may import rdzv.state and all below that, but not rdzv.rescue.
 """

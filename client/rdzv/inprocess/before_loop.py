@@ -11,7 +11,7 @@ import threading
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from rdzv.compat import frames
+from rdzv.compat import frames, patching
 from rdzv.inprocess.launcher_link import ROUND_UID, VARIABLE
 from rdzv.state.link import Link, inherited
 from rdzv.worker import OF_ROUND
@@ -44,13 +44,13 @@ def watch() -> None:
                 _report(address, need, waits=not has_round)
             return _PLAIN.__getitem__(self, name)
 
-    os.environ.__class__ = Watched
+    patching.replace_class(os.environ, Watched)
 
 
 def end() -> None:
     """Stop watching, because the script has reached its loop."""
     if type(os.environ).__module__ == __name__:
-        os.environ.__class__ = _PLAIN
+        patching.replace_class(os.environ, _PLAIN)
 
 
 def _need(name: str, frame: FrameType) -> str:

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from rdzv.compat import loader_private
+from rdzv.compat import loader_private, patching
 from rdzv.samples.draws import LoaderDraws
 from rdzv.state.values import copied, has_state_dict
 
@@ -40,7 +40,7 @@ class Position:
         self._given: Any = None
         self._first: Any = None  # the content before the first batch
         with suppress(TypeError):  # the class is final, or written in C. Fetches inside of steps still work
-            loader.__class__ = self._subclass(getattr(loader, "_rdzv_base", type(loader)))
+            patching.replace_class(loader, self._subclass(getattr(loader, "_rdzv_base", type(loader))))
 
     def read(self) -> Any:
         """Return the content. None: the loader is as the script has made it."""
@@ -90,14 +90,15 @@ class Position:
 
         def reduce(loader: Any, protocol: int) -> Any:
             """Copies, like those for loader processes, have the script's own class."""
-            subclass, loader.__class__ = type(loader), base
+            subclass = type(loader)
+            patching.replace_class(loader, base)
             try:
                 make, arguments, *rest = loader.__reduce_ex__(protocol)
                 if make.__name__ == "__newobj__":  # pickle would compare the two classes
                     return _new, arguments, *rest
                 return make, arguments, *rest
             finally:
-                loader.__class__ = subclass
+                patching.replace_class(loader, subclass)
 
         hook = {"__next__": next_batch} if hasattr(base, "__next__") else {"__iter__": batches}
         names = {"__slots__": (), "__module__": base.__module__, "__reduce_ex__": reduce, "_rdzv_base": base}

@@ -6,12 +6,15 @@ accelerate/       hand-written loops with an Accelerator
 deepspeed/        the shards of its engine
 torchtitan/       its Trainer
 
-In the first three, private.py lists the names of the framework that it replaces, batch.py keeps the global batch, and
-rescue.py has its rdzv.rescue.adapter.Adapter.
+In each folder, private.py lists the names of the framework that it replaces or reads, and rescue.py has its adapter.
+In the first two, batch.py keeps the global batch. The first line of each other file names its job.
 
+dcp.py            `torch.distributed.checkpoint` in a rescue point
 private_names.py  checks such names, and replaces only those that are listed
 peers.py          refuses nodes of a release whose callbacks send other messages
 phases.py         a phase between two callbacks
 global_batch.py   the numbers that keep the global batch at another world size
 world_size.py     asks the daemon for sizes that have such numbers
+
+These may import rdzv.rescue and all below that. They see the rescue of a trainer only through its protocols.
 """

@@ -124,7 +124,7 @@ class OfDcp:
         return {}
 
     def small(self, ranks: RankStates) -> dict[str, Any]:
-        return {"ranks": {}, "paths": self._flat.paths, "values": packed(self._flat.others)}
+        return {"paths": self._flat.paths, "values": packed(self._flat.others)}
 
     def save(self, state: Any, path: Path) -> None:
         while _is_saving():  # that save would go on in the new folder, and may use the same process group

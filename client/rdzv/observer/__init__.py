@@ -27,7 +27,13 @@ columns.py       the insides of the items of long containers; digests.py notices
 rows.py          recognises those items in another process
 row_probes.py    notices changes of large data in a loader's process
 sweep.py         spreads large comparisons over the steps, within the time of allowance.py
+data_state.py    the same for a data set, as bytes
+results.py       what the lines between `for epoch` and `for batch` have computed, with results_codec.py
+beginning.py     the numbers that the objects had before the first step
+assignments.py   the changes of Lightning's sanity check
 codec.py         new values as data, with tables.py; decoding.py makes them again
+
+It may import rdzv.state and rdzv.compat.
 """
 
 from rdzv.observer import allowance, beginning, policy

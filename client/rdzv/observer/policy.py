@@ -98,7 +98,7 @@ LAYER_DEPTH = 3  # of modules in modules, from which they are compared in turns 
 KEYS_MAX = 64  # of a container, that may be the flags of set-ups
 
 # The comparisons of a step. Their work is counted in comparisons of two references.
-SWEPT = 1 << 14  # members of long containers, of their items and of sleepy nodes
+SWEPT = 1 << 14  # members of long containers, of their items and of rarely checked nodes
 NODES_SLICE, KEYS_SLICE = 256, 1024  # nodes, and keys of a long dictionary, that are compared together
 GLANCED_ITEMS = 8  # of a long list, that each step compares
 LIST_ITEMS = 16  # of a long list, in the time of one comparison
@@ -126,8 +126,8 @@ SLOW_OBJECTS = 2048  # new ones in a value, above which it is no small state
 
 # The results of the top of an epoch.
 RECORD_BYTES = 16 << 10  # each boundary has a record up to this size. A larger one is a file
-PROCESS_LOCAL_BYTES = 64 << 20  # of a record. Further results may be the epoch's data, and are only compared
-PROCESS_LOCAL_OBJECTS = 1 << 17  # the same for those that Python must encode one by one
+KEPT_BYTES = 64 << 20  # of a record. Further results may be the epoch's data, and are only compared
+KEPT_OBJECTS = 1 << 17  # the same for those that Python must encode one by one
 PATHS = 64  # members of a container in which paths are looked for
 ROW_DEPTH = 6  # of the parts of older rows
 

@@ -120,7 +120,7 @@ class _Fields(MutableMapping[str, Any]):
 
 
 class _FieldValues:
-    """A `IdentityCheck` reads these in each step, and the view of a Mapping is ten times as slow."""
+    """An `IdentityCheck` reads these in each step, and the view of a Mapping is ten times as slow."""
 
     def __init__(self, fields: _Fields) -> None:
         self._fields = fields

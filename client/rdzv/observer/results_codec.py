@@ -13,7 +13,7 @@ from rdzv.observer.codec import PROCESS_LOCAL, Encoded, Encoder, Uncarried
 from rdzv.observer.columns import Columns
 from rdzv.observer.decoding import Decoder
 from rdzv.observer.graph import ObjectGraph
-from rdzv.observer.policy import PATHS, PROCESS_LOCAL_BYTES, PROCESS_LOCAL_OBJECTS
+from rdzv.observer.policy import KEPT_BYTES, KEPT_OBJECTS, PATHS
 from rdzv.observer.rows import Rows
 from rdzv.state import tensors
 from rdzv.state.tensors import CONSTANT
@@ -24,7 +24,7 @@ class TopEncoder(Encoder):
 
     def __init__(self, graph: ObjectGraph, older: Mapping[int, str]) -> None:
         super().__init__(graph.named, older, lambda _: False)
-        self.bytes_left, self._objects_left = PROCESS_LOCAL_BYTES, PROCESS_LOCAL_OBJECTS
+        self.bytes_left, self._objects_left = KEPT_BYTES, KEPT_OBJECTS
         self.columns = {name: it for name in older.values() if type(it := graph.named[name]) is Columns}
         self._unread, self._files = dict(self.columns), memory.MappedFiles()
 

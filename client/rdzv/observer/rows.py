@@ -24,7 +24,7 @@ from torch import Tensor
 from rdzv.compat import bytecode, library_private, torch_private
 from rdzv.observer import codec, memory, reach, tables
 from rdzv.observer.digests import is_of_script
-from rdzv.observer.policy import DIGEST_DEPTH, HASHED_BYTES, PROCESS_LOCAL_BYTES, SAMPLED
+from rdzv.observer.policy import DIGEST_DEPTH, HASHED_BYTES, KEPT_BYTES, SAMPLED
 from rdzv.state import changes, shards, tensors
 from rdzv.state.tensors import CONSTANT
 
@@ -125,17 +125,13 @@ def _excerpt_of(value: Any, files: memory.MappedFiles) -> Any:
     """Return what stands for the cells of mapped or huge data. None: this is something else."""
     if (kind := type(value)).__module__.startswith("pyarrow") and hasattr(value, "to_batches"):
         rows = range(0, len(value), 1 + len(value) // SAMPLED)
-        return (
-            (len(value), [value.slice(at, 1).to_pylist() for at in rows])
-            if value.nbytes > PROCESS_LOCAL_BYTES
-            else None
-        )
+        return (len(value), [value.slice(at, 1).to_pylist() for at in rows]) if value.nbytes > KEPT_BYTES else None
     if kind.__name__ == "memmap" and value.filename and not value.flags.writeable:
         return None
     if (place := files.unchanged_place_of(value)) is not None:
         strides = value.stride() if isinstance(value, Tensor) else value.strides
         return Path(place[0]).name, place[1], str(value.dtype), tuple(value.shape), strides
-    if not (tensors.is_readable(value) or memory.is_array(value)) or value.nbytes <= PROCESS_LOCAL_BYTES:
+    if not (tensors.is_readable(value) or memory.is_array(value)) or value.nbytes <= KEPT_BYTES:
         return None
     if isinstance(value, Tensor):
         return str(value.dtype), tuple(value.shape), tensors.bytes_of(tensors.sample(value, tensors.SMALL))
@@ -204,7 +200,7 @@ class Rows:
         self.names: Mapping[int, object] = {}  # of the objects that have their own nodes
         self.basis: list[Any] = [
             False
-        ]  # whether the order is carried, and the changing keys. A `IdentityCheck` can watch it
+        ]  # whether the order is carried, and the changing keys. An `IdentityCheck` can watch it
         self._last: tuple[Mark, list[Any]] = (), []
         self._numbers: dict[int, int] = {}
         self._ids: set[int] | None = None

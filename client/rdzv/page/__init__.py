@@ -5,9 +5,14 @@ mine.py      the page of this process, for `rdzv.progress` and its relatives
 tally.py     its time in steps and in phases
 own_time.py  the part of that time in which it does not wait for other workers
 evidence.py  how this process can say what it does while it hangs
+compiling.py notices torch.compile, which may take minutes
+sigterm.py   lets it survive the SIGTERM of a drain; loaders.py does the same for the processes of its loaders
+threads.py   hides our threads from a script that joins all threads
 
 The launcher's end is rdzv.node.launcher.watch.pages.
 
 Every value is one 8-byte word, which is never torn. Several words may be from different moments, because a worker can
 be stopped or killed between two of them. So a reader never waits for words that agree.
+
+Of rdzv it may import only rdzv.compat.
 """

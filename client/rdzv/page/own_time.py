@@ -22,7 +22,7 @@ GOLDEN = 0.618034  # varies the pauses, so that they never follow the rhythm of 
 FRAMES = 64
 _WAITS = ("/torch/distributed/", "/torch/nn/parallel/", "/torch/autograd/", "/torch/_ops.py")
 _OURS = os.path.dirname(os.path.dirname(__file__)) + os.sep
-_LOADS = ("/utils/data/dataloader.py", "/stateful_dataloader.py", "/data/passes.py")
+_LOADS = ("/utils/data/dataloader.py", "/stateful_dataloader.py", "/data/resumable_iterable.py")
 
 
 def start(words: memoryview[int]) -> bool:

@@ -22,6 +22,7 @@ budget/           the CPU time that all this may take
 saved_step.py     the record of a saved step. No other module knows its keys
 adapter.py        what a framework or a loop reports about its training
 tensor_keys.py    the names of large tensors
+torch_hooks.py    hooks on torch's classes that last for one training
 job.py            what the launcher knows of the job
 launcher_link.py  messages to and from the launcher
 """

@@ -70,4 +70,8 @@ class Adapter(Protocol):
         """Return what only the framework knows of this rank, as tensors and plain values. Called in each step."""
 
     def seek(self, position: dict[str, Any]) -> None:
-        """Go to a position of an earlier round. Called at the place of the step at which that was read."""
+        """Put back what the replayed step has changed of a position, such as a sum of losses. Most adapters need
+        nothing.
+
+        It is called in `begin_update`, which is too late to move the loop or its data. Do that after `resume`.
+        """

@@ -107,6 +107,15 @@ class SavedStep:
         return "modules" in self.whole
 
 
+def with_point(stored: Stored, step: int, point: Mapping[str, Any]) -> Stored:
+    """Return the record of a snapshot of `rdzv.rescue_point()`, with the counters of the script's loop."""
+    return {"ranks": {}} | stored | {"step": step, "point": point}
+
+
+def point_in(stored: Mapping[str, Any]) -> dict[str, Any]:
+    return dict(stored["point"])
+
+
 def rows_in(stored: Mapping[str, Any]) -> dict[int, Stored]:
     """Return the rows of a shard by their rank."""
     return dict(stored["ranks"])

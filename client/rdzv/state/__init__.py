@@ -27,4 +27,6 @@ link.py           the socket between a worker and its launcher
 errors.py         Refused
 
 errors.py, guard.py and link.py need no torch.
+
+It may import rdzv.compat and the small modules of a worker, but not rdzv.observer or a kind of recovery.
 """

@@ -4,5 +4,5 @@ spent.py          the five limits, and what a training has used. It needs no tor
 meter.py          measures that, and gives the comparisons of large data what is left
 costly_values.py  decides what happens to a value whose copy does not fit; pure
 
-It imports no other part of rdzv.rescue.
+It may import only saved_step.py and the parts below that in rdzv.rescue.
 """

@@ -4,5 +4,5 @@ training_state.py  the objects of a training, and the small state that each step
 large_state.py     its large tensors, which a store reads later
 layer_hooks.py     the script's hooks on layers, which the next round must add by itself
 
-Of rdzv.rescue it may import only adapter.py, tensor_keys.py and launcher_link.py.
+It may import only the budget, saved_step.py and the parts below that in rdzv.rescue, except job.py.
 """

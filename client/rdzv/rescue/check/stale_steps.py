@@ -51,7 +51,8 @@ class PossiblyStaleSteps:
 
 
 def take_stale_value(folder: Folder, step: int | None) -> str:
-    """Return the name of a change that the saved state of this step may lack, and forget all doubts. Empty: none."""
+    """Return the name of a change that the saved state of this step may lack, and forget all such changes. Empty:
+    none."""
     lines = []
     with suppress(OSError):
         lines = folder.file(".doubts").read_bytes().splitlines()

@@ -185,7 +185,8 @@ class Pass:
 
     def catch_up(self, position: Mapping[str, Any], index: int, cursor: object = None) -> bool:
         """Go to a `position` that is `index` items after the script's checkpoint, to which the script has skipped.
-        Return False if its loaders do not show that. `cursor`: that of the position, which a way back must reach."""
+        Return False if its loaders do not show that. `cursor`: that of the position, which the skip of a resume must
+        reach."""
         saved, parts = position.get("iterations"), cursors.nested(self.iterable)
         if not saved or any(type(it) is itertools.cycle for it in parts):  # it keeps the batches of the script's skip
             return False

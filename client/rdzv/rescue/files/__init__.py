@@ -10,5 +10,5 @@ torn_saves.py      removes a checkpoint of the script that a kill has cut short
 ended_launches.py  keeps the files until a command under `--wrap` has succeeded
 unshared.py        the lines for nodes that share no folder
 
-Of rdzv.rescue it may import only job.py and launcher_link.py.
+It may import only saved_step.py and the parts below that in rdzv.rescue.
 """

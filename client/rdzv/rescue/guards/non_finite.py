@@ -23,7 +23,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from rdzv.compat import torch_private
+from rdzv.compat import frames, torch_private
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import launcher_link
@@ -182,7 +182,7 @@ class NonFiniteGuard:
     def refuse(self, step: int, weights: Iterable[torch.Tensor], *, is_untouched: bool) -> None:
         """Returns only if the script may deal with these weights. `is_untouched`: the step has changed none yet, so the
         one before can be rescued."""
-        own = [it for it in traceback.extract_stack() if not any(path in it.filename for path in LIBRARIES)]
+        own = [it for it in frames.summaries() if not any(path in it.filename for path in LIBRARIES)]
         halt = self._halt_at(step, "".join(traceback.format_list(own[-launcher_link.FRAMES :])))
         if self._leaves_to_script(step):
             self._divergence.note_bad_update(step, weights, partial(halt, None))

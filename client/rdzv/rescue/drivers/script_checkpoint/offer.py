@@ -26,6 +26,7 @@ from rdzv.compat import torch_private
 from rdzv.rescue import launcher_link, resuming
 from rdzv.rescue.files import places
 from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.saved_step import point_in
 from rdzv.rescue.stores.slots.finding import AWAIT_S, Resumed, Search
 from rdzv.state import exchange
 from rdzv.state.exchange import Exchange
@@ -88,7 +89,7 @@ def make(folder: Folder, loaders: Mapping[str, Callable[[Offer], None]]) -> None
     prepares = places.is_first_on_node() if is_local else exchange.rank() == 0
     _offers.append(offer := Offer(search=Search(str(folder.stem), ranks, is_local=is_local)))
     snapshot = offer.search.newest
-    point = {} if snapshot is None else snapshot.saved["point"]
+    point = {} if snapshot is None else point_in(snapshot.saved)
     if not all(ranks.values(not prepares or _prepare(folder, point))):
         if prepares:
             folder.remove_placeholder()

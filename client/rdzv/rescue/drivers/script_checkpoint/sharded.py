@@ -23,6 +23,7 @@ from rdzv.rescue.files.folder import NO_PLACE, Folder
 from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.identity import fingerprints
+from rdzv.rescue.saved_step import point_in, with_point
 from rdzv.rescue.stores.slots import slots
 from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.finding import Search
@@ -59,7 +60,7 @@ class ShardedFormat(Protocol):
     def rank_state(self, with_buffers: bool) -> dict[str, Any]: ...
 
     def small(self, ranks: RankStates) -> dict[str, Any]:
-        """Return all of a snapshot that is not in its `ShardTensors`. It has the key "ranks". Raises Refused."""
+        """Return all of a snapshot that is not in its `ShardTensors`. Raises Refused."""
 
     def save(self, state: Any, path: Path) -> None:
         """Write an ordinary checkpoint, on all ranks."""
@@ -129,8 +130,8 @@ class ShardedCheckpoint:
         self._search = search
         resumes = all(self._ranks.values(offered is not None and offered.is_taken))
         if search.newest is not None and (offered is None or offered.snapshot is not None):
-            self._compare(search.newest.saved["point"], position, is_taken=resumes)
-            self._number = search.newest.saved["point"]["number"] if resumes else 0
+            self._compare(point_in(search.newest.saved), position, is_taken=resumes)
+            self._number = point_in(search.newest.saved)["number"] if resumes else 0
         if not resumes:
             search.void()
             if self._is_local:
@@ -196,7 +197,7 @@ class ShardedCheckpoint:
         step = self._number if position.step is None else position.step
 
         def contents() -> Contents:
-            return Contents({"": self.kind.small(ranks) | {"step": step, "point": point}}, ())
+            return Contents({"": with_point(self.kind.small(ranks), step, point)}, ())
 
         finished = FinishedStep(step=step, target=target, probe=Probe((), ()), read=contents)
         self._store.end_update(finished, is_settled=True)

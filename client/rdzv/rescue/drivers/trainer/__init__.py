@@ -3,7 +3,7 @@
 interface.py  what an adapter may call, and in which order
 run.py        reads the state at each update, and resumes by replaying the saved step
 
-Adapters import only the names below. This folder may import all of rdzv.rescue except the other drivers, and no
+Of this folder, adapters import only the names below. It may import all of rdzv.rescue except the other drivers, and no
 framework.
 """
 

@@ -34,7 +34,8 @@ class TrainerRescue(Protocol):
         for each step:  begin_step, note_batch, begin_update, end_update, end_step, between_steps
         finish, or close with the exception
 
-    `saving` may follow any `end_step`. Each call is harmless if the training cannot be followed.
+    `saving` may follow any `end_step`. Each call is harmless if the training cannot be followed. Before
+    `between_steps`, call `rdzv.progress(step=...)`, so that the launcher can tell a hang from a long step.
 
     A rescue has the state after update N, and the adapter's position *before* step N. So a resumed trainer makes step N
     again, and the rescue overwrites its result. The trainer then repeats what followed, such as an evaluation.
@@ -66,7 +67,7 @@ class TrainerRescue(Protocol):
         where its data begins, such as "batch 7 of epoch 2"."""
 
     def note_batch(self, batch: T) -> T:
-        """Record a batch of the step for the check of a resume, and return it."""
+        """Record a batch for the check of a resume, and return it. Call this for each micro-batch."""
 
     def begin_update(self) -> None:
         """Call this after the last backward pass, before the optimizer's step. It calls `Adapter.position`, and before
