@@ -22,6 +22,9 @@ class State(DeclaredValues):
     Loaders, generators and values in `rdzv.PerRank` belong to their rank. All others are the same on all ranks.
     """
 
+    def __init__(self, *, step: int = 0, **values: Any) -> None:
+        super().__init__(step=step, **values)
+
     def load(self, checkpoint: Callable[..., int] | None = None, /, **values: Any) -> None:
         """Add values that must be made again in each round, like a model that is sharded over its workers (DTensors),
         and fill them with the newest state. All workers call this once in each iteration.

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from rdzv.inprocess.launcher_link import LauncherLink
     from rdzv.inprocess.repeat import Step
     from rdzv.inprocess.sharing import Shared
-    from rdzv.state.declared_values import DeclaredValues
+    from rdzv.state.declared_values import DeclaredValues as State  # the reference shows the public name
 
 _Place: TypeAlias = "tuple[tuple[CodeType, int], ...]"
 Connect = Callable[[Callable[[], object], Callable[[], None]], "LauncherLink | None"]
@@ -171,7 +171,7 @@ class World:
     """One round, as this worker sees it. All values follow the round, also if the next one begins while the process
     group is being made. So read them inside the `with` block."""
 
-    def __init__(self, loop: Loop, state: DeclaredValues | None) -> None:
+    def __init__(self, loop: Loop, state: State | None) -> None:
         self._loop = loop
         self._state = state
         self._on_form: list[Callable[[World], object]] = []
@@ -231,7 +231,7 @@ class World:
         self._on_form.append(callback)
         return callback
 
-    def step(self, state: DeclaredValues) -> Step:
+    def step(self, state: State) -> Step:
         """Run one training step in a `with` block. At its end `state.step` grows by 1.
 
         If the round breaks within the step, random numbers, buffers, schedulers and gradients are put back, so that the
@@ -448,7 +448,7 @@ def _forget() -> None:
 os.register_at_fork(after_in_child=_forget)
 
 
-def rounds(state: DeclaredValues | None = None) -> Iterator[World]:
+def rounds(state: State | None = None) -> Iterator[World]:
     """Return a loop with one iteration for each round of this process.
 
         state = rdzv.State(model=model, optimizer=optimizer, step=0)
