@@ -2,7 +2,7 @@
 
 lightning/        the callback for `Trainer(callbacks=[...])` of Lightning
 transformers/     the callback for `Trainer(callbacks=[...])` of Hugging Face Transformers
-accelerate/       hand-written loops with an Accelerator
+accelerate/       hand-written loops with an Accelerator; shards.py has those with FSDP or DeepSpeed, and their files
 deepspeed/        the shards of its engine
 torchtitan/       its Trainer
 
