@@ -80,6 +80,7 @@ def test_the_commands_of_a_page_run(page: str) -> None:
     assert done.returncode == 0
 
 
+@pytest.mark.deep
 @pytest.mark.torch(False)
 @pytest.mark.parametrize("block", EXCERPTS, ids=str)
 def test_a_console_excerpt_is_printed(jobs: JobHarness, block: Block) -> None:

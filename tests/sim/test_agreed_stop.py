@@ -28,6 +28,7 @@ def play(seed: int, number: int) -> str:
     return Schedule(random.Random(seed * 1_000_003 + number)).play()
 
 
+@pytest.mark.deep
 def test_all_workers_stop_at_the_same_step_whatever_dies() -> None:
     print(f"SEED={SEED}")
     for number in range(SCHEDULES):
@@ -76,6 +77,7 @@ MUTATIONS: dict[str, Mutation] = {
 RARE = {"workers that went on stop later than the others": 429}
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_each_rule_is_needed(name: str) -> None:
     with mutated(*MUTATIONS[name]):

@@ -55,6 +55,7 @@ def quiet(caplog):
     caplog.set_level(logging.ERROR, "rendezvousd")
 
 
+@pytest.mark.deep
 def test_no_write_is_lost_and_one_daemon_answers():
     histories = [play(seed) for seed in range(SEEDS)]
     assert {seed: it.complaints[0] for seed, it in enumerate(histories) if it.complaints} == {}
@@ -62,6 +63,7 @@ def test_no_write_is_lost_and_one_daemon_answers():
     assert sum(it.acknowledged for it in histories) > 50 * SEEDS
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("bug", [slow(bug) if bug in RARE else bug for bug in BUGS])
 def test_a_planted_bug_is_found(bug):
     with contextlib.ExitStack() as stack:

@@ -120,6 +120,7 @@ def report_anything(engine: Engine, node: SimNode, draw: random.Random) -> None:
         node.report()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(400 if HUNT else 20))
 def test_in_any_history_every_node_of_a_job_has_a_lease(seed: int) -> None:
     """Nodes of two jobs and several submissions report anything in any order, while writes are fast or slow."""

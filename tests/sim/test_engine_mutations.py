@@ -185,10 +185,12 @@ def send_to_all() -> None:
         story()
 
 
+@pytest.mark.deep
 def test_without_mutations_all_tests_pass() -> None:
     send_to_all()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_a_removed_guard_is_found(name: str) -> None:
     with mutated(*MUTATIONS[name]), pytest.raises(BaseException):  # noqa: B017, PT011 -- pytest.fail raises one

@@ -40,6 +40,7 @@ def is_in_range(name: str, text: str) -> bool:
     return True
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("stops", [slow(False), True], ids=["continue", "stop"])
 @pytest.mark.parametrize("end", ["least", "greatest"])
 @pytest.mark.parametrize("name", [option.name for option in NUMBERS])

@@ -142,10 +142,12 @@ def training(seed, hang=None):
     return [script(seed, rank, size, hang) for rank in range(size)]
 
 
+@pytest.mark.deep
 def test_hang_a_healthy_training_is_never_stopped(monkeypatch):
     assert [seed for seed in SEEDS if play(training(seed), monkeypatch)] == []
 
 
+@pytest.mark.deep
 def test_hang_the_rank_that_hangs_is_named(monkeypatch):
     for seed in SEEDS:
         rank, step = seed % 2, random.Random(seed).randrange(1, 8)

@@ -23,6 +23,7 @@ ARBITERS = pytest.mark.parametrize("arbiter", ["etcd", "folder"])
 EITHER_ARBITER = pytest.mark.parametrize("arbiter", [slow("etcd"), "folder"])  # for rules that no arbiter affects
 
 
+@pytest.mark.deep
 @ARBITERS
 @pytest.mark.timeout(0 if SEEDS > 3 else 300)
 def test_all_invariants_hold(arbiter):
@@ -48,6 +49,7 @@ def starts(history, after):
     return {line.split()[-2]: at for at, line in reversed(history) if at > after and line.endswith(" starts")}
 
 
+@pytest.mark.deep
 @ARBITERS
 @pytest.mark.parametrize(("fault", "within_s"), [("host-kill", 8), ("daemon-power", 12)])
 def test_the_others_train_again_in_time(arbiter, fault, within_s):
@@ -56,6 +58,7 @@ def test_the_others_train_again_in_time(arbiter, fault, within_s):
     assert max(again.values()) < 10.0 + within_s
 
 
+@pytest.mark.deep
 @ARBITERS
 @pytest.mark.parametrize("stop", [False, True])
 def test_no_worker_restarts_if_only_the_daemon_dies(arbiter, stop):
@@ -64,6 +67,7 @@ def test_no_worker_restarts_if_only_the_daemon_dies(arbiter, stop):
     assert not starts(history, 10.0)
 
 
+@pytest.mark.deep
 @EITHER_ARBITER
 @pytest.mark.parametrize("has_rule", [True, False])
 def test_a_leader_that_is_cut_off_from_its_peers_hands_over(arbiter, has_rule):
@@ -76,6 +80,7 @@ def test_a_leader_that_is_cut_off_from_its_peers_hands_over(arbiter, has_rule):
     assert any(f"node {name} was lost" in line for name in again for _, line in history) != has_rule
 
 
+@pytest.mark.deep
 @EITHER_ARBITER
 @pytest.mark.parametrize("has_rule", [True, False])
 def test_of_two_nodes_the_leader_stays_and_the_other_stops_its_workers(arbiter, has_rule):
@@ -131,6 +136,7 @@ def apart(arbiter, size, nodes):
     return story(arbiter, size, *cuts, nodes=nodes, changes={"arrivals_s": (0.0, *[2.0] * (nodes - 1))})
 
 
+@pytest.mark.deep
 @ARBITERS
 @pytest.mark.parametrize("size", ["2:3", "1:3"])
 def test_nodes_that_cannot_reach_the_first_leader_train_without_it(arbiter, size):

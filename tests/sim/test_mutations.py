@@ -184,6 +184,7 @@ def fails(number: int) -> bool:
 fails_unchanged = functools.cache(fails)
 
 
+@pytest.mark.deep
 @pytest.mark.xdist_group("histories")  # they share the runs without a mutation
 @pytest.mark.parametrize("name", mostly_slow(BY_HISTORIES, 6))
 def test_a_removed_guard_fails_some_history(name: str) -> None:
@@ -217,6 +218,7 @@ def send_to_all() -> None:
         story()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("name", mostly_slow(BY_STORIES))
 def test_a_removed_guard_fails_some_unit_test(name: str) -> None:
     with mutated(*BY_STORIES[name]), pytest.raises(Exception):  # noqa: B017, PT011

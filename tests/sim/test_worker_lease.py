@@ -56,6 +56,7 @@ def play(seed: int, number: int) -> Played:
     return Played(world, world.play())
 
 
+@pytest.mark.deep
 def test_no_worker_lives_beside_its_successor() -> None:
     print(f"SEED={SEED}")
     succeeded = 0

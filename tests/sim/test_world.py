@@ -54,12 +54,14 @@ def test_no_invariant_is_broken_in_any_history(chunk: int) -> None:
     assert not failed, story(failed[0])
 
 
+@pytest.mark.deep
 def test_no_invariant_is_broken_in_jobs_on_gpus() -> None:
     first = SHAPED_FROM + SHAPED * SEED
     failed = [report for seed in range(first, first + SHAPED * (SEEDS // 6), SHAPED) if (report := run(seed)).failure]
     assert not failed, story(failed[0])
 
 
+@pytest.mark.deep
 def test_no_invariant_is_broken_in_jobs_with_rescues() -> None:
     first = RESCUED_FROM + RESCUED * SEED
     failed = [
@@ -70,18 +72,21 @@ def test_no_invariant_is_broken_in_jobs_with_rescues() -> None:
     assert not failed, story(failed[0])
 
 
+@pytest.mark.deep
 def test_no_invariant_is_broken_in_jobs_with_late_seats() -> None:
     first = LATE_FROM + SEED % 900_000
     failed = [report for seed in range(first, first + (SEEDS if HUNT else SEEDS // 3)) if (report := run(seed)).failure]
     assert not failed, story(failed[0])
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", kept())
 def test_a_seed_that_failed_once_passes_now(seed: int) -> None:
     report = run(seed)
     assert not report.failure, story(report)
 
 
+@pytest.mark.deep
 def test_each_seed_has_its_own_history_which_is_the_same_in_every_process() -> None:
     """The memory layout and the order of sets do not change it."""
     seeds = range(10 if HUNT else 3)
@@ -97,6 +102,7 @@ def test_each_seed_has_its_own_history_which_is_the_same_in_every_process() -> N
         assert output.stdout.split() == here
 
 
+@pytest.mark.deep
 def test_without_faults_a_job_trains_in_one_round_and_succeeds() -> None:
     for seed in range(10 if HUNT else 4):
         backoff = replace(
@@ -107,6 +113,7 @@ def test_without_faults_a_job_trains_in_one_round_and_succeeds() -> None:
         assert any("exits with 0: job succeeded" in line for line in report.history)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("name", mostly_slow(BUGS, 6))
 def test_a_deliberate_bug_is_found(name: str) -> None:
     bug = BUGS[name]
@@ -114,6 +121,7 @@ def test_a_deliberate_bug_is_found(name: str) -> None:
         assert any(run(seed).failure for seed in bug.seeds)
 
 
+@pytest.mark.deep
 def test_a_failure_is_printed_with_the_fewest_faults_and_the_command_that_repeats_it() -> None:
     bug = BUGS["a round's number is taken for its identity"]
     with bug.planted():

@@ -80,6 +80,7 @@ def test_a_token_sees_and_drains_its_own_jobs_only(tmp_path, monkeypatch):
         play(served, story)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("encoding", [slow("utf-8-sig"), "utf-16"])
 def test_a_node_cannot_sign_an_operator_with_the_recipe_of_the_manual(tmp_path, monkeypatch, encoding):
     monkeypatch.chdir(tmp_path)

@@ -156,6 +156,7 @@ def test_a_spare_that_is_never_let_in(served: DaemonProcess) -> None:
     play(served, story)
 
 
+@pytest.mark.deep
 def test_a_standby_names_the_leader_and_both_name_a_broken_etcd(tmp_path: Path) -> None:
     with etcd(tmp_path, members=3) as cluster:
         options = (LEASE, "--leader-ttl=20", "--backend=etcd", f"--etcd-endpoints={','.join(cluster.endpoints)}")

@@ -229,6 +229,7 @@ def test_without_etcd_no_daemon_leads_and_then_one_does(tmp_path: Path) -> None:
         aio.run(story(cluster))
 
 
+@pytest.mark.deep
 @PROGRAMS
 @pytest.mark.xdist_group("waiting")
 def test_any_member_of_etcd_may_stop_or_die(tmp_path: Path, program: Path | None) -> None:

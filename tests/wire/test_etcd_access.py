@@ -136,6 +136,7 @@ def tls_access(member: EtcdMember, ca: Path, certificate: Path | None = None) ->
     return access(EtcdOptions(endpoints=(member.endpoint,), ca=str(ca), cert=cert, key=key))
 
 
+@pytest.mark.deep
 @PROGRAMS
 def test_each_tls_mistake_has_its_own_error_text(tmp_path: Path, program: Path | None) -> None:
     ca, other = Authority(tmp_path), Authority(tmp_path, "other")

@@ -110,6 +110,7 @@ def test_fields_that_are_not_stored_cause_no_write(tmp_path: Path) -> None:
         aio.run(story(cluster))
 
 
+@pytest.mark.deep
 @PROGRAMS
 def test_ten_thousand_nodes_fit(tmp_path: Path, program: Path | None) -> None:
     async def story(cluster: EtcdCluster) -> None:
@@ -169,6 +170,7 @@ def test_an_interrupted_large_write_leaves_the_record_unchanged(tmp_path: Path) 
 # ------------------------------------------------------------------------------------------- another daemon leads now
 
 
+@pytest.mark.deep
 @PROGRAMS
 def test_late_writes_of_a_deposed_leader_are_refused(tmp_path: Path, program: Path | None) -> None:
     async def story(cluster: EtcdCluster) -> None:
@@ -365,6 +367,7 @@ def test_a_slow_writer_never_overwrites_a_later_write(tmp_path: Path) -> None:
         aio.run(story(cluster))
 
 
+@pytest.mark.deep
 def test_writes_wait_for_a_quorum_a_restart_and_a_new_leader_of_etcd_and_none_is_lost(tmp_path: Path) -> None:
     async def story(cluster: EtcdCluster) -> None:
         async with leading(cluster.access()) as (client, backend):

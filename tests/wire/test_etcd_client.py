@@ -146,6 +146,7 @@ def test_the_client_changes_from_a_stopped_member_to_another_within_the_deadline
         aio.run(story(cluster))
 
 
+@pytest.mark.deep
 @pytest.mark.xdist_group("waiting")
 def test_a_watch_on_a_stopped_member_continues_on_another_one(tmp_path: Path) -> None:
     """Only a ping without a reply reveals it, because a watch sends nothing else."""
@@ -219,6 +220,7 @@ def test_close_ends_current_and_later_calls(tmp_path: Path) -> None:
         aio.run(story(cluster))
 
 
+@pytest.mark.deep
 def test_a_killed_leader_of_three_loses_no_write_under_load(tmp_path: Path) -> None:
     async def story(cluster: EtcdCluster) -> None:
         async with connected(cluster.access()) as client, following(client, after=1) as seen:
@@ -315,6 +317,7 @@ async def make_room(client: EtcdClient, member: EtcdMember) -> None:
 # ---------------------------------------------------------------------------------------------------------- watches
 
 
+@pytest.mark.deep
 @PROGRAMS
 def test_a_watch_that_is_cut_repeatedly_sees_every_change_once_and_in_order(
     tmp_path: Path, program: Path | None

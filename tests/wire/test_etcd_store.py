@@ -140,6 +140,7 @@ def test_stores_of_removed_jobs_are_removed(tmp_path: Path) -> None:
     aio.run(story())
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("slow", [False, True], ids=["in-time", "large-pages-take-too-long"])
 def test_a_store_of_many_keys_is_read_in_few_pages_and_in_small_ones_if_necessary(tmp_path: Path, slow: bool) -> None:
     async def story() -> None:

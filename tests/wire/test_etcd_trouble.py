@@ -89,6 +89,7 @@ def test_a_fast_writer_waits_and_a_full_etcd_is_named(tmp_path):
         play(served, story)
 
 
+@pytest.mark.deep
 @pytest.mark.xdist_group("waiting")
 def test_restore_a_live_job_replaces_its_dead_predecessor_and_a_lost_write_is_an_error(tmp_path):
     async def story(rdzvctl, make):

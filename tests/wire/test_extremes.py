@@ -240,6 +240,7 @@ def test_no_field_of_a_report_harms_another_job(tmp_path: Path) -> None:
     assert sum(assignment.values()) > len(cases) / 4, "the daemon has read few of them"
 
 
+@pytest.mark.deep
 def test_no_field_of_an_operator_request_harms_a_job(tmp_path: Path) -> None:
     calls = [
         (service, method)

@@ -111,6 +111,7 @@ def test_nodes_of_a_deposed_daemon_are_informed(tmp_path: Path) -> None:
         asyncio.run(story(cluster, served.endpoint))
 
 
+@pytest.mark.deep
 def test_a_job_whose_record_etcd_refuses_is_not_served_but_the_others_are_also_by_the_next_daemon(
     tmp_path: Path,
 ) -> None:
@@ -147,6 +148,7 @@ def test_a_job_whose_record_etcd_refuses_is_not_served_but_the_others_are_also_b
 LARGE_VALUES = ("--max-store-value-bytes=4194304", "--max-message-bytes=8388608")
 
 
+@pytest.mark.deep
 def test_a_value_that_etcd_refuses_is_refused_and_the_job_keeps_its_store(tmp_path: Path) -> None:
     async def story(endpoint: str) -> None:
         await leads(endpoint)

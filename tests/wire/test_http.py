@@ -126,6 +126,7 @@ def test_few_connections_without_a_request_stay_open(tmp_path: Path) -> None:
             assert reply.readline(), "an open page stays connected"
 
 
+@pytest.mark.deep
 def test_the_page_uses_a_new_certificate_without_a_restart(tmp_path: Path) -> None:
     make_certificates(tmp_path)
     cert, key, port = tmp_path / "server.crt", tmp_path / "server.key", free_port()
@@ -150,6 +151,7 @@ def is_closed(connection: socket.socket) -> bool:
         return True
 
 
+@pytest.mark.deep
 def test_a_port_in_use_and_a_missing_package_are_usage_errors(tmp_path: Path) -> None:
     with daemon(tmp_path) as served:
         command = [sys.executable, "-m", "rendezvousd", "--listen=127.0.0.1:0", f"--http={served.endpoint}"]

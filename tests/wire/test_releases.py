@@ -58,6 +58,7 @@ def lines(path):
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("version", COMMITS)
 def test_a_daemon_serves_what_a_release_stored(cluster, tmp_path, version):
     aio.run(restore(cluster, etcd_keys(version)))
@@ -95,6 +96,7 @@ def test_a_daemon_serves_what_a_release_stored(cluster, tmp_path, version):
         assert {key: type(written[key]) for key in logged[0]} == {key: type(it) for key, it in logged[0].items()}
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("version", list(COMMITS)[2:])
 def test_a_daemon_serves_the_folder_of_a_release(tmp_path, version):
     restore_folder(version, tmp_path / "folder")
@@ -112,6 +114,7 @@ class Killed(Exception):
     pass
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("operations", [2, 100], ids=["in many transactions", "in one"])
 def test_a_kill_after_any_transaction_of_the_migration_loses_nothing(cluster, monkeypatch, operations):
     monkeypatch.setattr(backends, "OPERATIONS_MAX", operations)
@@ -176,6 +179,7 @@ def test_cordons_and_histories_of_a_newer_version_stay_unchanged(cluster, tmp_pa
     assert [key for key, value in keys.items() if b"/jobs/" not in key and after[key] != value] == []
 
 
+@pytest.mark.deep
 def test_the_old_routes_answer_with_the_permissions_of_the_new_ones(tmp_path, monkeypatch):
     secrets = {role: role * 4 for role in ("node", "reader", "operator")}
     text = "".join(f"{role}:{role}:*:{secret}\n" for role, secret in secrets.items())

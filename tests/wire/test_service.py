@@ -41,6 +41,7 @@ def test_the_service_can_start_with_the_host(tmp_path: Path) -> None:
     assert (units / "multi-user.target.wants" / UNIT.name).is_symlink()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_abstract", [False, True])
 def test_its_command_notifies_the_service_manager(tmp_path: Path, is_abstract: bool) -> None:
     config = tmp_path / "rendezvousd.toml"

@@ -108,6 +108,7 @@ def test_a_popped_item_whose_reply_was_lost_is_returned_again(
     assert direct.queue_pop("q") == b"2"
 
 
+@pytest.mark.deep
 def test_calls_of_several_threads_survive_new_certificates(
     daemon: StoreDaemon,
     cable: ThreadedProxy,

@@ -203,6 +203,7 @@ def run_workers(daemon: StoreDaemon, what: str, world_size: int) -> None:
         assert (worker.returncode, own) == (0, ["all went well 1"]), err
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("world_size", [2, slow(4)])
 @pytest.mark.parametrize("what", ["group-by-store", slow("group-by-url")])
 def test_a_process_group(daemon: StoreDaemon, what: str, world_size: int) -> None:

@@ -67,6 +67,7 @@ async def besiege(target: Target, name: str, well: WireNode) -> None:
         await well.answered(HEARTBEATS)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("kind", [slow("connections"), "calls", slow("jobs")])
 def test_they_disturb_no_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     (tmp_path / "tokens").write_text(TOKENS)

@@ -73,6 +73,7 @@ CASES: dict[str, list[tuple[dict[str, str], str]]] = {
 }
 
 
+@pytest.mark.deep
 def test_each_mistake_has_a_line_that_says_what_to_do(
     served: tuple[str, DaemonProcess], certificates: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

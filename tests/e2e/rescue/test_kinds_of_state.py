@@ -15,7 +15,7 @@ SCRIPT = "kinds_of_state"
     ("call", "size", "features"),
     [
         slow("batches", 3, "split queue"),
-        slow("batches", 2, "zero"),
+        ("batches", 2, "zero"),
         slow("batches", 3, "static"),
         slow("rescue_point", 2, ""),
         slow("rounds", 2, ""),

@@ -13,6 +13,7 @@ from rdzv import bare
 FILES = sorted(path for path in Path(bare.__file__).parent.rglob("[a-z]*.py"))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_a_file_is_imported_without_site_packages(path: Path, tmp_path: Path) -> None:
     parent = Path(bare.__file__).parents[1]

@@ -120,6 +120,7 @@ def let_compute(thread: int) -> None:
     until(lambda: time.clock_gettime(clock) > enough, "the thread has computed")
 
 
+@pytest.mark.deep
 def test_a_collective_that_waits_keeps_its_position_until_another_thread_computes() -> None:
     with thread_in_torch_that("waits") as waiting:
         before = settled_position(waiting)
@@ -128,6 +129,7 @@ def test_a_collective_that_waits_keeps_its_position_until_another_thread_compute
             assert launcher_link._position(waiting) not in (before, None)
 
 
+@pytest.mark.deep
 def test_a_collective_that_computes_changes_its_position() -> None:
     with thread_in_torch_that("computes") as thread:
         before = until(lambda: launcher_link._position(thread), "the thread is in torch")

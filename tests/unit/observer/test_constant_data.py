@@ -62,6 +62,7 @@ def calls_in(call):
     return next(count)
 
 
+@pytest.mark.deep
 @kinds
 def test_ten_times_the_rows_cost_ten_times_as_much_at_the_start_and_no_more_in_a_step(read, kind):
     def costs(data):
@@ -73,6 +74,7 @@ def test_ten_times_the_rows_cost_ten_times_as_much_at_the_start_and_no_more_in_a
     assert large_step <= 2 * step
 
 
+@pytest.mark.deep
 @kinds
 def test_data_that_does_not_fit_into_the_allowance_is_named_until_each_slice_has_had_its_turn(kind):
     data = DATA[kind](60_000)
@@ -146,6 +148,7 @@ def touched_pages(data):
         return sum(it >> 63 for it in memoryview(file.read(8 * SIZE // mmap.PAGESIZE)).cast("Q"))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("kind", MAPPED)
 def test_a_mapped_file_is_never_read(tmp_path, kind):
     whole = mapped(tmp_path, kind)

@@ -74,6 +74,7 @@ def run(job, monkeypatch, tmp_path):
     forget()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     "hook",
     [
@@ -101,6 +102,7 @@ def test_an_assignment_is_carried(job, run, caplog, hook):
     assert lines(caplog) == []
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("hook", "line"),
     [
@@ -115,6 +117,7 @@ def test_an_assignment_that_cannot_be_carried_is_named_before_any_failure(run, c
     assert [f"{line} is not carried" in it for it in lines(caplog)] == [True]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     "set_up",
     [

@@ -77,6 +77,7 @@ def disturb(log, dice, make):
         (item if isinstance(item, torch.Tensor) else item[0]).__iadd__(1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("item", ITEMS)
 @pytest.mark.parametrize("container", CONTAINERS)
 def test_each_capture_has_the_whole_container_whatever_happens_to_it(container, item):
@@ -97,6 +98,7 @@ def test_each_capture_has_the_whole_container_whatever_happens_to_it(container, 
             assert plain(restored(data, make_root()).log) == plain(root.log)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("container", "item"), [("list", "float"), ("dict", "float"), ("list", "record"), ("list", "tensor")]
 )
@@ -160,6 +162,7 @@ def blocks(count):
     return nn.Sequential(*(nn.Sequential(nn.Linear(1, 1), nn.Dropout(0.1)) for _ in range(count)))
 
 
+@pytest.mark.deep
 def test_a_large_model_costs_linear_time_once_and_no_more_in_a_step_or_an_epoch():
     def costs(count):
         model, watch, variables = blocks(count), Watch(lambda it, _: it), {"meter": [0.0]}
@@ -181,6 +184,7 @@ def test_a_large_model_costs_linear_time_once_and_no_more_in_a_step_or_an_epoch(
     assert large[2] < large[0] / 20
 
 
+@pytest.mark.deep
 def test_a_change_of_all_layers_is_in_the_next_capture_and_one_of_a_single_layer_is_found_in_turn():
     watch = watch_of(model := blocks(1000))
     watch.tensors.carry(list(watch.tensors.all))

@@ -50,6 +50,7 @@ def with_change(make, at):
     return run
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     "make",
     [
@@ -63,6 +64,7 @@ def test_a_first_change_of_one_element_is_carried_between_two_audits(job, make):
     job.resume(with_change(make, 10), ("backward", 11))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("kind", mostly_slow(LARGE, 6))
 def test_a_survivor_finds_the_change_that_a_rescue_lacks(job, caplog, kind):
     job.fail(run := with_change(LARGE[kind], 9), Script(("backward", 10)))
@@ -82,6 +84,7 @@ def test_a_change_that_was_found_late_is_carried_from_then_on(job, kind):
     assert job.resume(with_change(LARGE[kind], 9), ("backward", 18)).trained[0] == 17
 
 
+@pytest.mark.deep
 def test_a_first_change_that_each_step_would_see_raises_no_doubt(job):
     def run(script):
         array, tensor, items = np.ones(4_000_000), torch.ones(4_000_000), [1] * 300_000
@@ -94,6 +97,7 @@ def test_a_first_change_that_each_step_would_see_raises_no_doubt(job):
     job.resume(run, ("backward", 10))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("make", [np.zeros, torch.zeros, lambda count: [0] * count])
 def test_each_step_may_change_another_one_of_many_rows(job, make):
     def run(script):
@@ -105,6 +109,7 @@ def test_each_step_may_change_another_one_of_many_rows(job, make):
     job.resume(run, ("backward", 11))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("make", "change"),
     [
@@ -189,6 +194,7 @@ def test_an_old_tensor_of_a_growing_list_may_change(job):
     job.resume(run, ("backward", 12))
 
 
+@pytest.mark.deep
 def test_an_array_that_each_epoch_makes_raises_no_doubt(job):
     def run(script):
         for _ in rdzv.epochs(script.state, range(4)):
@@ -200,6 +206,7 @@ def test_an_array_that_each_epoch_makes_raises_no_doubt(job):
     job.resume(run, ("backward", 21))
 
 
+@pytest.mark.deep
 def test_a_stop_waits_for_a_step_that_has_the_change(job, monkeypatch):
     first, calls, run = Script(), [], with_change(LARGE["array"], 9)
     with monkeypatch.context() as patch:
@@ -284,6 +291,7 @@ def test_shuffled_rows_are_found_in_the_order_of_a_checkpoint(job, caplog, kind)
     assert len(caplog.messages) == 1
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("kind", ["dict", slow("equal")])
 def test_so_are_their_columns_and_their_other_owners(job, kind):
     def change(rows, i, hard):
@@ -340,6 +348,7 @@ def test_a_short_list_of_nested_rows_is_carried_as_a_long_one(job, caplog):
     assert ["resuming" in it for it in caplog.messages] == [True]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("period", [1, 5])
 def test_a_replaced_shard_of_tokens_is_staged_only_if_that_is_frequent_and_no_slot_is_mapped_again(
     job, monkeypatch, period

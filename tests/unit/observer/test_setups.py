@@ -57,6 +57,7 @@ def run(job, monkeypatch, tmp_path, request):
     forget()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("code", "named"),
     [
@@ -79,6 +80,7 @@ def test_the_next_round_opens_the_log_again_and_gets_all_other_flags(job, run, c
     assert {it.split("`")[1].rpartition(".")[2] for it in lines(caplog)} == set(named.split())
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     "more",
     [
@@ -96,6 +98,7 @@ def test_a_set_up_that_changes_the_training_is_caught_by_the_check(job, run, tes
     assert re.search("The likely cause is (a set-up|.*is_set`)", job.said("differs")[0])
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     "more",
     [

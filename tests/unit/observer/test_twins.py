@@ -161,6 +161,7 @@ def assert_twins(seed, weights=lambda: ()):
     assert survey(third.root)[0] == survey(second.root)[0] == survey(first.root)[0]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_restored_graph_has_the_same_values_aliases_and_orders(seed):
     assert_twins(seed)

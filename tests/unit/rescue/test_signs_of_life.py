@@ -35,6 +35,7 @@ def read(tmp_path, monkeypatch):
     return readings
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("refused_at", [3, BATCHES - 1, BATCHES, BATCHES + 2])
 def test_a_refused_loop_reports_steps_and_evaluations_and_no_drain_waits_for_it(job, read, caplog, refused_at):
     script = Script()

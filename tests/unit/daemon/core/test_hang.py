@@ -126,6 +126,7 @@ WORKERS = st.builds(
 )
 
 
+@pytest.mark.deep
 @given(st.lists(WORKERS, max_size=5))
 def test_any_evidence_has_an_explanation(workers: list[WorkerEvidence]) -> None:
     from msgspec.structs import replace

@@ -134,6 +134,7 @@ class Story:
             caller.waits_for = None
 
 
+@pytest.mark.deep
 @settings(max_examples=300)
 @given(st.lists(st.tuples(st.sampled_from(["call", "write", "crash"]), st.integers(0, 5)), max_size=80))
 def test_each_call_counts_once_whatever_a_killed_daemon_had_not_written(steps: list[tuple[str, int]]) -> None:

@@ -527,6 +527,7 @@ def test_parsing_imports_no_large_module() -> None:
     assert done.stdout.strip() == "[]"
 
 
+@pytest.mark.deep
 def test_torch_is_queried_in_another_process() -> None:
     environ = dict(os.environ)
     assert count_devices("npu", environ) == 0  # there is no such plug-in, but only torch can report it

@@ -97,6 +97,7 @@ def changed(**variables: str) -> Callable[[TrainJobServer], None]:
     return lambda server: server.environment.update(variables)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("fault", "words"),
     [

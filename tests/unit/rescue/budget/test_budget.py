@@ -90,6 +90,7 @@ def test_a_value_that_exceeds_a_pause_is_left_out_of_a_loop_unless_it_is_declare
     assert decide(costs, may_pace=True, kept=["cache"])[-1].interval == 256
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("seconds", "result"), [(0.09, "the loop saves fewer steps"), (0.2, "it is left out")])
 def test_a_loop_with_a_slow_value_says_so_and_resumes_exactly(job, caplog, monkeypatch, seconds, result):
     stock = Watch.costs

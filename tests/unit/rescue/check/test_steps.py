@@ -57,6 +57,7 @@ def test_the_end_of_an_epoch_is_not_repeated_for_the_check(job):
     assert job.resume(Script.by_epochs, ("backward", 6)).trained[0] == (1, 0)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("part", "text"),
     [
@@ -77,6 +78,7 @@ def test_an_alert_names_the_first_difference_and_the_training_goes_on(job, part,
     assert not job.said("checked", "unfit")
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("part", ["input", "loss", "gradients"])
 def test_a_difference_of_rounding_is_no_alert(job, part):
     run = trains_with(lambda count: {part: 1 + count * 1e-6})

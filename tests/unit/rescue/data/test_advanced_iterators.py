@@ -68,6 +68,7 @@ def train(script, make, has_epochs):
     path.unlink()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("has_epochs", mostly_slow([True, False]))
 @pytest.mark.parametrize("source", mostly_slow(SOURCES, every=2))
 def test_an_iterator_goes_on_at_its_item_through_several_failures(job, caplog, source, has_epochs):
@@ -76,6 +77,7 @@ def test_an_iterator_goes_on_at_its_item_through_several_failures(job, caplog, s
     assert lines(caplog) == []
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("has_epochs", mostly_slow([True, False]))
 @pytest.mark.parametrize("source", mostly_slow(["schedule", "stages", "loader", "endless loader", "arrays"]))
 def test_the_checkpoint_may_be_of_the_step_of_the_rescue(job, caplog, source, has_epochs):
@@ -144,6 +146,7 @@ def test_the_script_may_take_an_item_between_its_save_and_the_next_epoch(job):
     job.resume(run, ("backward", 8))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("workers", mostly_slow([0, 2]))
 @pytest.mark.parametrize("seed", [None, 1])
 def test_an_iterator_that_has_given_no_batch_does_not_draw_its_seed_again(job, seed, workers):
@@ -158,6 +161,7 @@ def test_an_iterator_that_has_given_no_batch_does_not_draw_its_seed_again(job, s
     job.resume(run, ("backward", EPOCH), later=[("backward", EPOCH + 2), ("backward", 2 * EPOCH)])
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("size", "workers", "step"), [(5, 0, 2), (2, 2, 2)])
 def test_a_skip_does_not_exhaust_the_sampler_early(job, size, workers, step):
     """A sampler draws once more at its end. The restore of its generator would take that back."""

@@ -99,22 +99,26 @@ def resumes(job, caplog):
     end_loader_processes()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("kind", mostly_slow(LOADERS))
 def test_the_loader_gets_its_order_and_its_processes_back(resumes, kind):
     resumes([8, 10, 12, 13, 19], kind=kind)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("loop", ["steps", slow("epochs"), "iterable"])
 @pytest.mark.parametrize("source", mostly_slow([it for it in SOURCES if it != "ahead"], every=4))
 def test_the_script_may_skip_in_several_ways(resumes, source, loop):
     resumes([9, 11, 14, 19], source=source, loop=loop)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("source", ["next", "islice"])
 def test_the_checkpoint_may_be_a_step_ahead(resumes, source):
     resumes([8, 12], "saved", source=source)
 
 
+@pytest.mark.deep
 def test_a_wrapper_may_read_a_batch_ahead(resumes):
     resumes([9, 11, 14, 19], source="ahead")
 

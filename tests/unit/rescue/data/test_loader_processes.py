@@ -77,6 +77,7 @@ def runner(loop, data, is_persistent):
     return run
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("loop", "data", "is_persistent"), CASES)
 def test_they_draw_the_same_numbers_after_failures_all_over_an_epoch(job, caplog, loop, data, is_persistent):
     run = runner(loop, data, is_persistent)
@@ -130,6 +131,7 @@ def test_what_a_data_set_changes_goes_on(job, caplog, kind, is_persistent):
     assert ["resuming" in it for it in caplog.messages] == [False] * (kind in CACHES) + [True] * 2
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast([*LEFT_OUT, "shared", "sharedcounts"]))
 def test_what_cannot_be_carried_is_named_and_sends_the_job_back_if_it_matters(
     job, caplog, request, kind, is_persistent
@@ -193,6 +195,7 @@ def test_a_cache_whose_samples_change_is_carried(job):
     job.resume(keeping("spoiled", True, shuffle=True), ("backward", 12))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     "kind", ["mixup", *(slow(it) for it in ("schedule", "opened", "declared", "seeding", "parts"))]
 )
@@ -262,6 +265,7 @@ def in_each_step(script, rows, loader):
         script.learn(next(batches))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_persistent", [False, slow(True)])
 @pytest.mark.parametrize("loop", [before_a_new_iterator, slow(at_the_top), slow(in_place), slow(in_each_step)])
 def test_processes_get_the_data_set_that_they_were_forked_with(job, caplog, loop, is_persistent):
@@ -302,6 +306,7 @@ def relabelling(when, batches_of):
     return run
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("when", ["replaced", slow("top"), slow("step"), slow("end")])
 def test_processes_get_the_large_arrays_of_their_epochs_beginning(job, caplog, when):
     run = relabelling(when, lambda it: it)
@@ -311,6 +316,7 @@ def test_processes_get_the_large_arrays_of_their_epochs_beginning(job, caplog, w
     assert ["resuming" in it for it in caplog.messages] == [True] * 3
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("when", ["step", "end"])
 def test_a_generator_gets_the_large_array_that_it_took_its_order_from(job, when):
     def hardest_first(loader):

@@ -114,6 +114,7 @@ def test_the_verdict_has_the_cure(changed, style, first_step, text):
     assert (found.is_same, text in "\n".join(found.lines)) == (False, True), found
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64, torch.bool, torch.complex64])
 def test_a_sketch_notices_each_element_and_its_place(dtype):
     tensors = [torch.zeros(CHUNK + 3, dtype=dtype) for _ in range(3)]

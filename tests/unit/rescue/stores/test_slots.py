@@ -180,7 +180,7 @@ def test_a_damaged_file_is_not_used(rank, monkeypatch, caplog, damage):
             file.seek(label.HEAD + 8192 if damage == "zeros" else 40)
             file.write(bytes(4))
     assert rank.found() is None
-    assert {"zeros": "checksum", "cut": "cut short", "label": "label", "version": "version 1"}[damage] in caplog.text
+    assert {"zeros": "checksum", "cut": "cut short", "label": "label", "version": "reads 0"}[damage] in caplog.text
 
 
 def test_a_full_folder_is_named_once_and_the_slots_go_on(rank, monkeypatch, caplog):

@@ -173,6 +173,7 @@ def test_steer_a_drained_node_is_replaced_and_exits_with_its_own_code() -> None:
     assert sim.job.watermark.restarts_used == 0
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(60))
 def test_steer_at_any_moment(seed: int) -> None:
     """The invariants hold after each step, and a job with enough nodes runs in the end."""

@@ -279,6 +279,7 @@ def names(suspects: Iterable[str]) -> list[str]:
     return sorted(suspects)
 
 
+@pytest.mark.deep
 def test_suspects_the_number_of_remembered_names_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rendezvousd.core.rules.suspects.SUSPECTS_MAX", 8)
     sim = JobSim("1:24", max_restarts=24, short_rounds_max=1000, growth_backoff_reset_s=1e6)

@@ -37,6 +37,7 @@ def with_results_of_the_top(script, rows=30):
             script.learn(batch * norm + count % 7 + above.sum() % 5 + limits.median + limits.pair[0] + scores[9])
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("rows", [30, 30_000])
 def test_what_the_top_of_an_epoch_has_computed_from_the_weights_is_put_back(job, rows):
     job.fail(lambda it: with_results_of_the_top(it, rows), Script(("backward", 8)))
@@ -256,6 +257,7 @@ CHOICES = {
 }
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("choice", mostly_slow(CHOICES))
 def test_the_samples_that_it_has_chosen_are_trained_and_the_others_stay_as_they_are(job, caplog, choice):
     def run(script):

@@ -63,6 +63,7 @@ def in_pairs(loader):
     return (torch.cat(it) for it in zip(batches, batches, strict=True))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("wrap", "steps", "more"),
     [(lambda it: islice(it, 5), 10, 4), (read_ahead, 11, 1), (in_pairs, 6, 4), (lambda it: list(it)[:5], 10, 6)],
@@ -75,6 +76,7 @@ def test_a_wrapper_of_a_loader_keeps_its_place(job, caplog, wrap, steps, more):
     assert len(second.samples.loaded) <= 2 * (per_batch * len(second.trained) + more)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("steps", [2, 3, 5])
 def test_a_wrapper_that_keeps_its_batches_gets_the_skipped_ones(job, steps):
     """The generator begins its loader in the first fetch, as a loader of Accelerate does."""
@@ -94,6 +96,7 @@ def test_a_loader_with_a_state_loads_it(job):
     assert len(second.samples.loaded) == 2 * len(second.trained)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("place", ["average", "after average", "evaluation", "begin"])
 @pytest.mark.parametrize("kind", ["module", slow("part"), slow("tensor")])
 def test_an_average_is_updated_once_wherever_the_round_breaks(job, place, kind):
@@ -137,6 +140,7 @@ class Average(torch.nn.Module):
         self.copy[0].weight.data.lerp_(model[0].weight.data, 1 / (1 + self.updates))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("place", ["begin", "between", "end"])
 def test_averages_that_count_their_updates_survive_an_exception_after_them(job, caplog, place):
     """A collective for the log raises there."""
@@ -171,6 +175,7 @@ def test_an_average_that_changes_after_a_break_changes_once(job):
     assert len(job.resume(run, ("begin", 3)).samples.loaded) == 4
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("evaluates", [False, True])
 def test_the_code_after_a_break_gets_the_original_sum_of_losses(job, caplog, evaluates):
     seen = Notes()
@@ -237,6 +242,7 @@ def test_a_scheduler_may_advance_before_the_update(job, caplog):
     assert len(caplog.messages) == 1
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("steps", [BATCHES + 2, 2 * BATCHES + 2])
 def test_an_epoch_may_add_a_group_to_the_optimizer(job, steps):
     def run(script):
@@ -282,6 +288,7 @@ def test_an_optimizer_may_leave_out_steps(job, steps):
     assert job.resume(run, ("begin", steps), make).state.step == BATCHES
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("leaves", [False, True])
 def test_a_training_that_has_ended_repeats_one_step(job, leaves):
     def run(script):
@@ -330,6 +337,7 @@ def test_plain_variables_are_carried(job, caplog):
     assert (results[0], len(caplog.messages)) == (results[1], 1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("place", ["epoch", "step", "tail"])
 def test_a_checkpoint_has_the_weights_of_its_place(job, caplog, place):
     def run(script):
@@ -363,6 +371,7 @@ def test_a_second_pass_of_an_epoch_gets_the_results_of_the_first(job, caplog):
     assert len(caplog.messages) == 1
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("of_loader", [False, True])
 def test_a_generator_that_logs_survives_the_skipped_batches(job, caplog, of_loader):
     class Reader:
@@ -398,6 +407,7 @@ def test_without_memory_a_survivor_writes_the_same_point(job, caplog, place, ans
     assert "a survivor writes the state at a failure" in caplog.messages[0]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("steps", [3, BATCHES, BATCHES + 2])
 def test_evaluations_may_use_the_same_call_as_the_training(job, caplog, steps):
     def run(script):
@@ -419,6 +429,7 @@ def test_evaluations_may_use_the_same_call_as_the_training(job, caplog, steps):
     assert len(caplog.messages) == 1
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("wrap", [iter, read_ahead])
 @pytest.mark.parametrize("own_order", [False, True])
 @pytest.mark.parametrize("steps", [slow(BATCHES), BATCHES + 1, slow(3 * BATCHES + 4)])
@@ -466,6 +477,7 @@ def test_a_gan_is_rescued_between_its_two_updates(job, caplog, place):
     assert len(caplog.messages) == 1
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("steps", [2, 4])
 def test_an_optimizer_may_run_forward_passes_in_its_update(job, steps):
     def make(breaks_at=None):
@@ -508,6 +520,7 @@ def endless(loader):
         yield from loader
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("begin", [iter, endless, cycle, lambda it: iter(list(it))])
 @pytest.mark.parametrize("steps", [slow(3), slow(BATCHES), 2 * BATCHES + 2])
 @pytest.mark.parametrize("has_epochs", [False, True])
@@ -554,6 +567,7 @@ def in_rounds(script, epochs, *, rewinds):
                 break
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("epochs", "steps"), [(1, 9), (2, 15), (2, 23)])
 def test_an_iterable_may_keep_the_iterators_that_it_makes(job, caplog, epochs, steps):
     second = job.resume(lambda it: in_rounds(it, epochs, rewinds=epochs > 1), ("backward", steps))
@@ -625,6 +639,7 @@ def test_an_evaluation_is_a_phase_and_a_step_is_reported(job, monkeypatch):
     assert phases == [2, 6, 12, 18]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("breaks", [False, True])
 @pytest.mark.parametrize("breaks_at", [("saved", 4), ("saved", 8), ("backward", 10)])
 def test_a_script_without_epochs_that_loads_its_checkpoint_gets_no_earlier_epoch(job, breaks, breaks_at):
@@ -651,6 +666,7 @@ def test_a_script_without_epochs_that_loads_its_checkpoint_gets_no_earlier_epoch
     assert run(Script()) == wanted
 
 
+@pytest.mark.deep
 def test_a_script_can_free_its_model_after_the_loop(job):
     (script := Script()).by_epochs()
     weight = weakref.ref(script.model[0].weight.untyped_storage())

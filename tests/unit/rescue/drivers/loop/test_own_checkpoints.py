@@ -12,6 +12,7 @@ import rdzv
 from tests.unit.rescue.loop_job import BATCHES, Script
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("breaks_at", "start", "first"), [(6, 1, (1, 0)), (8, 1, (1, 1)), (3, 1, (1, 0)), (6, 2, (2, 0))]
 )
@@ -23,6 +24,7 @@ def test_the_later_of_the_rescue_and_the_checkpoint_of_the_script_counts(job, br
     assert second.trained[-1] == (2, 5)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("kind", ["range", "bar", "count"])
 @pytest.mark.parametrize(("start", "first"), [(5, 7), (7, 7), (8, 8)])
 def test_a_loop_by_steps_that_loads_its_checkpoint_loses_no_step(job, kind, start, first):
@@ -59,6 +61,7 @@ def with_checkpoints(script, *, passes_over=False):
     os.remove("last.pt")
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("breaks_at", "first"), [(("begin", 6), (0, 5)), (("begin", 9), (1, 2)), (("after", 18), (2, 5))]
 )

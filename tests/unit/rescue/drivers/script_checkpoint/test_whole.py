@@ -249,6 +249,7 @@ def test_a_loop_that_continues_from_its_rescue_gets_no_warning(worker, caplog):
     assert caplog.messages == [UNCHECKED]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("loads", "step", "text"),
     [
