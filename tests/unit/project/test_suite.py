@@ -33,7 +33,7 @@ def test_no_module_imports_a_test_file():
 @pytest.mark.deep
 def test_ci_runs_each_rescue_of_the_table():
     section = (ROOT / "tests/README.md").read_text().partition("## The rescues that CI runs")[2].partition("\n## ")[0]
-    rows = re.findall(r"^\| (.+?) \| (\w+) \|.* `(\S+)` \|$", section, re.MULTILINE)
+    rows = re.findall(r"^\| (.+?) \| (\w+) \|.* `(test_\S+)` \|$", section, re.MULTILINE)
     drivers = "trainer", "loop", "script's checkpoint"
     assert {it[:2] for it in rows} == {(driver, store) for driver in drivers for store in ("survivor", "slots")}
     named = {f"tests/e2e/rescue/{it[2]}" for it in rows}
