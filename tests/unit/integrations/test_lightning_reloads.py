@@ -125,7 +125,7 @@ MAKERS = {
 
 
 def train(make, breaks_at=None, *, every=1, workers=0, variant="", more=(), **options):  # noqa: C901  a whole script
-    import lightning
+    import pytorch_lightning as lightning
 
     from rdzv.integrations.lightning import rescue
 

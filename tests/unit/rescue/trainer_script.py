@@ -170,7 +170,7 @@ class Script:
         rescue.train(transformers.Trainer.train, trainer)
 
     def lightning(self):
-        import lightning
+        import pytorch_lightning as lightning
 
         from rdzv.integrations.lightning import rescue
 
@@ -226,6 +226,8 @@ class Script:
 
 @pytest.fixture(params=["transformers", "lightning"])
 def framework(request, monkeypatch):
+    if request.param == "lightning":
+        import pytorch_lightning  # noqa: F401  the integration then takes this package
     monkeypatch.setattr("rdzv.rescue.drivers.trainer.run.is_secondary", lambda error: isinstance(error, Broken))
     return request.param
 

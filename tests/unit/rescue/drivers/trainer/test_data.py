@@ -91,7 +91,7 @@ def test_a_stop_waits_for_a_step_that_is_not_in_doubt(job, monkeypatch, caplog, 
             return stopping._state.stopped
 
         patch.setattr(f"rdzv.integrations.{framework}.should_stop", should_stop)
-        patch.setattr("rdzv.rescue.check.stale_steps.PossiblyStaleSteps.compare_skipped", lambda _: len(steps) == 4)
+        patch.setattr("rdzv.rescue.check.stale_steps.PossiblyStaleSteps.compare_skipped", lambda *_: len(steps) == 4)
         with pytest.raises(SystemExit):
             Script("opened", 0).train(framework)
     job.restart()
