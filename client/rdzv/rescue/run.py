@@ -380,7 +380,9 @@ class Run:
     def _name_unread(self) -> None:
         if found := self._unread():
             self._has_named_unread, names = True, sorted(found, key=found.__getitem__, reverse=True)
-            launcher_link.log_on_rank_0(TOO_LARGE.format(listed(list(map(spelled, names)), 3), sum(found.values())))
+            launcher_link.log_on_rank_0(
+                TOO_LARGE.format(listed(list(map(spelled, names)), 3), max(0.1, sum(found.values())))
+            )
 
     def _unread(self) -> dict[str, float]:
         return self.state.graph.unread()

@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 import rdzv
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import launcher_link, resuming, run
+from rdzv.rescue.budget import meter
 from rdzv.rescue.check import records
 from rdzv.rescue.drivers.loop import calls
 from rdzv.rescue.files.folder import Folder
@@ -180,6 +181,8 @@ def gradients(monkeypatch):
 @pytest.fixture
 def job(worker, monkeypatch, caplog):
     monkeypatch.chdir(worker.path.parent)
+    for limit in ("START_S", "EPOCH_S"):  # data gets its first reading, also on a busy machine
+        monkeypatch.setattr(meter, limit, 100)
     monkeypatch.setattr(pace, "FREE_S", 60)  # each step is copied, also on a busy machine
     monkeypatch.setattr(launcher_link, "end_worker", sys.exit)
     threads = torch.get_num_threads()

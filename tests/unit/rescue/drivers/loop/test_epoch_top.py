@@ -45,7 +45,7 @@ def test_what_the_top_of_an_epoch_has_computed_from_the_weights_is_put_back(job,
 
 
 def test_a_result_that_is_too_large_for_that_is_compared(job, monkeypatch):
-    monkeypatch.setattr(results_codec, "PROCESS_LOCAL_BYTES", 1000)
+    monkeypatch.setattr(results_codec, "KEPT_BYTES", 1000)
     job.fail(lambda it: with_results_of_the_top(it, 30_000), Script(("backward", 8)))
     assert "`above`" in job.goes_back(lambda it: with_results_of_the_top(it, 30_000), Script())
 
@@ -135,7 +135,7 @@ def test_rows_that_the_weights_have_decided_are_put_back(job, caplog, kind):
 
 @pytest.mark.parametrize("kind", ["texts", *map(slow, ["old and new", "tuple", "dict", "set", "deque", "tensors"])])
 def test_rows_that_are_too_many_for_that_are_compared_whole(job, monkeypatch, kind):
-    monkeypatch.setattr(results_codec, "PROCESS_LOCAL_BYTES", 1000)
+    monkeypatch.setattr(results_codec, "KEPT_BYTES", 1000)
     job.fail(run := with_rows(kind), Script(("backward", 9)))
     assert "`rows`" in job.goes_back(run, Script())
 
@@ -143,7 +143,7 @@ def test_rows_that_are_too_many_for_that_are_compared_whole(job, monkeypatch, ki
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["old and new", "tuple", "dict", "set", "deque", "tensors", "datasets"])
 def test_too_many_rows_that_are_the_same_again_are_trained(job, caplog, monkeypatch, kind):
-    monkeypatch.setattr(results_codec, "PROCESS_LOCAL_BYTES", 1000)
+    monkeypatch.setattr(results_codec, "KEPT_BYTES", 1000)
     monkeypatch.setitem(MADE, kind, (lambda old, _, make=MADE[kind][0]: make(old, 0.3), MADE[kind][1]))
     job.resume(with_rows(kind), ("backward", 9))
     assert len(caplog.messages) == 1
