@@ -107,7 +107,7 @@ class Run:
         self._costly, self._interval = CostlyValues(), 1  # steps from one capture to the next
         self._has_named_unread = self._has_paced = False
         self._has_skipped = False  # the capture of the last step
-        meter.present = meter.Budget(self._job.budget, compares_all=worker.REHEARSAL in os.environ)
+        meter.present = meter.Budget(self._job.budget, compares_all=worker.REHEARSAL in os.environ).start()
         self.check, self.left_out = StepCheck(self._on_difference), left_out.LeftOutValues()
 
     @property

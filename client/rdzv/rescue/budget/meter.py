@@ -28,14 +28,14 @@ AUDIT_MIN_S = 0.01
 
 
 class Budget:
-    """Measures the CPU time of one training's rescue, in the thread that has made it."""
+    """Measures the CPU time of one training's rescue, in the thread that has started it."""
 
     def __init__(
         self, factor: float = 1.0, *, compares_all: bool = False, clock: Callable[[], float] = time.thread_time
     ) -> None:
         """`factor`: of all limits. `compares_all`: audits compare large data whole, and the excess does not count."""
         self.spent, self._factor, self._compares_all, self._clock = Spent(), factor, compares_all, clock
-        self._thread = os.getpid(), threading.get_ident()
+        self._thread: tuple[int, int] | None = None
         self._began: float | None = None  # the present pause
         self._own_s = 0.0  # of the present step, or of the start of an epoch
         self._updates = self._audited = 0
@@ -43,6 +43,11 @@ class Budget:
         self._last_s = 0.0  # of the last step
         self._updated_at, self._steps_s = time.monotonic(), deque[float](maxlen=TIMED_STEPS)
         self.step_s = factor * step_limit_s(0)  # what a step may cost
+
+    def start(self) -> Budget:
+        """Measure the calling thread. The import must not do that, or the zygote could not preload this module."""
+        self._thread = os.getpid(), threading.get_ident()
+        return self
 
     @property
     def pause_s(self) -> float:

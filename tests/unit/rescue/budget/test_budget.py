@@ -21,7 +21,7 @@ class Clock:
 
 
 def test_each_figure_has_the_work_of_its_part_of_the_training_and_none_of_the_script():
-    budget = Budget(clock=(clock := Clock()))
+    budget = Budget(clock=(clock := Clock())).start()
 
     def step(*pauses, is_epoch=False):
         budget.note_epoch() if is_epoch else None
@@ -54,7 +54,7 @@ def test_a_long_step_may_cost_a_hundredth_of_itself(monkeypatch):
 
 def test_a_rehearsal_compares_all_and_does_not_count_the_excess(monkeypatch):
     monkeypatch.setattr(time, "thread_time", clock := Clock())
-    budget = Budget(compares_all=True, clock=clock)
+    budget = Budget(compares_all=True, clock=clock).start()
     with budget.metered():
         has_time = allowance.share()
         for clock.now in range(1, 60):
