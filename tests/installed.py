@@ -74,6 +74,14 @@ def environment(directory: Path, python: str = sys.executable) -> Environment:
     return made
 
 
+def check_manual(made: Environment, program: str) -> None:
+    """Exit unless the help of an installed program ends with the path of an installed page."""
+    shown = subprocess.run([made.program(program), "--help"], cwd="/", capture_output=True, text=True, check=True)
+    page = Path(shown.stdout.rpartition("The manual is ")[2].strip())
+    if not page.is_relative_to(made.directory / "venv") or page.read_text() != (ROOT / "docs" / page.name).read_text():
+        sys.exit(f"{program} --help names {page}: expected a page that the wheel has installed")
+
+
 def main(arguments: Sequence[str]) -> None:
     wheel = build(ROOT / "dist")
     made = environment(DIRECTORY)
@@ -83,8 +91,8 @@ def main(arguments: Sequence[str]) -> None:
     if megabytes > DOWNLOAD_MAX_MB:
         sys.exit(f"expected at most {DOWNLOAD_MAX_MB} MB")
     made.pip("install", str(wheel))
-    for program in ("rendezvousd", "rdzvctl"):
-        run(made.program(program), "--help")
+    for program in ("rendezvousd", "rdzvctl", "rdzvrun"):
+        check_manual(made, program)
     constraints = ("--constraint", str(ROOT / "constraints.txt"))
     made.pip("install", *constraints, os.environ.get("TORCH", "torch==2.13.0"), "numpy")
     made.pip("install", *constraints, f"{wheel}[torch,dev]")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ssl
 
+from rendezvousd.common.manual import page_path
 from rendezvousd.common.text_files import plain_pem, read_ascii
 
 WRONG_NAME, WRONG_ADDRESS = 62, 64  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
@@ -31,7 +32,7 @@ def ca_warning(path: str) -> str:
         return ""
     return (
         f"the certificate in {path} is a CA, so its key can sign certificates with any name: "
-        "make a new CA and new certificates as in docs/security.md"
+        f"make a new CA and new certificates as in {page_path('security.md')}"
     )
 
 

@@ -13,6 +13,7 @@ from typing import Any
 
 from rendezvousd import legacy
 from rendezvousd.common.command_line import ArgumentParser, OneLineError, closest
+from rendezvousd.common.manual import page_path
 from rendezvousd.common.text_files import read_text
 from rendezvousd.config.options import (
     CLIENT_VARIABLES,
@@ -39,7 +40,8 @@ examples:
 exit codes: 0 after SIGTERM or SIGINT, 2 for a wrong option, 1 for other errors
 
 {PREFIX}NAME sets --name, and so does a line in the file. A flag overrides a
-variable, and a variable overrides the file. The manual is docs/daemon.md.
+variable, and a variable overrides the file.
+The manual is {{manual}}
 """
 
 __all__ = ["OPTIONS", "Address", "CannotListen", "Config", "ConfigError", "EtcdOptions", "load"]
@@ -355,7 +357,7 @@ def parser() -> argparse.ArgumentParser:
         prog="rendezvousd",
         usage="rendezvousd [options]",
         description="Serve rendezvous to the nodes of PyTorch jobs.",
-        epilog=EPILOG,
+        epilog=EPILOG.format(manual=page_path("daemon.md")),
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
         argument_default=argparse.SUPPRESS,

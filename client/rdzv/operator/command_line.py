@@ -12,6 +12,7 @@ from rdzv.net.arbiters import parse_place
 from rdzv.operator.durations import parse_duration
 from rdzv.operator.failures import ExitCode, Failure
 from rendezvousd.common.command_line import ArgumentParser, closest
+from rendezvousd.common.manual import page_path
 
 _Add = Callable[..., argparse.ArgumentParser]  # `_add` without its first argument
 
@@ -32,7 +33,7 @@ exit codes:
   0  done        1  failed       2  wrong usage
   3  not found   4  timed out    5  no daemon serves
 
-The manual is docs/rdzvctl.md.
+The manual is {manual}
 """
 
 # Functions for completion: they ask the daemon for names.
@@ -92,7 +93,7 @@ def parser() -> argparse.ArgumentParser:
     top = _Parser(
         prog="rdzvctl",
         description="Show and control the jobs of rendezvousd.",
-        epilog=EPILOG,
+        epilog=EPILOG.format(manual=page_path("rdzvctl.md")),
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
         parents=[_common()],

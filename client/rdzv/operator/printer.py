@@ -65,13 +65,13 @@ class Printer:
         data = msgspec.json.encode(value)
         sys.stdout.write((data if one_of_many else msgspec.json.format(data)).decode() + "\n")
 
-    def text(self, text: str, style: str = "") -> None:
-        """Print a paragraph."""
+    def text(self, text: str, style: str = "", *, wraps: bool = True) -> None:
+        """Print a paragraph. Without `wraps`, a long line stays whole, so that a path in it can be copied."""
         text = paragraph(text)
         if self.console is None:
             sys.stdout.write(f"{text}\n")
         else:
-            self.console.print(text, style=style or None)
+            self.console.print(text, style=style or None, soft_wrap=not wraps)
 
     def line(self, head: str, text: str) -> None:
         """Print a line with a head. On a terminal, a long text continues below its beginning."""

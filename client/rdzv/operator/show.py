@@ -17,11 +17,11 @@ from rdzv.operator.printer import Printer
 from rdzv.operator.records import Daemon, Diagnosis, Event, Job, Node
 from rdzv.operator.topics import Topic
 from rendezvousd.common.command_line import closest
+from rendezvousd.common.manual import page_path
 from rendezvousd.common.text import listed
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 NAMES_MAX = 10
-MANUAL = "docs/operations.md"
 
 
 def jobs(client: Client, _: Namespace, printer: Printer) -> None:
@@ -125,7 +125,7 @@ def explain(found: Diagnosis, printer: Printer, *, brief: bool = False) -> None:
         printer.text(found.details, style="dim")
     if found.todo and not brief:
         printer.text(f"To do: {found.todo}")
-        printer.text(f"More: {MANUAL}#{found.topic}", style="dim")
+        printer.text(f"More: {page_path('operations.md')}#{found.topic}", style="dim", wraps=False)
 
 
 def _diagnosis(client: Client, name: str | None) -> Diagnosis:

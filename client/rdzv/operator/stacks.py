@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from rdzv.operator.client import Client
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer
+from rendezvousd.common.manual import page_path
 from rendezvousd.common.text import listed
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
@@ -22,9 +23,8 @@ def stacks(client: Client, options: Namespace, printer: Printer) -> None:
     if not any(it.evidence.stack for it in workers):
         first = workers[0]
         why = first.evidence.no_stack or "its node did not reply in time"
-        raise Failure(
-            ExitCode.FAILED, f"no stack of rank {first.evidence.rank} on {first.node_name}: {why}; see docs/rdzvctl.md"
-        )
+        text = f"no stack of rank {first.evidence.rank} on {first.node_name}: {why}"
+        raise Failure(ExitCode.FAILED, f"{text}; see {page_path('rdzvctl.md')}")
     alike: dict[tuple[str, ...], list[pb.WorkerStack]] = {}
     for it in workers:
         alike.setdefault(tuple(it.evidence.stack) or (_unknown(it),), []).append(it)

@@ -243,7 +243,7 @@ def test_the_help_fits_a_terminal(capsys: pytest.CaptureFixture[str], monkeypatc
     with pytest.raises(SystemExit):
         load(["--help"], {})
     out = capsys.readouterr().out
-    assert max(map(len, out.splitlines())) <= 80
+    assert max(map(len, out.splitlines()[:-1])) <= 80  # the last line has a path
     assert out.index("--etcd-endpoints") < out.index("--heartbeat")
 
 

@@ -178,10 +178,10 @@ def hosting(endpoint: str, *, is_ours: bool) -> str:
     return f"no daemon answers at {endpoint}{why}:\n  hosting the rendezvous here (--host-daemon=never forbids it)"
 
 
-def unprotected_host() -> str:
+def unprotected_host(page: str) -> str:
     return (
         "any process that reaches this port can join the job:\n"
-        "  set RENDEZVOUSD_TOKEN in the launch script (see docs/security.md)"
+        f"  set RENDEZVOUSD_TOKEN in the launch script (see {page})"
     )
 
 

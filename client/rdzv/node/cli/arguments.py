@@ -14,6 +14,7 @@ from rdzv.node.cli.option_table import ARGUMENTS, EPILOG, GROUPS, Argument
 from rdzv.node.cli.rdzv_conf import KEYS
 from rdzv.node.cli.values import QuotedValueError
 from rendezvousd.common.command_line import ArgumentParser, OneLineError, closest
+from rendezvousd.common.manual import page_path
 from rendezvousd.common.values import boolean
 
 T = TypeVar("T")
@@ -195,7 +196,7 @@ def parser() -> argparse.ArgumentParser:
         prog="rdzvrun",
         usage="rdzvrun [options] script.py [arguments of the script]\n       rdzvrun [options] --wrap COMMAND ...",
         description="Run a training script on this node as part of a PyTorch job.",
-        epilog=EPILOG.format(keys=_keys()),
+        epilog=EPILOG.format(keys=_keys(), manual=page_path("rdzvrun.md")),
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
         argument_default=argparse.SUPPRESS,

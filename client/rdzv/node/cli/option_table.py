@@ -461,5 +461,5 @@ exit codes:
  the exit code of the worker that failed first; 128 + n for signal n
 
 Options may be written with underscores. PET_NAME sets the default of --name.
-The manual is docs/rdzvrun.md.
+The manual is {manual}
 """

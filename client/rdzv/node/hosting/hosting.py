@@ -15,6 +15,7 @@ from rdzv.node.agent import messages
 from rdzv.node.cli.command import Command
 from rdzv.node.hosting.host_rule import ALL_ADDRESSES, CannotHost, HostRule, find_host, may_have_moved
 from rdzv.node.hosting.own_daemon import NotServing, OwnDaemon, Start
+from rendezvousd.common.manual import page_path
 
 SERVER_CERT = "RENDEZVOUSD_TLS_CERT"  # the daemon's --tls-cert
 SERVER_KEY = "RENDEZVOUSD_TLS_KEY"
@@ -87,7 +88,7 @@ class DaemonHost:
                 is_ours = all(endpoint.host != ALL_ADDRESSES for endpoint in listen)
                 self._news(messages.hosting(str(rule.endpoints[0]), is_ours=is_ours))
                 if not credentials.is_given() and not all(is_loopback(endpoint.host) for endpoint in listen):
-                    self._news(messages.unprotected_host())
+                    self._news(messages.unprotected_host(page_path("security.md")))
                 self._serves()
                 await own.keep()
             self._quiet_until = 0.0

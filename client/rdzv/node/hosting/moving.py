@@ -23,6 +23,7 @@ from rdzv.node.hosting.hosting import START_S
 from rdzv.node.hosting.own_daemon import NotServing, OwnDaemon, Start
 from rendezvousd.common import folder_tree
 from rendezvousd.common.hints import etcd_prefix
+from rendezvousd.common.manual import page_path
 
 SHORT_S = 10.0  # a daemon that ends sooner has failed to start
 FAILURES_MAX = 3  # in a row, for a node that no daemon has served yet
@@ -164,7 +165,7 @@ class MovingHost:
         if leads and not self._leads:
             self._news("hosting the rendezvous here; another node takes over if this one is lost")
             if not credentials.is_given() and not is_loopback(self._meeting.address):
-                self._news(messages.unprotected_host())
+                self._news(messages.unprotected_host(page_path("security.md")))
         self._leads = leads
 
     async def _failed(self, why: str) -> None:
