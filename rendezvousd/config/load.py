@@ -31,16 +31,26 @@ from rendezvousd.config.options import (
 from rendezvousd.core.lease_math import LEASE_MAX_S
 from rendezvousd.core.settings import Limits, Timing
 
-EPILOG = f"""\
-examples:
-  rendezvousd                               one daemon, state in memory
-  rendezvousd --backend=etcd --etcd-endpoints=etcd-1:2379,etcd-2:2379
-                                            one of several daemons
+DESCRIPTION = """\
+Serve rendezvous to the nodes of PyTorch jobs.
 
+examples:
+  # On a head host. Other machines connect with the token file that it names.
+  rendezvousd --secure
+
+  # For this machine only, without a token.
+  rendezvousd
+
+  # One of several daemons. If the leader dies, another takes over.
+  rendezvousd --secure --token-file=/etc/rendezvousd/tokens \\
+              --backend=etcd --etcd-endpoints=etcd-1:2379,etcd-2:2379
+"""
+
+EPILOG = f"""\
 exit codes: 0 after SIGTERM or SIGINT, 2 for a wrong option, 1 for other errors
 
-{PREFIX}NAME sets --name, and so does a line in the file. A flag overrides a
-variable, and a variable overrides the file.
+{PREFIX}NAME sets --name, and so does a key in the file of --config.
+A flag overrides a variable, and a variable overrides the file.
 The manual is {{manual}}
 """
 
@@ -139,7 +149,8 @@ def _from_flags(argv: Sequence[str]) -> tuple[dict[str, _Given], str]:
         name = rest[0].partition("=")[0]
         if not name.startswith("-"):
             raise ConfigError(f"unexpected argument {name}: the daemon takes options only; see --help")
-        raise ConfigError(f"unknown option {name}{_near(name, [option.flag for option in OPTIONS])}")
+        flags = [option.flag for option in OPTIONS if not option.internal]
+        raise ConfigError(f"unknown option {name}{_near(name, flags)}")
     found = vars(parsed)
     path: str = found.pop("config", "")
     given = {name: _Given(tuple(_items(_BY_NAME[name], texts)), _BY_NAME[name].flag) for name, texts in found.items()}
@@ -356,7 +367,7 @@ def parser() -> argparse.ArgumentParser:
     parser = _Parser(
         prog="rendezvousd",
         usage="rendezvousd [options]",
-        description="Serve rendezvous to the nodes of PyTorch jobs.",
+        description=DESCRIPTION,
         epilog=EPILOG.format(manual=page_path("daemon.md")),
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
@@ -372,7 +383,7 @@ def parser() -> argparse.ArgumentParser:
     }
     for option in OPTIONS:
         default = "" if option.default in (None, "", (), False) else f" ({_shown(option.default)})"
-        help_text = f"{option.help}{default}"
+        help_text = argparse.SUPPRESS if option.internal else f"{option.help}{default}"
         if option.value:
             kind = {"metavar": option.value, "action": "append"}
         else:

@@ -143,6 +143,7 @@ class Option:
     repeatable: bool = False
     number: bool = False  # it is a number in TOML
     in_file: bool = True
+    internal: bool = False  # only a launcher gives it to the daemon that it hosts, so --help omits it
 
     @property
     def flag(self) -> str:
@@ -243,7 +244,8 @@ OPTIONS: tuple[Option, ...] = (
         "listen",
         "listen",
         "HOST:PORT",
-        "address to serve on; may be given several times; port 0: any free port (port 29400; see --secure)",
+        "address to listen on; may be repeated; port 0: any free port "
+        "(127.0.0.1:29400; [::]:29400 with --secure, --insecure, a token or --tls-client-ca)",
         _address,
         "",
         True,
@@ -259,7 +261,9 @@ OPTIONS: tuple[Option, ...] = (
         "where the state of jobs is stored: memory, etcd or folder",
         choice("memory", "etcd", "folder"),
     ),
-    Option("folder", "folder", "PATH", "the folder of --backend=folder; shared, if several daemons use it", str),
+    Option(
+        "folder", "folder", "PATH", "folder for --backend=folder; daemons that replace each other must share it", str
+    ),
     Option(
         "folder-ttl",
         "folder_ttl_s",
@@ -269,26 +273,32 @@ OPTIONS: tuple[Option, ...] = (
         number=True,
     ),
     Option("trust-folder", "trust_folder", "", "accept a folder whose file system is not known to be safe", boolean),
-    Option("http", "http", "HOST:PORT", "serve a page, metrics and health checks here (off)", _http),
-    Option("event-log", "event_log", "FILE", "append what happens to jobs to this file, as lines of JSON (off)", str),
-    Option("secure", "secure", "", "let other machines connect, with a token; make one if there is none", boolean),
-    Option("insecure", "insecure", "", "accept every client, also from other machines", boolean),
-    Option("token-file", "token_file", "FILE", "tokens that clients must have, name:roles:jobs:secret", str),
+    Option("http", "http", "HOST:PORT", "serve a status page, metrics and health checks here (off)", _http),
+    Option("event-log", "event_log", "FILE", "append the events of all jobs to this file as JSON lines (off)", str),
+    Option(
+        "secure",
+        "secure",
+        "",
+        "accept other machines and require a token; create a token file if there is none",
+        boolean,
+    ),
+    Option("insecure", "insecure", "", "accept other machines without a token", boolean),
+    Option("token-file", "token_file", "FILE", "accepted tokens, one per line as name:roles:jobs:secret", str),
     Option("tls-cert", "tls_cert", "FILE", "certificate of this daemon; turns on TLS", str),
     Option("tls-key", "tls_key", "FILE", "private key of --tls-cert", str),
-    Option("tls-client-ca", "tls_client_ca", "FILE", "accept only clients with a certificate of this CA", str),
+    Option("tls-client-ca", "tls_client_ca", "FILE", "accept only clients with a certificate from this CA", str),
     Option(
         "advertise",
         "advertise",
         "HOST:PORT",
-        "address of this daemon, for nodes that ask a standby; port 0 is the port that it listens on",
+        "address to which standby daemons redirect nodes while this one leads; port 0: the port it listens on",
         _advertise,
     ),
     Option(
         "ready-fd",
         "ready_fd",
         "FD",
-        "write the bound addresses to this file descriptor when the daemon serves",
+        "write the bound addresses to this file descriptor once the daemon is ready",
         _descriptor,
         number=True,
         in_file=False,
@@ -300,6 +310,7 @@ OPTIONS: tuple[Option, ...] = (
         "serve only this job, and let nodes without --rdzv-id join it",
         str,
         in_file=False,
+        internal=True,
     ),
     Option(
         "hosted-by",
@@ -308,6 +319,7 @@ OPTIONS: tuple[Option, ...] = (
         "name of the node whose launcher started this daemon",
         str,
         in_file=False,
+        internal=True,
     ),
     Option(
         "first-round-delay",
@@ -318,8 +330,11 @@ OPTIONS: tuple[Option, ...] = (
         part="limits",
         number=True,
         in_file=False,
+        internal=True,
     ),
-    Option("host-command", "host_command", "JSON", "command and user of that node", _command, in_file=False),
+    Option(
+        "host-command", "host_command", "JSON", "command and user of that node", _command, in_file=False, internal=True
+    ),
     Option(
         "share-port",
         "share_port",
@@ -327,6 +342,7 @@ OPTIONS: tuple[Option, ...] = (
         "with --only-job, forward clients of torch's TCPStore to the round's store",
         boolean,
         in_file=False,
+        internal=True,
     ),
     Option(
         "control-fd",
@@ -336,6 +352,7 @@ OPTIONS: tuple[Option, ...] = (
         _descriptor,
         number=True,
         in_file=False,
+        internal=True,
     ),
     Option(
         "etcd-endpoints",
@@ -369,25 +386,25 @@ OPTIONS: tuple[Option, ...] = (
     ),
     _timing("reconnect-grace", "grace_s", "time that a node has to reconnect, plus 5 round trips"),
     _timing("last-call-timeout", "last_call_s", "wait for more nodes before the first round"),
-    _timing("last-call-max", "last_call_max_s", "longest such wait"),
-    _timing("growth-delay", "growth_delay_s", "delay before waiting nodes are let into a running job"),
-    _timing("growth-delay-max", "growth_delay_max_s", "longest such delay"),
+    _timing("last-call-max", "last_call_max_s", "upper limit of the wait for more nodes"),
+    _timing("growth-delay", "growth_delay_s", "delay before waiting nodes are admitted to a running job"),
+    _timing("growth-delay-max", "growth_delay_max_s", "upper limit of the delay before waiting nodes are admitted"),
     _timing("join-timeout", "join_s", "a job fails if too few nodes join within this time", 1.0),
     _timing("offer-timeout", "offer_s", "time that a stopped node has to be ready for the next round", 1.0),
     _timing("recovery", "recovery_s", "after a restart, wait this long for the nodes of a running round"),
-    _timing("recovery-max", "recovery_max_s", "longest such wait"),
+    _timing("recovery-max", "recovery_max_s", "upper limit of the wait after a restart"),
     _timing("kill-allowance", "kill_s", "time from SIGKILL to the end of a worker, with --on-daemon-loss=stop"),
-    _timing("ended-job-ttl", "ended_job_ttl_s", "time that the outcome of an ended job can be read"),
+    _timing("ended-job-ttl", "ended_job_ttl_s", "how long the outcome of an ended job is kept"),
     _timing(
         "growth-backoff-window",
         "growth_backoff_window_s",
-        "nodes that arrive within this time after others were let in wait twice as long",
+        "double the growth delay if nodes arrive or a round breaks within this long after nodes were admitted",
     ),
     _timing("growth-backoff-max", "growth_backoff_max_s", "longest wait that the growth back-off adds"),
     _timing("growth-backoff-reset", "growth_backoff_reset_s", "a round that runs this long ends the growth back-off"),
     _timing("cooldown", "cooldown_s", "first pause of a node that cannot reach its peers or keeps failing"),
-    _timing("cooldown-max", "cooldown_max_s", "longest such pause; it doubles each time"),
-    _timing("short-round", "short_round_s", "a round that breaks within this time is short"),
+    _timing("cooldown-max", "cooldown_max_s", "upper limit of that pause, which doubles each time"),
+    _timing("short-round", "short_round_s", "a round that breaks within this time counts for --short-rounds-max"),
     _times("short-rounds-max", "short_rounds_max", "a job fails after this many short rounds in a row", 1),
     _limit("max-nodes-per-job", "nodes_per_job", "nodes of one job", 1, 1 << 20),
     _limit("max-jobs", "jobs", "number of jobs, including ended ones", 1, 1 << 20),
@@ -396,7 +413,7 @@ OPTIONS: tuple[Option, ...] = (
     # gRPC sends a length of 32 bits. But a single message of more than 64 MiB would delay the heartbeats of all nodes.
     _limit("max-message-bytes", "message_bytes", "size of a message", 64 << 10, 64 * _MIB, "BYTES"),
     _limit("max-error-text", "error_text_bytes", "text of one failure; longer texts are cut", 256, _MIB, "BYTES"),
-    _limit("max-failures-per-node", "failures_per_node", "failures kept of one node and round", 1, 1024),
+    _limit("max-failures-per-node", "failures_per_node", "failures kept for each node and round", 1, 1024),
     _limit("max-tombstones", "tombstones", "lost and removed nodes that are remembered for each job", 1, 1 << 20),
     _limit("max-run-id-bytes", "run_id_bytes", "length of a run id", 16, 1024, "BYTES"),
     _limit("max-name-bytes", "name_bytes", "length of a node name, role, label or submission", 16, 1024, "BYTES"),
@@ -404,5 +421,12 @@ OPTIONS: tuple[Option, ...] = (
     _limit("max-store-key-bytes", "store_key_bytes", "length of a store key", 16, 64 << 10, "BYTES"),
     _limit("max-store-value-bytes", "store_value_bytes", "size of a store value", 1, 64 * _MIB, "BYTES"),
     _limit("max-store-bytes", "store_bytes", "size of one store namespace", 1, COUNT_MAX, "BYTES"),
-    _limit("max-store-write-rate", "store_write_rate", "bytes a second from one store to etcd", 1, COUNT_MAX, "BYTES"),
+    _limit(
+        "max-store-write-rate",
+        "store_write_rate",
+        "bytes per second that one store writes to etcd",
+        1,
+        COUNT_MAX,
+        "BYTES",
+    ),
 )

@@ -43,6 +43,7 @@ Commands that change a job take `--reason` and `--yes`.
 COMMON = {"--help", "--endpoint", "-o", "--reason", "--yes"}
 # Where an option of rdzvrun is explained, if its line is not enough.
 MORE = {
+    "--rescue": "rescue.md",
     "--host-daemon": "hosting.md",
     "--rdzv-conf": "rdzvrun.md#--rdzv-conf-keyvalue",
     "--rdzv-id": "rdzvrun.md#one-run-id-used-again",

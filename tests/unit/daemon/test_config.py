@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rendezvousd import logging_setup
-from rendezvousd.config.load import OPTIONS, Address, Config, ConfigError, EtcdOptions, load
+from rendezvousd.config.load import OPTIONS, Address, Config, ConfigError, EtcdOptions, load, parser
 from rendezvousd.config.options import WORKER_VARIABLES, Option
 from rendezvousd.core.settings import Limits, Timing
 from tests.paths import ROOT
@@ -254,7 +254,20 @@ def test_help_and_version_end_the_program(flag: str, capsys: pytest.CaptureFixtu
     assert caught.value.code == 0
     out = capsys.readouterr().out
     assert "rendezvousd" in out
-    assert flag == "--version" or all(option.flag in out for option in OPTIONS)
+    assert flag == "--version" or all((option.flag in out) != option.internal for option in OPTIONS)
+
+
+def test_the_help_begins_with_examples_that_load() -> None:
+    top = parser().format_help().partition("\noptions:")[0].replace("\\\n", "")
+    examples = [line.split()[1:] for line in top.splitlines() if line.startswith("  rendezvousd")]
+    assert examples[0] == ["--secure"]
+    assert [parser().parse_known_args(example)[1] for example in examples] == [[], [], []]
+
+
+def test_options_that_the_help_omits_still_work() -> None:
+    config = load(["--only-job=job", "--hosted-by=a", "--share-port", "--first-round-delay=3"], {})
+    assert (config.only_job, config.hosted_by, config.share_port) == ("job", "a", True)
+    assert config.limits.first_round_delay_s == 3
 
 
 @given(st.sampled_from([option for option in OPTIONS if option.name != "ready-fd"]), st.text(max_size=12))

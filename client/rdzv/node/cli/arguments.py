@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
 
-from rdzv.node.cli.option_table import ARGUMENTS, EPILOG, GROUPS, Argument
+from rdzv.node.cli.option_table import ARGUMENTS, DESCRIPTION, EPILOG, GROUPS, Argument
 from rdzv.node.cli.rdzv_conf import KEYS
 from rdzv.node.cli.values import QuotedValueError
 from rendezvousd.common.command_line import ArgumentParser, OneLineError, closest
@@ -195,7 +195,7 @@ def parser() -> argparse.ArgumentParser:
     parser = _Parser(
         prog="rdzvrun",
         usage="rdzvrun [options] script.py [arguments of the script]\n       rdzvrun [options] --wrap COMMAND ...",
-        description="Run a training script on this node as part of a PyTorch job.",
+        description=DESCRIPTION,
         epilog=EPILOG.format(keys=_keys(), manual=page_path("rdzvrun.md")),
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,

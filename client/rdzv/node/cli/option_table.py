@@ -64,33 +64,90 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         ),
         Argument("max-restarts", "N", "worker failures that the whole job survives (0)", whole(0)),
         Argument(
-            "rdzv-endpoint",
-            "HOST[:PORT],...",
-            "address of the daemon, or of a node that hosts it (port 29400); "
-            "with etcd://HOST[:PORT],... or file:///FOLDER, any node hosts it and another takes over",
-        ),
-        Argument("rdzv-id", "ID", "name of the job, the same on all nodes (the scheduler's job id)"),
-        Argument("standalone", None, "run one node with its own daemon; the default for one node without an endpoint"),
-        Argument("module", None, "run a module, like python -m", short="-m"),
-        Argument(
-            "wrap",
+            "rescue",
             None,
-            "in place of a script, run a command such as accelerate launch; where it would start torch's or "
-            "DeepSpeed's launcher, rdzvrun starts, with the command's options and then these",
+            "after a failure, resume from the last finished step instead of the last checkpoint; "
+            "a hand-written loop needs rdzv.epochs() and rdzv.batches()",
+            ours=True,
+        ),
+        Argument(
+            "rehearse",
+            None,
+            "train a few steps with --rescue, kill the workers, resume, and exit with 0 if the resumed steps "
+            "match those of an uninterrupted run",
+            boolean,
             variable=False,
             ours=True,
         ),
-        Argument("log-dir", "DIR", "directory for log files of the workers", as_text),
         Argument(
-            "tee",
-            "STREAMS",
-            "write output to log files and to the console: 1 stdout, 2 stderr, 3 both",
-            as_streams,
-            short="-t",
+            "rdzv-endpoint",
+            "HOST[:PORT],...",
+            "address of the daemon, or of a node that hosts it (port 29400); "
+            "with etcd://HOST[:PORT],... or file:///FOLDER, any node hosts it, and another takes over if it dies",
         ),
-        Argument("redirects", "STREAMS", "write output to log files only", as_streams, short="-r"),
+        Argument("rdzv-id", "ID", "name of the job, the same on all nodes (the scheduler's job id)"),
+        Argument(
+            "wrap",
+            None,
+            "run a command such as accelerate launch instead of a script; rdzvrun replaces the torch or DeepSpeed "
+            "launcher that it starts, and options given here override the command's",
+            variable=False,
+            ours=True,
+        ),
+        Argument("module", None, "run a module, like python -m", short="-m"),
+        Argument("log-dir", "DIR", "directory for log files of the workers", as_text),
+    ),
+    "rescue": (
+        Argument(
+            "rescue-dir",
+            "PATH",
+            "folder for the saved steps; they survive a dead host only if the nodes share it "
+            "(beside the output folder, or beside a loop's working directory)",
+            ours=True,
+        ),
+        Argument(
+            "rescue-from",
+            "PATH",
+            "resume from the rescue of an earlier job; that job prints the path when it ends",
+            ours=True,
+        ),
+        Argument(
+            "rescue-write-interval",
+            "SECONDS|auto",
+            "time between two writes of a snapshot to the folder; a dead host can cost the steps since the last write "
+            "(auto: depends on the duration of a write and the number of nodes)",
+            ours=True,
+        ),
+        Argument(
+            "rescue-inexact",
+            None,
+            "train on if a resume differs because a value was left out, instead of going back to the last checkpoint",
+            ours=True,
+        ),
+        Argument(
+            "rescue-budget",
+            "FACTOR",
+            "multiply the limits on the time that --rescue may add to the training (1)",
+            whole(1, 1000),
+            ours=True,
+        ),
+        Argument(
+            "bad-numbers",
+            "retry|warn",
+            "with --rescue, retry a step whose gradients are not finite, and repair a replica that differs (retry)",
+            choice("retry", "warn"),
+            ours=True,
+        ),
+        Argument(
+            "rehearse-after",
+            "N",
+            "with --rehearse, train at least this many steps before the rescue (7)",
+            whole(2),
+            ours=True,
+        ),
     ),
     "job": (
+        Argument("standalone", None, "run one node with its own daemon; the default for one node without an endpoint"),
         Argument("node-rank", "N", "preferred rank of this node in the first round", whole(0)),
         Argument(
             "node-name",
@@ -127,7 +184,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "master-port",
             "PORT",
-            "port there, if --rdzv-endpoint is not given (29500; with --master-addr or c10d 29400)",
+            "port of the daemon on node 0, if --rdzv-endpoint is not given (29500; with --master-addr or c10d 29400)",
         ),
         Argument(
             "host-daemon",
@@ -170,14 +227,15 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "inprocess-timeout",
             "SECONDS",
-            "kill such a worker if it has not left a broken round after this long, and another has the state (10)",
+            "with --recovery=inprocess, kill a worker that is still in a broken round after this long, "
+            "if another worker has the state (10)",
             seconds(),
             ours=True,
         ),
         Argument(
             "late-seats",
             None,
-            "with inprocess: the other nodes train on until a new worker has reached rdzv.rounds()",
+            "with --recovery=inprocess, the other nodes keep training until a new worker has reached rdzv.rounds()",
             ours=True,
         ),
         Argument(
@@ -188,134 +246,13 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             ours=True,
         ),
         Argument(
-            "drain-grace",
-            "SECONDS",
-            "how long workers may save their state in a drain (300); if given, or with --rescue, SIGTERM starts one",
-            seconds(),
-            ours=True,
-        ),
-        Argument(
-            "drain-signals",
-            "NAME,...",
-            "signals that do this (SIGTERM, if --drain-grace is given)",
-            as_signals,
-            ours=True,
-        ),
-        Argument("drain-file", "PATH", "do this when the file appears", as_text, ours=True),
-        Argument(
-            "drain-notices",
-            "aws|gcp|slurm",
-            "do this when the cloud provider takes this host away, or Slurm drains it",
-            as_drain_notices,
-            ours=True,
-        ),
-        Argument(
             "no-retry-exit-codes",
             "CODE,FIRST-LAST,...",
             "end the job if a worker exits with one of these codes",
             as_exit_codes,
             ours=True,
         ),
-        Argument(
-            "rescue",
-            None,
-            "when a round breaks, a surviving worker saves the last finished step, and the next round resumes there",
-            ours=True,
-        ),
-        Argument(
-            "rescue-dir",
-            "PATH",
-            "the folder for rescues, which all nodes must share (beside the script's output folder)",
-            ours=True,
-        ),
-        Argument(
-            "rescue-from",
-            "PATH",
-            "go on from the rescue of an earlier job, whose last lines print this option",
-            ours=True,
-        ),
-        Argument(
-            "rescue-write-interval",
-            "SECONDS|auto",
-            "the time from one background write of a snapshot to the next, which a dead host can cost "
-            "(auto: by the time of a write and the number of nodes)",
-            ours=True,
-        ),
-        Argument(
-            "rescue-inexact",
-            None,
-            "train on if a resume differs because a value was left out, instead of going back to the last checkpoint",
-            ours=True,
-        ),
-        Argument(
-            "rescue-budget",
-            "FACTOR",
-            "multiply the time that --rescue may take, such as a hundredth of each step (1)",
-            whole(1, 1000),
-            ours=True,
-        ),
-        Argument(
-            "rehearse",
-            None,
-            "train a few steps with --rescue, kill the workers, resume, and exit with 0 if the training is the same",
-            boolean,
-            variable=False,
-            ours=True,
-        ),
-        Argument(
-            "rehearse-after",
-            "N",
-            "the rehearsal takes its rescue after at least this many steps (7)",
-            whole(2),
-            ours=True,
-        ),
-        Argument(
-            "hang-timeout",
-            "SECONDS|auto",
-            "restart all workers if one makes no progress for this long; see rdzv.progress() (never; "
-            "with --rescue, five times the longest step and at least 120 s)",
-            ours=True,
-        ),
-        Argument(
-            "progress",
-            "optimizer",
-            "report each step of a torch optimizer as progress, if the script does not call rdzv.progress()",
-            ours=True,
-        ),
-        Argument(
-            "start-timeout",
-            "SECONDS",
-            "restart all workers if one has not reported progress this long after its start (never)",
-            ours=True,
-        ),
-        Argument(
-            "exit-timeout",
-            "SECONDS",
-            "a worker hangs if it reports no progress for this long after another one has succeeded (never)",
-            ours=True,
-        ),
-        Argument(
-            "warn-after",
-            "SECONDS",
-            "print where the workers are after this long without a first step, or without an exit; 0: never (180)",
-            seconds(),
-            ours=True,
-        ),
-        Argument(
-            "bad-numbers",
-            "retry|warn",
-            "with --rescue, retry a step whose gradients are not finite, and heal a replica that differs (retry)",
-            choice("retry", "warn"),
-            ours=True,
-        ),
         Argument("no-size-warning", None, "do not warn if the job has fewer nodes than were started", ours=True),
-        Argument(
-            "no-progress-restarts",
-            "N",
-            "end the job if workers fail or hang in N rounds in a row without a greater step; 0: never (3)",
-            whole(0),
-            ours=True,
-        ),
         Argument(
             "exit-codes",
             "rdzvrun|torchrun",
@@ -341,7 +278,8 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "learn-packages",
             "PACKAGE,...",
-            "also learn these installed packages; you vouch that their import is the same in each worker and round",
+            "also preload these installed packages if the script imports them; "
+            "their import must have the same effect in each worker and round",
             as_modules,
             ours=True,
         ),
@@ -372,8 +310,74 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "chaos",
             "KIND=TIME,...",
-            "cause faults at random: kill-worker, stop-worker or kill-node, each TIME apart on average",
+            "cause faults at random: kill-worker, stop-worker or kill-node, once per TIME on average",
             quoting(parse_chaos),
+            ours=True,
+        ),
+    ),
+    "hangs": (
+        Argument(
+            "hang-timeout",
+            "SECONDS|auto",
+            "restart all workers if one makes no progress for this long; see rdzv.progress() (never; "
+            "with --rescue, five times the longest step and at least 120 s)",
+            ours=True,
+        ),
+        Argument(
+            "progress",
+            "optimizer",
+            "report each step of a torch optimizer as progress, if the script does not call rdzv.progress()",
+            ours=True,
+        ),
+        Argument(
+            "start-timeout",
+            "SECONDS",
+            "restart all workers if one has not reported progress this long after its start (never)",
+            ours=True,
+        ),
+        Argument(
+            "exit-timeout",
+            "SECONDS",
+            "treat a worker as hung if it reports no progress for this long after another has succeeded (never)",
+            ours=True,
+        ),
+        Argument(
+            "warn-after",
+            "SECONDS",
+            "print where the workers are if their first step or their exit takes this long; 0: never (180)",
+            seconds(),
+            ours=True,
+        ),
+        Argument(
+            "no-progress-restarts",
+            "N",
+            "end the job if workers fail or hang in N rounds in a row without reaching a new step; 0: never (3)",
+            whole(0),
+            ours=True,
+        ),
+    ),
+    "drains": (
+        Argument(
+            "drain-grace",
+            "SECONDS",
+            "time that workers have to save their state before this node leaves the job; "
+            "with this option or --rescue, SIGTERM starts such a drain (300)",
+            seconds(),
+            ours=True,
+        ),
+        Argument(
+            "drain-signals",
+            "NAME,...",
+            "signals that drain this node (SIGTERM, if --drain-grace is given)",
+            as_signals,
+            ours=True,
+        ),
+        Argument("drain-file", "PATH", "drain this node when the file appears", as_text, ours=True),
+        Argument(
+            "drain-notices",
+            "aws|gcp|slurm",
+            "drain this node when the cloud provider reclaims its host, or Slurm drains it",
+            as_drain_notices,
             ours=True,
         ),
     ),
@@ -392,17 +396,33 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             as_text,
             ours=True,
         ),
-        Argument("health-timeout", "SECONDS", "the command fails if it takes longer (60)", as_timeout, ours=True),
+        Argument(
+            "health-timeout",
+            "SECONDS",
+            "--health-command fails if it takes longer than this (60)",
+            as_timeout,
+            ours=True,
+        ),
         Argument(
             "self-test",
             None,
-            "in place of a script: check the nodes and their network, recover from three kills, and print a table",
+            "run no script; check the nodes, their network and the recovery from three kills, and print a table",
             boolean,
             variable=False,
             ours=True,
         ),
     ),
     "output": (
+        Argument(
+            "tee",
+            "STREAMS",
+            "write output to log files and to the console: 1 stdout, 2 stderr, 3 both",
+            as_streams,
+            short="-t",
+        ),
+        Argument(
+            "redirects", "STREAMS", "write output to log files only; STREAMS as for --tee", as_streams, short="-r"
+        ),
         Argument(
             "console",
             "auto|all|rank0",
@@ -438,27 +458,49 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         ),
     ),
     "accepted for torchrun, without effect": (
-        Argument("monitor-interval", "SECONDS", "rdzvrun notices the end of a worker at once", seconds()),
+        Argument(
+            "monitor-interval", "SECONDS", "not needed, because rdzvrun notices at once when a worker exits", seconds()
+        ),
     ),
 }
 
 ARGUMENTS: dict[str, Argument] = {argument.dest: argument for group in GROUPS.values() for argument in group}
 
-EPILOG = """\
-examples:
-  rdzvrun --nproc-per-node=8 train.py                       one node
-  rdzvrun --nnodes=2:4 --nproc-per-node=8 --max-restarts=3 \\
-          --rdzv-endpoint=head --rdzv-id=myjob train.py     two to four nodes
+DESCRIPTION = """\
+Run a training script on this node as part of a PyTorch job, as torchrun does.
 
+examples:
+  # One node. After a failure, resume from the last finished step.
+  rdzvrun --rescue --max-restarts=3 --nproc-per-node=8 train.py
+
+  # Test whether --rescue resumes this script exactly.
+  rdzvrun --rehearse --nproc-per-node=8 train.py
+
+  # Two to four nodes that share a folder. Run this on each node.
+  rdzvrun --rescue --max-restarts=3 --nproc-per-node=8 --nnodes=2:4 \\
+          --rdzv-id=myjob --rdzv-endpoint=file:///shared/rendezvous train.py
+
+  # The same with `rendezvousd --secure` on the host "head", and its token.
+  export RENDEZVOUSD_TOKEN_FILE=/path/to/token
+  rdzvrun --rescue --max-restarts=3 --nproc-per-node=8 --nnodes=2:4 \\
+          --rdzv-id=myjob --rdzv-endpoint=head train.py
+
+  # Keep the launch command of another tool.
+  rdzvrun --rescue --max-restarts=3 --wrap accelerate launch train.py
+"""
+
+EPILOG = """\
 keys of --rdzv-conf (seconds, if not stated otherwise):
 {keys}
 
 exit codes:
-  0  the job succeeded                2  an option or the script is wrong
- 91  infrastructure: run it again    92  do not run it again
+  0  the job succeeded
+  2  an option or the script is wrong
+ 91  the infrastructure failed: run the job again
+ 92  do not run the job again
  93  the node was drained: run it again
  94  gradients were not finite, also in a retry: do not run it again
- the exit code of the worker that failed first; 128 + n for signal n
+ Otherwise, the code of the worker that failed first, or 128 + n for signal n.
 
 Options may be written with underscores. PET_NAME sets the default of --name.
 The manual is {manual}

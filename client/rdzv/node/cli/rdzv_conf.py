@@ -92,7 +92,7 @@ _ROWS = (
     Key("timeout", "join_s", _seconds),
     Key("last_call_timeout", "last_call_s", _seconds, "wait for more nodes before the first round (3)", "last_call_ms"),
     Key("last_call_max", "last_call_max_s", _seconds, sent_as="last_call_max_ms"),
-    Key("grow", "grow", choice(*get_args(Grow)), "when to let in waiting nodes: quiet, polite, now, or never"),
+    Key("grow", "grow", choice(*get_args(Grow)), "when to admit waiting nodes: quiet, polite, now or never"),
     Key("growth_delay", "growth_delay_s", _seconds, "the delay for grow=quiet (5)", "growth_delay_ms"),
     Key("growth_delay_max", "growth_delay_max_s", _seconds, sent_as="growth_delay_max_ms"),
     Key("heartbeat", "heartbeat_s", _seconds, "time between two reports of a node (1)", "heartbeat_ms"),
@@ -104,7 +104,7 @@ _ROWS = (
     Key("retry_max", "retry_max_s", _seconds),
     Key("daemon_loss_timeout", "daemon_loss_timeout_s", _seconds, "leave the job if no daemon answers for this time"),
     Key("spare_timeout", "spare_timeout_s", _seconds, "end a node that waits as a spare for this time"),
-    Key("submission", "submission", as_name, "token that keeps jobs with one id apart (text)"),
+    Key("submission", "submission", as_name, "label that separates jobs with the same id (text)"),
     Key("topology", "topology", as_name, "label that sorts the nodes, such as a rack (text)"),
     Key("node_name", "node_name", as_name),
     Key("is_host", "is_host", boolean),
@@ -113,7 +113,7 @@ _ROWS = (
     Key("tls_cert", "", as_file),
     Key("tls_key", "", as_file),
     Key("master_port_range", "master_port_range", as_port_range, "FIRST-LAST: ports for the workers' bootstrap store"),
-    Key("leader_ttl", "leader_ttl_s", _seconds, "replace a silent daemon after this (etcd 2, file 5)"),
+    Key("leader_ttl", "leader_ttl_s", _seconds, "time until a silent daemon is replaced (etcd 2, file 5)"),
     Key("trust_folder", "trusts_folder", boolean, "1: accept a folder on any file system"),
 )
 KEYS = {key.name: key for key in _ROWS}

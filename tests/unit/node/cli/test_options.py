@@ -415,6 +415,16 @@ def test_help_and_version_end_the_program(capsys: pytest.CaptureFixture[str]) ->
         assert flag == "--version" or all(f"--{argument.name}" in out for argument in ARGUMENTS.values())
 
 
+def test_the_help_begins_with_examples_that_parse(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        parse(["--help"], {})
+    top = "\n".join(capsys.readouterr().out.splitlines()[:24]).replace("\\\n", "")
+    examples = [line.split()[1:] for line in top.splitlines() if line.startswith("  rdzvrun ")]
+    assert {"--rescue", "--rehearse", "--wrap", "--rdzv-endpoint=head"} <= {word for it in examples for word in it}
+    for example in examples:
+        assert read(example, {}).script in ("train.py", "accelerate")
+
+
 def test_the_help_fits_a_terminal_and_has_the_important_options(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
