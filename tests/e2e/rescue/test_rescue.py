@@ -322,7 +322,7 @@ def test_a_loop_with_batches_loses_no_sample_at_another_world_size(jobs):
     b.kill()
     (jobs.directory / "go").touch()
     assert_whole(jobs, [a], repeated=2)  # the step that was interrupted has a line too
-    assert printed([a], "the world size was 2 and is 1, so the loop resumes at batch 8 of 48 for batch 4 of 24")
+    assert printed([a], "the world size was 2 and is 1, so the loop resumes at batch 8 of 48 instead of batch 4 of 24")
 
 
 @SLOW

@@ -161,8 +161,9 @@ class LoopResumer:
             self.position |= {"batch": None}
             places = (place.index, place.length), (present.index, present.length)
             old, new = (f"batch {at}" + (f" of {length}" if length and at < length else "") for at, length in places)
+            where = new if new == old else f"{new} instead of {old}"
             launcher_link.log_on_rank_0(
-                f"the world size was {sizes[0]} and is {sizes[1]}, so the loop resumes at {new} for {old}. This epoch "
+                f"the world size was {sizes[0]} and is {sizes[1]}, so the loop resumes at {where}. This epoch "
                 "may repeat or leave out some samples. The global batch and the schedule change too, unless the script "
                 "adapts them"
             )
