@@ -17,7 +17,7 @@ from rdzv.net import credentials
 from rdzv.net.address import addresses
 from rdzv.net.arbiters import Place
 from rdzv.net.channels import OPTIONS
-from rdzv.net.endpoints import Endpoint, grpc_target, parse_endpoint
+from rdzv.net.endpoints import Endpoint, grpc_target, is_loopback, parse_endpoint
 from rdzv.net.resolver import Resolver
 from rdzv.net.tls_problem import tls_problem
 from rdzv.operator.failures import Denied, ExitCode, Failure
@@ -233,7 +233,9 @@ def no_leader(answers: Sequence[Answer]) -> str:
     standing_by = [it for it in answers if it.view is not None]
     if not standing_by:
         where = "; ".join(f"no daemon answers at {it.endpoint}: {it.error}" for it in answers)
-        return f"{where}. Start rendezvousd there, or name its host with --endpoint."
+        if all(is_loopback(it.endpoint.host) for it in answers):
+            return f"{where}. Start rendezvousd there, or name its host with --endpoint."
+        return f"{where}. Start `rendezvousd --secure` there: a plain rendezvousd listens on loopback only."
     away = {str(it.endpoint): it.error for it in answers if it.view is None}
     for it in standing_by:
         if it.view is not None and it.view.leader in away:

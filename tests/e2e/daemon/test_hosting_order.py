@@ -40,7 +40,8 @@ def launch_short(jobs: JobHarness, host: NamedHost) -> LauncherProcess:
 def test_the_others_wait_for_the_host(jobs: JobHarness, hosts: Sequence[NamedHost], late_s: float) -> None:
     guest = launch_short(jobs, hosts[1])
     guest.prints(
-        "^waiting for a daemon, .*\n  node-a hosts it when rdzvrun or rendezvousd runs there; .* --local-addr=node-a$"
+        "^waiting for a daemon, .*\n  node-a hosts it when rdzvrun or rendezvousd runs there\n"
+        "  .*`rendezvousd --secure`\n.*\n.* --local-addr=node-a$"
     )
     time.sleep(late_s)  # the length of this pause is the point
     host = launch_short(jobs, hosts[0])

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from rdzv.net.endpoints import Endpoint
+from rdzv.net.endpoints import Endpoint, parse_endpoint
 from rdzv.operator import follow, records
 from rdzv.operator.client import Answer, no_leader
 from rdzv.operator.command_line import parse, parser
@@ -167,3 +167,9 @@ def test_the_full_screen_has_no_control_characters_of_a_job(monkeypatch: pytest.
 
 if __name__ == "__main__":
     SCHEMA.write_text(schema())
+
+
+@pytest.mark.parametrize(("endpoint", "is_remote"), [("head:29400", True), ("localhost:29400", False)])
+def test_a_daemon_on_another_host_needs_secure(endpoint: str, is_remote: bool) -> None:
+    text = no_leader([Answer(parse_endpoint(endpoint), None, "Connection refused")])
+    assert ("`rendezvousd --secure`" in text) is is_remote

@@ -407,7 +407,8 @@ def no_daemon_found(endpoints: str, tried_s: float, error: str, worker_group: Wo
     """Return the Exit of a node that found no daemon. If its own workers failed, their failure sets the exit code."""
     text = (
         f"no daemon at {endpoints} for {tried_s:.0f} s: {error.removeprefix(f'{endpoints}: ')}\n"
-        "  Check that rdzvrun or rendezvousd runs there, and the port is open."
+        "  Check that rdzvrun or `rendezvousd --secure` runs there.\n"
+        "  Check that the port is open."
     )
     return _gave_up(text, worker_group)
 

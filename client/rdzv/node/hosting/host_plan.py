@@ -29,7 +29,7 @@ from rendezvousd.common.folder_tree import hangs
 ETCD_START_S = 3.0  # launch scripts start etcd and the launchers together
 LOOK_UP_S = 5.0
 ASK_S = 0.2  # between two attempts; later the pause grows to five times this
-STANDING = "rendezvousd needs --secure, or --listen=0.0.0.0 --insecure"
+STANDING = "a plain rendezvousd listens on loopback only: start it as `rendezvousd --secure`"
 GATEWAY = (
     "if no node owns this address, as behind a gateway: name the first node's own, or give it --host-daemon=always"
 )
@@ -121,7 +121,7 @@ def host_hint(options: NodeOptions) -> str:
         return ""
     host = options.endpoints[0].host
     if len(options.endpoints) > 1:
-        return f"start rendezvousd on {host}; {STANDING}"
+        return f"start rendezvousd on {host}\n  {STANDING}"
     if options.host_daemon == "never" and is_loopback(host):
         return f"start rendezvousd on {host}"
     hint = f"{host} hosts it when rdzvrun or rendezvousd runs there"
@@ -129,4 +129,4 @@ def host_hint(options: NodeOptions) -> str:
     if is_loopback(host):
         return hint
     closed = f"if rdzvrun there has localhost or no endpoint: give it --local-addr={host}"
-    return "; ".join((hint, STANDING, GATEWAY, closed))
+    return "\n  ".join((hint, STANDING, GATEWAY, closed))

@@ -132,5 +132,6 @@ def test_a_later_node_that_names_itself_as_the_master_gets_its_cure(rank) -> Non
 
 def test_a_node_without_a_daemon_gets_each_cure() -> None:
     hint = host_hint(parse(["--nnodes=2", "--rdzv-endpoint=203.0.113.5", __file__], {}))
-    assert all(it in hint for it in ("--secure", "--listen", "--host-daemon=always"))
+    assert all(it in hint for it in ("--secure", "--local-addr", "--host-daemon=always"))
+    assert "`rendezvousd --secure`" in hint.splitlines()[1]
     fits(f"  {hint}")
