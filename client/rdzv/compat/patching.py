@@ -23,6 +23,7 @@ class Patch:
         """Put the earlier value back. Later patches of the same attribute end too."""
         if self._name in vars(self._owner):  # otherwise an earlier patch has ended, and removed both
             _put(self._owner, self._name, self._before)
+        self._value = _MISSING  # it may refer to this patch, and such a cycle would keep the owner alive
 
     def undo_if_last(self) -> None:
         """The same, unless another library has wrapped ours. Use this for a patch that does no harm if it stays."""

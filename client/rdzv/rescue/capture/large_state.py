@@ -7,7 +7,7 @@ queue in the forward pass, are *staged*: copied at once.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
 from operator import is_
 
@@ -30,9 +30,9 @@ MOVING_STEPS = 16  # between two new addresses of a tensor, up to which it is st
 class LargeState:
     """The large tensors of one training. Only the training thread calls it."""
 
-    def __init__(self, graph: Watch, masters: Masters | None, trained: Callable[[], Container[str]]) -> None:
-        """`trained` returns the names of the weights."""
-        self._graph, self._masters, self._trained = graph, masters, trained
+    def __init__(self, graph: Watch, masters: Masters | None) -> None:
+        self._graph, self._masters = graph, masters
+        self.trained: set[str] = set()  # the names of the weights
         self.check_masters: Callable[[], object] = bool  # of the last `settled`. On a GPU, the copy's thread calls it
         self._early: set[str] = set()  # these change before the update
         self._overwritten: set[str] = set()  # DDP gives these the same elements again in each forward pass
@@ -52,7 +52,7 @@ class LargeState:
 
     def found(self) -> dict[Key, Tensor]:
         """Return the large tensors themselves, as the last captures have found them."""
-        graph, trained = self._graph, self._trained()
+        graph, trained = self._graph, self.trained
         *others, moments = sources = [graph.tensors.large, *map(graph.new_large, (GraphPart.OBJECTS, *UPDATED))]
         known, self._sources = self._sources, (graph.tensors.changes, sources)
         if known[0] == graph.tensors.changes and all(map(is_, known[1], sources)):  # a capture changes none in place

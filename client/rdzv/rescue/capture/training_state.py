@@ -63,8 +63,7 @@ class TrainingState:
         self.graph = Watch(follow, hidden=derived, hides_main=objects.declared is not None)
         self.lost: dict[str, LeftOut] = {}  # by a restore
         self._masters = [] if objects.masters is None else objects.masters.tensors()
-        self.large = LargeState(self.graph, objects.masters, lambda: self._trained)
-        self._trained: set[str] = set()
+        self.large = LargeState(self.graph, objects.masters)
         self._buffers: set[str] = set()
         self.hooks = LayerHooks()
         self._layers: Mapping[str, Module] = {}  # at the last `add`, with the ids of the optimized tensors
@@ -125,7 +124,7 @@ class TrainingState:
 
         found = graph.reached_by(readers, [*self._weights, *self.optimizers]) & watch.all.keys()
         found = {
-            it for it in found - self._trained - (self._buffers & watch.small.keys()) if may_be_data(watch.all[it])
+            it for it in found - self.large.trained - (self._buffers & watch.small.keys()) if may_be_data(watch.all[it])
         }
         owned = (id(part) for it in self.of_kind(IndexSampler).values() for part in vars(it).values())
         found |= {graph.names.get(it, "") for it in owned} & watch.all.keys()
@@ -136,10 +135,12 @@ class TrainingState:
     def state_bytes(self) -> int:
         """Return about the size of this rank's part of a checkpoint."""
         found = self.graph.tensors.large.items()
-        return sum((COPIES if name in self._trained else 1) * int(shards.local_of(it).nbytes) for name, it in found)
+        return sum(
+            (COPIES if name in self.large.trained else 1) * int(shards.local_of(it).nbytes) for name, it in found
+        )
 
     def trained(self) -> list[Tensor]:
-        return locals_of(it for name, it in self.graph.tensors.large.items() if name in self._trained)
+        return locals_of(it for name, it in self.graph.tensors.large.items() if name in self.large.trained)
 
     def is_declared(self, name: str) -> bool:
         """Return whether this is a part of the script's `rdzv.State`, but none that a model or a loader has."""
@@ -187,7 +188,7 @@ class TrainingState:
         has_weights = any(isinstance(self.graph.named[it], Parameter) for it in new if it in self.of_kind(Tensor))
         if has_weights or layers is not self._layers or list(map(id, weights)) != self._optimized:
             self._lenders = fsdp.lenders(layers.values())
-            self._trained = self._carry(weights, as_large=True)
+            self.large.trained = self._carry(weights, as_large=True)
             self._parameters = self._find_parameters()
             self.hooks.follow({**layers, **self.of_kind(Parameter)})
             self._layers, self._optimized = layers, list(map(id, weights))

@@ -1,6 +1,8 @@
 """The processes of a loader augment each sample after a rescue as they would have without one."""
 
+import gc
 import itertools
+import multiprocessing.connection
 import random
 
 import numpy as np
@@ -103,6 +105,16 @@ def test_too_many_are_named_before_any_failure(job, caplog, monkeypatch):
     monkeypatch.setattr(processes, "PROCESSES_MAX", 1)
     runner("epochs", "shuffled", is_persistent=True)(Script())
     assert ["the 2 loader processes of this job draw" in it for it in caplog.messages] == [True]
+
+
+def test_the_processes_of_a_broken_loop_end_without_a_garbage_collection(job, request):
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    others = set(multiprocessing.active_children())
+    for step in (1, 6):  # the second round has resumed
+        job.fail(keeping("mixup", is_persistent=False, loop="steps"), Script(("backward", step)))
+    for process in set(multiprocessing.active_children()) - others:  # the thread of the last copy may still run
+        assert multiprocessing.connection.wait([process.sentinel], 60)
 
 
 def keeping(kind, is_persistent, loop="epochs", **options):
