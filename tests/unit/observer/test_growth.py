@@ -1,6 +1,7 @@
 """A growing container is carried by its new tail, and a model is walked once."""
 
 import random
+import time
 from collections import Counter, OrderedDict, deque
 from types import SimpleNamespace
 
@@ -102,7 +103,9 @@ def test_each_capture_has_the_whole_container_whatever_happens_to_it(container, 
 @pytest.mark.parametrize(
     ("container", "item"), [("list", "float"), ("dict", "float"), ("list", "record"), ("list", "tensor")]
 )
-def test_a_step_costs_no_more_with_ten_times_the_entries(container, item):
+def test_a_step_costs_no_more_with_ten_times_the_entries(container, item, monkeypatch):
+    monkeypatch.setattr(time, "thread_time", lambda: 0.0)  # or the number of slices follows the machine's speed
+
     def cost(length):
         watch = watch_of(root := SimpleNamespace(log=CONTAINERS[container]()))
         for at in range(length):
