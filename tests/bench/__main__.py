@@ -47,7 +47,7 @@ OTHERS = {
 PUBLIC = public_programs.BENCHES
 HELP = """\
 benchmarks:
-  failure     a node or a worker dies -> back at the same step, with --rescue and under torchrun (12 minutes a program)
+  failure     a node or a worker dies -> back at the same step, with --rescue and under torchrun (15 minutes a program)
   sft         worker SIGKILL -> first step of TRL's SFT script, with the parts of this time; time and memory of learning
   torchtitan  the same for torchtitan's debug model
   deepspeed   the same for TRL's DPO script with DeepSpeed
@@ -110,7 +110,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
         "--side",
         action="append",
         default=[],
-        choices=["torchrun", "ours", "echo", *measure.SIDES],
+        choices=[*failure.SIDES, "echo", *measure.SIDES],
         help="measure only this side; may be repeated. The side rescue alone is compared with the last plain run",
     )
     parser.add_argument(

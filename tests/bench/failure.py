@@ -19,9 +19,10 @@ from tests.bench.report import machine
 from tests.bench.sides import Ours, Torchrun
 
 WORKER, NODE = FAULTS = ("a worker is killed", "a node is killed, with a spare")
-SIDES = ("ours", "torchrun")
+OPTIONS = {"ours": ("--rescue",), "often": ("--rescue", "--rescue-write-interval=2")}
+SIDES = ("torchrun", *OPTIONS)
+SHARDED = ("torchtitan", "deepspeed")  # the interval counts only if one of these loses a node
 PARTS = ("noticing", "saving", "restarting", "repeating")
-OPTIONS = ("--rescue", "--rescue-write-interval=2")  # a dead host costs a sharded model half of that interval
 SAVED_STEP = 2
 STEPS_PER_EPOCH = TEXTS // 4  # of TRL's scripts: two workers with batches of two
 START_BOUND_S = 300.0
@@ -67,7 +68,7 @@ def run(programs, sides, period_s, results):
         for program in programs:
             with _noting(failures, program):
                 _write_checkpoint(program, inputs.folder)
-                for side in sides:
+                for side in (it for it in sides if it != "often" or program in SHARDED):
                     with _noting(failures, f"{program}, {side}"):
                         _measure(program, side, inputs.folder, period_s, results)
     return not failures
@@ -85,10 +86,11 @@ def table(costs):
     rows = [("program", "fault", "launcher", *PARTS, "in all", "ratio"), ("---",) * (len(PARTS) + 5)]
     for program in PROGRAMS:
         for fault in FAULTS:
-            peer, ours = costs.get((program, fault, "torchrun")), costs.get((program, fault, "ours"))
-            ratio = f"{ours.total_s / peer.total_s:.3f}" if peer and ours else ""
-            for cost, launcher, last in ((peer, "torchrun", ""), (ours, "`rdzvrun --rescue`", ratio)):
-                if cost:
+            peer = costs.get((program, fault, "torchrun"))
+            for side in SIDES:
+                if cost := costs.get((program, fault, side)):
+                    launcher = f"`rdzvrun {' '.join(OPTIONS[side])}`" if side in OPTIONS else side
+                    last = f"{cost.total_s / peer.total_s:.3f}" if peer and cost is not peer else ""
                     times = (f"{it:.{int(it < 10)}f} s" for it in (*cost.seconds.values(), cost.total_s))
                     rows.append((program, fault, launcher, *times, last))
     return [f"| {' | '.join(it)} |" for it in rows]
@@ -140,9 +142,9 @@ def _measure(program, side_name, inputs, period_s, results):
         resumes = [] if is_titan else [f"--resume_from_checkpoint={checkpoint}"]
         worker = (*_command(program, inputs, output), *resumes)
         common = {"worker": worker, "env": environment(inputs), "has_events": False}
-        job = _Job(scene, Ours(options=OPTIONS, **common) if side_name == "ours" else Torchrun(**common))
+        job = _Job(scene, Ours(options=OPTIONS[side_name], **common) if side_name in OPTIONS else Torchrun(**common))
         step_ms = job.train(period_s / 2)
-        for fault in (NODE, WORKER):
+        for fault in (NODE,) if side_name == "often" else (NODE, WORKER):
             if fault == WORKER:
                 job.settle()  # a worker that resumes has made new imports
             found = job.recover_from(fault, START_BOUND_S + period_s)
