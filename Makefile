@@ -179,8 +179,21 @@ test-packages: $(VENV)/.installed-packages newest-torch  ## compare the learned 
 test-wheel: $(VENV)/.installed  ## build the packages, install them in a new environment, and run the tests there
 	$(BIN)/python -m tests.installed
 
-# CELLS='"3.11 2.13.0"': only these cells of the table.
-matrix: $(VENV)/.installed  ## test versions of Python, torch, grpcio and protobuf; writes docs/versions.md (an hour, 20 GB)
+# The oldest Python, torch, grpcio and protobuf that pyproject.toml accepts.
+build/oldest/.installed: pyproject.toml
+	rm -rf $(@D)
+	micromamba create --quiet --yes --no-pyc --prefix '$(abspath $(@D))' --channel conda-forge python=3.10 'pytorch=2.4.1=cpu_generic*' numpy pip
+	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile $(PIP_FLAGS) --editable . \
+	  'grpcio==1.62.*' 'protobuf==4.25.*' 'pytest==9.0.*' pytest-timeout pytest-xdist hypothesis psutil
+	@touch $@
+
+# CELLS='3.13 newest:deepspeed': only this environment and this cell. Only their environments are installed.
+CELLS ?= default 3.13 3.10 3.14 oldest newest 3.12
+MATRIX_oldest = build/oldest/.installed
+MATRIX_newest = $(VENV)/.installed-packages newest-torch
+MATRIX_NAMES = $(foreach it,$(CELLS),$(firstword $(subst :, ,$(it))))
+MATRIX_NEEDS = $(foreach it,$(MATRIX_NAMES),$(MATRIX_$(it))) $(patsubst %,build/python%/.installed,$(filter 3.%,$(MATRIX_NAMES)))
+matrix: $(VENV)/.installed $(MATRIX_NEEDS)  ## test each feature with several Pythons and torches; writes docs/versions.md; needs micromamba
 	$(BIN)/python -m tests.matrix $(CELLS)
 
 ##@ Search for faults

@@ -1,4 +1,4 @@
-"""The measurement behind the second table of docs/versions.md."""
+"""The measurement that `python -m tests.ended_calls` prints."""
 
 from __future__ import annotations
 

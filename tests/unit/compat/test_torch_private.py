@@ -1,4 +1,4 @@
-"""The private names of torch that the client uses exist in the installed version. `make matrix` runs this for each."""
+"""The private names of torch that the client uses exist in the installed version."""
 
 import ast
 import pkgutil

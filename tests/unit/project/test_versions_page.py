@@ -1,33 +1,78 @@
-"""Programs that measure write their tables into docs/versions.md."""
+"""`make matrix` writes the table of docs/versions.md."""
 
 from __future__ import annotations
 
+import re
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from tests import ended_calls, matrix, versions_page
+from tests import matrix, versions_page
+from tests.paths import ROOT
+from tests.versions_page import FAILS, NOT_RUN, PASSES
+
+VERSIONS = dict.fromkeys(matrix.VERSIONS, "1")
+LOOP, FSDP2 = (matrix.FEATURES[it].title for it in ("loop", "fsdp2"))
 
 
-def test_tables_are_replaced_where_they_are(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    before = versions_page.PAGE.read_text()
-    monkeypatch.setattr(versions_page, "PAGE", tmp_path / "page")
-    versions_page.PAGE.write_text(before)
-    results = matrix.read()
-    matrix.write(results)
-    versions_page.write(versions_page.read(ended_calls.FIRST))
-    assert versions_page.PAGE.read_text() == before
-    cell = next(iter(results))
-    matrix.write({**results, cell: "new"})
-    assert matrix.read() == {**results, cell: "new"}
+@pytest.fixture
+def page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    (copy := tmp_path / "page").write_text(versions_page.PAGE.read_text())
+    monkeypatch.setattr(versions_page, "PAGE", copy)
+    return copy
 
 
-def test_a_version_of_torch_has_its_column() -> None:
-    table = [["call", "2.9.1", "2.14.1"], ["barrier", "closed", "replaced"], ["gone", "closed", "closed"]]
-    found = {"new": {"killed": "closed", "stopped": "closed"}, "barrier": {"killed": "by itself", "stopped": "closed"}}
-    assert ended_calls.with_column(table, "2.13.0", found) == [
-        ["call", "2.9.1", "2.13.0", "2.14.1"],
-        ["new", "not run", "closed", "not run"],
-        ["barrier", "closed", "by itself / closed", "replaced"],
-    ]
-    assert ended_calls.with_column(table, "2.9.1", found)[2] == ["barrier", "by itself / closed", "replaced"]
+def test_the_page_has_the_rows_of_the_program(page: Path) -> None:
+    before = page.read_text()
+    matrix.record("default", versions_page.read()["default"], {})
+    assert page.read_text() == before
+
+
+@pytest.mark.usefixtures("page")
+def test_other_cells_stay_unless_they_are_of_other_versions() -> None:
+    default = versions_page.read()["default"]
+    matrix.record("3.13", VERSIONS, {LOOP: PASSES})
+    matrix.record("3.13", VERSIONS, {FSDP2: FAILS})
+    assert {LOOP: PASSES, FSDP2: FAILS}.items() <= versions_page.read()["3.13"].items()
+    matrix.record("3.13", VERSIONS | {"torch": "2"}, {FSDP2: PASSES})
+    assert {"torch": "2", LOOP: NOT_RUN, FSDP2: PASSES}.items() <= versions_page.read()["3.13"].items()
+    assert versions_page.read()["default"] == default
+
+
+@pytest.mark.parametrize(
+    ("code", "case", "cell"), [(0, "", PASSES), (0, "<skipped/>", NOT_RUN), (1, "<failure/>", FAILS), (-9, None, FAILS)]
+)
+def test_a_skipped_test_has_not_run(tmp_path: Path, code: int, case: str | None, cell: str) -> None:
+    report = tmp_path / "report.xml"
+    if case is not None:
+        report.write_text(f"<testsuite><testcase>{case}</testcase></testsuite>")
+    assert matrix.result_of(code, report) == cell
+
+
+@pytest.mark.usefixtures("page")
+@pytest.mark.parametrize(("result", "cell"), [(PASSES, "5.1"), (FAILS, FAILS)])
+def test_a_framework_has_its_version_only_if_it_passes(monkeypatch: pytest.MonkeyPatch, result: str, cell: str) -> None:
+    monkeypatch.setattr(matrix.Environment, "run", lambda *_: result)
+    versions, features = VERSIONS | {"transformers": "5.1", "pytorch-lightning": "2.6"}, ["transformers", "deepspeed"]
+    with ThreadPoolExecutor() as pool:
+        runs = matrix.start(pool, "default", versions, features)
+    assert matrix.measure("default", versions, features, runs) is (result == FAILS)
+    assert [versions_page.read()["default"][matrix.FEATURES[it].title] for it in features] == [cell, NOT_RUN]
+
+
+def test_words_select_environments_and_cells() -> None:
+    assert matrix.selected(["3.13", "newest:loop"]) == {"3.13": list(matrix.FEATURES), "newest": ["loop"]}
+    with pytest.raises(ValueError, match="features: zygote"):
+        matrix.selected(["newest:lop"])
+
+
+def test_the_makefile_has_each_environment() -> None:
+    (names,) = re.findall(r"^CELLS \?= (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert sorted(names.split()) == sorted(matrix.ENVIRONMENTS)
+
+
+def test_each_test_of_a_feature_exists() -> None:
+    for feature in matrix.FEATURES.values():
+        path, name, *_ = re.split(r"::|\[", feature.test)
+        assert f"def {name}(" in (ROOT / path).read_text()
