@@ -164,6 +164,7 @@ def _known(stem: Path, fields: dict[str, Any], launchers: Sequence[str]) -> Know
             identity=Identity(**fields["identity"]),
             is_of_this_job=job.present().has_written(fields),
             is_of_this_submission=not set(launchers).isdisjoint(fields["launchers"]),
+            is_named=fields.get("job") in job.present().adopted,
             has_ended=fields.get("has_ended", False),
             final_weights=fields.get("final_weights", ()),
             has_rescue=Folder(stem).file(".pt").exists() or Folder(stem).file(".shards").exists(),

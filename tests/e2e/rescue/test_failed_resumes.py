@@ -66,6 +66,16 @@ def test_a_snapshot_that_was_set_aside_serves_a_later_job(jobs):
 
 
 @pytest.mark.slow
+def test_a_mended_script_continues_from_the_rescue_that_is_named(jobs):
+    first = start(jobs, "a", "--standalone", "--rescue", "loop.py", "it", FAULT="assert step < 5")
+    assert first.ends() == 1
+    option = re.findall(r"--rescue-from=\S+", first.text())[-1]
+    (jobs.directory / "run/work/mended.py").write_text(f"{LOOP}# mended\n")
+    second = start(jobs, "b", "--standalone", "--rescue", option, "mended.py", "it")
+    assert (second.ends(), steps_of(second, "it")[0] >= 3) == (0, True)
+
+
+@pytest.mark.slow
 def test_a_requeued_command_repeats_no_finished_launch(jobs):
     launch = f"{sys.executable} -m torch.distributed.run --standalone loop.py"
     command = (

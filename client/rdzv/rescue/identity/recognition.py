@@ -52,6 +52,7 @@ class Known:
     identity: Identity
     is_of_this_job: bool
     is_of_this_submission: bool  # one of its launchers still runs
+    is_named: bool = False  # by `--rescue-from`
     has_ended: bool = False
     final_weights: Sequence[str] = ()
     has_state: bool = True  # a rescue or a checkpoint
@@ -87,6 +88,10 @@ def _under_run_id_of(new: Identity, known: Known) -> Known:
 def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
     old = known.identity
     is_edited = not known.is_of_this_submission and old.script != new.script
+    if is_edited and known.is_named:  # the user has mended the script, and asks to continue
+        unedited = _match(new, replace(known, is_of_this_submission=True), asks_newest)
+        if unedited.is_same:
+            return unedited
     is_resized, is_in_order = old.world_size != new.world_size, old.order == new.order
     names = [it for it in _differing(new.settings, old.settings) if not (is_resized and _OF_SIZE.search(it))]
     if known.is_of_this_job and is_in_order and not known.has_ended:  # a script may take its seed from the clock

@@ -135,6 +135,13 @@ def test_the_text_of_the_script_counts_for_a_new_submission():
     assert (match.is_own, match.difference) == (False, "its script was edited")
 
 
+def test_an_edited_script_continues_the_training_that_the_user_names():
+    old, edited = known(FIRST, is_of_this_submission=False, is_named=True), replace(FIRST, script="edited")
+    assert recognise(edited, [old], asks_newest=False).is_own
+    other = replace(edited, settings={"rate": "0.1"})
+    assert (found(other, old), found(other, old, asks_newest=True)) == (None, "it")
+
+
 def test_a_later_job_gets_other_settings_only_if_it_asks_for_the_newest():
     old, new = known(FIRST, is_of_this_job=False), replace(FIRST, settings={"rate": "0.1"})
     assert (found(new, old), found(new, old, asks_newest=True)) == (None, "it")
