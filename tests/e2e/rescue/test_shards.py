@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.common import workers
+from tests.e2e.inprocess_jobs import needs_fsdp2
 from tests.e2e.rescue_plans import differences
 from tests.e2e.shard_plans import SHARDINGS, plan_of
 from tests.e2e.sharded_jobs import (
@@ -69,6 +70,7 @@ def test_deepspeed_still_loads_its_best_checkpoint_after_it_has_resumed(jobs):
 
 @pytest.mark.parametrize(("size", "sharding"), [(2, "fsdp2"), slow(4, "hsdp")])
 @SLOW
+@needs_fsdp2
 def test_kills_change_no_sharded_loop(jobs, size, sharding):
     jobs.daemon()
     result, _ = run_loop(jobs, "plain", size, sharding, options=())
