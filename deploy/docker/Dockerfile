@@ -6,6 +6,7 @@
 FROM python:3.11-slim AS build
 COPY pyproject.toml constraints.txt README.md LICENSE /src/
 COPY deploy/rendezvousd.toml /src/deploy/
+COPY docs /src/docs
 COPY proto /src/proto
 COPY rendezvousd /src/rendezvousd
 COPY client /src/client
