@@ -1,6 +1,7 @@
 """Settings of the documentation site: `make site`. Its pages are the Markdown files of the repository."""
 
 import shutil
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +9,8 @@ project = html_title = "rendezvousd"
 html_theme = "furo"
 html_show_copyright = html_show_sphinx = html_copy_source = False
 
-extensions = ["myst_parser", "sphinxcontrib.mermaid"]
+sys.path.insert(0, str(Path(__file__).parent))
+extensions = ["myst_parser", "sphinxcontrib.mermaid", "redirects"]
 root_doc = "README"
 include_patterns = ["*.md", "docs/*.md", "docs/*/*.md", "tests/README.md", "tests/*/README.md"]
 myst_heading_anchors = 4
@@ -17,15 +19,15 @@ smartquotes = False  # it would join the two dashes of an option
 
 # Here, and not in a page, so that the pages stay plain Markdown. A page that is missing here fails the build.
 NAVIGATION = {
-    "Start": "tutorial wrap choosing integrations/README",
-    "Scripts": "rescue rescue-messages rescue-costs rehearsal loops shards checkpoints elastic worker-api in-process",
-    "Clusters": "hosting daemon-loss security gpu slurm kubernetes docker torchrun",
-    "Trouble": "start operations alerts rdzvctl",
-    "Reference": "rdzvrun daemon cli api metrics upgrading versions ../CHANGELOG ../SECURITY",
-    "Design": "design adapters glossary zygote benchmarks transcripts/README ../CONTRIBUTING ../tests/README",
+    "Start": "tutorial head-host torchrun wrap",
+    "Your script": "rescue integrations/trainers loops shards rehearsal checkpoints worker-api elastic in-process",
+    "Your cluster": "hosting daemon security daemon-loss gpu slurm kubernetes integrations/README",
+    "Trouble": "start operations rescue-messages alerts zygote",
+    "Reference": "limits versions rdzvrun rdzvctl cli api metrics benchmarks upgrading ../CHANGELOG ../SECURITY",
+    "Project": "design glossary ../CONTRIBUTING adapters transcripts/README ../tests/README",
 }
 BELOW = {"docs/integrations/README": "docs/integrations/*.md", "tests/README": "tests/*/README.md"}
-MOVED = "This page is now part of"  # such a page serves old links, and is not in the navigation
+PLACED = {f"docs/{page}" for pages in NAVIGATION.values() for page in pages.split()}
 
 
 def _toctree(entries: list[str], option: str) -> str:
@@ -38,11 +40,8 @@ def _add_navigation(app: Any, name: str, source: list[str]) -> None:
             source[0] += _toctree([f"docs/{page}" for page in pages.split()], f":caption: {caption}")
     elif name in BELOW:
         root = Path(app.srcdir)
-        below = [page for page in sorted(root.glob(BELOW[name])) if MOVED not in page.read_text()]
-        names = [str(page.relative_to(root).with_suffix("")) for page in below]
-        source[0] += _toctree([f"/{other}" for other in names if other != name], "")
-    elif MOVED in source[0]:
-        source[0] = f"---\norphan: true\nnosearch: true\n---\n{source[0]}"
+        names = [str(page.relative_to(root).with_suffix("")) for page in sorted(root.glob(BELOW[name]))]
+        source[0] += _toctree([f"/{other}" for other in names if other not in PLACED], "")
 
 
 def _add_index(app: Any, _: Exception | None) -> None:

@@ -17,4 +17,5 @@ Every code block is fenced. The language selects the test:
     ```mermaid    a diagram. Not tested.
 
 `<!-- beside: COMMAND -->` above a block names one more command that runs with it, such as the other node of a job.
+`<!-- file: PATH -->` names the example that a block shows whole, without its docstring.
 """

@@ -44,12 +44,14 @@ COMMON = {"--help", "--endpoint", "-o", "--reason", "--yes"}
 # Where an option of rdzvrun is explained, if its line is not enough.
 MORE = {
     "--rescue": "rescue.md",
+    "--rehearse": "rehearsal.md",
+    "--rescue-write-interval": "shards.md#when-a-host-dies",
     "--host-daemon": "hosting.md",
     "--rdzv-conf": "rdzvrun.md#--rdzv-conf-keyvalue",
     "--rdzv-id": "rdzvrun.md#one-run-id-used-again",
     "--log-dir": "rdzvrun.md#log-files",
     "--console": "rdzvrun.md#the-console",
-    "--hang-timeout": "rdzvrun.md#workers-that-hang",
+    "--hang-timeout": "alerts.md#hangs",
     "--exit-codes": "rdzvrun.md#exit-codes",
     "--isolate": "rdzvrun.md#no-process-is-left-behind",
     "--chaos": "rdzvrun.md#faults-on-purpose",
@@ -58,9 +60,9 @@ MORE = {
     "--progress": "worker-api.md#report-progress",
     "--on-daemon-loss": "daemon-loss.md",
     "--start-method": "zygote.md",
-    "--secure": "security.md",
+    "--secure": "head-host.md",
     "--token-file": "security.md",
-    "--backend": "hosting.md#on-a-head-host",
+    "--backend": "daemon.md#when-the-daemon-dies",
     "--http": "daemon.md#page-metrics-and-health-checks",
     "--event-log": "daemon.md#events-of-jobs-in-a-file",
 }

@@ -17,7 +17,7 @@ PAGES = (
 TUTORIAL = "docs/tutorial.md"
 
 _BLOCK = re.compile(r"((?:^<!-- [^\n]* -->\n)*)^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-_DIRECTIVE = re.compile(r"<!-- (printed by|beside): (.*) -->")
+_DIRECTIVE = re.compile(r"<!-- (printed by|beside|file): (.*) -->")
 
 
 @dataclass(frozen=True)
@@ -28,6 +28,7 @@ class Block:
     text: str
     printed_by: str  # the story that prints it
     beside: tuple[str, ...]  # commands that run with those of the block
+    file: str  # the example that it shows
 
     def __str__(self) -> str:
         return f"{self.page}:{self.line}"
@@ -52,6 +53,7 @@ def blocks(page: str, language: str | None = None) -> list[Block]:
                 language=match[2],
                 text=match[3],
                 printed_by=next((value for name, value in directives if name == "printed by"), ""),
+                file=next((value for name, value in directives if name == "file"), ""),
                 beside=tuple(value for name, value in directives if name == "beside"),
             )
         )

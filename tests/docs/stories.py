@@ -8,10 +8,11 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.docs.pages import blocks
-from tests.e2e.harness import ALL_AT_FIRST, RDZVRUN, JobHarness
+from tests.e2e.harness import ALL_AT_FIRST, RDZVRUN, JobHarness, LauncherProcess
 from tests.paths import ROOT
 from tests.ports import free_port
 from tests.proxy import threaded_proxy
@@ -23,9 +24,58 @@ STORIES: dict[str, Story] = {}  # by the name that a page gives
 STOP = ("--on-daemon-loss=stop",)
 
 
+TIMED: set[str] = set()  # the stories whose numbers depend on the moment of a kill, or on the machine's speed
+RESCUE = ("--rescue", "--nproc-per-node=2", "--max-restarts=3")
+LOOP = ROOT / "examples/tutorial/rescued.py"
+UPDATE = "        optimizer.zero_grad()\n"
+CLOCK = (UPDATE, f"        x = x + time.time() % 1\n{UPDATE}")
+
+
 def story(play: Story) -> Story:
     STORIES[play.__name__.replace("_", " ")] = play
     return play
+
+
+def timed(play: Story) -> Story:
+    TIMED.add(play.__name__.replace("_", " "))
+    return story(play)
+
+
+def _start(jobs: JobHarness, *arguments: str | Path, name: str = "node-a") -> LauncherProcess:
+    """Start a node with the default options, on a wide terminal."""
+    jobs.real_torch, jobs.columns = True, 1000
+    (directory := jobs.directory / "run").mkdir(exist_ok=True)
+    env = {"PET_START_METHOD": "zygote", "PET_NODE_NAME": name}
+    return jobs.start(name, str(RDZVRUN), *map(str, arguments), env=env, directory=directory)
+
+
+def _shows(jobs: JobHarness, node: LauncherProcess, pattern: str) -> None:
+    """Wait for output of the node's workers."""
+    jobs.until(lambda: re.search(pattern, node.text()), f"a worker prints {pattern}")
+
+
+def _ended(node: LauncherProcess, code: int = 0) -> str:
+    """Return the console of a job of one node, as it is without a node name."""
+    assert node.ends() == code
+    return node.text().replace("[node-a]", "[rdzvrun]")
+
+
+def _killed(jobs: JobHarness, *script: str | Path, after: str) -> str:
+    """Return the console of a job whose rank 1 is killed after this line."""
+    node = _start(jobs, *RESCUE, *script)
+    _shows(jobs, node, after)
+    below = psutil.Process(node.process.pid).children(recursive=True)
+    next(it for it in below if it.environ().get("RANK") == "1").kill()
+    return _ended(node)
+
+
+def _edited_loop(jobs: JobHarness, *edits: tuple[str, str]) -> Path:
+    text = LOOP.read_text()
+    for old, new in edits:
+        assert old in text
+        text = text.replace(old, new)
+    (script := jobs.directory / "train.py").write_text(text)
+    return script
 
 
 @story
@@ -100,3 +150,66 @@ def a_secure_daemon(jobs: JobHarness) -> str:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_STATE_HOME", str(jobs.directory))
         return jobs.daemon("--secure", listen="[::]:0").text()
+
+
+@timed
+def two_nodes_meet_at_a_head_host(jobs: JobHarness) -> str:
+    options = ("--nnodes=2", "--nproc-per-node=2", f"--rdzv-endpoint={jobs.daemon().endpoint}", "--rdzv-id=myjob")
+    first = _start(jobs, *options, LOOP.with_name("plain.py"))
+    first.prints("waiting: 1 of 2 nodes")
+    _start(jobs, *options, LOOP.with_name("plain.py"), name="node-b")
+    assert first.ends() == 0
+    return first.text()
+
+
+@timed
+def a_trainer_is_rescued(jobs: JobHarness) -> str:
+    return _killed(jobs, ROOT / "examples/guides/trainer.py", after="'loss'")
+
+
+@timed
+def a_loop_is_rescued(jobs: JobHarness) -> str:
+    return _killed(jobs, LOOP, "3", after="epoch 1, batch 9")
+
+
+@timed
+def a_host_of_a_sharded_model_dies(jobs: JobHarness) -> str:
+    options = ("--rescue", "--nnodes=2", f"--rdzv-endpoint={jobs.daemon().endpoint}", "--rdzv-id=myjob")
+    command = (*options, ROOT / "examples/guides/sharded.py")
+    first = _start(jobs, *command)
+    first.prints("waiting: 1 of 2 nodes")
+    second = _start(jobs, *command, name="node-b")
+    _shows(jobs, first, "step 12")
+    second.kill()
+    _start(jobs, *command, name="node-c")
+    _shows(jobs, first, "(?s)resuming from.*\nstep 2")
+    return first.text()
+
+
+@timed
+def a_rehearsal_passes(jobs: JobHarness) -> str:
+    return _ended(_start(jobs, "--rehearse", "--nproc-per-node=2", LOOP, "2"))
+
+
+@story
+def a_rehearsal_fails(jobs: JobHarness) -> str:
+    return _ended(_start(jobs, "--rehearse", "--nproc-per-node=2", _edited_loop(jobs, CLOCK)), 1)
+
+
+@timed
+def the_resume_differs(jobs: JobHarness) -> str:
+    return _killed(jobs, _edited_loop(jobs, CLOCK), after="batch 9")
+
+
+@story
+def a_value_is_not_carried(jobs: JobHarness) -> str:
+    late = "        noise = noise or (it for it in torch.rand(100))\n        x = x + next(noise)\n"
+    script = _edited_loop(jobs, ("\nddp = ", "\nnoise = None\nddp = "), (UPDATE, late + UPDATE))
+    return _ended(_start(jobs, *RESCUE, script))
+
+
+@story
+def the_rescue_is_off(jobs: JobHarness) -> str:
+    batches = "rdzv.batches(state, loader)"
+    script = _edited_loop(jobs, ("import sys", "import sys, itertools"), (batches, f"itertools.islice({batches}, 9)"))
+    return _ended(_start(jobs, *RESCUE, script))

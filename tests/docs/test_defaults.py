@@ -26,32 +26,31 @@ BACKENDS = {
 }
 # A page, its words with {} for the value, and the constant: a module and the attributes below it.
 CONSTANTS = [
-    ("hosting", "until the daemon is {} old", "rdzv.node.hosting.hosting:STALE_NAME_S"),
-    ("rdzvrun", "but split after {}", "rdzv.node.output.line_prefixer:LINE_MAX"),
-    ("rdzvrun", "The launcher keeps {}", "rdzv.node.output.writer:PENDING_MAX"),
-    ("rdzvrun", "gives up after {} without progress", "rdzv.node.output.writer:STALL_S"),
-    ("rdzvrun", "when it changes, and every {}", "rdzv.node.output.wait:AGAIN_S"),
-    ("rdzvrun", "or its last {} lines", "rdzv.node.output.failure_report:_LAST_LINES"),
-    ("rdzvrun", "or after {} if the worker failed", "rdzv.bare.spawner:LEFTOVER_S"),
-    ("rdzvrun", "`rdzvrun` waits {} for it", "rdzv.bare.kill_tree:SWEEP_S"),
-    ("rdzvrun", "| {} S, or `--start-timeout`", "rdzv.node.agent.limits:FIRST_STEPS_FACTOR"),
-    ("rdzvrun", "so far, and at least {}", "rdzv.node.agent.limits:LEARNT_MIN_S"),
-    ("rdzvrun", "what their workers do, within {}", "rendezvousd.core.rules.hangs:REPLIES_S"),
-    ("rdzvrun", "1, 2, 4, ... {}", "rdzv.node.agent.round_facts:PAUSE_MAX_S"),
-    ("zygote", "restarts for it, for {} at most", "rdzv.node.agent.rules:WARM_UP_S"),
-    ("daemon", "it keeps {} events", "rendezvousd.app.event_log:WAITING_MAX"),
-    ("daemon", "together send {} reports", "rendezvousd.core.lease_math:HEARTBEATS_PER_S"),
-    ("daemon", "Above {} nodes the reply", "rendezvousd.engine.delivery:SMALL_MAX"),
-    ("daemon", "until its request has come | {}", "rendezvousd.rpc.admission:REQUEST_S"),
-    ("daemon", "keys; watchers | {};", "rendezvousd.rpc.waiters:WAITERS_MAX"),
-    ("daemon", "watchers | 100,000; {}", "rendezvousd.rpc.operator:WATCHERS_MAX"),
-    ("daemon", "| {} a second", "rendezvousd.rpc.admission:QUICK_REFUSALS"),
-    ("daemon-loss", "`r` = {} is", "rendezvousd.core.lease_math:CLOCK_RATE"),
-    ("operations", "`join_timeout` ({})", "rdzv.node.cli.rdzv_conf:DEFAULT_JOIN_S"),
-    ("hosting", "(etcd: {};", "rdzv.node.hosting.meeting:ETCD_TTL_S"),
-    ("hosting", "folder: {}, on Lustre", "rendezvousd.common.folder_tree:TTL_S"),
-    ("hosting", "on Lustre {})", "rendezvousd.common.folder_tree:LUSTRE_TTL_S"),
-    ("hosting", "nothing answers for {}", "rdzv.node.hosting.host_plan:ETCD_START_S"),
+    ("limits", "until the daemon is {} old", "rdzv.node.hosting.hosting:STALE_NAME_S"),
+    ("limits", "line of output | {}", "rdzv.node.output.line_prefixer:LINE_MAX"),
+    ("limits", "a slow console | {}", "rdzv.node.output.writer:PENDING_MAX"),
+    ("limits", "step of a round | {} times", "rdzv.node.agent.limits:FIRST_STEPS_FACTOR"),
+    ("limits", "3 times the longest so far, and at least {}", "rdzv.node.agent.limits:LEARNT_MIN_S"),
+    ("limits", "5 times the longest so far, and at least {}", "rdzv.node.agent.limits:RESCUE_MIN_S"),
+    ("limits", "slow `--event-log` | {}", "rendezvousd.app.event_log:WAITING_MAX"),
+    ("limits", "report once a second | {}", "rendezvousd.core.lease_math:HEARTBEATS_PER_S"),
+    ("limits", "keys of its store | {}", "rendezvousd.rpc.waiters:WAITERS_MAX"),
+    ("limits", "--follow` does | {}", "rendezvousd.rpc.events:READERS_MAX"),
+    ("limits", "a rescue follows | {} levels", "rdzv.observer.policy:DEPTH"),
+    ("limits", "the training changes | {}", "rdzv.observer.policy:LONG"),
+    ("limits", "DDP's replicas | {}", "rdzv.rescue.guards.replicas:COMPARED_STEPS"),
+    ("limits", "a rehearsal reads | {}", "rdzv.rescue.rehearsal.census:DATA_ITEMS_MAX"),
+    ("limits", "exceed the budget | {} in all", "rdzv.rescue.budget.costly_values:GRACE_S"),
+    ("limits", "random state is carried | {}", "rdzv.rescue.data.processes:PROCESSES_MAX"),
+    ("limits", "by default | at least {}", "rdzv.rescue.stores.slots.pace:REST_S"),
+    ("limits", "with NaN | {} steps", "rdzv.rescue.guards.divergence:STEPS_MAX"),
+    ("limits", "1,000 steps or {}", "rdzv.rescue.guards.divergence:SECONDS_MAX"),
+    ("limits", "the start of an epoch | {}", "rdzv.rescue.budget.spent:EPOCH_S"),
+    ("limits", "before the second step | {}", "rdzv.rescue.budget.spent:START_S"),
+    ("limits", "makes other steps | {}", "rdzv.inprocess.meeting:LONG_S"),
+    ("design", "`r` = {} is", "rendezvousd.core.lease_math:CLOCK_RATE"),
+    ("rdzvrun", "for this time | {} with etcd", "rdzv.node.hosting.meeting:ETCD_TTL_S"),
+    ("rdzvrun", "with etcd, {} with a folder", "rendezvousd.common.folder_tree:TTL_S"),
 ]
 
 
@@ -101,7 +100,7 @@ def test_the_settings_of_a_job():
         for keys, values in re.findall(r"^\| (`[^|]*) \|[^|]*\| ([\d, ]+) \|$", page, re.MULTILINE)
         for pair in zip(re.findall(r"`(\w+)`", keys), map(float, values.split(", ")), strict=False)
     ]
-    assert len(pairs) > 8
+    assert len(pairs) > 7
     timing = Config().timing
     assert dict(pairs)["lease"] == timing.heartbeat_s * timing.lease_intervals
     assert [

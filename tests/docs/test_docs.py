@@ -64,6 +64,11 @@ def test_a_block_that_cannot_run_here_is_valid(block: Block) -> None:
     fragments.CHECKS[block.language](block.text)
 
 
+@pytest.mark.parametrize("block", [it for page in PAGES for it in blocks(page) if it.file], ids=str)
+def test_a_whole_example_is_its_file(block: Block) -> None:
+    assert (ROOT / block.file).read_text().partition('"""\n\n')[2] == block.text
+
+
 @pytest.mark.system(sandbox.missing())
 @pytest.mark.parametrize("page", [slow(page) if page in SLOW_PAGES else page for page in WITH_COMMANDS])
 def test_the_commands_of_a_page_run(page: str) -> None:
@@ -88,7 +93,10 @@ def test_a_console_excerpt_is_printed(jobs: JobHarness, block: Block) -> None:
     jobs.columns = 80
     console = stories.STORIES[block.printed_by](jobs)
     print(console)
-    missing = first_missing(block.text.splitlines(), console.splitlines())
+    shown = block.text
+    if block.printed_by in stories.TIMED:
+        shown, console = (re.sub(r"\d+", "0", it) for it in (shown, console))
+    missing = first_missing(shown.splitlines(), console.splitlines())
     assert missing is None, f"{block}: not printed, or not in this order: {missing}"
 
 

@@ -11,5 +11,5 @@ def test_each_quoted_message_is_in_the_source():
     texts = "\n".join(it.value for it in nodes if isinstance(it, ast.Constant) and isinstance(it.value, str))
     cells = re.findall(r"^\| (`.*?`) \|", (ROOT / "docs/rescue-messages.md").read_text(), re.MULTILINE)
     parts = [part.strip() for cell in cells for it in re.findall("`(.*?)`", cell) for part in it.split("…")]
-    assert len(parts) > 60
+    assert len(parts) > 50
     assert [it for it in parts if it not in texts] == []

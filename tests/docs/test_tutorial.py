@@ -25,6 +25,7 @@ def test_each_command_prints_what_the_page_shows(jobs):
     shell = jobs.start("shell", "bash", str(keyboard), env=env, directory=jobs.directory)
     ports = dict(zip(("29400", "8080"), map(str, free_ports(2)), strict=True))
     with keyboard.open("w", buffering=1) as typed:
+        typed.write("env | sort > before\n")
         for block in blocks(TUTORIAL):
             if block.language == "sh":
                 typed.write(block.text.replace("29400", ports["29400"]).replace("8080", ports["8080"]))
@@ -33,7 +34,8 @@ def test_each_command_prints_what_the_page_shows(jobs):
                 jobs.until(lambda lines=lines: first_missing(lines, shell.text().splitlines()) is None, str(block))
             if block.language == "console" and "[c] round 2" in block.text:  # a reader needs longer than the start
                 jobs.until(lambda: "batch" in shell.text().rpartition("resuming from")[2], "round 2 trains")
-    assert shell.ends() == 0
+        typed.write("env | sort | cmp - before && ! declare -F start_node\n")
+    assert shell.ends() == 0, "the tutorial has changed the shell"
 
 
 def test_the_diff_on_the_page_is_all_that_the_script_needs():

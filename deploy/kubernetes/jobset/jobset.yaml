@@ -70,6 +70,6 @@ spec:
               volumes:
                 - name: shared-memory  # for data loaders and NCCL; containers have 64 MiB without it
                   emptyDir: {medium: Memory}
-                # --rescue needs an output folder that all pods share (ReadWriteMany): docs/kubernetes.md
+                # a rescue outlives its pod only on a shared volume (ReadWriteMany): docs/kubernetes.md
                 # - name: output
                 #   persistentVolumeClaim: {claimName: output}
