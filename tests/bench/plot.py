@@ -42,7 +42,7 @@ def _draw_fault(axes, costs):
             ticks[row] = SIDES[side]
             axes.barh(row, times, 0.8, left=[sum(times[:it]) for it in range(len(times))], color=COLOURS)
             share = 100 * cost.total_s / pair["torchrun"].total_s
-            text = f"{cost.total_s:.1f} s, {share:.1f} % of torchrun's" if offset else f"{cost.total_s:.0f} s"
+            text = f"{cost.total_s:.{int(cost.total_s < 10)}f} s" + f", {share:.0f} %" * bool(offset)
             axes.annotate(text, (cost.total_s, row), (5, 0), textcoords="offset points", va="center")
         beside = {"xycoords": ("axes fraction", "data"), "textcoords": "offset points", "va": "center"}
         axes.annotate(NAMES[program], (0, first + (len(pair) - 1) / 2), (-245, 0), **beside)
