@@ -47,7 +47,7 @@ CONSTANTS = [
     ("limits", "1,000 steps or {}", "rdzv.rescue.guards.divergence:SECONDS_MAX"),
     ("limits", "the start of an epoch | {}", "rdzv.rescue.budget.spent:EPOCH_S"),
     ("limits", "before the second step | {}", "rdzv.rescue.budget.spent:START_S"),
-    ("limits", "makes other steps | {}", "rdzv.inprocess.meeting:LONG_S"),
+    ("limits", "makes other steps | up to {}", "rdzv.inprocess.meeting:LONG_S"),
     ("design", "`r` = {} is", "rendezvousd.core.lease_math:CLOCK_RATE"),
     ("rdzvrun", "for this time | {} with etcd", "rdzv.node.hosting.meeting:ETCD_TTL_S"),
     ("rdzvrun", "with etcd, {} with a folder", "rendezvousd.common.folder_tree:TTL_S"),

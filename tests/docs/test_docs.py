@@ -40,7 +40,7 @@ PROGRAMS: list[list[str | Path]] = [
     [sys.executable, slurm.PROGRAMS / "sbatch.py"],
 ]
 # of other programs: torchx, srun, axolotl, tests.bench, tests.chaos and examples/frameworks/on_ray.py
-OTHERS = {"scheduler", "script", "nodes", "gpus", "overlap", "repeat", "faults", "idle"}
+OTHERS = {"scheduler", "script", "nodes", "gpus", "overlap", "repeat", "faults", "idle", "build-arg"}
 OTHERS |= {"only", "profile", "program", "side", "period", "plot", "sharding", "launcher", "output-dir", "network"}
 OTHERS |= {"torchft", "min-replicas", "join-timeout-ms"}  # the last two are of its Lighthouse
 OPTION = re.compile(r"(?<![\w#-])--([a-z][a-z_-]*[a-z])")
