@@ -7,6 +7,7 @@ nondeterministic, and the next step has other weights. No step waits for a GPU, 
 from __future__ import annotations
 
 import os
+import random
 import threading
 import zlib
 from array import array
@@ -15,7 +16,8 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from itertools import islice
+from itertools import cycle, islice
+from operator import mul
 from typing import Any
 
 import torch
@@ -35,6 +37,7 @@ BATCH, INPUT, LOSS, SETTINGS, GRADIENTS = "batch", "input", "loss", "settings", 
 EACH_MAX = 4  # of a kind in one step, such as the losses of its micro-batches
 NUMBERS = 8  # of a sketch
 LEAST_LOSS = 0.01  # rounding is measured against this, because the loss of a policy may be 0
+_SIGNS = random.Random(0).choices((-1, 1), k=251)  # a prime, so that they match the width of no row
 
 
 def kernels() -> Kernels:
@@ -188,9 +191,9 @@ def _floats_in(value: Any) -> list[float]:
 
 
 def _of_elements(found: list[Tensor]) -> Sketch:
-    """The signs alternate, or all images would have about the same sums."""
-    cells = [it for tensor in found for it in tensor.real.flatten().tolist()]
-    sums = (sum(cells[at :: 2 * NUMBERS]) - sum(cells[at + NUMBERS :: 2 * NUMBERS]) for at in range(NUMBERS))
+    """The signs are irregular. Otherwise a shift of all rows could cancel, and would pass as rounding."""
+    cells = list(map(mul, cycle(_SIGNS), (it for tensor in found for it in tensor.real.flatten().tolist())))
+    sums = (sum(cells[at::NUMBERS]) for at in range(NUMBERS))
     return Sketch("tensor", str(zlib.crc32(batch_marks.bytes_of(found))), tuple(sums))
 
 

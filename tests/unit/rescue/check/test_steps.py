@@ -17,6 +17,7 @@ import rdzv
 from rdzv import worker as variables
 from rdzv.node.launcher.checks import Checks
 from rdzv.observer import Variables
+from rdzv.rescue.check import steps
 from rdzv.rescue.check.sketches import Sketch, rounding_gap
 from tests.slow import mostly_slow
 from tests.unit.rescue.loop_job import Notes, Script
@@ -237,3 +238,11 @@ def test_what_the_check_catches_without_the_observer(job, monkeypatch, name):
     job.fail(with_all_kinds, Script(("backward", 5)))
     with_all_kinds(Script())
     assert bool(job.said("differs")) is (name in CAUGHT)
+
+
+@pytest.mark.parametrize("width", [1, 2, 3, 4, 8, 16, 64])
+def test_a_shift_of_each_feature_is_no_rounding(width):
+    rows = torch.rand(128 // width, width, generator=torch.Generator().manual_seed(0))
+    then, shifted, rounded = ({"input": steps._of_elements([it])} for it in (rows, rows + rows[0], rows * 1.000001))
+    assert rounding_gap(then, shifted, "gpu") is None
+    assert rounding_gap(then, rounded, "cpu") is not None
