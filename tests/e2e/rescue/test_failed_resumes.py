@@ -73,6 +73,7 @@ def test_a_mended_script_continues_from_the_rescue_that_is_named(jobs):
     (jobs.directory / "run/work/mended.py").write_text(f"{LOOP}# mended\n")
     second = start(jobs, "b", "--standalone", "--rescue", option, "mended.py", "it")
     assert (second.ends(), steps_of(second, "it")[0] >= 3) == (0, True)
+    assert "The rescue's values count where the script's differ: its script was edited" in second.text()
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from typing import Any
 from rendezvousd.common.text import listed
 
 SHARDED = "sharded"  # stands for final weights that no rank has
+EDITED = "its script was edited"
 COUNTER = "counts of "  # begins the name of a detail that is the integer of a `for` around the training
 _OF_SIZE = re.compile("batch|accumul")  # settings that scripts compute from the world size
 _OF_SEED = re.compile("seed|random_state")
@@ -91,7 +92,7 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
     if is_edited and known.is_named:  # the user has mended the script, and asks to continue
         unedited = _match(new, replace(known, is_of_this_submission=True), asks_newest)
         if unedited.is_same:
-            return unedited
+            return replace(unedited, difference=unedited.difference or EDITED)
     is_resized, is_in_order = old.world_size != new.world_size, old.order == new.order
     names = [it for it in _differing(new.settings, old.settings) if not (is_resized and _OF_SIZE.search(it))]
     if known.is_of_this_job and is_in_order and not known.has_ended:  # a script may take its seed from the clock
@@ -103,7 +104,7 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
         # A job that starts afresh replaces an unused rescue. Without one, the other job may still run beside it.
         replaces = known.has_rescue and not settings and not _differing(new.details, old.details)
         is_same = old.output == new.output and (is_in_order or is_moved) and (asks_newest or replaces)
-        return Match(known=known, is_same=is_same, difference=settings or ("its script was edited" * is_edited))
+        return Match(known=known, is_same=is_same, difference=settings or EDITED * is_edited)
     other = _other_than_ended(new, known) if known.has_ended else _other_than_interrupted(new, old)
     # At another size, a script may also scale its learning rate or its steps.
     may_scale = is_resized and is_in_order and not (known.has_ended and old.output != new.output)

@@ -137,7 +137,8 @@ def test_the_text_of_the_script_counts_for_a_new_submission():
 
 def test_an_edited_script_continues_the_training_that_the_user_names():
     old, edited = known(FIRST, is_of_this_submission=False, is_named=True), replace(FIRST, script="edited")
-    assert recognise(edited, [old], asks_newest=False).is_own
+    match = recognise(edited, [old], asks_newest=False)
+    assert (match.is_own, match.difference) == (True, "its script was edited")
     other = replace(edited, settings={"rate": "0.1"})
     assert (found(other, old), found(other, old, asks_newest=True)) == (None, "it")
 
