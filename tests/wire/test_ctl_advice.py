@@ -145,6 +145,8 @@ def test_a_node_with_a_wrong_token_is_named_and_joins_with_the_right_one(tmp_pat
                 patch.setenv("RENDEZVOUSD_TOKEN", token)
                 await make("job", "b", "2").open()
             assert "A launcher at 127.0.0.1 was refused" in await rdzvctl.shows(reason, "why", "job")
+        await make("jbo", "c", "2").open()
+        assert "was refused" in await rdzvctl.shows("Another job waits too, with 1 of 2 nodes: jbo.", "why", "job")
         await started(make("job", "b", "2"))
         assert "refused" not in await rdzvctl.shows("job runs", "why", "job")
 

@@ -224,16 +224,12 @@ def _too_few(facts: Facts) -> Diagnosis | None:
         return _options(text.rstrip("."), refused[0])
     if facts.job.kept_out:
         return _kept_out(text, facts)
+    others = _others_that_wait(facts)
     if token := _refused_token(text, facts):
         last = [sentence(it.text) for it in facts.absent("node-lost")[:1]]
-        return Diagnosis(topic=token.topic, text=" ".join((token.text, *last)), todo=token.todo)
-    if alike := _alike(facts):
-        counts = f"{alike[0].node_count} of {job.min_nodes} nodes"
-        others = f"Another job waits too, with {counts}: {alike[0].id}."
-        if len(alike) > 1:
-            others = f"{len(alike)} other jobs wait too: {listed([it.id for it in alike])}."
-        todo = remedy(Topic.SIMILAR_IDS, job=job.id)
-        return Diagnosis(topic=Topic.SIMILAR_IDS, text=f"{text} {others}", todo=todo)
+        return Diagnosis(topic=token.topic, text=" ".join((token.text, *last, others)).rstrip(), todo=token.todo)
+    if others:
+        return Diagnosis(topic=Topic.SIMILAR_IDS, text=f"{text} {others}", todo=remedy(Topic.SIMILAR_IDS, job=job.id))
     if lost := facts.absent("node-lost"):
         todo = remedy(Topic.LOST, job=job.id, node=lost[0].node)
         return Diagnosis(topic=Topic.LOST, text=f"{text} {sentence(lost[0].text)}", todo=todo)
@@ -343,6 +339,14 @@ def _cordoned(text: str, job: Job) -> Diagnosis:
     others = f" So are {len(more)} other hosts." if len(more) > 1 else f" So is {more[0][0]}." if more else ""
     text += f" A launcher on {host} was refused, because this host is cordoned: {why.rstrip('.')}.{others}"
     return Diagnosis(topic=Topic.CORDONED, text=text, todo=remedy(Topic.CORDONED, host=host))
+
+
+def _others_that_wait(facts: Facts) -> str:
+    if len(alike := _alike(facts)) > 1:
+        return f"{len(alike)} other jobs wait too: {listed([it.id for it in alike])}."
+    return "".join(
+        f"Another job waits too, with {it.node_count} of {facts.job.min_nodes} nodes: {it.id}." for it in alike
+    )
 
 
 def _refused_token(text: str, facts: Facts) -> Diagnosis | None:
