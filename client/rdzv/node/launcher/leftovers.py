@@ -66,7 +66,7 @@ def describe(trainings: Sequence[str]) -> list[str]:
     last = list(sizes)[-1]
     line = f"{size_text(sum(sizes.values()))} stay in {', '.join({str(it.stem.parent): 0 for it in sizes})}"
     if last.has_own_state():
-        line += f"; a new job goes on from there with --rescue-from={shlex.quote(str(last.stem))}"
+        line += f"; to go on from there, run the command again with --rescue-from={shlex.quote(str(last.stem))}"
     return [one_line(line)]
 
 

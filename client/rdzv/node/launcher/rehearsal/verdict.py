@@ -192,13 +192,13 @@ def budget(rounds: Sequence[Sequence[Spent]], factor: int) -> list[str]:
         "a loader process": (max((it[0] for it in loaders), default=None), spent.LOADER_S),
     }
     texts = {
-        name: "not seen" if seconds is None else f"{_duration(seconds)} of {_duration(factor * limit)}"
+        name: "not seen" if seconds is None else f"{_duration(seconds)} (budget {_duration(factor * limit)})"
         for name, (seconds, limit) in figures.items()
     }
     if loaders:
         used, limit = max(it[1] for it in loaders), factor * spent.LOADER_BYTES
-        texts["a loader process"] += f", and {used / 1e6:.0f} MB of {limit / 1e6:.0f} MB"
-    return ["the CPU time of --rescue, and its budget:", *(f"  {name}: {it}" for name, it in texts.items())]
+        texts["a loader process"] += f", and {used / 1e6:.0f} MB (budget {limit / 1e6:.0f} MB)"
+    return ["the CPU time of --rescue in the training thread:", *(f"  {name}: {it}" for name, it in texts.items())]
 
 
 def written(paths: Sequence[str]) -> str:

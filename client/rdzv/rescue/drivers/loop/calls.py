@@ -204,5 +204,7 @@ def _counter_around(made: object) -> str:
     if tuples := [it for it in found if type(it) is tuple]:  # of the iterators of a zip
         kinds |= set(map(type, heap.referrers(*tuples)))
     for name in (it.__name__ for it in kinds & {islice, zip, enumerate}):
-        return f"{name}() around rdzv.batches() would begin again. Put it inside: rdzv.batches(state, {name}(...))"
+        inside = f"Put it inside: rdzv.batches(state, {name}(...))"
+        cure = "Remove it: rdzv.batches() yields the index too" if name == "enumerate" else inside
+        return f"{name}() around rdzv.batches() would begin again. {cure}"
     return ""
