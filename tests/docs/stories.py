@@ -179,7 +179,7 @@ def a_host_of_a_sharded_model_dies(jobs: JobHarness) -> str:
     first = _start(jobs, *command)
     first.prints("waiting: 1 of 2 nodes")
     second = _start(jobs, *command, name="node-b")
-    _shows(jobs, first, "step 12")
+    _shows(jobs, first, r"(?s)is written every.*\nstep \d\d")
     second.kill()
     _start(jobs, *command, name="node-c")
     _shows(jobs, first, "(?s)resuming from.*\nstep 2")

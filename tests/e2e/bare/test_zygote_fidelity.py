@@ -46,7 +46,7 @@ AT_ONCE = 3  # the number of these processes; some of them start others
 MAY_DIFFER = {
     "parent-death signal": "a parent-death signal is set",
     "gc.get_freeze_count()": "`gc.get_freeze_count()`",
-    "atexit._ncallbacks()": "callbacks that `atexit` counts",
+    "atexit._ncallbacks()": "`atexit` has one more callback",
     "frames below": "frames below the script's own",
     "sys.meta_path": "a finder of ours in `sys.meta_path`",
     "warnings.filters before imports": "warning filters that torch adds",

@@ -261,7 +261,7 @@ def test_without_a_daemon_a_launcher_gives_up_at_the_join_timeout(jobs: JobHarne
     options = ["--host-daemon=never"]
     node = jobs.launch("a", endpoint=f"localhost:{port}", conf={"join_timeout": "2"}, options=options)
     assert node.ends() == RUN_AGAIN
-    assert re.match(rf"no daemon at localhost:{port} for 2 s: .* refused$", node.lines()[-2])
+    assert re.match(rf"no daemon at localhost:{port} for 2 s: .* refused$", node.lines()[-3])
     assert "port is open" in node.lines()[-1]
 
 
@@ -272,8 +272,8 @@ def test_another_server_and_an_unknown_host_are_named(jobs: JobHarness) -> None:
         node = jobs.launch("a", endpoint=f"{where},no-such-host.invalid", conf={"join_timeout": "4"})
         assert node.ends() == RUN_AGAIN
         web.shutdown()
-    assert f"{where}: another server answers there, not rendezvousd; " in node.lines()[-2]
-    assert "no-such-host.invalid:29400: cannot look up no-such-host.invalid" in node.lines()[-2]
+    assert f"{where}: another server answers there, not rendezvousd; " in node.lines()[-3]
+    assert "no-such-host.invalid:29400: cannot look up no-such-host.invalid" in node.lines()[-3]
 
 
 # ---------------------------------------------------------------------------------------------------- side by side
