@@ -35,17 +35,17 @@ def draw(costs, path: Path) -> bool:
 def _draw_fault(axes, costs):
     """Draw a bar for each side of each program. `costs` is by program and side."""
     ticks = {}
-    for at, (program, pair) in enumerate(costs.items()):
+    for at, (program, sides) in enumerate(costs.items()):
         first = len(ticks) + at * GAP
-        for offset, (side, cost) in enumerate(pair.items()):
+        for offset, (side, cost) in enumerate(sides.items()):
             row, times = first + offset, [cost.seconds[it] for it in PARTS]
             ticks[row] = SIDES[side]
             axes.barh(row, times, 0.8, left=[sum(times[:it]) for it in range(len(times))], color=COLOURS)
-            share = 100 * cost.total_s / pair["torchrun"].total_s
+            share = 100 * cost.total_s / sides["torchrun"].total_s
             text = f"{cost.total_s:.{int(cost.total_s < 10)}f} s" + f", {share:.0f} %" * bool(offset)
             axes.annotate(text, (cost.total_s, row), (5, 0), textcoords="offset points", va="center")
         beside = {"xycoords": ("axes fraction", "data"), "textcoords": "offset points", "va": "center"}
-        axes.annotate(NAMES[program], (0, first + (len(pair) - 1) / 2), (-245, 0), **beside)
+        axes.annotate(NAMES[program], (0, first + (len(sides) - 1) / 2), (-245, 0), **beside)
     axes.set_yticks(list(ticks), list(ticks.values()), color="#57606a")
     axes.tick_params(axis="y", length=0)
     axes.invert_yaxis()

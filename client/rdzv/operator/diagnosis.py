@@ -342,11 +342,12 @@ def _cordoned(text: str, job: Job) -> Diagnosis:
 
 
 def _others_that_wait(facts: Facts) -> str:
-    if len(alike := _alike(facts)) > 1:
+    alike = _alike(facts)
+    if not alike:
+        return ""
+    if len(alike) > 1:
         return f"{len(alike)} other jobs wait too: {listed([it.id for it in alike])}."
-    return "".join(
-        f"Another job waits too, with {it.node_count} of {facts.job.min_nodes} nodes: {it.id}." for it in alike
-    )
+    return f"Another job waits too, with {alike[0].node_count} of {facts.job.min_nodes} nodes: {alike[0].id}."
 
 
 def _refused_token(text: str, facts: Facts) -> Diagnosis | None:
