@@ -17,7 +17,7 @@ from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import launcher_link, resuming, run
 from rdzv.rescue.budget import meter
 from rdzv.rescue.check import records
-from rdzv.rescue.drivers.loop import calls
+from rdzv.rescue.drivers.loop import calls, channel
 from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.guards import non_finite
 from rdzv.rescue.stores.slots import pace, slots
@@ -114,6 +114,8 @@ class Job:
     def restart(self):
         if (holder := launcher_link._worker.holder) is not None:
             holder.close()
+        while channel._opened:  # the side thread ends with its worker
+            channel._opened.popitem()[1]._end()
         for module, name, value in (
             (calls, "_inside", []),
             (run, "before_next", []),
@@ -145,6 +147,8 @@ class Job:
         """Run a script until it breaks, and rescue it."""
         with pytest.raises(Broken):  # as a module, or a test's `for` over rounds would count as one of the script
             exec("run(script)", {"run": run, "script": script})
+        for it in channel._opened.values():  # `hold` would stop a side thread that is behind, for ever
+            it.submit(bool).result()
         if (holder := launcher_link._worker.holder) is not None:
             holder.arrive()
             holder.answer("hold")
