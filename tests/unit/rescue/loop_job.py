@@ -3,7 +3,9 @@
 import os
 import sys
 import threading
+import time
 from collections import Counter, defaultdict
+from functools import partial
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,6 +15,8 @@ import torch
 from torch.utils.data import DataLoader
 
 import rdzv
+from rdzv.observer.memory import SLICE_S
+from rdzv.observer.sweep import Sweep
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import launcher_link, resuming, run
 from rdzv.rescue.budget import meter
@@ -182,11 +186,32 @@ def gradients(monkeypatch):
     monkeypatch.setattr(non_finite, "mine", SimpleNamespace(page=lambda: page))
 
 
+def _use_steady_clock(monkeypatch):
+    """Let CPU time pass only in comparisons, and equally in each slice. The same slices then have their turn in each
+    run, and no value is too slow on a busy machine."""
+    spent, plan = SimpleNamespace(slices=0), Sweep.plan
+
+    def clock():
+        return spent.slices * SLICE_S
+
+    def counted(comparison):
+        def find(at):
+            spent.slices += 1
+            return comparison.find(at)
+
+        return comparison._replace(find=find)
+
+    monkeypatch.setattr(Sweep, "plan", lambda sweep, comparisons: plan(sweep, map(counted, comparisons)))
+    monkeypatch.setattr(time, "thread_time", clock)
+    monkeypatch.setattr(meter, "Budget", partial(meter.Budget, clock=clock))
+    for limit in ("START_S", "EPOCH_S"):  # the audits of a start and of an epoch compare all data
+        monkeypatch.setattr(meter, limit, 100)
+
+
 @pytest.fixture
 def job(worker, monkeypatch, caplog):
     monkeypatch.chdir(worker.path.parent)
-    for limit in ("START_S", "EPOCH_S"):  # data gets its first reading, also on a busy machine
-        monkeypatch.setattr(meter, limit, 100)
+    _use_steady_clock(monkeypatch)
     monkeypatch.setattr(pace, "FREE_S", 60)  # each step is copied, also on a busy machine
     monkeypatch.setattr(launcher_link, "end_worker", sys.exit)
     threads = torch.get_num_threads()
