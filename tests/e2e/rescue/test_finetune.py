@@ -53,5 +53,5 @@ def test_ten_kills_do_not_change_the_weights(jobs, monkeypatch):
     assert [node.ends() for node in nodes] == [0, 0]
     assert nodes[0].printed(f"restart {KILLS}/{KILLS}")
     assert nodes[0].text().count("{'loss'") <= STEPS + KILLS, "a kill repeats at most one step"
-    assert {it.name for it in killed.iterdir()} == {"rdzv_batch.json", *(it.name for it in calm.iterdir())}
+    assert {it.name for it in killed.iterdir()} == {it.name for it in calm.iterdir()}
     assert filecmp.cmp(calm / "model.safetensors", killed / "model.safetensors", shallow=False)

@@ -21,6 +21,7 @@ from rdzv import stopping
 from rdzv.observer.contents import TableContent
 from rdzv.observer.tensor_watch import Idle, TensorWatch
 from rdzv.rescue import launcher_link
+from rdzv.rescue.budget import meter
 from rdzv.rescue.capture import large_state
 from rdzv.rescue.stores.slots import copier
 from tests.slow import mostly_slow, slow
@@ -80,7 +81,9 @@ def test_a_survivor_finds_the_change_that_a_rescue_lacks(job, caplog, kind):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", LARGE)
-def test_a_change_that_was_found_late_is_carried_from_then_on(job, kind):
+def test_a_change_that_was_found_late_is_carried_from_then_on(job, monkeypatch, kind):
+    for limit in ("AUDIT_MIN_S", "PAUSE_S"):  # the audit of step 16 compares all data
+        monkeypatch.setattr(meter, limit, 100)
     assert job.resume(with_change(LARGE[kind], 9), ("backward", 18)).trained[0] == 17
 
 
