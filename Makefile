@@ -13,7 +13,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: help picture newest-torch test-newest-torch test-nfs demo test test-deep test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: help picture newest-torch test-newest-torch test-frameworks test-nfs demo test test-deep test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -104,6 +104,19 @@ test-newest-torch: test-kept-wrappers  ## test what depends on the version of to
 	  tests/cuda/test_root_causes.py::test_a_hang_names_the_rank_in_its_loader_and_not_the_one_that_logs \
 	  'tests/cuda/test_inprocess.py::test_survivors_keep_their_state_if_the_new_worker_dies_too[init]' \
 	  tests/cuda/test_start.py::test_the_zygote_does_not_keep_nvml_initialised
+
+build/frameworks/.installed: requirements-frameworks.txt | $(BIN)/pip
+	rm -rf $(@D)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_FLAGS) --no-compile --no-deps --use-pep517 --target $(@D) --requirement $<
+	@touch $@
+
+# torchtitan needs Triton, which only the newest torch has beside it.
+test-frameworks: $(VENV)/.installed newest-torch build/frameworks/.installed  ## rescue torchtitan, and each driver with DeepSpeed (5 GB)
+	PYTHONPATH='$(abspath $(NEW_TORCH)):$(abspath build/frameworks)' $(PYTEST) -n 2 --no-skips \
+	  'tests/e2e/rescue/test_shards.py::test_seeded_faults_change_no_training_of_torchtitan[fsdp2]' \
+	  'tests/e2e/rescue/test_shards.py::test_a_kill_changes_no_trainer_with_deepspeed' \
+	  'tests/e2e/rescue/test_sharded_loops.py::test_kills_change_no_training[accelerate:zero3:bf16]' \
+	  'tests/e2e/rescue/test_sharded_points.py::test_kills_change_no_training[2-accelerate:zero2:fp16]'
 
 # The last torch in which "nccl" is the older backend. The newest one does not have that backend.
 OLD_NCCL_TORCH = build/torch-2.14.1

@@ -28,6 +28,8 @@ from tests.e2e.sharded_jobs import (
 )
 from tests.slow import SEED, slow
 
+OF_TORCHTITAN = ("fsdp2", "ddp", "tp")
+
 
 @pytest.mark.parametrize("faults", [1, slow(3)])
 def test_seeded_faults_change_no_sharded_training(jobs, faults):
@@ -54,10 +56,18 @@ def test_seeded_faults_change_no_training_with_any_sharding(jobs, shape):
 @SLOW
 @pytest.mark.timeout(1800)
 @pytest.mark.skipif(not find_spec("torchtitan"), reason="needs build/packages and the newest torch on PYTHONPATH")
-def test_seeded_faults_change_no_training_of_torchtitan(jobs):
+@pytest.mark.parametrize("sharding", OF_TORCHTITAN)
+def test_seeded_faults_change_no_training_of_torchtitan(jobs, sharding):
     jobs.daemon()
-    plans = [plan_of(SEED + at, it, (1, 2)) for at, it in enumerate(("titan:fsdp2", "titan:ddp", "titan:tp"))]
-    assert differences(jobs, plans) == []
+    assert differences(jobs, [plan_of(SEED + OF_TORCHTITAN.index(sharding), f"titan:{sharding}", (1, 2))]) == []
+
+
+@SLOW
+@DEEPSPEED
+def test_a_kill_changes_no_trainer_with_deepspeed(jobs):
+    jobs.daemon()
+    faults = [{"kind": "kill", "call": 0, "step": 5, "place": "copy", "rank": 1}]
+    assert differences(jobs, [plan_of(5, "zero2", (1, 2), lora=False, faults=faults)]) == []
 
 
 @SLOW

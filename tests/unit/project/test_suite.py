@@ -39,4 +39,6 @@ def test_ci_runs_each_rescue_of_the_table():
     named = {f"tests/e2e/rescue/{it[2]}" for it in rows}
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "not slow and not system", *named]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert named - set(done.stdout.splitlines()) == set(), done.stdout + done.stderr
+    recipe = (ROOT / "Makefile").read_text().partition("\ntest-frameworks:")[2].partition("\n\n")[0]
+    in_ci = {*done.stdout.splitlines(), *re.findall(r"'(tests/.+)'", recipe)}
+    assert named - in_ci == set(), done.stdout + done.stderr
