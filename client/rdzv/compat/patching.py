@@ -7,9 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial, wraps
+from types import FunctionType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 _MISSING = object()
+_ended: WeakKeyDictionary[object, object] = WeakKeyDictionary()  # wrappers below another one, and what they replace
 
 
 class Patch:
@@ -26,9 +29,14 @@ class Patch:
         self._value = _MISSING  # it may refer to this patch, and such a cycle would keep the owner alive
 
     def undo_if_last(self) -> None:
-        """The same, unless another library has wrapped ours. Use this for a patch that does no harm if it stays."""
-        if vars(self._owner).get(self._name) is self._value:
-            self.undo()
+        """Put the earlier value back, and keep later patches. Use this for a function that does no harm if it stays.
+
+        If a later patch has wrapped it, it is removed together with that one.
+        """
+        if self._value is not _MISSING:
+            _ended[self._value], self._value = self._before, _MISSING
+        while isinstance(last := vars(self._owner).get(self._name), FunctionType) and last in _ended:
+            _put(self._owner, self._name, _ended.pop(last))
 
     def __enter__(self) -> None:
         pass

@@ -4,6 +4,7 @@ import os
 import sys
 import threading
 import time
+import weakref
 from collections import Counter, defaultdict
 from functools import partial
 from itertools import count
@@ -26,6 +27,7 @@ from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.guards import non_finite
 from rdzv.rescue.stores.slots import pace, slots
 from rdzv.rescue.stores.slots.files import Files
+from rdzv.rescue.torch_hooks import TorchHooks
 from rendezvousd.common.memory_file import memory_file
 
 BATCHES = 6
@@ -114,12 +116,21 @@ class Job:
         monkeypatch.setattr(slots, "of_this_worker", lambda: self.slots)
         self.records, self.verdicts = memory_file("records"), []
         monkeypatch.setattr(records, "of_this_worker", lambda: self.records)
+        self._hooks, make_hooks = weakref.WeakSet(), TorchHooks.__init__
+
+        def note_hooks(hooks, stack):
+            self._hooks.add(stack)
+            make_hooks(hooks, stack)
+
+        monkeypatch.setattr(TorchHooks, "__init__", note_hooks)
 
     def restart(self):
         if (holder := launcher_link._worker.holder) is not None:
             holder.close()
         while channel._opened:  # the side thread ends with its worker
             channel._opened.popitem()[1]._end()
+        while self._hooks:  # so do the hooks of a trainer whose peer has died
+            self._hooks.pop().close()
         for module, name, value in (
             (calls, "_inside", []),
             (run, "before_next", []),
@@ -181,9 +192,10 @@ class Job:
 
 @pytest.fixture
 def gradients(monkeypatch):
-    """The launcher has asked for the check of the gradients."""
+    """The launcher has asked for the check of the gradients. Return the words that it shares with the worker."""
     page = SimpleNamespace(words=defaultdict(int, {Word.BAD_NUMBERS: BadNumbers.RETRY}))
     monkeypatch.setattr(non_finite, "mine", SimpleNamespace(page=lambda: page))
+    return page.words
 
 
 def _use_steady_clock(monkeypatch):

@@ -7,6 +7,7 @@ import math
 import os
 import pickle
 import shutil
+import weakref
 from collections import defaultdict
 from contextlib import ExitStack
 from types import SimpleNamespace
@@ -15,6 +16,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+import rdzv
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import launcher_link
@@ -25,6 +27,7 @@ from rdzv.rescue.tensor_keys import WEIGHT
 from rdzv.state import finite, tensors
 from rdzv.state.changes import checksums
 from rdzv.state.guard import StepGuard
+from tests.unit.rescue.loop_job import Script
 
 
 class Halted(Exception):
@@ -218,6 +221,20 @@ def test_own_cure_a_trial_of_a_sweep_may_diverge(guarded, monkeypatch, tmp_path,
         torch.save(other.model.state_dict(), tmp_path / "best")
     last_weights.check_all()
     assert not non_finite._halt.called
+
+
+def test_a_trial_that_has_diverged_leaves_no_hook_and_frees_its_model(job, gradients, monkeypatch):
+    monkeypatch.setattr(divergence, "of_process", divergence.Divergence())
+    gradients[Word.REFUSED], save, models = 2, torch.save, weakref.WeakSet()
+
+    def trial(factor):
+        models.add((script := Script()).model)
+        for index, batch in rdzv.batches(script.state, script.loader):
+            script.learn(batch * (factor if index == 1 else 1))
+
+    exec("trial(nan); trial(1)", {"trial": trial, "nan": math.nan})
+    gc.collect()
+    assert (torch.save, len(models)) == (save, 0)
 
 
 def test_only_the_retried_step_shows_that_a_retry_has_passed(guarded):
