@@ -32,7 +32,7 @@ from rdzv.rescue.data.script_iterators import Iterators
 from rdzv.rescue.files import reading, room, unshared
 from rdzv.rescue.files.folder import HIDDEN, NO_PLACE, Folder
 from rdzv.rescue.files.writer import Contents
-from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard
+from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard, is_retry
 from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.identity import fingerprints
 from rdzv.rescue.identity.recognition import SHARDED, Identity
@@ -324,7 +324,7 @@ class Run:
                 launcher_link.not_checked(
                     "the job has another size" if is_resized else "no later step has left a record"
                 )
-        self.check.begin(training, earlier, origin)
+        self.check.begin(training, earlier, origin, is_retry=is_retry())
 
     def _on_difference(self, difference: str) -> None:
         """Never returns if the job goes back to its last checkpoint."""

@@ -6,6 +6,7 @@ nondeterministic, and the next step has other weights. No step waits for a GPU, 
 
 from __future__ import annotations
 
+import math
 import os
 import random
 import threading
@@ -63,10 +64,11 @@ class StepCheck:
         self._compared: dict[int, list[str]] = {}
         self._is_rounded = False
 
-    def begin(self, training: str, earlier: Sequence[StepRecord], resumed_from: str) -> None:
-        """`earlier`: the records of the steps that this round repeats. `resumed_from`: the uid of a round."""
+    def begin(self, training: str, earlier: Sequence[StepRecord], resumed_from: str, *, is_retry: bool) -> None:
+        """`earlier`: the records of the steps that this round repeats. `resumed_from`: the uid of a round.
+        `is_retry`: an update was refused, so a result that was not finite is meant to differ."""
         self._first = replace(self._first, training=training, rounds=[os.environ[worker.ROUND_UID], resumed_from])
-        self._earlier = {it.step: {name: Sketch(*found) for name, found in it.values.items()} for it in earlier}
+        self._earlier = {it.step: found for it in earlier if (found := _expected(it, is_retry=is_retry))}
         hooks = TorchHooks(self._stack)
         hooks.before(torch.autograd, "backward", self._before_backward)
         hooks.before(torch.optim.Optimizer, "state_dict", self.note_pause)
@@ -183,6 +185,13 @@ class StepCheck:
         launcher_link.send(
             "checked", len(kinds) + len(steps), f"{which} the same as before the failure{rounded}{parts}"
         )
+
+
+def _expected(record: StepRecord, *, is_retry: bool) -> dict[str, Sketch]:
+    found = {name: Sketch(*it) for name, it in record.values.items()}
+    results = [name for name in found if is_retry and name.startswith((LOSS, GRADIENTS))]
+    faulty = [name for name in results if not all(map(math.isfinite, found[name].numbers))]
+    return {name: it for name, it in found.items() if name not in faulty}
 
 
 def _floats_in(value: Any) -> list[float]:

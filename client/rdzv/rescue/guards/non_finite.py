@@ -204,6 +204,11 @@ class NonFiniteGuard:
         return partial(_halt, self._rank, step, self._guarded.batch(), self._own.sums(), place)
 
 
+def is_retry() -> bool:
+    """Return whether this round has yet to repeat the step of a refused update."""
+    return (page := mine.page()) is not None and bool(page.words[Word.IS_RETRY])
+
+
 def _halt(rank: int, step: int, batch: str, own_sums: list[torch.Tensor], place: str, store: StepStore | None) -> None:
     """Never returns. An exception could be caught, or make the script save or skip something."""
     with _halting:  # two threads may read a late check

@@ -4,6 +4,7 @@ import copy
 import hashlib
 import json
 import logging
+import math
 import os
 import random
 import threading
@@ -17,6 +18,7 @@ import rdzv
 from rdzv import worker as variables
 from rdzv.node.launcher.checks import Checks
 from rdzv.observer import Variables
+from rdzv.page.layout import Word
 from rdzv.rescue.check import steps
 from rdzv.rescue.check.sketches import Sketch, rounding_gap
 from tests.slow import mostly_slow
@@ -87,6 +89,25 @@ def test_a_difference_of_rounding_is_no_alert(job, part):
     run(Script())
     assert "within rounding" in job.said("checked")[0]
     assert not job.said("differs")
+
+
+@pytest.mark.parametrize(
+    ("is_retry", "before", "is_alert"),
+    [(True, math.nan, False), (True, math.inf, False), (True, 2.0, True), (False, math.nan, True)],
+)
+def test_only_a_retry_may_cure_a_loss_that_was_not_finite(job, gradients, is_retry, before, is_alert):
+    job.fail(trains_with(lambda count: {"loss": before if count == 5 else 1}), Script(("backward", 4)))
+    gradients[Word.IS_RETRY] = is_retry
+    trains_with(lambda _: {})(Script())
+    assert ["step 5 on rank 0 has another loss" in it for it in job.said("differs")] == [True] * is_alert
+    assert bool(job.said("checked")) is not is_alert
+
+
+def test_a_retry_with_another_input_is_an_alert(job, gradients):
+    job.fail(trains_with(lambda count: {"input": math.nan if count == 5 else 1}), Script(("backward", 4)))
+    gradients[Word.IS_RETRY] = 1
+    trains_with(lambda _: {})(Script())
+    assert "step 5 on rank 0 has another input" in job.said("differs")[0]
 
 
 @pytest.mark.parametrize(("kernels", "is_rounding"), [("gpu", True), ("cpu", False), ("deterministic", False)])
