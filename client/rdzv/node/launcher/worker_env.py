@@ -135,6 +135,7 @@ def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...
 
 # What a worker that calls rdzv.rounds() imports. While a new one does so, the survivors wait.
 IN_PROCESS = (
+    "rdzv.declared",
     "rdzv.inprocess.rounds",
     "rdzv.inprocess.round_store",
     "rdzv.inprocess.group",
