@@ -127,8 +127,9 @@ def test_a_nan_that_returns_ends_the_job_and_keeps_its_state(jobs, expect_alert,
 
 
 @SLOW
-@pytest.mark.parametrize("words", ["loop nan=7,20", "loop fsdp nan=7,7"])
-def test_a_node_that_computes_a_nan_again_gives_its_seat_to_a_spare(jobs, expect_alert, words):
+@pytest.mark.parametrize(("words", "spoiled"), [("loop nan=7,20", 0), ("loop fsdp nan=7,7", 64)])
+def test_a_node_that_computes_a_nan_again_gives_its_seat_to_a_spare(jobs, expect_alert, words, spoiled):
+    """A script gets the NaN of a second try. This one goes on with it, so its steps 7 to 70 are `spoiled`."""
     a, _ = (launch(jobs, it, f"{words} steps=70 slow=none", "2", 1) for it in "ab")
     a.prints("round 1")
     spare = launch(jobs, "c", f"{words} steps=70 slow=none", "2", 1)
@@ -137,7 +138,7 @@ def test_a_node_that_computes_a_nan_again_gives_its_seat_to_a_spare(jobs, expect
     expect_alert("bad-node", "bad numbers again")
     expect_alert("healed", "has left no trace")
     assert spare.printed(r"round [34]: ")
-    assert len(steps(jobs)) <= 72
+    assert len(steps(jobs)) - spoiled <= 72
     assert [it.split()[1] for it in weights(jobs)] == ["True"]
 
 

@@ -255,15 +255,16 @@ def test_fifty_stores_leave_nothing_behind() -> None:
 
             for number in range(5):
                 await one(f"first-{number}")
-            ours, theirs = own_descriptors(), (fds(pid), fds(n.supervisor.spawner_pid))
+            ours, of_holder, of_spawner = own_descriptors(), fds(pid), fds(n.supervisor.spawner_pid)
             threads, kib = _threads_and_kib(pid)
             for number in range(50):
                 await one(str(number))
             assert own_descriptors() - ours == set()
-            assert (fds(pid), fds(n.supervisor.spawner_pid)) == theirs
-            threads_after, kib_after = _threads_and_kib(pid)
-            assert threads_after == threads
-            assert kib_after - kib <= 50 * STORE_KIB
+            assert fds(n.supervisor.spawner_pid) == of_spawner
+            # A store frees its port before the rest, so both counts may include a part of the last one.
+            await until(lambda: fds(pid) <= of_holder, "the holder has closed its descriptors")
+            await until(lambda: _threads_and_kib(pid)[0] <= threads, "its threads have ended")
+            assert _threads_and_kib(pid)[1] - kib <= 50 * STORE_KIB
 
     asyncio.run(story())
 

@@ -1,6 +1,7 @@
 """Real launchers check their hosts. NVML is a stand-in."""
 
 import ctypes
+import importlib.util
 import json
 import os
 import signal
@@ -136,6 +137,8 @@ def test_memory_that_stays_in_use_is_only_a_warning(jobs):
 @pytest.mark.system(sandbox.missing())
 @pytest.mark.parametrize("arguments", [["--health-command=seq 100000", "--no-python", "true"], slow(["--self-test"])])
 def test_the_checks_need_no_writable_folder(arguments):
+    if "--self-test" in arguments and importlib.util.find_spec("dill"):
+        pytest.skip("torch imports dill if it is installed, and that import needs a temporary folder")
     remount = "! mountpoint -q $it || mount -o remount,bind,ro $it || exit"
     shell = f'for it in / /tmp /var/tmp /dev/shm; do {remount}; done; cd /; exec "$@"'
     command = ["unshare", "--mount", "sh", "-c", shell, "sh", Path(sys.executable).with_name("rdzvrun")]

@@ -306,7 +306,9 @@ def test_snapshots_after_which_two_rounds_fail_are_set_aside(jobs):
     (node,) = launch(jobs, "a", "poison", nnodes="1", nproc=2)
     assert node.ends() == 0
     assert "the rescue is set aside" in node.text()
-    assert [min(it) for it in starts(jobs)] == [0, 5, 5, 0]
+    first, *resumed, last = (min(it) for it in starts(jobs))
+    assert (first, len(resumed), last) == (0, 2, 0)
+    assert set(resumed) <= {4, 5}  # the check of a resume may go back one more step
 
 
 @SLOW
