@@ -42,6 +42,7 @@ class AgreedStops:
         self.requested: set[str] = set()  # nodes that an operator or a scheduler wants to drain
         self._grace_ends: dict[str, float] = {}  # by node
         self.terminated: set[str] = set()  # nodes that got SIGTERM, which drains them during an agreed stop
+        self._terminated_in_stop: set[str] = set()  # no daemon may be left to learn of their drain
 
     def _stop(self, round_uid: str) -> ObservedStop:
         return self._of.setdefault(round_uid, ObservedStop())
@@ -69,6 +70,12 @@ class AgreedStops:
         plan, world = self._checker.job.plan, self._checker.world
         self._begin_grace(node.uid)
         world.after(plan.wide.grace_s + GIVE_UP_S + plan.grace_s + SLACK_S, self._ended_in_time, node, node.process)
+
+    def terminate(self, node: Any) -> None:
+        """A launcher gets SIGTERM."""
+        self.terminated.add(node.uid)
+        if any(self._stop(it.round_uid).wanted_at is not None for it in node.living()):
+            self._terminated_in_stop.add(node.uid)
 
     def _ended_in_time(self, node: Any, process: Process) -> None:
         if node.process is process and not process.dead and not process.pauses and node.living():
@@ -132,7 +139,7 @@ class AgreedStops:
         """Check the exit code of drained nodes."""
         if (
             code == DRAINED
-            and node.uid not in self.requested
+            and node.uid not in self.requested | self._terminated_in_stop
             and not line.startswith(("job drained", "job interrupted"))
         ):
             self._checker.world.fail("Agreed stop", f"{node.uid} exits with {code}: {line}; and it was not drained")

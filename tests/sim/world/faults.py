@@ -47,7 +47,7 @@ def _leave(cluster: Cluster, fault: Fault) -> None:
     node = cluster.nodes[fault.who]
     cluster.checker.trouble(node.name)
     node.signal(signal.SIGTERM)
-    cluster.job.checker.stops.terminated.add(node.uid)
+    cluster.job.checker.stops.terminate(node)
     cluster.world.after(fault.for_s + 3.0, _return, cluster, node, node.uid)
 
 
