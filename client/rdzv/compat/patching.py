@@ -31,7 +31,7 @@ class Patch:
     def undo_if_last(self) -> None:
         """Put the earlier value back, and keep later patches. Use this for a function that does no harm if it stays.
 
-        If a later patch has wrapped it, it is removed together with that one.
+        If a later patch has wrapped it, it stays until this method ends that one too.
         """
         if self._value is not _MISSING:
             _ended[self._value], self._value = self._before, _MISSING

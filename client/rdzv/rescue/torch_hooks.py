@@ -25,6 +25,8 @@ class TorchHooks:
     def __init__(self, stack: ExitStack) -> None:
         self._stack, self._thread = stack, (os.getpid(), threading.get_ident())
         self._replaced: set[tuple[object, str]] = set()
+        self._functions: list[Callable[..., Any]] = []  # a later patch may keep ours, which must then keep no model
+        stack.callback(self._functions.clear)
         stack.callback(setattr, self, "_thread", None)
 
     def replace(self, owner: Any, name: str, function: Callable[..., Any]) -> None:
@@ -32,13 +34,14 @@ class TorchHooks:
         if (owner, name) in self._replaced:
             return
         self._replaced.add((owner, name))
-        stock = getattr(owner, name)
+        stock, at = getattr(owner, name), len(self._functions)
+        self._functions.append(function)
 
         @functools.wraps(stock)
         def method(*args: Any, **named: Any) -> Any:
             if torch.compiler.is_compiling() or not self._is_here():
                 return stock(*args, **named)
-            return function(stock, *args, **named)
+            return self._functions[at](stock, *args, **named)
 
         if isinstance(owner, ModuleType):
             method.__module__ = owner.__name__  # or it could not be pickled

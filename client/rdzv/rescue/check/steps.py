@@ -66,7 +66,7 @@ class StepCheck:
 
     def begin(self, training: str, earlier: Sequence[StepRecord], resumed_from: str, *, is_retry: bool) -> None:
         """`earlier`: the records of the steps that this round repeats. `resumed_from`: the uid of a round.
-        `is_retry`: an update was refused, so a result that was not finite is meant to differ."""
+        `is_retry`: an update was refused, so a loss or gradients that were not finite are not compared."""
         self._first = replace(self._first, training=training, rounds=[os.environ[worker.ROUND_UID], resumed_from])
         self._earlier = {it.step: found for it in earlier if (found := _expected(it, is_retry=is_retry))}
         hooks = TorchHooks(self._stack)

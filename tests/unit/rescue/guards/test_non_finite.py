@@ -232,9 +232,11 @@ def test_a_trial_that_has_diverged_leaves_no_hook_and_frees_its_model(job, gradi
         for index, batch in rdzv.batches(script.state, script.loader):
             script.learn(batch * (factor if index == 1 else 1))
 
-    exec("trial(nan); trial(1)", {"trial": trial, "nan": math.nan})
-    gc.collect()
-    assert (torch.save, len(models)) == (save, 0)
+    for factor in math.nan, math.nan, 1:
+        exec("trial(factor)", {"trial": trial, "factor": factor})
+        gc.collect()
+        assert len(models) == 0
+    assert torch.save is save
 
 
 def test_only_the_retried_step_shows_that_a_retry_has_passed(guarded):
