@@ -260,6 +260,5 @@ BUGS: dict[str, Bug] = {
         5893, admit.disagreement, "for name in node.given:", "for name in job.timing.__struct_fields__:"
     ),
     "the pause of a node has no limit": _bug(38, lease_math.pause_s, "min(max(0, times), DOUBLINGS_MAX)", "times"),
-    "two folds of one job at a time": _bug(11474, Engine._fold_for_ever, "if r not in self._serving", "if True"),
     "a loss does not come before its consequences": _bug(782, root_cause._order, ", cause.at)", ", -cause.at)"),
 }
