@@ -110,7 +110,7 @@ build/frameworks/.installed: requirements-frameworks.txt | $(BIN)/pip
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_FLAGS) --no-compile --no-deps --use-pep517 --target $(@D) --requirement $<
 	@touch $@
 
-# torchtitan needs Triton, which only the newest torch has beside it.
+# torchtitan needs Triton, which is installed only with the newest torch.
 test-frameworks: $(VENV)/.installed newest-torch build/frameworks/.installed  ## rescue torchtitan, and each driver with DeepSpeed (5 GB)
 	PYTHONPATH='$(abspath $(NEW_TORCH)):$(abspath build/frameworks)' $(PYTEST) -n 2 --no-skips \
 	  'tests/e2e/rescue/test_shards.py::test_seeded_faults_change_no_training_of_torchtitan[fsdp2]' \

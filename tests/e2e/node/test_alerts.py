@@ -138,7 +138,7 @@ def test_a_node_that_computes_a_nan_again_gives_its_seat_to_a_spare(jobs, expect
     expect_alert("bad-node", "bad numbers again")
     expect_alert("healed", "has left no trace")
     assert spare.printed(r"round [34]: ")
-    assert len(steps(jobs)) - spoiled <= 72
+    assert 70 <= len(steps(jobs)) - spoiled <= 72
     assert [it.split()[1] for it in weights(jobs)] == ["True"]
 
 
