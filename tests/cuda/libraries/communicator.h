@@ -16,6 +16,7 @@
 #include <optional>
 #include <sstream>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "host.h"
@@ -38,6 +39,7 @@ struct ncclComm {
 
   long exchanges = 0;                  // numbers the messages to all ranks
   std::map<int, long> sent, received;  // number the messages to one rank
+  std::pair<CUstream_st *, long> last_kernel{};  // its stream and its ticket
   bool has_collectives = false, is_connected = false;
 
   std::atomic<ncclResult_t> error{ncclSuccess};

@@ -77,16 +77,20 @@ ncclResult_t launch(ncclComm *comm, std::deque<Call> operations) {
 
 // In a group, operations are issued by ncclGroupEnd, and they progress together (usage/groups.rst). The stand-in runs
 // one after the other, so `goes_first` puts sends before the receives that wait for those of other ranks.
+//
+// A kernel waits for the one before it of its communicator, in any stream (ncclLaunchPrepare in enqueue.cc).
 ncclResult_t enqueue(ncclComm *comm, cudaStream_t handle, Call kernel, bool goes_first = false) {
   check_alive(comm);
   if (ncclResult_t state = state_of(comm))  // ncclCommEnsureReady in init.cc
     return state == ncclInProgress ? ncclInvalidArgument : state;
   Call operation = [=] {
     comm->kernels++;
-    stream_of(handle).issue([=] {
+    long ticket = stream_of(handle).issue([=, before = comm->last_kernel] {
+      if (before.first) before.first->wait(before.second);
       if (!comm->is_aborted) kernel();
       comm->kernels--;
     });
+    comm->last_kernel = {&stream_of(handle), ticket};
   };
   if (!group_depth) return launch(comm, {operation});
   goes_first ? grouped[comm].push_front(operation) : grouped[comm].push_back(operation);

@@ -2,6 +2,7 @@
 
 import os
 
+import faults
 import torch
 import torch.distributed as dist
 
@@ -25,6 +26,16 @@ ranks, part = on_gpu(*[-1] * size), on_gpu(-1)
 dist.all_gather_single(ranks, on_gpu(rank))
 dist.reduce_scatter_single(part, ranks)
 assert [ranks.tolist(), part.item()] == [list(range(size)), size * rank]
+
+if "STAND_IN_HOST" in os.environ:  # the collectives of two streams keep their order, also if one stream is late
+    early, late = on_gpu(1), on_gpu(10)
+    torch.cuda.synchronize()
+    faults.long_kernel(0.2 * (rank == 0))
+    dist.all_reduce(early)
+    with torch.cuda.stream(torch.cuda.Stream()):
+        dist.all_reduce(late)
+    torch.cuda.synchronize()
+    assert [early.item(), late.item()] == [size, 10 * size]
 
 before = on_gpu(-1)
 ring = [dist.P2POp(dist.irecv, before, (rank - 1) % size), dist.P2POp(dist.isend, on_gpu(rank), (rank + 1) % size)]
