@@ -9,6 +9,7 @@ import ctypes
 import functools
 import os
 import threading
+import time
 import warnings
 
 import torch
@@ -57,6 +58,9 @@ def install():
 def _copy(stock, keys, target, source, non_blocking=False):
     """torch needs a kernel only to convert or rearrange within a GPU."""
     is_block = target.is_contiguous() and source.is_contiguous()
+    if source.is_cuda and target.is_cpu and not non_blocking:
+        while not torch.cuda.current_stream(source.device).query():  # `call_boxed` would wait with the GIL
+            time.sleep(0.0002)
     if target.device != source.device or (is_block and target.dtype == source.dtype and target.shape == source.shape):
         return stock.call_boxed(keys, target, source, non_blocking)
     return _launch(torch.ops.aten.copy_.default, target, source)

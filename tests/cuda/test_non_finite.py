@@ -40,11 +40,14 @@ def test_a_loop_heals_a_nan_with_no_further_wait(jobs, stand_ins, words):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("words", ["saves=9", "saves=8 steps=9"], ids=["in the step", "after the loop"])
-def test_a_script_saves_nothing_of_an_unchecked_update(jobs, stand_ins, words):
+@pytest.mark.parametrize(
+    ("words", "ends"), [("saves=9", []), ("saves=8 steps=9", ["ended-in-2"])], ids=["in the step", "after the loop"]
+)
+def test_a_script_saves_nothing_of_an_unchecked_update(jobs, stand_ins, words, ends):
+    """The second try is checked. After its loop the script may write results, as those of a trial."""
     folder, _ = train(jobs, stand_ins(), f"loop nan=9 always {words}", code=94)
     assert (folder / "saved").read_text() == "8 True\n"
-    assert not list(folder.glob("weights-*"))
+    assert [it.name for it in folder.glob("ended-in-*")] == ends
 
 
 @pytest.mark.slow

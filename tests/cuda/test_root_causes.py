@@ -78,7 +78,7 @@ def test_an_ecc_error_is_named_and_uses_no_restart(jobs, stand_ins, names):
 @pytest.mark.parametrize("names", [slow("a"), "ab"])
 def test_the_self_test_passes_on_nccl(jobs, gpus, names):
     jobs.daemon()
-    options = ["--self-test", "--start-method=zygote"]
+    options = ["--self-test", "--start-method=zygote", "--preload=tests.cuda.workers.with_kernels"]
     nodes = [jobs.launch(it, str(len(names)), nproc=2, options=options, worker=(), env=gpus(it, 2)) for it in names]
     for node in nodes:
         assert node.ends() == 0

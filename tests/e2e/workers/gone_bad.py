@@ -148,5 +148,6 @@ weights = torch.cat(
     [(it.full_tensor() if hasattr(it, "full_tensor") else it).detach().view(-1) for it in net.parameters()]
 )
 (FOLDER / f"weights-{RANK}").write_text(f"{zlib.crc32(weights.cpu().numpy())} {bool(weights.abs().max() < 100)}")
+(FOLDER / f"ended-in-{ROUND}").touch()
 dist.barrier()
 dist.destroy_process_group()
