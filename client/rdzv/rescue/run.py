@@ -126,7 +126,7 @@ class Run:
         while before_next:
             before_next.pop()()
         description = self._adapter.identity()
-        model = self._model = description.model
+        model = self.model = description.model
         output, shapes = Path(os.path.abspath(description.output)), fingerprints.shapes_of(model)
         kind, old_name = fingerprints.digest(shapes), fingerprints.digest((shapes, description.samples))
         _calls.update((kind, (output, old_name)))
@@ -205,14 +205,14 @@ class Run:
         if self.record.is_kept:
             self._compare_beginnings()
             if self.resumed is None:
-                self._make_room()
+                self.make_room()
 
     def guard_updates(self, step: Callable[[], int | None], batch: Callable[[], str]) -> NonFiniteGuard:
         """Guard the updates after `begin`, until the result is closed. The arguments are fields of `Guarded`."""
         masters = self.state.objects.masters if self.is_armed else None
         guarded = Guarded(
             is_checked=masters is not None and masters.skips_bad_updates(),
-            model=self._model,
+            model=self.model,
             optimizers=self.state.objects.optimizers if self.is_armed else (),
             step=step,
             batch=batch,
@@ -294,6 +294,15 @@ class Run:
         """Call this when no further step may follow; see rdzv.rescue.check.stale_steps."""
         if self.is_armed:
             self._stale_steps.compare_skipped(seconds)
+
+    def make_room(self, *, has_ended: bool = False) -> None:
+        if self.record.is_kept:
+            room.keep_free(self.folder, self._checkpoint_bytes(), has_ended=has_ended)
+
+    def record_end(self, weights: Iterable[Tensor] | None = None) -> None:
+        if self.record.is_kept:
+            found = dict(enumerate(self.model.parameters() if weights is None else weights))
+            self.record.end(SHARDED if shards.is_sharded(found) else fingerprints.of_weights(found.values()))
 
     def close(self) -> None:
         self.compare_skipped()
@@ -483,17 +492,8 @@ class Run:
 
     def _checkpoint_bytes(self) -> int:
         """Return the size of a checkpoint and of the whole model, which a script may save after it."""
-        own = self.state.state_bytes() + sum(int(shards.local_of(it).nbytes) for it in self._model.parameters())
+        own = self.state.state_bytes() + sum(int(shards.local_of(it).nbytes) for it in self.model.parameters())
         return own * (1 if self.sharing is None or self.sharing.is_uniform else self.sharing.shard_count)
-
-    def _make_room(self, *, has_ended: bool = False) -> None:
-        if self.record.is_kept:
-            room.keep_free(self.folder, self._checkpoint_bytes(), has_ended=has_ended)
-
-    def _record_end(self, weights: Iterable[Tensor] | None = None) -> None:
-        if self.record.is_kept:
-            found = dict(enumerate(self._model.parameters() if weights is None else weights))
-            self.record.end(SHARDED if shards.is_sharded(found) else fingerprints.of_weights(found.values()))
 
     def _compare_beginnings(self) -> None:
         """Name what the script has made differently from the last round, and no saved state replaces."""

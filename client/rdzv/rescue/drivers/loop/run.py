@@ -182,7 +182,7 @@ class LoopRun(run.Run):
         self.iterators.resumes = False
         self.left_out.note(self.state.lost)
         self.check.begin_step(self._stored + 1)
-        self._make_room()
+        self.make_room()
 
     def reject(self, why: str) -> None:
         """Raise RuntimeError, because the restored boundary does not fit. A later job may have other data."""
@@ -205,11 +205,11 @@ class LoopRun(run.Run):
         self.release_weights()
         if self._submitted is not None and self._submitted[0].has_met.is_set():
             wait([self._submitted[1]], PATIENCE_S)
-        self._weights = list(map(weakref.ref, self._model.parameters()))
+        self._weights = list(map(weakref.ref, self.model.parameters()))
         if has_run_out and self.is_armed:
             self._record_last_boundary()
             launcher_link.send("advanced")
-            self._make_room(has_ended=True)
+            self.make_room(has_ended=True)
         if self.store is not None and (has_run_out or self.is_copied or not self.is_armed):
             wait([self._channel.submit(self._let_go)], PATIENCE_S if has_run_out else 0)
 
@@ -217,7 +217,7 @@ class LoopRun(run.Run):
         """The script may free its model."""
         assert self.store is not None
         self.store.last, self._submitted, self._copied.found = None, None, {}
-        del self.state, self._adapter, self._model, self._common
+        del self.state, self._adapter, self.model, self._common
         if isinstance(self.store, SlotStore):
             self.store.keeper.let_go()
 
@@ -236,7 +236,7 @@ class LoopRun(run.Run):
 
     def _record_last_boundary(self) -> None:
         if not self.record.fields.get("has_ended"):
-            self._record_end(it for ref in self._weights if (it := ref()) is not None)
+            self.record_end(it for ref in self._weights if (it := ref()) is not None)
         self.record.update(last_point=max(0, self._stored - 1))
 
     def _may_skip_steps(self) -> bool:

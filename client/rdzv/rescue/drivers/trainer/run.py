@@ -302,7 +302,7 @@ class TrainerRun(Run):
             self.store.note_checkpoint(time.monotonic() - began_at)
         is_finite = all(self._ranks.values(are_finite(self.state.trained(), may_mask=True))) if self.is_copied else None
         if can_resume and self.is_shared and self.record.is_kept:
-            trained = (it for it in self._model.parameters() if it.requires_grad)
+            trained = (it for it in self.model.parameters() if it.requires_grad)
             is_finite = are_finite(trained, may_mask=True) if is_finite is None else is_finite
             self.record.add_checkpoint(path, is_finite=is_finite)
 
@@ -312,7 +312,7 @@ class TrainerRun(Run):
         self._require_replay()
         rehearsal.note(rehearsal.END)
         self._stage, self._was_copied = _Stage.ENDED, self.is_copied
-        self._record_end()
+        self.record_end()
         if self.record.is_kept and self._end is None:
             with suppress(OSError):
                 self.folder.file(".end").unlink()
@@ -323,7 +323,7 @@ class TrainerRun(Run):
             with reporting.phase(RESCUE):
                 self._stage = _Stage.ENDED_AND_SAVED if self.store.save_now(is_final=True) else _Stage.ENDED
             launcher_link.send("advanced")
-            self._make_room(has_ended=True)
+            self.make_room(has_ended=True)
         self.close()
 
     def keep_end(self, results: dict[str, Any], *, loaded: str | None) -> None:
@@ -333,7 +333,7 @@ class TrainerRun(Run):
             self.record.update(loaded=[os.path.abspath(loaded), resuming.written_ns_of(loaded)])
             return
         if loaded is not None:
-            self._record_end()
+            self.record_end()
         if self._stage is _Stage.ENDED_AND_SAVED and self._end is None and self.is_shared and self.record.is_kept:
             try:
                 end = {"values": results, "weights": {} if loaded is None else self._carried_weights()}
@@ -346,11 +346,11 @@ class TrainerRun(Run):
                     new.replace(self.folder.file(".end"))
             except (OSError, RuntimeError) as error:
                 launcher_link.log_on_rank_0(f"cannot save the end of this training: {reason(error)}")
-            self._make_room()
+            self.make_room()
 
     def restore_end(self) -> dict[str, Any]:
         assert self._end is not None
-        ModuleTensors(self._model).put(self._end["weights"].items())
+        ModuleTensors(self.model).put(self._end["weights"].items())
         return dict(self._end["values"])
 
     def close(self, error: BaseException | None = None) -> None:
@@ -411,10 +411,10 @@ class TrainerRun(Run):
             self.resumed = self._restore = None
             self._stage, self._chosen = _Stage.REFRESHING, replace(self._chosen, search=None)
             self._ranks.values(None)  # all ranks have read the file
-            self._make_room()
+            self.make_room()
 
     def _carried_weights(self) -> dict[str, Tensor]:
-        model, graph = ModuleTensors(self._model), self.state.graph
+        model, graph = ModuleTensors(self.model), self.state.graph
         idle = graph.tensors.constant_weights()
         found = {name: it.detach() for name, it in model.parameters.items() if graph.names.get(id(it)) not in idle}
         return found | model.buffers(small=True) | model.buffers(small=False)
