@@ -15,16 +15,14 @@ from pathlib import Path
 from typing import Any
 
 from torch import Tensor
-from torch.nn import Parameter
 from torch.utils.data import DataLoader, Dataset
 
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.datamodule import parts_of
 from rdzv.integrations.lightning.private import NAMES
-from rdzv.observer import GraphPart, LeftOut, attached, detached, digest_of, has_digest, unpacked
+from rdzv.observer import LeftOut, attached, detached, digest_of, has_digest, unpacked
 from rdzv.rescue.drivers.trainer import FrameworkRescue
-from rdzv.rescue.tensor_keys import OTHER
-from rdzv.state import exchange, generators, tensors, values
+from rdzv.state import exchange, generators, values
 
 LARGE_BYTES = 64 << 20  # of the tensors that are kept for a call
 _Call = dict[str, Any]  # the inputs of a call, as data
@@ -98,7 +96,7 @@ class Reloads:
     def begin_epoch(self) -> None:
         if (it := self._validation).is_due:  # its present loaders get no further use
             it.last = b""
-            self._run.forget_loaders(it.loaders)
+            self._run.loaders.forget(it.loaders)
 
     def read(self) -> bytes:
         """Return what the next round needs to replay this step."""
@@ -122,21 +120,22 @@ class Reloads:
         elif not self._run.is_armed:
             it.setup()
         else:
-            it.count += 1
-            with self._run.disabling_on_error():
-                call = self._inputs() | {"small": self._run.state.small([GraphPart.OBJECTS], is_audit=True)}
-                call["large"] = self._write_large(it)
-            self._make(it)
-            with self._run.disabling_on_error():
-                if not self._run.problem:
-                    it.last = values.encode(
-                        call | {"digest": digest_of(*self._content(it)), "lasting": list(it.lasting)}
-                    )
+            self._setup_recorded(it)
+
+    def _setup_recorded(self, it: _Source) -> None:
+        observed, call = self._run.observed, None
+        it.count += 1
+        with observed.disabling_on_error():
+            call = self._inputs() | {"small": observed.small(), "large": self._write_large(it)}
+        self._make(it)
+        if call is not None:
+            with observed.disabling_on_error():
+                it.last = values.encode(call | {"digest": digest_of(*self._content(it)), "lasting": list(it.lasting)})
 
     def _setup_early(self, it: _Source) -> None:
         if not self._saved:
             call = {}
-            with self._run.disabling_on_error():
+            with self._run.observed.disabling_on_error():
                 call = self._inputs() | {"random": generators.read()}
             it.setup()
             it.early += [call] * bool(it.loaders)
@@ -154,24 +153,25 @@ class Reloads:
         it.count = self._saved[it.name]["count"]
         it.lasting = {name: it.lasting[name] for name in call["lasting"] if name in it.lasting}
         with self._as_at(it, call):
-            run.restore_earlier(call["small"], self._read_large(it, call["large"], exchange.rank() % run.resumed.size))
+            run.observed.restore(call["small"], self._read_large(it, call["large"], exchange.rank() % run.resumed.size))
             has_moved = self._put_position_of_data(it)
             self._make(it)
         if run.resumed.size == exchange.size() and not has_moved and not has_digest(*self._content(it), call["digest"]):
-            run.name_left_out({f"the result of {it.name}_dataloader()": LeftOut("it is other data than before")})
+            name = f"the result of {it.name}_dataloader()"
+            run.observed.name_left_out({name: LeftOut("it is other data than before")})
 
     def _make(self, it: _Source) -> None:
         run, before = self._run, self._attributes()
-        run.forget_loaders(it.loaders)
+        run.loaders.forget(it.loaders)
         it.setup()
-        with run.disabling_on_error():
+        with run.observed.disabling_on_error():
             self._sort_results(it, before)
         if it is self._train:
-            run.follow_data(it.loaders, loaders.unsaved_parts)
+            run.loaders.follow(it.loaders, loaders.unsaved_parts)
 
     def _sort_results(self, source: _Source, before: dict[_Place, object]) -> None:
         """The next round makes the data of a call again, so no step needs to copy it."""
-        graph, parts = self._run.state.graph, set(map(id, parts_of(source.loaders).values()))
+        graph, parts = self._run.observed.graph, set(map(id, parts_of(source.loaders).values()))
         source.lasting = {name: it for name, it in source.lasting.items() if id(it) in parts}
         new = {place: it for place, it in self._attributes().items() if id(it) not in graph.names}
         for (at, key), it in new.items():
@@ -185,7 +185,7 @@ class Reloads:
     def _content(self, source: _Source) -> tuple[object, dict[int, str]]:
         """Return the arguments of a digest. Older objects count by their names, because their changes are carried
         and their caches are not."""
-        names = self._run.state.graph.names | {id(it): name for name, it in source.lasting.items()}
+        names = self._run.observed.graph.names | {id(it): name for name, it in source.lasting.items()}
         found = [[getattr(it, name, None) for name in ("dataset", "collate_fn", "batch_size")] for it in source.loaders]
         samplers = [getattr(it, "sampler", None) for it in source.loaders]
         found += [[getattr(it, name, None) for name in ("weights", "indices")] for it in samplers]
@@ -240,17 +240,15 @@ class Reloads:
         return needs
 
     def _path(self, source: _Source, rank: int) -> Path:
-        return self._run.folder.file(f".draws-{rank}-{source.count % 2}{source.name}")
+        return self._run.files.folder.file(f".draws-{rank}-{source.count % 2}{source.name}")
 
     def _write_large(self, source: _Source) -> int | None:
         """Keep the large tensors that are no weights, such as a score for each sample. Return the file's checksum."""
-        state, found, left = self._run.state, {}, LARGE_BYTES
-        others = [
-            (name, it) for (name, kind), it in state.large.found().items() if kind == OTHER and tensors.is_plain(it)
-        ]
-        for name, it in sorted(others, key=lambda it: it[1].nbytes):
-            if not isinstance(state.graph.named.get(name), Parameter) and (left := left - it.nbytes) >= 0:
-                found[name] = it.detach()
+        found, left = {}, LARGE_BYTES
+        for name, it in sorted(self._run.observed.large().items(), key=lambda it: it[1].nbytes):
+            if (left := left - it.nbytes) < 0:
+                break
+            found[name] = it
         if not found:
             return None
         data = values.encode(found)

@@ -159,7 +159,7 @@ class LightningAdapter:
         self._check = SanityChanges()
         self._validation = ValidationData(trainer)
         self._makes_loaders = False  # again, as an earlier round has
-        callback.puts_off_stop = self.run.puts_off_stop
+        callback.puts_off_stop = self.run.hooks.puts_off_stop
         stack.callback(setattr, callback, "puts_off_stop", bool)
         self._replace(trainer._checkpoint_connector, "_restore_modules_and_callbacks", self._restore)
         self._replace(trainer._signal_connector, "_sigterm_notifier_fn", self._note_sigterm)
@@ -199,11 +199,11 @@ class LightningAdapter:
             self.run.begin_update()
 
     def on_train_batch_end(self, *_: Any) -> None:
-        self.run.after_hooks()
+        self.run.hooks.after_hooks()
 
     def on_validation_batch_start(self, *_: Any, **__: Any) -> None:
         self._has_validated = True
-        self.run.pause()
+        self.run.hooks.pause()
 
     def on_train_epoch_end(self, *_: Any) -> None:
         if self._sums:
@@ -228,7 +228,7 @@ class LightningAdapter:
             "summed": [key for key, it in self._epoch._results.items() if it.meta.on_epoch and not it.has_reset],
             "metrics": {name: _states(it) for name, it in self._metrics},
             "has_validated": self._has_validated,
-            "validation": self._validation.read(self.run) or None,  # `torch.load` refuses empty bytes
+            "validation": self._validation.read(self.run.observed) or None,  # `torch.load` refuses empty bytes
             "loaded_in": self._trainer.fit_loop._last_train_dl_reload_epoch,
         }
 
@@ -265,8 +265,8 @@ class LightningAdapter:
         trainer._logger_connector._callback_metrics.update(logged)
         trainer.should_stop, self._has_validated = own["batch"]["should_stop"], own["has_validated"]
 
-    def _shared(self) -> dict[str, Any]:
-        added, is_copied = {}, self.run.is_copied
+    def _shared(self, *, is_copied: bool, is_trial: bool) -> dict[str, Any]:
+        added = {}
         # A snapshot is made in each step. So hooks, which may also write files, run only if one reads what they add.
         is_wanted = not is_copied or any(self._hooks("on_load_checkpoint"))
         if is_wanted and (hooks := list(self._hooks("on_save_checkpoint"))):
@@ -341,7 +341,7 @@ class LightningAdapter:
 
     def _note_place(self) -> None:
         """Experiments with one root folder differ in their `version_N`."""
-        self.run.place = str(getattr(self._trainer.checkpoint_callback, "dirpath", None) or "")
+        self.run.files.note_checkpoint_folder(str(getattr(self._trainer.checkpoint_callback, "dirpath", None) or ""))
 
     def _read_savers(self) -> list[tuple[dict[str, Any], dict[str, Any]]]:
         savers = self._savers()
@@ -384,15 +384,15 @@ class LightningAdapter:
         trainer, run, asked = self._trainer, self.run, None if path is None else os.fspath(path)
         self._note_place()
         if trainer.reload_dataloaders_every_n_epochs:  # the hook `setup` may have set it
-            run.reloads = self._reloads = Reloads(trainer, run, self._stack)
+            self._reloads = Reloads(trainer, run, self._stack)
         chosen = run.resume(asked, asks_newest=self._asks_newest, advice=ADVICE)
-        if chosen != asked and chosen is not None and not chosen.startswith(str(run.folder.stem)):
+        if chosen != asked and chosen is not None and not chosen.startswith(str(run.files.folder.stem)):
             for saver in self._without_folder:  # or it would forget its best models
                 saver.dirpath = os.path.dirname(chosen)
         self._note_place()
         stock(chosen, *more, **named)
-        if self._leaves and run.is_shared:
-            self._callback.checkpoint = str(run.folder.file(".ckpt"))
+        if self._leaves and run.files.is_shared:
+            self._callback.checkpoint = str(run.files.folder.file(".ckpt"))
             self._stack.callback(setattr, self._callback, "checkpoint", None)
         if run.resumed is not None:
             own = run.resumed.position
@@ -416,7 +416,7 @@ class LightningAdapter:
             self._reloads.begin_epoch()
         stock()
         if not self._must_resume:
-            self.run.begin_epoch()
+            self.run.loaders.begin_epoch()
 
     def _load_in(self, epoch: int, stock: Callable[[], None]) -> None:
         """The only loader of a training may depend on the epoch in which it was made."""
@@ -432,7 +432,7 @@ class LightningAdapter:
         before = (fit_loop := self._trainer.fit_loop)._combined_loader
         stock()
         if self._reloads is None and fit_loop._combined_loader is not before:
-            self.run.problem = "it gets a new loader. Pass reload_dataloaders_every_n_epochs to its Trainer"
+            self.run.observed.disable("it gets a new loader. Pass reload_dataloaders_every_n_epochs to its Trainer")
 
     def _load_for_check(self, stock: Callable[[], None]) -> None:
         stock()
@@ -444,22 +444,21 @@ class LightningAdapter:
         loop = self._epoch.val_loop
         if self._reloads is not None or loop._combined_loader is not None or not self.run.is_armed:
             return stock()
-        state = self.run.state
-        owners = [self._trainer.lightning_module, *(it for _, it in state.objects.others)]
-        datamodule.make_validation(state.graph, owners, stock, partial(_loaders_of, loop))
+        owners = [self._trainer.lightning_module, *self.run.observed.roots]
+        datamodule.make_validation(self.run.observed.graph, owners, stock, partial(_loaders_of, loop))
         return self._follow_validation()
 
     def _follow_validation(self) -> None:
         of_training = _loaders_of(self._trainer.fit_loop)
-        self._validation.follow(_loaders_of(self._epoch.val_loop), of_training, self.run.state.graph)
+        self._validation.follow(_loaders_of(self._epoch.val_loop), of_training, self.run.observed.graph)
 
     def _follow_data(self) -> None:
-        self.run.follow_data(self._trainer.fit_loop._combined_loader.flattened, loaders.unsaved_parts)
+        self.run.loaders.follow(self._trainer.fit_loop._combined_loader.flattened, loaders.unsaved_parts)
         if self._reloads is not None:
             self._reloads.begin()
         elif self.run.is_armed:
             found = [*_loaders_of(self._trainer.fit_loop), *_loaders_of(self._epoch.val_loop)]
-            datamodule.leave_out_data(self.run.state.graph, found)
+            datamodule.leave_out_data(self.run.observed.graph, found)
             self._follow_validation()
 
     def _begin(self) -> None:
@@ -469,9 +468,9 @@ class LightningAdapter:
         if self._reloads is not None:
             self._reloads.prepare()
         with self._check.undone():
-            self.run.begin(self._follow_data)
+            self.run.begin(self._follow_data, self._reloads)
         if self.run.is_armed:
-            self.run.state.graph.imported -= self._check.imported
+            self.run.observed.graph.imported -= self._check.imported
         self._must_resume = self.run.resumed is not None
         if self._makes_loaders and self.run.resumed is not None:
             self._load_datamodule(own := self.run.resumed.position)
@@ -482,7 +481,7 @@ class LightningAdapter:
         """Call this before the first batch of the replayed step."""
         trainer, saved, self._must_resume = self._trainer, self.run.resumed, False
         assert saved is not None
-        self._void = self.run.checkpoints_since(saved.step)
+        self._void = self.run.files.checkpoints_since(saved.step)
         for saver in self._savers():
             saver._last_global_step_saved = trainer.global_step  # the weights are a step further
         is_kept = not self._epoch.val_loop._should_reload_val_dl
@@ -491,7 +490,7 @@ class LightningAdapter:
         if trainer.fit_loop.restarted_mid_epoch:  # Lightning leaves these out, and they may set what the epoch needs
             self._call._call_callback_hooks(trainer, "on_train_epoch_start")
             self._call._call_lightning_module_hook(trainer, "on_train_epoch_start")
-        if self.run.begin_epoch() and trainer.current_epoch:
+        if self.run.loaders.begin_epoch() and trainer.current_epoch:
             self._fork_again(trainer.fit_loop._combined_loader.flattened)
         self._callback.end_restart()
 
@@ -513,8 +512,7 @@ class LightningAdapter:
             self._resume()
         if self._epoch.batch_progress.current.ready % trainer.accumulate_grad_batches == 0:
             batch = f"batch {self._epoch.batch_progress.current.ready} of epoch {trainer.current_epoch}"
-            self.run.begin_step(trainer.global_step + 1, batch)
-            self.run.share(self._shared)
+            self.run.begin_step(trainer.global_step + 1, batch, self._shared)
             self._callback.numbers_steps = not (self.run.resumed and self.run.resumed.is_final)
             if self.run.is_armed:
                 data = trainer.datamodule.state_dict() if trainer.datamodule is not None else {}
@@ -526,8 +524,8 @@ class LightningAdapter:
         if deepspeed.is_engine(trainer.model):  # it gets each batch, and counts them by itself
             accumulates = trainer.fit_loop._should_accumulate()
             if accumulates and trainer.model.is_gradient_accumulation_boundary():
-                self.run.problem = ACROSS_EPOCHS
-                self.run.release_weights(is_update=True)
+                self.run.observed.disable(ACROSS_EPOCHS)
+                self.run.hooks.release_weights(is_update=True)
             if accumulates:
                 return stock(optimizer, closure, *more, **named)
         self._closure = closure
@@ -537,23 +535,23 @@ class LightningAdapter:
         return result
 
     def _after_batch(self, stock: Callable[..., None], *more: Any) -> None:
-        if self.run.is_replaying:
+        if self.run.hooks.is_replaying:
             return  # a validation between two batches of this step is done, and had other weights
-        self.run.after_hooks()
+        self.run.hooks.after_hooks()
         self.run.end_step()
         stop = AgreedStop(self._callback.must_stop, self._leaves, self._callback.go_on)
         self.run.between_steps(self._trainer.global_step, stop)
         if self._epoch.batch_progress.is_last_batch:  # the hooks of the epoch's end may swap the weights
-            self.run.release_weights()
+            self.run.hooks.release_weights()
         stock(*more)
 
     def _validate(self, stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
-        self.run.release_weights()
+        self.run.hooks.release_weights()
         self._validation.note_validation()
         return stock(*more, **named)
 
     def _save(self, stock: Callable[..., None], filepath: Any, *more: Any, **named: Any) -> None:
-        if self.run.is_replaying:
+        if self.run.hooks.is_replaying:
             return
         self.run.end_step()
         is_whole = not named.get("weights_only", more[0] if more else False)
@@ -579,7 +577,7 @@ class LightningAdapter:
         self._trainer._signal_connector.received_sigterm = True
 
     def _swap(self, stock: Callable[[Any], None], module: Any) -> None:
-        self.run.swap(partial(stock, module))
+        self.run.hooks.swap(partial(stock, module))
 
     def _finish(self, stock: Callable[[], None]) -> None:
         self.run.finish()

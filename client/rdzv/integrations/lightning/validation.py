@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from rdzv.integrations.lightning.datamodule import parts_of
 from rdzv.observer import DataState, Watch, policy
 from rdzv.rescue.data.trainer_data import PARTS
-from rdzv.rescue.drivers.trainer import FrameworkRescue
+from rdzv.rescue.drivers.trainer import Observed
 from rdzv.state.exchange import Exchange
 
 
@@ -33,13 +33,13 @@ class ValidationData:
     def note_validation(self) -> None:
         self._has_loaded = True
 
-    def read(self, run: FrameworkRescue) -> bytes:
+    def read(self, observed: Observed) -> bytes:
         if (state := self._state) is None:
             return b""
         is_audit, self._has_loaded = self._has_loaded, False
         # A resumed trainer makes no sanity check, so its generators begin elsewhere.
         found = state.read(is_audit=is_audit, may_be_late=True) or state.first
-        run.name_left_out(state.left_out)
+        observed.name_left_out(state.left_out)
         return found
 
     def put(self, saved: bytes | None) -> None:

@@ -68,8 +68,8 @@ def _train(
         ours = TransformersAdapter(trainer, callback, stack, leaves=is_implicit)
         try:
             checkpoint = ours.choose(checkpoint)
-            if ours.run.is_shared:
-                stack.enter_context(recording_in(ours.run.folder.file(".batch")))
+            if ours.run.files.is_shared:
+                stack.enter_context(recording_in(ours.run.files.folder.file(".batch")))
             elif is_implicit:
                 stack.enter_context(recording_in(None))
             return train_with_callback(stock, trainer, checkpoint, *more, **named)
@@ -121,7 +121,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         self._epoch = self._epoch_steps = self._steps_in_epoch = 0
         trainer.callback_handler.callbacks.append(self)
         stack.callback(trainer.callback_handler.remove_callback, self)
-        callback.puts_off_stop = self.run.puts_off_stop
+        callback.puts_off_stop = self.run.hooks.puts_off_stop
         stack.callback(setattr, callback, "puts_off_stop", bool)
         stand_ins: tuple[tuple[Any, str, Callable[..., Any]], ...] = (
             (trainer.callback_handler, "on_optimizer_step", self._after_update),
@@ -177,10 +177,11 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             self._stack.callback(setattr, self, "_old", None)  # the frame has the model
         run.begin()
         if run.is_armed and trainer.is_deepspeed_enabled:
-            deepspeed.around_updates(trainer.model_wrapped, self._stack, partial(run.release_weights, is_update=True))
+            release = partial(run.hooks.release_weights, is_update=True)
+            deepspeed.around_updates(trainer.model_wrapped, self._stack, release)
         own = run.resumed.position if run.resumed is not None else {}
         self._arguments = _settings(args)
-        run.follow_data([loader := getattr(train_dataloader, "base_dataloader", train_dataloader)])
+        run.loaders.follow([loader := getattr(train_dataloader, "base_dataloader", train_dataloader)])
         start_workers([train_dataloader] if own else ())  # the rest of this epoch has another loader
         if own.get("has_evaluated") and args.dataloader_persistent_workers:
             names = trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]
@@ -192,14 +193,14 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         trainer, run = self._trainer, self.run
         is_read_here = isinstance(loader, torch.utils.data.DataLoader) and not loader.num_workers
         if is_read_here and isinstance(loader.dataset, torch.utils.data.IterableDataset):
-            draws = self._draws = Draws(run.folder)
+            draws = self._draws = Draws(run.files.folder)
 
             def before(data_set: object, _: object) -> None:
                 if data_set is loader.dataset:
-                    draws.before_batch(is_replayed=run.is_replaying)
+                    draws.before_batch(is_replayed=run.hooks.is_replaying)
 
             def after() -> None:
-                draws.after_batch(is_replayed=run.is_replaying)
+                draws.after_batch(is_replayed=run.hooks.is_replaying)
 
             self._stack.callback(loader_private.before_each_fetch(before))
             self._stack.callback(loader_private.after_each_load(loader.dataset, after))
@@ -217,17 +218,17 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         NAMES.wrap(self._stack, trainer, "get_batch_samples", fetch)
 
     def on_epoch_begin(self, args: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:
-        self.run.begin_epoch()
+        self.run.loaders.begin_epoch()
         self._keep_epoch_random(args, getattr(train_dataloader, "base_dataloader", train_dataloader))
         if self._draws is not None:
-            self._draws.begin_epoch(self._epoch, is_replayed=self.run.is_replaying)
+            self._draws.begin_epoch(self._epoch, is_replayed=self.run.hooks.is_replaying)
 
     def _keep_epoch_random(self, args: Any, loader: Any) -> None:
         """A sampler may draw its order from the default generator (`group_by_length`), or from its own (GRPO)."""
         saved, is_persistent = self.run.resumed, getattr(loader, "persistent_workers", False)
         if saved is None:
             draws_seed = not (is_persistent and self._epoch_random)
-            self._epoch_random = self.run.gather((generators.read(), draws_seed, samplers.read(loader)))
+            self._epoch_random = self.run.loaders.gather((generators.read(), draws_seed, samplers.read(loader)))
             return
         self._epoch_random = saved.shared["epoch_random"]
         own = self._epoch_random[args.process_index % len(self._epoch_random)]
@@ -247,31 +248,28 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             name: [snapshot(it.state()) for it in callbacks] if callbacks[1:] else snapshot(callbacks[0].state())
             for name, callbacks in self._exportable().items()
         }
-        shared = partial(self._shared, mark, self._odd_position(), self._epoch_random)
-        self.run.begin_step(
-            state.global_step + 1,
-            f"batch {self._epoch_steps * self._trainer.args.gradient_accumulation_steps} of epoch {self._epoch}",
-        )
-        self.run.share(partial(shared, len(state.log_history)), partial(shared, 0))
+        shared = partial(self._shared, mark, self._odd_position(), self._epoch_random, len(state.log_history))
+        batch = f"batch {self._epoch_steps * self._trainer.args.gradient_accumulation_steps} of epoch {self._epoch}"
+        self.run.begin_step(state.global_step + 1, batch, shared)
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
         self.run.begin_update()
 
     def on_step_end(self, _: Any, state: Any, control: Any, **__: Any) -> None:
         self._epoch_steps += 1
-        self.run.after_hooks()
+        self.run.hooks.after_hooks()
         self.run.end_step()
         if control.should_evaluate:
-            self.run.release_weights()
+            self.run.hooks.release_weights()
         self.run.between_steps(state.global_step, AgreedStop(has_stopped(), self._leaves, self._callback.go_on))
 
     def on_prediction_step(self, *_: Any, **__: Any) -> None:
         self._has_evaluated = True
-        self.run.pause()
+        self.run.hooks.pause()
 
     def on_epoch_end(self, *_: Any, **__: Any) -> None:
         self._epoch, self._epoch_steps = self._epoch + 1, 0
-        self.run.release_weights()
+        self.run.hooks.release_weights()
 
     def identity(self) -> Description:
         return describe(self._trainer)
@@ -303,10 +301,18 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             setattr(self._trainer, name, own)
 
     def _shared(
-        self, state: Any, position: tuple[int, int] | None, epoch_random: list[Any], logged: int
+        self,
+        state: Any,
+        position: tuple[int, int] | None,
+        epoch_random: list[Any],
+        logged: int,
+        *,
+        is_copied: bool,
+        is_trial: bool,
     ) -> dict[str, Any]:
+        logged = 0 if is_trial else logged
         fields = dataclasses.asdict(dataclasses.replace(state, log_history=[]))  # it would copy each entry
-        count, old = self._old_logs.pack(state.log_history, logged) if logged and self.run.is_copied else (0, None)
+        count, old = self._old_logs.pack(state.log_history, logged) if logged and is_copied else (0, None)
         text = json.dumps(fields | {"log_history": state.log_history[count:logged]}, default=float)
         changed = {name: it for name, it in _settings(self._trainer.args).items() if self._arguments.get(name) != it}
         more = {"position": position, "epoch_random": epoch_random, "arguments": changed, "old_logs": old}
@@ -347,14 +353,14 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
     def _after_update(self, hooks: Callable[..., Any], args: Any, state: Any, *more: Any, **named: Any) -> Any:
         """The update has ended before any callback hears of it."""
         optimizer, saved = self._trainer.optimizer, self.run.resumed
-        if saved is not None and self.run.is_replaying:  # after an overflow of fp16 the schedule makes no step
+        if saved is not None and self.run.hooks.is_replaying:  # after an overflow of fp16 the schedule makes no step
             optimizer._is_overflow = saved.shared["was_skipped"]
         self._was_skipped = bool(getattr(optimizer, "step_was_skipped", False))
         self.run.end_update(state.global_step + 1)
         return hooks(args, state, *more, **named)
 
     def _save(self, stock: Callable[..., Any], *more: Any, **named: Any) -> None:
-        if self.run.has_saved_end:
+        if self.run.files.saved_end is not None:
             return  # it has been written, and the folder may belong to a later training by now
         args, step = self._trainer.args, self._trainer.state.global_step
         can_resume = not args.save_only_model and not args.ignore_data_skip and self._odd_position() is None
@@ -368,12 +374,12 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
     def _finish(self) -> None:
         """The trainer loads its best model next, and removes other checkpoints."""
         self.run.finish()
-        if self.run.has_saved_end:
+        if self.run.files.saved_end is not None:
             self._trainer.state.best_model_checkpoint = None
 
     def _end(self, hooks: Callable[..., Any], args: Any, state: Any, *more: Any, **named: Any) -> Any:
-        if self.run.has_saved_end:
-            state.best_model_checkpoint = self.run.restore_end()["best"]
+        if (saved := self.run.files.saved_end) is not None:
+            state.best_model_checkpoint = saved["best"]
         best = state.best_model_checkpoint
-        self.run.keep_end({"best": best}, loaded=best if args.load_best_model_at_end else None)
+        self.run.files.keep_end({"best": best}, loaded=best if args.load_best_model_at_end else None)
         return hooks(args, state, *more, **named)

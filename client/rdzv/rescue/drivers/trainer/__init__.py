@@ -1,7 +1,11 @@
 """The driver for a framework that owns the training loop, such as Transformers or Lightning. See docs/adapters.md.
 
-interface.py  what an adapter may call, and in which order
-run.py        reads the state at each update, and resumes by replaying the saved step
+interface.py   what an adapter calls, and in which order
+extensions.py  four optional parts, for a framework with hooks, changing loaders or its own files
+run.py         reads the state at each update, and resumes by replaying the saved step
+loaders.py     lets the loaders go on where they were
+files.py       keeps what follows the last step, such as the best model
+observed.py    reads and restores the state from which a loader was made
 
 Of this folder, adapters import only the names below. It may import all of rdzv.rescue except the other drivers, and no
 framework.
@@ -11,11 +15,22 @@ from collections.abc import Callable
 from typing import Any
 
 from rdzv.rescue.adapter import Adapter
-from rdzv.rescue.drivers.trainer.interface import AgreedStop, FrameworkRescue, TrainerRescue
-from rdzv.rescue.drivers.trainer.run import TrainerRun, start_workers
+from rdzv.rescue.drivers.trainer.extensions import FrameworkRescue, Observed
+from rdzv.rescue.drivers.trainer.interface import AgreedStop, TrainerRescue
+from rdzv.rescue.drivers.trainer.loaders import start_workers
+from rdzv.rescue.drivers.trainer.run import TrainerRun
 from rdzv.rescue.run import outermost
 
-__all__ = ["AgreedStop", "FrameworkRescue", "TrainerRescue", "follow", "follow_framework", "outermost", "start_workers"]
+__all__ = [
+    "AgreedStop",
+    "FrameworkRescue",
+    "Observed",
+    "TrainerRescue",
+    "follow",
+    "follow_framework",
+    "outermost",
+    "start_workers",
+]
 
 
 def follow(adapter: Adapter) -> TrainerRescue:
@@ -24,5 +39,5 @@ def follow(adapter: Adapter) -> TrainerRescue:
 
 
 def follow_framework(adapter: Adapter, restore_shared: Callable[[Any], object]) -> FrameworkRescue:
-    """The same with all protocols. `restore_shared` gets the result of `shared` when all else is restored."""
+    """The same with the optional parts. `restore_shared` gets `resumed.shared` when all else is restored."""
     return TrainerRun(adapter, restore_shared)

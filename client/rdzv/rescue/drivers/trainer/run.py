@@ -16,29 +16,28 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import partial
 from typing import Any, TypeVar
 
-import torch
 from torch import Tensor
-from torch.utils.data import DataLoader
 
 from rdzv import reporting
 from rdzv.compat import loader_private
-from rdzv.observer import DataState, GraphPart, LeftOut, Members
+from rdzv.observer import GraphPart
 from rdzv.page.layout import RESCUE
-from rdzv.publishing import flush
-from rdzv.rescue import launcher_link, rehearsal, resuming
+from rdzv.rescue import launcher_link, rehearsal
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.capture.large_state import UPDATED
-from rdzv.rescue.data import samplers
-from rdzv.rescue.data.trainer_data import PARTS, TrainerData
-from rdzv.rescue.drivers.trainer.interface import AgreedStop, Reloading
+from rdzv.rescue.drivers.trainer.extensions import Hooks, Reloading, SharedReader
+from rdzv.rescue.drivers.trainer.files import TrainerFiles
+from rdzv.rescue.drivers.trainer.interface import AgreedStop
+from rdzv.rescue.drivers.trainer.loaders import TrainerLoaders
+from rdzv.rescue.drivers.trainer.observed import ObservedState
 from rdzv.rescue.files import reading, room
 from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.formats.v05_restore import V05Restore
@@ -48,13 +47,12 @@ from rdzv.rescue.run import Run
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
 from rdzv.rescue.stores.store import FinishedStep
 from rdzv.rescue.tensor_keys import Key
-from rdzv.state import exchange, tensors, values
+from rdzv.state import tensors, values
 from rdzv.state.changes import is_audit
-from rdzv.state.errors import Refused, reason
+from rdzv.state.errors import Refused
 from rdzv.state.exchange import RankStates
 from rdzv.state.finite import are_finite
 from rdzv.state.link import is_secondary
-from rdzv.state.modules import ModuleTensors
 
 T = TypeVar("T")
 
@@ -69,7 +67,6 @@ class _Stage(Enum):
     REFRESHING = auto()  # the hooks after an update run, and the saved step follows what they change
     STEPPING = auto()  # the saved step is final until the next update
     ENDED = auto()
-    ENDED_AND_SAVED = auto()
 
 
 @dataclass(kw_only=True)
@@ -77,41 +74,45 @@ class _LastUpdate:
     step: int
     rows: RankStates
     own: RankRow
-    shared: Callable[[], dict[str, Any]]
+    shared: SharedReader
     is_saved: bool  # it is a replayed one
     is_final: bool  # of an earlier round
     updated: dict[str, Any] | None = None  # None: it could not be read
 
 
+def _nothing_shared(*, is_copied: bool, is_trial: bool) -> dict[str, Any]:
+    return {}
+
+
 class TrainerRun(Run):
-    """The `Run` of one call of a trainer's `train()` or `fit()`. interface.py describes its methods."""
+    """The `Run` of one call of a trainer's `train()` or `fit()`. interface.py and extensions.py describe it."""
 
     def __init__(self, adapter: Adapter, restore_shared: Callable[[Any], object] = id) -> None:
         super().__init__(adapter)
         self._ranks.waits_before_steps = False  # `_read_row` does
-        self._end: dict[str, Any] | None = None  # of `keep_end`, while it repeats a training that had ended
-        self.reloads: Reloading | None = None
+        self.loaders = TrainerLoaders(self, self._ranks, self._processes)
+        self.files = TrainerFiles(self, self._ranks)
+        self.observed = ObservedState(self, lambda: self._restore)
+        self._reloads: Reloading | None = None
         self._stage, self._restore_shared = _Stage.STEPPING, restore_shared
-        self._data: TrainerData | None = None
         self._restore: Restore | V05Restore | None = None
-        self._shared: Callable[[], dict[str, Any]] = dict
-        self._trial: Callable[[], Any] = dict
+        self._shared: SharedReader = _nothing_shared
         self._rows: RankStates | None = None  # of the present update, with `_own`
         self._own = RankRow()
         self._update: _LastUpdate | None = None
         self._large: dict[Key, Tensor] = {}
         self._steps = self._refreshes = 0  # of this round; groups of hooks since the last update
-        self._was_copied = False
         self._step, self._batch = 0, ""  # as `begin_step` has got them
         self._guards, self._skipping = ExitStack(), ExitStack()  # until the end; until the first step
 
     @property
-    def is_replaying(self) -> bool:
-        return self._stage is _Stage.REPLAYING
+    def hooks(self) -> Hooks:
+        """This part has no class, because its calls depend on the stage of the step."""
+        return self
 
     @property
-    def has_saved_end(self) -> bool:
-        return self._end is not None
+    def is_replaying(self) -> bool:
+        return self._stage is _Stage.REPLAYING
 
     @property
     def _has_ended_before(self) -> bool:
@@ -122,12 +123,13 @@ class TrainerRun(Run):
         self._stage = self._stage if self.resumed is None else _Stage.REPLAYING
         if self.resumed is not None or checkpoint is not None:
             self._guards.enter_context(self._skipping).callback(loader_private.before_each_fetch(reporting.note_skip))
-        if self._has_ended_before and self._ranks.values(self.folder.file(".end").exists())[0]:
-            self._end = reading.read(self.folder.file(".end"), mmap=True)
+        if self._has_ended_before:
+            self.files.read_end()
         return checkpoint
 
     @meter.metered
-    def begin(self, make_loaders: Callable[[], object] = bool) -> None:
+    def begin(self, make_loaders: Callable[[], object] = bool, reloads: Reloading | None = None) -> None:
+        self._reloads = reloads
         super().begin()
         self._guard = self.guard_updates(lambda: None if self.is_replaying else self._step, lambda: self._batch)
         self._guards.callback(self._guard.close)
@@ -139,58 +141,13 @@ class TrainerRun(Run):
         if self._restore is not None:
             with self.restoring():
                 self._restore.restore_weights()  # for the loss that the replayed step logs
-            if self._data is not None:
-                self._data.restore_made()
-
-    def restore_earlier(self, small: Mapping[str, Any], large: Mapping[str, Tensor]) -> None:
-        assert isinstance(self._restore, Restore)
-        graph = self.state.graph
-        with self.restoring():
-            self._restore.restore_earlier(small)
-        graph.capture_part(GraphPart.OBJECTS, is_audit=False)
-        for name, it in (graph.new_large(GraphPart.OBJECTS) | graph.tensors.all).items():
-            if name in large and large[name].shape == it.shape:
-                tensors.writable(it).copy_(large[name])
+            self.loaders.restore_made()
 
     @meter.metered
-    def follow_data(self, loaders: list[Any], parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS) -> None:
-        if not self.is_armed:
-            return
-        roots, names, saved = {id(it) for _, it in self.state.objects.others}, self.state.graph.names, self.resumed
-
-        def is_foreign(it: object) -> bool:
-            return id(it) in roots or (type(it) is Members and id(it) in names)  # such as the script's globals
-
-        if self._data is None:
-            is_resized = saved is not None and saved.size != exchange.size()
-            state = DataState({}, is_foreign=is_foreign, carried=names)
-            self._data = TrainerData(None if saved is None else saved.row.data, state, is_resized=is_resized)
-            for it in (it for it in loaders if getattr(it, "persistent_workers", False)):
-                self._processes.forks.watch(it, is_foreign)
-        self._data.follow(loaders, parts_of)
-
-    def forget_loaders(self, loaders: list[Any]) -> None:
-        self._processes.forget(loaders)
-
-    @meter.metered
-    def begin_epoch(self) -> bool:
-        self.check.note_pause()
-        meter.present.note_epoch()
-        rehearsal.note(rehearsal.EPOCH)
-        return self._data is not None and self._data.begin_epoch()
-
-    def gather(self, mine: Any) -> list[Any]:
-        """Return a value of all ranks. Each step is copied with it, so it then has None except for the replicas."""
-        if not self.is_armed:
-            return []
-        table, is_cut = self._ranks.table(mine), self.is_copied and self.sharing is not None
-        return [table[at] if not is_cut or at in self._copied.replicas else None for at in range(len(table))]
-
-    @meter.metered
-    def begin_step(self, step: int, batch: str) -> None:
+    def begin_step(self, step: int, batch: str, shared: SharedReader = _nothing_shared) -> None:
         self.end_step()
         self._step, self._batch = step, batch
-        self._shared, self._trial, self._steps = dict, dict, self._steps + 1
+        self._shared, self._steps = shared, self._steps + 1
         self.pause()
         if self._steps == STEPS_WITHOUT_UPDATE and self.is_replaying:
             raise RuntimeError(f"rdzv: cannot resume: {NO_UPDATE}")
@@ -200,18 +157,9 @@ class TrainerRun(Run):
             with self.disabling_on_error():
                 self.state.large.watch_until_update()
 
-    def share(self, shared: Callable[[], Any], trial: Callable[[], Any] | None = None) -> None:
-        self._shared, self._trial = shared, trial or shared
-
     def note_batch(self, batch: T) -> T:
         self.check.note_batch(batch)
         return batch
-
-    def name_left_out(self, found: Mapping[str, LeftOut]) -> None:
-        self.left_out.note(found)
-
-    def checkpoints_since(self, step: int) -> set[str]:
-        return self.record.begun_since(step)
 
     @meter.metered
     def begin_update(self) -> None:
@@ -221,13 +169,13 @@ class TrainerRun(Run):
             if self.state.objects.masters is None:  # otherwise the update is over
                 self._guard.look_ahead()
             self.state.large.before_update()
-        self._rows, self._own = None, self._read_data()
+        self._rows, self._own = None, self.loaders.read(is_audit=is_audit(self._steps))
         if self._restore is not None and self.resumed is not None and self.is_replaying:
             with self.restoring():
                 self._adapter.seek(self.resumed.position)
                 self._restore.restore_rank_state()
-            if self.reloads is not None:
-                self.reloads.rebind()
+            if self._reloads is not None:
+                self._reloads.rebind()
         if self.store is not None:
             with tensors.fetching(self._ranks.collectives.wait) as fetch:
                 read = partial(self._read_row, fetch)
@@ -245,7 +193,7 @@ class TrainerRun(Run):
             with self.restoring():
                 self._restore.restore_optimizer()
         else:
-            self._end = None  # a later job trains for longer
+            self.files.forget_end()  # a later job trains for longer
         if rows is not None:
             known: dict[str, Any] = {"is_saved": is_replayed, "is_final": self._has_ended_before}
             self._update = _LastUpdate(step=step, rows=rows, own=self._own, shared=self._shared, **known)
@@ -311,47 +259,17 @@ class TrainerRun(Run):
         line, so a failure in a later training or evaluation would repeat this one. The launcher removes the file."""
         self._require_replay()
         rehearsal.note(rehearsal.END)
-        self._stage, self._was_copied = _Stage.ENDED, self.is_copied
-        self.record_end()
-        if self.record.is_kept and self._end is None:
-            with suppress(OSError):
-                self.folder.file(".end").unlink()
+        self._stage = _Stage.ENDED
+        self.files.note_finish()
         if self._update is not None and self._update.is_saved:  # its rescue does not say that the training has ended
             self._update.is_saved = False
             self._offer(is_first=False)
         if self.store is not None:
             with reporting.phase(RESCUE):
-                self._stage = _Stage.ENDED_AND_SAVED if self.store.save_now(is_final=True) else _Stage.ENDED
+                self.files.has_last_step = self.store.save_now(is_final=True)
             launcher_link.send("advanced")
             self.make_room(has_ended=True)
         self.close()
-
-    def keep_end(self, results: dict[str, Any], *, loaded: str | None) -> None:
-        """Save what the trainer has done after `finish`. `loaded`: the checkpoint from which it has taken its weights.
-        A later training may replace that."""
-        if loaded is not None and self._was_copied:  # a repetition loads it again, if it is still the same
-            self.record.update(loaded=[os.path.abspath(loaded), resuming.written_ns_of(loaded)])
-            return
-        if loaded is not None:
-            self.record_end()
-        if self._stage is _Stage.ENDED_AND_SAVED and self._end is None and self.is_shared and self.record.is_kept:
-            try:
-                end = {"values": results, "weights": {} if loaded is None else self._carried_weights()}
-                if (
-                    self.folder.is_of_this_round()
-                    and self.folder.file(".shards" if self._was_copied else ".pt").exists()
-                ):
-                    torch.save(end, new := self.folder.file(".end.new"))
-                    flush(new)
-                    new.replace(self.folder.file(".end"))
-            except (OSError, RuntimeError) as error:
-                launcher_link.log_on_rank_0(f"cannot save the end of this training: {reason(error)}")
-            self.make_room()
-
-    def restore_end(self) -> dict[str, Any]:
-        assert self._end is not None
-        ModuleTensors(self.model).put(self._end["weights"].items())
-        return dict(self._end["values"])
 
     def close(self, error: BaseException | None = None) -> None:
         """If a peer is the reason of the error, the launcher will ask for the state. Otherwise the script may free the
@@ -363,37 +281,12 @@ class TrainerRun(Run):
                 return
         self._guards.close()
         self._require_replay()
-        self._close_data()
+        self.loaders.close()
         super().close()
         self._update, self._restore, self._large = None, None, {}
 
-    def _read_data(self) -> RankRow:
-        """Return the part of this rank's row that its loaders need."""
-        if not self.is_armed:
-            self._close_data()
-            return RankRow()
-        found = RankRow()
-        self._processes.arrive()
-        if self._data is not None:
-            self._data.restore_update()
-        with self.disabling_on_error():
-            found = RankRow(drawn=self._processes.position())
-            if self._data is not None:
-                found = replace(found, data=self._data.at_update(is_audit=is_audit(self._steps)))
-                self.left_out.note(self._data.state.left_out)
-                if refused := [it for it in self._data.state.refused if id(it) in self.state.graph.names]:
-                    self.state.graph.hide(refused)  # a datamodule or a callback may reach them too
-        self._processes.mark()
-        return found
-
     def _unread(self) -> dict[str, float]:
-        return super()._unread() | ({} if self._data is None else self._data.state.unread())
-
-    def _close_data(self) -> None:
-        self._processes.close()
-        if self._data is not None:
-            self._data.close()
-        self._data = None
+        return super()._unread() | self.loaders.unread()
 
     def _require_replay(self) -> None:
         """Raises RuntimeError if the trainer has ended without its replayed step, and so with wrong weights."""
@@ -413,18 +306,12 @@ class TrainerRun(Run):
             self._ranks.values(None)  # all ranks have read the file
             self.make_room()
 
-    def _carried_weights(self) -> dict[str, Tensor]:
-        model, graph = ModuleTensors(self.model), self.state.graph
-        idle = graph.tensors.constant_weights()
-        found = {name: it.detach() for name, it in model.parameters.items() if graph.names.get(id(it)) not in idle}
-        return found | model.buffers(small=True) | model.buffers(small=False)
-
     def _read_row(self, fetch: Callable[[object], None], with_buffers: bool) -> Stored:
         """Raises Refused."""
         if self.problem:
             raise Refused(self.problem)
-        if self.reloads is not None:
-            self._own = replace(self._own, loaders=self.reloads.read())
+        if self._reloads is not None:
+            self._own = replace(self._own, loaders=self._reloads.read())
         position = self._adapter.position()
         parts, audits = [GraphPart.OBJECTS], is_audit(self._steps)
         small = self._read_step(self._step, parts, is_audit=audits, fetch=lambda it: fetch((it, position)))
@@ -432,7 +319,7 @@ class TrainerRun(Run):
         if self._steps == TRIAL_STEP:
             reading.check_readable(position)
             try:
-                reading.check_readable(self._trial())
+                reading.check_readable(self._shared(is_copied=self.is_copied, is_trial=True))
             except Refused:
                 raise
             except Exception:  # noqa: BLE001, S110  a hook of the script may need the first evaluation
@@ -483,18 +370,8 @@ class TrainerRun(Run):
                 is_final=self._stage is _Stage.ENDED,
                 refreshes=refreshes,
                 updated=values.encode(update.updated),
-                shared=update.shared(),
+                shared=update.shared(is_copied=self.is_copied, is_trial=False),
             )
             return self._contents(step, lambda rank: update.own.filled(update.rows[rank]), large)
 
         return read
-
-
-def start_workers(loaders: Iterable[Any]) -> None:
-    """Start the persistent loader processes that had been running. Their start would draw a number."""
-    for loader in (getattr(it, "base_dataloader", it) for it in loaders):
-        if getattr(loader, "persistent_workers", False):
-            if type(loader).__iter__ is DataLoader.__iter__:
-                samplers.start_processes(loader, loader.__iter__)
-            else:
-                iter(loader)

@@ -1,0 +1,106 @@
+"""Let the loaders of a trainer go on where they were, in the worker's process and in their own."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from rdzv.observer import DataState, Members
+from rdzv.rescue import rehearsal
+from rdzv.rescue.budget import meter
+from rdzv.rescue.data import samplers
+from rdzv.rescue.data.processes import ProcessStates
+from rdzv.rescue.data.trainer_data import PARTS, TrainerData
+from rdzv.rescue.run import Run
+from rdzv.rescue.saved_step import RankRow
+from rdzv.state import exchange
+
+
+class TrainerLoaders:
+    """Implements `extensions.Loaders`. The run calls the methods from `restore_made` on."""
+
+    def __init__(self, run: Run, ranks: exchange.Exchange, processes: ProcessStates) -> None:
+        self._run, self._ranks, self._processes = run, ranks, processes
+        self._data: TrainerData | None = None
+
+    @meter.metered
+    def follow(self, loaders: list[Any], parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS) -> None:
+        run = self._run
+        if not run.is_armed:
+            return
+        roots, names, saved = {id(it) for _, it in run.state.objects.others}, run.state.graph.names, run.resumed
+
+        def is_foreign(it: object) -> bool:
+            return id(it) in roots or (type(it) is Members and id(it) in names)  # such as the script's globals
+
+        if self._data is None:
+            is_resized = saved is not None and saved.size != exchange.size()
+            state = DataState({}, is_foreign=is_foreign, carried=names)
+            self._data = TrainerData(None if saved is None else saved.row.data, state, is_resized=is_resized)
+            for it in (it for it in loaders if getattr(it, "persistent_workers", False)):
+                self._processes.forks.watch(it, is_foreign)
+        self._data.follow(loaders, parts_of)
+
+    def forget(self, loaders: list[Any]) -> None:
+        self._processes.forget(loaders)
+
+    @meter.metered
+    def begin_epoch(self) -> bool:
+        self._run.check.note_pause()
+        meter.present.note_epoch()
+        rehearsal.note(rehearsal.EPOCH)
+        return self._data is not None and self._data.begin_epoch()
+
+    def gather(self, mine: Any) -> list[Any]:
+        if not self._run.is_armed:
+            return []
+        table = self._ranks.table(mine)
+        sharing = self._run.sharing if self._run.is_copied else None  # each copy of a step would have all values
+        return [table[at] if sharing is None or at in sharing.replicas else None for at in range(len(table))]
+
+    def restore_made(self) -> None:
+        """Put the data back as it was when its loaders were made."""
+        if self._data is not None:
+            self._data.restore_made()
+
+    def read(self, *, is_audit: bool) -> RankRow:
+        """Return the part of this rank's row that its loaders need. Call this before each update."""
+        run, found = self._run, RankRow()
+        if not run.is_armed:
+            self.close()
+            return found
+        self._processes.arrive()
+        if self._data is not None:
+            self._data.restore_update()
+        with run.disabling_on_error():
+            found = RankRow(drawn=self._processes.position())
+            if self._data is not None:
+                found = replace(found, data=self._data.at_update(is_audit=is_audit))
+                run.left_out.note(self._data.state.left_out)
+                if refused := [it for it in self._data.state.refused if id(it) in run.state.graph.names]:
+                    run.state.graph.hide(refused)  # a datamodule or a callback may reach them too
+        self._processes.mark()
+        return found
+
+    def unread(self) -> dict[str, float]:
+        """Return the data that is too large to compare at once, with the seconds that this would take."""
+        return {} if self._data is None else self._data.state.unread()
+
+    def close(self) -> None:
+        self._processes.close()
+        if self._data is not None:
+            self._data.close()
+        self._data = None
+
+
+def start_workers(loaders: Iterable[Any]) -> None:
+    """Start the persistent loader processes that had been running. Their start would draw a number."""
+    for loader in (getattr(it, "base_dataloader", it) for it in loaders):
+        if getattr(loader, "persistent_workers", False):
+            if type(loader).__iter__ is DataLoader.__iter__:
+                samplers.start_processes(loader, loader.__iter__)
+            else:
+                iter(loader)
