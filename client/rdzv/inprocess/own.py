@@ -17,9 +17,9 @@ from rdzv.inprocess.copies import Copy
 from rdzv.state import generators
 from rdzv.state.declared_values import PerRank as PerRank  # pickles of releases up to 0.5 name it here
 from rdzv.state.declared_values import Resize
-from rdzv.state.generators import States
+from rdzv.state.generators import States, generator_functions
 from rdzv.state.tensors import CONSTANT, bytes_of
-from rdzv.state.values import copied, fill_content, generator_functions, read_content
+from rdzv.state.values import copied, fill_content, read_content
 
 # The items of a copy. Checkpoints have them, so these names must not change.
 VALUE = "value/"  # + its name

@@ -35,7 +35,7 @@ from rdzv.compat import bytecode, torch_private
 from rdzv.observer import policy, reach, tables
 from rdzv.observer.growth import Chunk, Logs
 from rdzv.observer.policy import CHUNK, INLINE_BYTES
-from rdzv.state import shards, tensors, values
+from rdzv.state import generators, shards, tensors
 from rdzv.state.tensors import CONSTANT
 
 PROCESS_LOCAL = ("kept",)  # it belongs to the process, like a log file
@@ -290,7 +290,7 @@ class Encoder:
             return "table", data, [self.encode(it, f"{key}[{at}]") for at, it in enumerate(others)]
         if kind is array.array:
             return "packed", value.typecode, bytes(value)
-        if (functions := values.generator_functions(value)) is not None:
+        if (functions := generators.generator_functions(value)) is not None:
             detail = value.device.type if kind is torch.Generator else type(getattr(value, "bit_generator", value))
             return "generator", self.encode(detail, key), self.encode(functions[0](), f"{key} state")
         if kind in OVER_SEQUENCES:

@@ -31,7 +31,7 @@ from torch.utils.data import DataLoader
 from rdzv.compat import bytecode, frames, fsdp, native, torch_private
 from rdzv.observer import policy
 from rdzv.observer.policy import ADDED, FOREIGN, OF_LOADER, OF_MODULE, STATE_OF, is_foreign, is_inert, is_library
-from rdzv.state import shards, values
+from rdzv.state import generators, shards
 
 CONTAINERS = (dict, list, tuple, deque, set)
 _FOLLOWED = (Module, Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.GradScaler)
@@ -174,7 +174,7 @@ def is_iterator(value: object) -> bool:
 def is_generator(value: object) -> bool:
     """Return whether this is a generator of random numbers that has a state."""
     with suppress(Exception):  # `isinstance` runs the code of a proxy
-        return values.generator_functions(value) is not None and type(value).__name__ != "SystemRandom"
+        return generators.generator_functions(value) is not None and type(value).__name__ != "SystemRandom"
     return False
 
 

@@ -1,10 +1,11 @@
-"""The states of the generators that torch, Python and numpy use if a call names none."""
+"""Read and set generators of random numbers: the default ones of torch, Python and numpy, and a script's own."""
 
 from __future__ import annotations
 
 import random
 import struct
 import sys
+from collections.abc import Callable
 from types import ModuleType
 from typing import Any, TypeAlias
 
@@ -82,6 +83,20 @@ def put(states: States) -> None:
 def differ(one: States, other: States) -> bool:
     """Return whether numbers were drawn between two readings. A library may have been imported meanwhile."""
     return any(other.get(name, state) != state for name, state in one.items())
+
+
+def generator_functions(value: Any) -> tuple[Callable[[], Any], Callable[[Any], object]] | None:
+    """Return the functions that read and set the state of a generator of random numbers. None: this is not one."""
+    if isinstance(value, torch.Generator):
+        return value.get_state, value.set_state
+    if isinstance(value, random.Random):
+        return value.getstate, value.setstate
+    if (numpy := sys.modules.get("numpy.random")) is not None:
+        if isinstance(value, numpy.RandomState):
+            return value.get_state, value.set_state
+        if isinstance(value, numpy.Generator):
+            return lambda: value.bit_generator.state, lambda state: setattr(value.bit_generator, "state", state)
+    return None
 
 
 def _bytes(state: torch.Tensor) -> bytes:

@@ -16,8 +16,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from rdzv.state.generators import generator_functions
 from rdzv.state.tensors import CONSTANT, has_own_elements
-from rdzv.state.values import generator_functions
 
 ITEMS_MAX = 4096  # of one value, which each step copies
 NESTED = 32  # items that a container counts as. So a list that contains itself ends before Python's stack does

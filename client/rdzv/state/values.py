@@ -7,7 +7,6 @@ import dataclasses
 import hashlib
 import io
 import pickle
-import random
 import sys
 from collections import deque
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from typing import Any, TypeAlias
 import torch
 
 from rdzv.state import tensors
+from rdzv.state.generators import generator_functions
 from rdzv.state.tensors import CONSTANT, PLAIN
 
 Rebuild: TypeAlias = Callable[[bytes, torch.dtype, tuple[int, ...], str], torch.Tensor]
@@ -40,20 +40,6 @@ def is_model_or_optimizer(value: object) -> bool:
 
 def is_large(value: Any) -> bool:
     return tensors.is_plain(value) and value.nbytes >= LARGE_BYTES
-
-
-def generator_functions(value: Any) -> tuple[Callable[[], Any], Callable[[Any], object]] | None:
-    """Return the functions that read and set the state of a generator of random numbers. None: this is not one."""
-    if isinstance(value, torch.Generator):
-        return value.get_state, value.set_state
-    if isinstance(value, random.Random):
-        return value.getstate, value.setstate
-    if (numpy := sys.modules.get("numpy.random")) is not None:
-        if isinstance(value, numpy.RandomState):
-            return value.get_state, value.set_state
-        if isinstance(value, numpy.Generator):
-            return lambda: value.bit_generator.state, lambda state: setattr(value.bit_generator, "state", state)
-    return None
 
 
 def read_content(value: Any) -> Any:

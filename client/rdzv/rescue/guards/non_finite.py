@@ -138,7 +138,7 @@ class NonFiniteGuard:
             self._last, self._updates = step, self._updates + 1
             if self.retries and self._updates in (1, EARLY_UPDATES):
                 self._own.watch(all_weights=self._updates == 1)
-            if step is not None and (self._updates == EARLY_UPDATES or step % replicas.COMPARED_STEPS == 0):
+            if step is not None and (self._updates == EARLY_UPDATES or replicas.is_due(step)):
                 self._report_step(step)
 
     def _check_gradients(self, optimizer: Optimizer, step: int) -> None:

@@ -32,6 +32,11 @@ COMPARED_STEPS = 128  # between two comparisons at most
 _trainings = itertools.count()
 
 
+def is_due(step: int) -> bool:
+    """Return whether the replicas are compared after this step, besides the audits. All ranks must agree on it."""
+    return step % COMPARED_STEPS == 0
+
+
 class Writes:
     """Notices writes to trained weights between two updates, by their version. One through `.data` leaves no trace."""
 

@@ -11,7 +11,7 @@ channel.py       that thread, and its own process group
 steps.py         notices forward passes and updates, and keeps the order of DDP's buckets
 declared.py      the models and optimizers of the `rdzv.State`
 place.py         where a boundary is, and whether the script has loaded a later state; pure
-saved_counts.py  how far the script's iterators were at its checkpoints
+script_saves.py  the script's own `torch.save`: records its checkpoints, and skips one during a resume
 
 It may import all of rdzv.rescue, and rdzv.integrations.deepspeed for a loop with an engine.
 """

@@ -9,7 +9,6 @@ A pass without an update is an evaluation, and the next round repeats it as it i
 from __future__ import annotations
 
 import functools
-import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -23,7 +22,7 @@ from torch.utils.data import DataLoader
 from rdzv import reporting
 from rdzv.compat import bytecode, frames, loader_private
 from rdzv.observer import Arguments, EpochTop, GraphPart, LeftOut, Variables, beginning, detached
-from rdzv.rescue import launcher_link, rehearsal
+from rdzv.rescue import rehearsal
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.budget import meter
 from rdzv.rescue.check.steps import INPUT
@@ -34,10 +33,10 @@ from rdzv.rescue.drivers.loop.declared import DeclaredTraining
 from rdzv.rescue.drivers.loop.place import Loaded, LoopPlace, is_later, may_be_later, range_in
 from rdzv.rescue.drivers.loop.resumer import SKIPS_TWICE, LoopResumer, beginning_file
 from rdzv.rescue.drivers.loop.run import LoopRun
-from rdzv.rescue.drivers.loop.saved_counts import SAVES_MAX, SavedCounts
+from rdzv.rescue.drivers.loop.script_saves import SavedCounts, ScriptSaves
 from rdzv.rescue.drivers.loop.steps import StepWatch
 from rdzv.rescue.drivers.loop.v05_resumer import V05LoopResumer
-from rdzv.rescue.files import room, torn_saves
+from rdzv.rescue.files import torn_saves
 from rdzv.rescue.run import outermost
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import exchange, tensors, values
@@ -49,10 +48,6 @@ ADVICE = "--rescue-from would use it"
 OUTER, INNER = "^", "@"  # the ends of the names of objects that the variables of a training, and of a pass, reach
 ITERABLE = EpochTop.ITERABLE
 ARGUMENTS = "batches()"  # the beginning of the names of objects that only the iterable has
-SAVES_EARLY = (
-    "the script saves at the beginning of an epoch that resumes in its middle, so this checkpoint has later weights. "
-    "Save at the end of the epoch"
-)
 _SMALL = (GraphPart.OBJECTS, GraphPart.SETTINGS)
 
 
@@ -124,7 +119,8 @@ class ResumableLoop:
                 run.watch_loaders()
         self._hooks = TorchHooks(self._stack)
         self._hooks.replace(DataLoader, "__iter__", self._iterate)
-        self._hooks.replace(torch, "save", self._save)
+        saves = ScriptSaves(run, self.declared, self.steps, self._counts, is_early=self._is_before_resumed_pass)
+        self._hooks.replace(torch, "save", saves.save)
         steps.on_forward, steps.on_update = self._before_forward, self._at_update
         steps.begin()
         self._stack.callback(run.guard_updates(lambda: None if self.resumer else steps.present(), self._batch).close)
@@ -480,23 +476,8 @@ class ResumableLoop:
         is_kept = not fetching and bytecode.calls_iter(frames.caller(2))
         return self.run.iterators.follow(loader, "") if is_kept else stock(loader)
 
-    def _save(self, stock: Callable[..., None], obj: Any, f: Any, *more: Any, **named: Any) -> None:
-        """Record the weights of a checkpoint. While the loop skips to its boundary, keep the one that the epoch's
-        beginning has written."""
-        if self.resumer is not None and self.present is None:
-            if isinstance(f, str | os.PathLike) and os.path.exists(f):
-                return
-            launcher_link.log.warning("rdzv: %s", SAVES_EARLY)
-        elif self.run.record.is_kept and not hasattr(f, "getvalue"):
-            room.give_way()
-            saves = self.run.record.fields.get("saves", {})
-            if self.steps.count not in saves.values():
-                last = dict(list(saves.items())[-SAVES_MAX:])
-                self.run.record.update(saves=last | {self.declared.fingerprint(): self.steps.count})
-            self._counts.at_save(self.steps.count)
-        self.run.check.note_pause(more=1)  # an iterator that reads ahead cannot go back to its checkpoint
-        with torn_saves.noted(self.run.folder, f):
-            stock(obj, f, *more, **named)
+    def _is_before_resumed_pass(self) -> bool:
+        return self.resumer is not None and self.present is None
 
 
 def _may_be_result(tensor: torch.Tensor) -> bool:

@@ -33,7 +33,7 @@ from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.capture.large_state import UPDATED
 from rdzv.rescue.drivers.loop.channel import SideChannel, open_channel
-from rdzv.rescue.guards.replicas import COMPARED_STEPS
+from rdzv.rescue.guards import replicas
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
 from rdzv.rescue.stores.slots import slots
 from rdzv.rescue.stores.slots.files import Files
@@ -319,7 +319,7 @@ class LoopRun(run.Run):
             own = replace(own, began=values.encode(boundary.began) if is_new_pass else self._began[1])
             return self._row(own if is_new_pass else replace(own, began=None), with_buffers)
 
-        is_due = boundary.is_audit or boundary.step % COMPARED_STEPS == 0
+        is_due = boundary.is_audit or replicas.is_due(boundary.step)
         rows = self.store.gather(read, lambda: is_due or self._needs_comparison(boundary.large))
         boundary.has_met.set()
         self.left_out.print_new(rows)

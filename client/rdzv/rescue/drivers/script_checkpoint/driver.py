@@ -24,9 +24,9 @@ from rdzv.rescue import launcher_link, rehearsal, run
 from rdzv.rescue.drivers.evaluations import Evaluations
 from rdzv.rescue.drivers.script_checkpoint import offer
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
-from rdzv.rescue.guards import last_weights
+from rdzv.rescue.guards import last_weights, replicas
 from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard
-from rdzv.rescue.guards.replicas import COMPARED_STEPS, ReplicaVote
+from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.stores.store import StepStore
 from rdzv.state import exchange
 from rdzv.state.changes import is_audit
@@ -106,7 +106,7 @@ class PointDriver:
             self._step = self._step + 1 if position.step is None else position.step
         stops = is_step and self._stops.should_stop()
         self._steps += is_step
-        is_due = is_step and (is_audit(self._steps) or self._steps % COMPARED_STEPS == 0)
+        is_due = is_step and (is_audit(self._steps) or replicas.is_due(self._steps))
         vote = self._vote if is_due else None
         try:
             if store is not None:

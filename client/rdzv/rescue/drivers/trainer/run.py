@@ -41,7 +41,7 @@ from rdzv.rescue.drivers.trainer.observed import ObservedState
 from rdzv.rescue.files import reading, room
 from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.formats.v05_restore import V05Restore
-from rdzv.rescue.guards.replicas import COMPARED_STEPS
+from rdzv.rescue.guards import replicas
 from rdzv.rescue.restore import Restore
 from rdzv.rescue.run import Run
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
@@ -356,7 +356,7 @@ class TrainerRun(Run):
             return
         step = self.store.last
         try:
-            if is_audit(self._steps) or self._steps % COMPARED_STEPS == 0:
+            if is_audit(self._steps) or replicas.is_due(self._steps):
                 self._compare(self._large, self._step)
                 self._copied.found = self.sharing.copied_here(self._large)
             self.store.end_update(step, is_settled=True)
