@@ -35,7 +35,7 @@ class Patch:
         """
         if self._value is not _MISSING:
             _ended[self._value], self._value = self._before, _MISSING
-        while isinstance(last := vars(self._owner).get(self._name), FunctionType) and last in _ended:
+        while isinstance(last := vars(self._owner).get(self._name), FunctionType | partial) and last in _ended:
             _put(self._owner, self._name, _ended.pop(last))
 
     def __enter__(self) -> None:

@@ -1,6 +1,7 @@
 """Patches that end in any order leave nothing behind."""
 
 from itertools import permutations
+from types import ModuleType
 
 import pytest
 
@@ -34,3 +35,9 @@ def test_the_wrapper_of_another_library_stays():
     patches["a"].undo_if_last()
     patches["a"].undo_if_last()
     assert owner().call() == "a!"
+
+
+def test_the_wrapper_of_a_module_ends_too():
+    (module := ModuleType("owner")).call = str
+    patching.wrap(module, "call", lambda stock: stock() + "a").undo_if_last()
+    assert module.call is str
