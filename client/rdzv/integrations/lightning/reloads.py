@@ -123,12 +123,12 @@ class Reloads:
             self._setup_recorded(it)
 
     def _setup_recorded(self, it: _Source) -> None:
-        observed, call = self._run.observed, None
+        observed = self._run.observed
         it.count += 1
         with observed.disabling_on_error():
             call = self._inputs() | {"small": observed.small(), "large": self._write_large(it)}
         self._make(it)
-        if call is not None:
+        if not observed.is_disabled:
             with observed.disabling_on_error():
                 it.last = values.encode(call | {"digest": digest_of(*self._content(it)), "lasting": list(it.lasting)})
 

@@ -199,7 +199,7 @@ class LightningAdapter:
             self.run.begin_update()
 
     def on_train_batch_end(self, *_: Any) -> None:
-        self.run.hooks.after_hooks()
+        self.run.after_hooks()
 
     def on_validation_batch_start(self, *_: Any, **__: Any) -> None:
         self._has_validated = True
@@ -265,7 +265,7 @@ class LightningAdapter:
         trainer._logger_connector._callback_metrics.update(logged)
         trainer.should_stop, self._has_validated = own["batch"]["should_stop"], own["has_validated"]
 
-    def _shared(self, *, is_copied: bool, is_trial: bool) -> dict[str, Any]:
+    def _shared(self, *, is_copied: bool, is_dry_run: bool) -> dict[str, Any]:
         added = {}
         # A snapshot is made in each step. So hooks, which may also write files, run only if one reads what they add.
         is_wanted = not is_copied or any(self._hooks("on_load_checkpoint"))
@@ -537,7 +537,7 @@ class LightningAdapter:
     def _after_batch(self, stock: Callable[..., None], *more: Any) -> None:
         if self.run.hooks.is_replaying:
             return  # a validation between two batches of this step is done, and had other weights
-        self.run.hooks.after_hooks()
+        self.run.after_hooks()
         self.run.end_step()
         stop = AgreedStop(self._callback.must_stop, self._leaves, self._callback.go_on)
         self.run.between_steps(self._trainer.global_step, stop)

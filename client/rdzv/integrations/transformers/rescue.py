@@ -257,7 +257,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
 
     def on_step_end(self, _: Any, state: Any, control: Any, **__: Any) -> None:
         self._epoch_steps += 1
-        self.run.hooks.after_hooks()
+        self.run.after_hooks()
         self.run.end_step()
         if control.should_evaluate:
             self.run.hooks.release_weights()
@@ -308,9 +308,9 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         logged: int,
         *,
         is_copied: bool,
-        is_trial: bool,
+        is_dry_run: bool,
     ) -> dict[str, Any]:
-        logged = 0 if is_trial else logged
+        logged = 0 if is_dry_run else logged
         fields = dataclasses.asdict(dataclasses.replace(state, log_history=[]))  # it would copy each entry
         count, old = self._old_logs.pack(state.log_history, logged) if logged and is_copied else (0, None)
         text = json.dumps(fields | {"log_history": state.log_history[count:logged]}, default=float)
@@ -360,7 +360,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         return hooks(args, state, *more, **named)
 
     def _save(self, stock: Callable[..., Any], *more: Any, **named: Any) -> None:
-        if self.run.files.saved_end is not None:
+        if self.run.files.has_saved_end:
             return  # it has been written, and the folder may belong to a later training by now
         args, step = self._trainer.args, self._trainer.state.global_step
         can_resume = not args.save_only_model and not args.ignore_data_skip and self._odd_position() is None
@@ -374,12 +374,12 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
     def _finish(self) -> None:
         """The trainer loads its best model next, and removes other checkpoints."""
         self.run.finish()
-        if self.run.files.saved_end is not None:
+        if self.run.files.has_saved_end:
             self._trainer.state.best_model_checkpoint = None
 
     def _end(self, hooks: Callable[..., Any], args: Any, state: Any, *more: Any, **named: Any) -> Any:
-        if (saved := self.run.files.saved_end) is not None:
-            state.best_model_checkpoint = saved["best"]
+        if self.run.files.has_saved_end:
+            state.best_model_checkpoint = self.run.files.restore_end()["best"]
         best = state.best_model_checkpoint
         self.run.files.keep_end({"best": best}, loaded=best if args.load_best_model_at_end else None)
         return hooks(args, state, *more, **named)

@@ -38,6 +38,6 @@ def follow(adapter: Adapter) -> TrainerRescue:
     return TrainerRun(adapter)
 
 
-def follow_framework(adapter: Adapter, restore_shared: Callable[[Any], object]) -> FrameworkRescue:
+def follow_framework(adapter: Adapter, restore_shared: Callable[[Any], object] = id) -> FrameworkRescue:
     """The same with the optional parts. `restore_shared` gets `resumed.shared` when all else is restored."""
     return TrainerRun(adapter, restore_shared)

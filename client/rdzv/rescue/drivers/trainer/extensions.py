@@ -21,9 +21,9 @@ class FrameworkRescue(TrainerRescue, Protocol):
 
     resume, begin, loaders.follow
     for each epoch:  loaders.begin_epoch
-    for each step:   ..., end_update, hooks.after_hooks, end_step, ...
+    for each step:   the calls of `TrainerRescue`
     an evaluation:   hooks.release_weights, and hooks.pause in each batch
-    finish, files.keep_end
+    finish, files.restore_end if it `has_saved_end`, files.keep_end
     """
 
     @property
@@ -46,14 +46,11 @@ class FrameworkRescue(TrainerRescue, Protocol):
 
 
 class Hooks(Protocol):
-    """For a trainer whose hooks may change or swap the weights, evaluate them, or stop the training."""
+    """For a trainer whose hooks may swap the weights, evaluate them, or stop the training."""
 
     @property
     def is_replaying(self) -> bool:
         """Whether the saved step is being made again, and has not reached the end of its update."""
-
-    def after_hooks(self) -> None:
-        """Call this after each group of hooks between `end_update` and `end_step`."""
 
     def release_weights(self, *, is_update: bool = False) -> None:
         """Call this before an evaluation, and before an update that precedes `begin_update`."""
@@ -79,7 +76,7 @@ class Loaders(Protocol):
         """Call this before the trainer replaces them."""
 
     def begin_epoch(self) -> bool:
-        """Call this after the hooks for that. Return whether they, or earlier steps, have changed the data."""
+        """Call this after hooks such as `on_epoch_begin`. Return whether the training has changed the data by now."""
 
     def gather(self, mine: Any) -> list[Any]:
         """Return a value of all ranks for a `SharedReader`, such as the seed of the epoch's order. Ranks whose shards
@@ -98,23 +95,32 @@ class Files(Protocol):
         """Whether all nodes see the folder."""
 
     @property
-    def saved_end(self) -> Mapping[str, Any] | None:
-        """The `results` that an earlier round has given to `keep_end`. None: no round has got that far."""
+    def has_saved_end(self) -> bool:
+        """Whether an earlier round has called `keep_end`."""
 
     def note_checkpoint_folder(self, path: str) -> None:
-        """Call this before `resume` and after each change, if trainings with one output folder differ in this one."""
+        """Call this before `resume` and after each change, if each training has its own folder, like `version_N`."""
 
     def checkpoints_since(self, step: int) -> set[str]:
-        """Return the paths of those that earlier rounds have begun in this step or later. Only rank 0 knows them."""
+        """Return the paths of the checkpoints that were begun in this step or later. Only rank 0 knows them."""
 
     def keep_end(self, results: dict[str, Any], *, loaded: str | None) -> None:
-        """Save what the trainer has done after `finish`. `loaded`: the checkpoint from which it has taken weights.
-        With a `saved_end`, the trainer must load none, because this gives the model the weights of that round."""
+        """Save what the trainer has done after `finish`. `loaded`: the checkpoint from which it has taken weights."""
+
+    def restore_end(self) -> dict[str, Any]:
+        """Give the model the weights that it had at `keep_end` in an earlier round, and return those `results`."""
 
 
 class Observed(Protocol):
-    """For a trainer that makes loaders from the state of their moment, as Lightning can. Any rank may call these.
-    The first five need a rescue that `is_armed`."""
+    """The objects that a rescue watches, for a trainer that calls the user's `train_dataloader()` during the training.
+
+    Such a call may read any state, so the next round must repeat it with that state. A rank may make these calls alone.
+    `graph`, `roots`, `small` and `large` need a rescue that `is_armed`.
+    """
+
+    @property
+    def is_disabled(self) -> bool:
+        """Whether this rank has found a reason to turn the rescue off."""
 
     @property
     def graph(self) -> Watch:
@@ -131,7 +137,7 @@ class Observed(Protocol):
         """Return the large tensors that are no weights, such as a score for each sample, by name."""
 
     def restore(self, small: Mapping[str, Any], large: Mapping[str, Tensor]) -> None:
-        """Put back the results of both from before the saved step. Only `make_loaders` calls this."""
+        """Put back results of `small` and `large` from an earlier round. Only `make_loaders` calls this."""
 
     def name_left_out(self, found: Mapping[str, LeftOut]) -> None:
         """Print that no rescue has these values."""
@@ -146,10 +152,10 @@ class Observed(Protocol):
 class SharedReader(Protocol):
     """An adapter's function that returns what a saved step has once for all ranks, such as the trainer's log."""
 
-    def __call__(self, *, is_copied: bool, is_trial: bool) -> dict[str, Any]:
+    def __call__(self, *, is_copied: bool, is_dry_run: bool) -> dict[str, Any]:
         """Any thread of any rank may call it, so it must make no collective.
 
-        `is_copied`: it is called in each step, and must be cheap. `is_trial`: the result is only checked for values
+        `is_copied`: it is called in each step, and must be cheap. `is_dry_run`: the result is only checked for values
         that no file could have, so it may lack a large part that is known to be plain.
         """
 
@@ -158,7 +164,7 @@ class Reloading(Protocol):
     """An adapter's record of the calls that have made new loaders. `begin_update` calls both methods."""
 
     def read(self) -> bytes:
-        """Return the `RankRow.loaders` of this rank. Raises Refused."""
+        """Return the record, which the next round gets as `resumed.row.loaders`. Raises Refused."""
 
     def rebind(self) -> None:
-        """The replayed step has restored the small state."""
+        """The rescue has put copies into the attributes of the objects. Let these refer to the live data again."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -37,8 +36,8 @@ class TrainerFiles:
         return self._run.is_shared
 
     @property
-    def saved_end(self) -> Mapping[str, Any] | None:
-        return None if self._end is None else self._end["values"]
+    def has_saved_end(self) -> bool:
+        return self._end is not None
 
     def note_checkpoint_folder(self, path: str) -> None:
         self._run.place = path
@@ -49,8 +48,6 @@ class TrainerFiles:
     def keep_end(self, results: dict[str, Any], *, loaded: str | None) -> None:
         """The file has the loaded weights, because a later training may replace their checkpoint."""
         run = self._run
-        if self._end is not None:
-            ModuleTensors(run.model).put(self._end["weights"].items())
         if loaded is not None and self._was_copied:  # a repetition loads it again, if it is still the same
             run.record.update(loaded=[os.path.abspath(loaded), resuming.written_ns_of(loaded)])
             return
@@ -62,6 +59,11 @@ class TrainerFiles:
             except (OSError, RuntimeError) as error:
                 launcher_link.log_on_rank_0(f"cannot save the end of this training: {reason(error)}")
             run.make_room()
+
+    def restore_end(self) -> dict[str, Any]:
+        assert self._end is not None
+        ModuleTensors(self._run.model).put(self._end["weights"].items())
+        return dict(self._end["values"])
 
     def read_end(self) -> None:
         """All ranks call this if the saved step is the last one of its training."""

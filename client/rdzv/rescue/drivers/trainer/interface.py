@@ -26,7 +26,7 @@ class TrainerRescue(Protocol):
     """The rescue of one call of a trainer's `train()`. All ranks make all calls, from one thread, in this order:
 
         resume, begin
-        for each step:  begin_step, note_batch, begin_update, end_update, end_step, between_steps
+        for each step:  begin_step, note_batch, begin_update, end_update, after_hooks, end_step, between_steps
         finish, or close with the exception
 
     `saving` may follow any `end_step`. Each call is harmless if the training cannot be followed. Before
@@ -71,8 +71,12 @@ class TrainerRescue(Protocol):
     def end_update(self, step: int) -> None:
         """Call this after the steps of the optimizer and of its scheduler."""
 
+    def after_hooks(self) -> None:
+        """Call this after each group of callbacks between `end_update` and `end_step`, because they may change the
+        weights or their average. A trainer without such callbacks leaves it out."""
+
     def end_step(self) -> None:
-        """Call this when nothing changes the weights or their averages until the next update: before an evaluation."""
+        """Call this before an evaluation. The weights and their averages must now stay until the next update."""
 
     def between_steps(self, step: int, stop: AgreedStop | None = None) -> None:
         """Call this after `end_step`. If the job must stop, this saves the step and raises SystemExit."""

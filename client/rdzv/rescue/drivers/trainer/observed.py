@@ -23,6 +23,10 @@ class ObservedState:
         self._run, self._present_restore = run, present_restore
 
     @property
+    def is_disabled(self) -> bool:
+        return bool(self._run.problem)
+
+    @property
     def graph(self) -> Watch:
         return self._run.state.graph
 

@@ -58,7 +58,7 @@ T = TypeVar("T")
 
 STEPS_WITHOUT_UPDATE = 8  # a trainer may begin a step, and then find that its epoch has ended
 NO_UPDATE = "the hook for the updates of its trainer was not called"
-TRIAL_STEP = 3  # in which a rescue is put together once, so that an obstacle is named before the first failure
+DRY_RUN_STEP = 3  # in which a rescue is put together once, so that an obstacle is named before the first failure
 
 
 class _Stage(Enum):
@@ -80,7 +80,7 @@ class _LastUpdate:
     updated: dict[str, Any] | None = None  # None: it could not be read
 
 
-def _nothing_shared(*, is_copied: bool, is_trial: bool) -> dict[str, Any]:
+def _nothing_shared(*, is_copied: bool, is_dry_run: bool) -> dict[str, Any]:
     return {}
 
 
@@ -316,10 +316,10 @@ class TrainerRun(Run):
         parts, audits = [GraphPart.OBJECTS], is_audit(self._steps)
         small = self._read_step(self._step, parts, is_audit=audits, fetch=lambda it: fetch((it, position)))
         self._own = replace(self._own, position=position).with_small(small)
-        if self._steps == TRIAL_STEP:
+        if self._steps == DRY_RUN_STEP:
             reading.check_readable(position)
             try:
-                reading.check_readable(self._shared(is_copied=self.is_copied, is_trial=True))
+                reading.check_readable(self._shared(is_copied=self.is_copied, is_dry_run=True))
             except Refused:
                 raise
             except Exception:  # noqa: BLE001, S110  a hook of the script may need the first evaluation
@@ -370,7 +370,7 @@ class TrainerRun(Run):
                 is_final=self._stage is _Stage.ENDED,
                 refreshes=refreshes,
                 updated=values.encode(update.updated),
-                shared=update.shared(is_copied=self.is_copied, is_trial=False),
+                shared=update.shared(is_copied=self.is_copied, is_dry_run=False),
             )
             return self._contents(step, lambda rank: update.own.filled(update.rows[rank]), large)
 
