@@ -25,5 +25,5 @@ patching.py         replaces a method, and takes that back
 
 The private names of a framework are in the private.py of its folder in rdzv.integrations. rdzv.bare runs by path with
 the standard library alone, so it cannot import this folder. `make lint` checks all this; pyproject.toml lists the
-exceptions. tests/unit/compat/ runs on each supported version.
+exceptions. `make matrix` and `make test-old-torches` run tests/unit/compat/ on the supported versions.
 """

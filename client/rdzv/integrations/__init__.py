@@ -7,6 +7,7 @@ deepspeed/        the shards of its engine
 torchtitan/       its Trainer
 
 In each folder, private.py lists the names of the framework that it replaces or reads, and rescue.py has its adapter.
+The adapter also decides which options of the framework turn the rescue off.
 In the first two, batch.py keeps the global batch. The first line of each other file names its job.
 
 dcp.py            `torch.distributed.checkpoint` in a rescue point

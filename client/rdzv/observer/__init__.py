@@ -11,10 +11,10 @@ values that a capture is a difference from, and `SanityChanges` for assignments 
 and `unpacked` turn single values into data and back. Others import only the names below, and this package knows
 nothing of rescues.
 
-policy.py        all lists and limits
+policy.py        all limits of depth and size, and the lists of packages, such as the loggers that are never saved
 watch.py         the calls
 graph.py         names all objects at the beginning, in a walk with the rules of visits.py
-reach.py         which members of an object count
+reach.py         which kinds of object are followed, and which belong to the process, such as files and locks
 variables.py     the variables of running functions, as a root
 statics.py       state in classes and modules; uses.py finds the global objects that code reads
 setups.py        what a process sets up when it first needs it; flags.py shows which flags may guard that
@@ -27,12 +27,13 @@ columns.py       the insides of the items of long containers; digests.py notices
 rows.py          recognises those items in another process
 row_probes.py    notices changes of large data in a loader's process
 sweep.py         spreads large comparisons over the steps, within the time of allowance.py
-data_state.py    the same for a data set, as bytes
+data_state.py    the changes of a data set, its collator and its samplers, as bytes
 results.py       what the lines between `for epoch` and `for batch` have computed, with results_codec.py
 beginning.py     the numbers that the objects had before the first step
 assignments.py   the changes of Lightning's sanity check
-codec.py         new values as data, with tables.py; decoding.py makes them again
+codec.py         saves a new value of each type, with tables.py for pandas; decoding.py makes it again
 
+rdzv.state.generators knows the kinds of random number generators.
 It may import rdzv.state and rdzv.compat.
 """
 

@@ -5,9 +5,10 @@ parts below it, rdzv.observer and rdzv.state. rdzv.integrations has what is part
 
 drivers/          a trainer, our loop, or the script's own checkpoint
 formats/          readers of what earlier releases have stored
-run.py            one training: what it resumes from, and which store keeps its steps
-restore.py        puts a saved step into the objects of a new round
-resuming.py       finds what a training can resume from, and lets all ranks agree on it
+run.py            what trainers and loops have in common: chooses the store, saves for a drain, and reacts to a resume
+                  that differs or to a value that exceeds the budget
+restore.py        puts the saved weights, optimizer and other values into the objects of a new round
+resuming.py       lists the rescues and checkpoints of a training, lets all ranks agree on one, and prints the choice
 sharing.py        finds which tensors are the same on which ranks
 first_update.py   notes the first update of each optimizer
 rehearsal/        records steps for `rdzvrun --rehearse`
@@ -22,7 +23,7 @@ budget/           the CPU time that all this may take
 saved_step.py     the record of a saved step. No other module knows its keys
 adapter.py        what a framework or a loop reports about its training
 tensor_keys.py    the names of large tensors
-torch_hooks.py    hooks on torch's classes that last for one training
+torch_hooks.py    the tool with which the other parts hook into torch for one training; it has no hook itself
 job.py            what the launcher knows of the job
-launcher_link.py  messages to and from the launcher
+launcher_link.py  messages to and from the launcher, and the lines for a script that no driver follows
 """

@@ -1,4 +1,4 @@
-"""Notice what the code of a script does while its loop runs.
+"""Hook into torch's methods for the time of one training. The drivers and the guards have the hooks themselves.
 
 The hooks are on classes. On the script's objects they would be copied and pickled with them.
 """

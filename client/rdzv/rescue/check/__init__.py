@@ -1,9 +1,9 @@
 """Check each resume: a repeated step must be the one that had run before.
 
-steps.py        takes a few numbers of each step, and compares those of a repeated step
+steps.py        records the inputs, the loss and the gradients of each step, and compares those of a repeated step
 records.py      keeps these numbers in memory that the launcher holds. It needs no torch
-sketches.py     the rules of the comparison, which a rehearsal has too; pure
-left_out.py     names the values that no rescue has
+sketches.py     when two results count as equal, and the tolerance for rounding, also in a rehearsal; pure
+left_out.py     prints the values that the training changes and no rescue has
 stale_steps.py  names a change that was found too late for a saved step
 
 It may import the data and all parts below it in rdzv.rescue.

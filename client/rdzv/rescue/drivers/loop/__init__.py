@@ -3,13 +3,13 @@
 A *boundary* is the beginning of an iteration that follows an update. The state is copied there, and the next round
 begins there. No step is replayed, and none makes a collective of ours in the script's process group.
 
-calls.py         the two iterators, and which training they belong to
+calls.py         the two iterators: which training they belong to, and which wrappers around them are refused
 loop.py          the epochs and passes of one training, and its boundaries
 resumer.py       brings a loop back to a saved boundary; v05_resumer.py does so for a rescue of release 0.5
 run.py           agrees on each boundary with the other ranks, and stores it, in a thread
 channel.py       that thread, and its own process group
 steps.py         notices forward passes and updates, and keeps the order of DDP's buckets
-declared.py      the models and optimizers of the `rdzv.State`
+declared.py      finds the models and optimizers of the `rdzv.State`, and refuses those that cannot be rescued
 place.py         where a boundary is, and whether the script has loaded a later state; pure
 script_saves.py  the script's own `torch.save`: records its checkpoints, and skips one during a resume
 

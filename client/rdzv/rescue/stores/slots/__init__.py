@@ -7,7 +7,7 @@ Without torch, so that the launcher can use them:
 
 label.py        what a shard is of, and its format
 choice.py       which snapshot a round resumes from, and which slot may be overwritten; pure
-pace.py         how many slots fit, and how often a copy and a write are made; pure
+pace.py         the limits for memory and disk, how often a step is copied, and the time between two writes; pure
 slots.py        the memory of a slot
 files.py        snapshots in the shared folder
 generations.py  records which of them are dropped, for nodes that return with one
