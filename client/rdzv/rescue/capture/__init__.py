@@ -1,6 +1,6 @@
 """Read the state of a training at one moment, with rdzv.observer. This folder does not know where it is stored.
 
-training_state.py  the objects of a training, and the small state that each step copies
+training_state.py  the objects of a training, and all small state that each step copies, such as the random state
 large_state.py     its large tensors, which a store reads later
 layer_hooks.py     the script's hooks on layers, which the next round must add by itself
 

@@ -1,6 +1,6 @@
 """The hidden folder of a training's rescues. The launcher uses it too, so only reading.py and writer.py need torch.
 
-folder.py          the names of its files, and their records
+folder.py          the names of its files, their records, and how a new file replaces a rescue or a checkpoint
 places.py          where the folder is: `--rescue-dir`, or beside the output folder
 privacy.py         its permissions
 room.py            removes files when the script needs the disk
