@@ -1,7 +1,6 @@
 """Real launchers check their hosts. NVML is a stand-in."""
 
 import ctypes
-import importlib.util
 import json
 import os
 import signal
@@ -14,6 +13,7 @@ import pytest
 from tests.chaos import sandbox
 from tests.cuda.host import NO_COMPILER, Host, NvmlError
 from tests.e2e.harness import STAND_IN
+from tests.paths import python_path
 from tests.ports import free_port
 from tests.slow import slow
 from tests.wire.http_client import get
@@ -136,9 +136,10 @@ def test_memory_that_stays_in_use_is_only_a_warning(jobs):
 
 @pytest.mark.system(sandbox.missing())
 @pytest.mark.parametrize("arguments", [["--health-command=seq 100000", "--no-python", "true"], slow(["--self-test"])])
-def test_the_checks_need_no_writable_folder(arguments):
-    if "--self-test" in arguments and importlib.util.find_spec("dill"):
-        pytest.skip("torch imports dill if it is installed, and that import needs a temporary folder")
+def test_the_checks_need_no_writable_folder(arguments, tmp_path, monkeypatch):
+    # torch imports dill if it is installed, and that import needs a temporary folder.
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['dill'] = None")
+    monkeypatch.setenv("PYTHONPATH", python_path(tmp_path))
     remount = "! mountpoint -q $it || mount -o remount,bind,ro $it || exit"
     shell = f'for it in / /tmp /var/tmp /dev/shm; do {remount}; done; cd /; exec "$@"'
     command = ["unshare", "--mount", "sh", "-c", shell, "sh", Path(sys.executable).with_name("rdzvrun")]
