@@ -13,7 +13,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: help picture newest-torch test-newest-torch test-frameworks test-nfs demo test test-deep test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: help picture newest-torch test-newest-torch test-old-torches test-frameworks test-nfs demo test test-deep test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -64,7 +64,7 @@ test-system: $(VENV)/.installed  ## run the tests that need root or the programs
 # Takes hours. New seeds, at least ten times as many simulated histories as `make test`, and all cases of failover.
 NEW_SEED := $(or $(SEED),$(shell date +%s))
 test-all lease-schedules stop-schedules: export SEED = $(NEW_SEED)
-test-all: $(VENV)/.installed-packages test-signals-ignored test-newest-torch test-cuda  ## run all tests, also the slow ones; chaos needs root
+test-all: $(VENV)/.installed-packages test-signals-ignored test-newest-torch test-old-torches test-cuda  ## run all tests, also the slow ones; chaos needs root
 	SEEDS=20000 HUNT=5000 SCHEDULES=200000 $(PYTEST) -n 3 --timeout=7200 -o faulthandler_timeout=0 $(FOLDERS)
 	$(PYTEST) -n 2 -o faulthandler_timeout=0 tests/chaos
 	$(MAKE) chaos MINUTES=10
@@ -111,8 +111,9 @@ build/frameworks/.installed: requirements-frameworks.txt | $(BIN)/pip
 	@touch $@
 
 # torchtitan needs Triton, which is installed only with the newest torch.
-test-frameworks: $(VENV)/.installed newest-torch build/frameworks/.installed  ## rescue torchtitan, and each driver with DeepSpeed (5 GB)
+test-frameworks: $(VENV)/.installed newest-torch build/frameworks/.installed  ## rescue torchtitan, and each driver with DeepSpeed (5 GB); needs c++
 	PYTHONPATH='$(abspath $(NEW_TORCH)):$(abspath build/frameworks)' $(PYTEST) -n 2 --no-skips \
+	  'tests/cuda/test_layouts.py::test_a_kill_changes_no_lightning_with_fsdp1_or_zero3' \
 	  'tests/e2e/rescue/test_shards.py::test_seeded_faults_change_no_training_of_torchtitan[fsdp2]' \
 	  'tests/e2e/rescue/test_shards.py::test_a_kill_changes_no_trainer_with_deepspeed' \
 	  'tests/e2e/rescue/test_sharded_loops.py::test_kills_change_no_training[accelerate:zero3:bf16]' \
@@ -126,7 +127,7 @@ $(OLD_NCCL_TORCH)/.installed: | $(BIN)/pip
 
 test-cuda: $(VENV)/.installed newest-torch $(OLD_NCCL_TORCH)/.installed  ## test both NCCL backends of torch on stand-in GPUs, and on real ones (10 GB); needs c++
 	$(WITH_NEW_TORCH) $(PYTEST) -n 2 -m '$(CUDA_CASES)' tests/cuda
-	PYTHONPATH='$(abspath $(OLD_NCCL_TORCH))' $(PYTEST) -n 2 -m '$(CUDA_CASES)' tests/cuda
+	PYTHONPATH='$(abspath $(OLD_NCCL_TORCH))' $(PYTEST) -n 2 -m '$(CUDA_CASES)' tests/cuda tests/unit/compat
 CUDA_CASES = not slow
 test-all: CUDA_CASES =
 
@@ -150,7 +151,7 @@ WITH_3.14 = $(WITH_3.10)
 
 # These read bytecode, frames or the layout of classes.
 OF_THE_INTERPRETER = tests/unit/observer/test_live_variables.py tests/unit/observer/test_global_state.py tests/unit/observer/test_carried_state.py \
-  tests/unit/rescue/drivers/loop/test_loops.py tests/unit/compat/test_cpython.py
+  tests/unit/rescue/drivers/loop/test_loops.py tests/unit/compat
 
 test-python310: build/python3.10/.installed  ## recover a job of two nodes on conda's Python 3.10, and test what depends on it; needs micromamba
 	$(<D)/bin/python -m pytest -n 2 -m 'not slow' $(OF_THE_INTERPRETER)
@@ -160,7 +161,7 @@ test-python310: build/python3.10/.installed  ## recover a job of two nodes on co
 	  'tests/e2e/inprocess/test_inprocess.py::test_a_blocked_collective_ends_and_no_other_socket_does[hidden]'
 
 test-python313: build/python3.13/.installed  ## rescue a loop, both trainers and FSDP2 on conda's Python 3.13; needs micromamba
-	$(<D)/bin/python -m pytest --no-skips tests/unit/compat/test_cpython.py
+	$(<D)/bin/python -m pytest --no-skips tests/unit/compat
 	$(<D)/bin/python -m pytest -n 2 --no-skips tests/e2e/rescue/test_rescue.py::test_a_kill_changes_no_kind_of_training \
 	  'tests/e2e/rescue/test_shards.py::test_kills_change_no_sharded_loop[2-fsdp2]'
 
@@ -199,6 +200,18 @@ build/oldest/.installed: pyproject.toml
 	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile $(PIP_FLAGS) --editable . \
 	  'grpcio==1.62.*' 'protobuf==4.25.*' 'pytest==9.0.*' pytest-timeout pytest-xdist hypothesis psutil
 	@touch $@
+
+# The versions between the columns of the matrix that conda-forge has.
+OLD_TORCHES = 2.5 2.6 2.7 2.8 2.9
+build/old-torch-%/.installed: pyproject.toml
+	rm -rf $(@D)
+	micromamba create --quiet --yes --no-pyc --prefix '$(abspath $(@D))' --channel conda-forge python=3.10 'pytorch=$*=cpu_generic*' numpy pip
+	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile $(PIP_FLAGS) --editable . \
+	  'pytest==9.0.*' pytest-timeout pytest-xdist hypothesis psutil
+	@touch $@
+
+test-old-torches: $(OLD_TORCHES:%=build/old-torch-%/.installed)  ## look for the private names that workers use in torch 2.5 to 2.9; needs micromamba
+	for it in $(^D); do $$it/bin/python -m pytest --no-skips tests/unit/compat || exit; done
 
 # CELLS='3.13 newest:deepspeed': only this environment and this cell. Only their environments are installed.
 CELLS ?= default 3.13 3.10 3.14 oldest newest 3.12

@@ -4,10 +4,19 @@ import pytest
 
 from tests.e2e.layouts import differences, verdict
 
+ONE_QUEUE = {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}
+
 
 @pytest.fixture(autouse=True)
 def _time_to_compile_cpu_adam(monkeypatch):
     monkeypatch.setattr("tests.e2e.harness.LIMIT_S", 600.0)
+
+
+@pytest.mark.slow
+def test_a_kill_changes_no_lightning_with_fsdp1_or_zero3(jobs, stand_ins):
+    jobs.daemon()
+    layouts, env = ["fit:fsdp1+orig", "fit:zero3"], lambda it: stand_ins(it).env | ONE_QUEUE
+    assert differences(jobs, layouts, "pytorch_lightning", faults="worker-4", env=env) == []
 
 
 @pytest.mark.slow
@@ -24,9 +33,7 @@ def _time_to_compile_cpu_adam(monkeypatch):
 def test_kills_change_no_training_with_fsdp1_or_offload(jobs, stand_ins, kind, preloaded, layouts):
     jobs.daemon()
     names = [f"{kind}:{it}" for it in layouts.split()]
-    # NCCL orders the collectives of a communicator across streams, and its stand-in does not.
-    one_queue = {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}
-    assert differences(jobs, names, preloaded, env=lambda it: stand_ins(it).env | one_queue) == []
+    assert differences(jobs, names, preloaded, env=lambda it: stand_ins(it).env | ONE_QUEUE) == []
 
 
 @pytest.mark.slow
@@ -36,5 +43,4 @@ def test_kills_change_no_training_with_fsdp1_or_offload(jobs, stand_ins, kind, p
 @pytest.mark.timeout(1200)
 def test_they_pass_their_rehearsal(jobs, stand_ins, layout):
     preloaded = "pytorch_lightning" if layout.startswith("fit") else "transformers.trainer"
-    one_queue = {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}
-    assert "rehearsal passed" in verdict(jobs, layout, preloaded, env=lambda it: stand_ins(it).env | one_queue)
+    assert "rehearsal passed" in verdict(jobs, layout, preloaded, env=lambda it: stand_ins(it).env | ONE_QUEUE)

@@ -62,6 +62,15 @@ def test_kills_change_no_training(jobs, size, words):
     assert sorted(it.name for it in jobs.directory.glob("killed/checkpoints/*")) in ([], ["step-12", "step-6"])
 
 
+@pytest.mark.parametrize(("size", "sharding"), [(4, "hsdp"), (2, "tp")])
+def test_a_kill_changes_no_training_on_a_mesh(jobs, size, sharding):
+    jobs.daemon()
+    node = launch(jobs, "killed", size, sharding, "update-4")
+    assert node.ends() == 0
+    assert "resuming from the snapshot" in node.text()
+    assert_as_without_faults(jobs, "killed", size, sharding)
+
+
 @SLOW
 @pytest.mark.parametrize("words", ["fixed", "accelerate:fsdp2", pytest.param("accelerate:zero3", marks=DEEPSPEED)])
 def test_after_sigterm_another_job_without_the_flag_loads_an_ordinary_checkpoint(jobs, words):

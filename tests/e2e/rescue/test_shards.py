@@ -137,12 +137,14 @@ def test_tensor_parallelism_on_another_mesh_is_refused_by_name(jobs):
     assert "it has another mesh, or other placements" in node.text()
 
 
-def test_seeded_faults_change_no_training_of_lightning_with_fsdp2(jobs):
-    """The first fault is in the first epoch, whose hooks have changed the model before its first step."""
+def test_a_kill_changes_no_training_of_lightning_with_fsdp2_hsdp_or_tp(jobs):
+    """The fault is in the first epoch, whose hooks have changed the model before its first step."""
     jobs.daemon()
-    plan = plan_of(2, "sharded_lightning:fsdp2", (1, 2), accumulation=2, samples=48, consolidated=True, swaps=True)
-    plan["faults"] = [{"kind": "kill", "call": 0, "step": 3, "place": "copy", "rank": 1}]
-    assert differences(jobs, [plan]) == []
+    faults = [{"kind": "kill", "call": 0, "step": 3, "place": "copy", "rank": 1}]
+    fixed = {"accumulation": 2, "samples": 96, "consolidated": True, "swaps": True, "faults": faults}
+    shardings = enumerate(("fsdp2", "hsdp", "2d"), 2)
+    plans = [plan_of(2, f"sharded_lightning:{it}", (1, 4), **fixed) | {"seed": at} for at, it in shardings]
+    assert differences(jobs, plans) == []
 
 
 @SLOW

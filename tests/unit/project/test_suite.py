@@ -1,6 +1,7 @@
 """The tests themselves are in order."""
 
 import ast
+import os
 import re
 import subprocess
 import sys
@@ -33,10 +34,12 @@ def test_no_module_imports_a_test_file():
 @pytest.mark.deep
 def test_ci_runs_each_rescue_of_the_table():
     section = (ROOT / "tests/README.md").read_text().partition("## The rescues that CI runs")[2].partition("\n## ")[0]
-    rows = re.findall(r"^\| (.+?) \| (\w+) \|.* `(test_\S+)` \|$", section, re.MULTILINE)
+    rows = re.findall(r"^\| (.+?) \| (\w+) \| .+? \| (.+?) \| `(\S+)` \|$", section, re.MULTILINE)
     drivers = "trainer", "loop", "script's checkpoint"
     assert {it[:2] for it in rows} == {(driver, store) for driver in drivers for store in ("survivor", "slots")}
-    named = {f"tests/e2e/rescue/{it[2]}" for it in rows}
+    wanted = {(driver, it) for driver in drivers for it in ("DDP", "FSDP1", "FSDP2", "HSDP", "TP", "ZeRO")}
+    assert wanted - {(it[0], name) for it in rows for name in re.findall(r"\w+", it[2])} == {(drivers[2], "FSDP1")}
+    named = {os.path.normpath(f"tests/e2e/rescue/{it[3]}") for it in rows}
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "not slow and not system", *named]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     recipe = (ROOT / "Makefile").read_text().partition("\ntest-frameworks:")[2].partition("\n\n")[0]
