@@ -12,6 +12,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 _MISSING = object()
+_WRAPPERS = (FunctionType, partial)
 _ended: WeakKeyDictionary[object, object] = WeakKeyDictionary()  # wrappers below another one, and what they replace
 
 
@@ -33,9 +34,11 @@ class Patch:
 
         If a later patch has wrapped it, it stays until this method ends that one too.
         """
-        if self._value is not _MISSING:
+        if vars(self._owner).get(self._name) is self._value:
+            self.undo()
+        elif isinstance(self._value, _WRAPPERS):
             _ended[self._value], self._value = self._before, _MISSING
-        while isinstance(last := vars(self._owner).get(self._name), FunctionType | partial) and last in _ended:
+        while isinstance(last := vars(self._owner).get(self._name), _WRAPPERS) and last in _ended:
             _put(self._owner, self._name, _ended.pop(last))
 
     def __enter__(self) -> None:
