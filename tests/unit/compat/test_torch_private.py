@@ -123,15 +123,21 @@ IN_SOURCE = {
     "_dynamo/eval_frame.py": ("_orig_mod", "skip_code"),
     "optim/lr_scheduler.py": ("_step_count",),
     "distributed/algorithms/join.py": ("_enable",),
-    "distributed/pipelining/stage.py": ("_inference",) * (TORCH >= (2, 6)),
-    "distributed/checkpoint/_async_process_executor.py": ("_save_process",) * (TORCH >= (2, 7)),
+    "distributed/pipelining/stage.py": ("_inference",),
+    "distributed/checkpoint/_async_process_executor.py": ("_save_process",),
     "distributed/fsdp/fully_sharded_data_parallel.py": ("_handle",),
     "distributed/fsdp/_flat_param.py": (
         *("_params", "_local_shard", "_is_flat_param", "_fsdp_flattened"),
         *("_full_param_padded", "_full_prec_full_param_padded"),
     ),
-    "distributed/fsdp/_fully_shard/_fsdp_state.py": ("_fsdp_param_group",) * (TORCH >= (2, 6)),
-    "distributed/fsdp/_fully_shard/_fsdp_param.py": ("_unsharded_param",) * (TORCH >= (2, 6)),
+    "distributed/fsdp/_fully_shard/_fsdp_state.py": ("_fsdp_param_group",),
+    "distributed/fsdp/_fully_shard/_fsdp_param.py": ("_unsharded_param",),
+}
+IN_SOURCE_SINCE = {
+    "_inference": (2, 6),
+    "_save_process": (2, 7),
+    "_fsdp_param_group": (2, 6),
+    "_unsharded_param": (2, 6),
 }
 # The code does without these: only some versions have them, or only torchdata or the backend for NCCL.
 OPTIONAL = {"_tensor", "_composable", "_fsdp_param_groups", "_sampler_iter_yielded", "_comm_ptr", "_hooks"}
@@ -180,7 +186,8 @@ def test_the_installed_torch_has_every_private_name(made):
 
 def test_the_source_of_the_installed_torch_has_the_other_ones():
     folder = Path(torch.__file__).parent
-    assert [it for file, names in IN_SOURCE.items() for it in names if it not in (folder / file).read_text()] == []
+    due = [(file, it) for file, names in IN_SOURCE.items() for it in names if IN_SOURCE_SINCE.get(it, ()) <= TORCH]
+    assert [it for file, it in due if it not in (folder / file).read_text()] == []
 
 
 def test_the_lists_have_every_private_name_of_rdzv_compat():
