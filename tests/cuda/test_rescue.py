@@ -106,7 +106,8 @@ def test_a_timeout_ends_a_job_that_no_hang_limit_ends(jobs, stand_ins, arguments
 @pytest.mark.parametrize(
     ("arguments", "env"),
     [
-        ("network --no-point", {}),
+        # torch's thread that dumps the stacks takes the GIL, and crashes the worker if Python is exiting by then.
+        ("network --no-point", {"TORCH_INCLUDE_STACK_TRACE": "0"}),
         ("sleep --timeout=2 --blocks=destroy", MONITOR),  # up to torch 2.14, this call blocks the watchdog
         ("sleep --timeout=10 --blocks=gil", MONITOR),
     ],
@@ -115,4 +116,4 @@ def test_other_failures_end_a_job_too(jobs, stand_ins, arguments, env):
     node = launch(jobs, stand_ins(), arguments, restarts=0, env=env)
     assert node.ends() in (1, 128 + signal.SIGABRT)
     assert re.search("remote process exited|timed out|timeout|watchdog got stuck", node.text())
-    assert (WARNING in node.text()) is (bool(env) and not IS_NCCL2)
+    assert (WARNING in node.text()) is (env is MONITOR and not IS_NCCL2)
