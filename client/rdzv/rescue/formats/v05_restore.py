@@ -38,6 +38,10 @@ class V05Restore:
             self._owners[name] = it
         self._lost: set[str] = set(self._fields["uneven"])
 
+    def tensor_names(self) -> list[str]:
+        """Return the paths of the large tensors that were attributes, such as `state.average`."""
+        return list(self._fields["tensors"])
+
     def restore_weights(self) -> None:
         self._model.put(self._fields["modules"][""].items())
         if (snapshot := self._saved.snapshot) is not None:

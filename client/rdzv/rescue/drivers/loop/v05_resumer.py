@@ -93,7 +93,7 @@ class V05LoopResumer(LoopResumer):
 
     def _restore_large(self, *, is_last: bool = False) -> None:
         restore, found = self._restore, vars(self._declared.state)
-        names = [it.removeprefix("state.") for it in self._saved.tensors or () if it.count(".") == 1]
+        names = [it.removeprefix("state.") for it in restore.tensor_names() if it.count(".") == 1]
         vars(self._holder).update({it: found.get(it) for it in names})
         restore.restore_large(is_last=is_last)
         found.update({it: vars(self._holder)[it] for it in names})
