@@ -39,7 +39,6 @@ class Feature:
 _LOADERS = "tests/unit/rescue/data/test_loader_processes.py::test_a_persistent_stream_"
 _TRAINERS = "tests/e2e/rescue/test_rescue.py::test_seeded_faults_change_no_training[seeds0]"
 FEATURES = {
-    "compat": Feature("the private names of torch and Python", "tests/unit/compat"),
     "zygote": Feature(
         "`rdzvrun --start-method=zygote`",
         "tests/e2e/node/test_oldest_python.py::test_two_nodes_recover_from_a_killed_worker_and_a_killed_node",
@@ -83,6 +82,7 @@ FEATURES = {
         "tests/e2e/rescue/test_sharded_points.py::test_kills_change_no_training[2-accelerate:zero2:fp16]",
         ("deepspeed", "accelerate"),
     ),
+    "compat": Feature("the private names of torch and Python", "tests/unit/compat"),
 }
 
 _PROBE = """

@@ -74,5 +74,7 @@ def test_the_makefile_has_each_environment() -> None:
 
 def test_each_test_of_a_feature_exists() -> None:
     for feature in matrix.FEATURES.values():
+        if (ROOT / feature.test).is_dir():
+            continue
         path, name, *_ = re.split(r"::|\[", feature.test)
         assert f"def {name}(" in (ROOT / path).read_text()
