@@ -15,7 +15,8 @@ def loader_with(generator):
 
 def epoch(loader, saved=None):
     resumed = saved and SimpleNamespace(shared={"epoch_random": saved})
-    rescue = SimpleNamespace(run=SimpleNamespace(resumed=resumed, gather=lambda it: [it]), _epoch_random=[])
+    run = SimpleNamespace(resumed=resumed, loaders=SimpleNamespace(gather=lambda it: [it]))
+    rescue = SimpleNamespace(run=run, _epoch_random=[])
     TransformersAdapter._keep_epoch_random(rescue, SimpleNamespace(process_index=0), loader)
     return [it.tolist() for it in loader], rescue._epoch_random
 
