@@ -312,6 +312,8 @@ def all_time_is_accounted_for(history: ChaosHistory) -> Iterator[str]:
         if abs(spent_s - wall_s) > margin_s:
             yield f"{record}: {spent_s:.1f} s are accounted for, and {wall_s:.1f} s have passed"
         training_s = sum(last["seconds"].get(name, 0.0) - first["seconds"].get(name, 0.0) for name in TRAINING)
+        if "setting_up" not in first["seconds"]:  # until a node reports a step, the set-up counts as training
+            training_s += min(first["seconds"].get("training", 0.0), last["seconds"].get("setting_up", 0.0))
         seen_s = _trained_s(history, first["t"], last["t"])
         if training_s < seen_s - margin_s:
             yield f"{record}: {training_s:.1f} s of training, and the workers trained for {seen_s:.1f} s"

@@ -319,6 +319,15 @@ def test_every_rule_is_broken_by_some_test() -> None:
 # ------------------------------------------------------------------------------------------------ and what is allowed
 
 
+def test_the_first_reported_step_may_turn_earlier_training_into_set_up() -> None:
+    events = sound()
+    pick(events, "spent", t=10.2)["seconds"]["training"] = 3.0
+    pick(events, "spent", t=16.2)["seconds"]["setting_up"] = 3.0
+    assert check(events) == []
+    training_that_is_not_counted(events)
+    assert [violation.rule for violation in check(events)] == ["all_time_is_accounted_for"]
+
+
 def test_survivors_go_on_from_the_step_that_they_have() -> None:
     events = sound()
     survive(events)
