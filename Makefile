@@ -114,10 +114,10 @@ build/frameworks/.installed: requirements-frameworks.txt | $(BIN)/pip
 test-frameworks: $(VENV)/.installed newest-torch build/frameworks/.installed  ## rescue torchtitan, and each driver with DeepSpeed (5 GB); needs c++
 	PYTHONPATH='$(abspath $(NEW_TORCH)):$(abspath build/frameworks)' $(PYTEST) -n 2 --no-skips \
 	  'tests/cuda/test_layouts.py::test_a_kill_changes_no_lightning_with_fsdp1_or_zero3' \
-	  'tests/e2e/rescue/test_shards.py::test_seeded_faults_change_no_training_of_torchtitan[fsdp2]' \
+	  'tests/e2e/rescue/test_shards.py::test_a_kill_changes_no_training_of_torchtitan' \
 	  'tests/e2e/rescue/test_shards.py::test_a_kill_changes_no_trainer_with_deepspeed' \
 	  'tests/e2e/rescue/test_sharded_loops.py::test_kills_change_no_training[accelerate:zero3:bf16]' \
-	  'tests/e2e/rescue/test_sharded_points.py::test_kills_change_no_training[2-accelerate:zero2:fp16]'
+	  'tests/e2e/rescue/test_sharded_points.py::test_a_kill_changes_no_training[2-accelerate:zero2:fp16]'
 
 # The last torch in which "nccl" is the older backend. The newest one does not have that backend.
 OLD_NCCL_TORCH = build/torch-2.14.1

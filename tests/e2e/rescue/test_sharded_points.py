@@ -6,7 +6,7 @@ from itertools import pairwise
 import pytest
 
 from tests.e2e.sharded_jobs import DEEPSPEED, SLOW, WARM
-from tests.slow import deep, slow
+from tests.slow import slow
 
 FAULTS = ("update-4", "load-3", "copy-8", "save-12")
 
@@ -46,7 +46,7 @@ def deepspeed(word):
         slow(3, "fixed"),
         slow(4, "hsdp"),
         slow(4, "tp numbered"),
-        deep(2, "accelerate:fsdp2"),
+        slow(2, "accelerate:fsdp2"),
         slow(2, "accelerate:fsdp2:bf16 numbered"),
         *map(deepspeed, ("accelerate:zero0", "accelerate:zero2:fp16", "accelerate:zero3:bf16 numbered")),
     ],
@@ -62,8 +62,10 @@ def test_kills_change_no_training(jobs, size, words):
     assert sorted(it.name for it in jobs.directory.glob("killed/checkpoints/*")) in ([], ["step-12", "step-6"])
 
 
-@pytest.mark.parametrize(("size", "sharding"), [(4, "hsdp"), (2, "tp")])
-def test_a_kill_changes_no_training_on_a_mesh(jobs, size, sharding):
+@pytest.mark.parametrize(
+    ("size", "sharding"), [(4, "hsdp"), (2, "tp"), (2, "accelerate:fsdp2"), deepspeed("accelerate:zero2:fp16")]
+)
+def test_a_kill_changes_no_training(jobs, size, sharding):
     jobs.daemon()
     node = launch(jobs, "killed", size, sharding, "update-4")
     assert node.ends() == 0

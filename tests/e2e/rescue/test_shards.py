@@ -29,6 +29,7 @@ from tests.e2e.sharded_jobs import (
 from tests.slow import SEED, slow
 
 OF_TORCHTITAN = ("fsdp2", "ddp", "tp")
+TITAN = pytest.mark.skipif(not find_spec("torchtitan"), reason="needs build/packages and the newest torch")
 
 
 @pytest.mark.parametrize("faults", [1, slow(3)])
@@ -55,11 +56,19 @@ def test_seeded_faults_change_no_training_with_any_sharding(jobs, shape):
 
 @SLOW
 @pytest.mark.timeout(1800)
-@pytest.mark.skipif(not find_spec("torchtitan"), reason="needs build/packages and the newest torch on PYTHONPATH")
+@TITAN
 @pytest.mark.parametrize("sharding", OF_TORCHTITAN)
 def test_seeded_faults_change_no_training_of_torchtitan(jobs, sharding):
     jobs.daemon()
     assert differences(jobs, [plan_of(SEED + OF_TORCHTITAN.index(sharding), f"titan:{sharding}", (1, 2))]) == []
+
+
+@SLOW
+@TITAN
+def test_a_kill_changes_no_training_of_torchtitan(jobs):
+    jobs.daemon()
+    faults = [{"kind": "kill", "call": 0, "step": 5, "place": "copy", "rank": 1}]
+    assert differences(jobs, [plan_of(1, "titan:fsdp2", (1, 2), faults=faults)]) == []
 
 
 @SLOW
@@ -142,7 +151,7 @@ def test_a_kill_changes_no_training_of_lightning_with_fsdp2_hsdp_or_tp(jobs):
     jobs.daemon()
     faults = [{"kind": "kill", "call": 0, "step": 3, "place": "copy", "rank": 1}]
     fixed = {"accumulation": 2, "samples": 96, "consolidated": True, "swaps": True, "faults": faults}
-    shardings = enumerate(("fsdp2", "hsdp", "2d"), 2)
+    shardings = enumerate(("2d", "hsdp"), 2)  # the first is FSDP2 with TP
     plans = [plan_of(2, f"sharded_lightning:{it}", (1, 4), **fixed) | {"seed": at} for at, it in shardings]
     assert differences(jobs, plans) == []
 
