@@ -139,12 +139,17 @@ test-nfs: $(VENV)/.installed  ## run the tests of the folder on NFS 3 and 4.2, i
 	tests/platforms/nfs.sh $(abspath $(BIN))/python
 
 # From conda-forge, as many users have them. PyPI's torch would also bring several GB of CUDA libraries.
+# The arguments are the versions of Python and of torch, and further packages.
+define CONDA_ENV
+rm -rf $(@D)
+micromamba create --quiet --yes --no-pyc --prefix '$(abspath $(@D))' --channel conda-forge python=$(1) 'pytorch=$(2)=cpu_generic*' numpy pip
+$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile $(PIP_FLAGS) --editable . \
+  'pytest==9.0.*' pytest-timeout pytest-xdist hypothesis psutil $(3)
+@touch $@
+endef
+
 build/python3.%/.installed: pyproject.toml
-	rm -rf $(@D)
-	micromamba create --quiet --yes --no-pyc --prefix '$(abspath $(@D))' --channel conda-forge python=3.$* 'pytorch=2.10=cpu_generic*' numpy pip
-	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile $(PIP_FLAGS) --editable . \
-	  'pytest==9.0.*' pytest-timeout pytest-xdist hypothesis psutil $(WITH_3.$*)
-	@touch $@
+	$(call CONDA_ENV,3.$*,2.10,$(WITH_3.$*))
 WITH_3.13 = $(shell grep -E '^(accelerate|pytorch-lightning|transformers)==' constraints.txt)
 WITH_3.10 = pandas omegaconf
 WITH_3.14 = $(WITH_3.10)
@@ -195,20 +200,12 @@ test-wheel: $(VENV)/.installed  ## build the packages, install them in a new env
 
 # The oldest Python, torch, grpcio and protobuf that pyproject.toml accepts.
 build/oldest/.installed: pyproject.toml
-	rm -rf $(@D)
-	micromamba create --quiet --yes --no-pyc --prefix '$(abspath $(@D))' --channel conda-forge python=3.10 'pytorch=2.4.1=cpu_generic*' numpy pip
-	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile $(PIP_FLAGS) --editable . \
-	  'grpcio==1.62.*' 'protobuf==4.25.*' 'pytest==9.0.*' pytest-timeout pytest-xdist hypothesis psutil
-	@touch $@
+	$(call CONDA_ENV,3.10,2.4.1,'grpcio==1.62.*' 'protobuf==4.25.*')
 
 # The versions between the columns of the matrix that conda-forge has.
 OLD_TORCHES = 2.5 2.6 2.7 2.8 2.9
 build/old-torch-%/.installed: pyproject.toml
-	rm -rf $(@D)
-	micromamba create --quiet --yes --no-pyc --prefix '$(abspath $(@D))' --channel conda-forge python=3.10 'pytorch=$*=cpu_generic*' numpy pip
-	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile $(PIP_FLAGS) --editable . \
-	  'pytest==9.0.*' pytest-timeout pytest-xdist hypothesis psutil
-	@touch $@
+	$(call CONDA_ENV,3.10,$*)
 
 test-old-torches: $(OLD_TORCHES:%=build/old-torch-%/.installed)  ## look for the private names that workers use in torch 2.5 to 2.9; needs micromamba
 	for it in $(^D); do $$it/bin/python -m pytest --no-skips tests/unit/compat || exit; done
