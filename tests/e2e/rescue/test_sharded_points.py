@@ -33,6 +33,17 @@ def assert_as_without_faults(jobs, folder, size, *words):
     assert not list(jobs.directory.rglob("*.rescue"))
 
 
+def assert_unchanged_by(jobs, size, words, faults, *, resumes):
+    jobs.daemon()
+    node = launch(jobs, "killed", size, *words.split(), *faults)
+    assert node.ends() == 0
+    assert node.text().count("resuming from the snapshot") >= resumes
+    assert "does not continue" not in node.text()
+    assert set(repeated(jobs, "killed")) <= {1, 2}
+    assert_as_without_faults(jobs, "killed", size, *words.split())
+    assert sorted(it.name for it in jobs.directory.glob("killed/checkpoints/*")) in ([], ["step-12", "step-6"])
+
+
 def deepspeed(word):
     return pytest.param(2, word, marks=[SLOW, DEEPSPEED])
 
@@ -52,25 +63,14 @@ def deepspeed(word):
     ],
 )
 def test_kills_change_no_training(jobs, size, words):
-    jobs.daemon()
-    node = launch(jobs, "killed", size, *words.split(), *FAULTS)
-    assert node.ends() == 0
-    assert node.text().count("resuming from the snapshot") >= len(FAULTS) - 1
-    assert "does not continue" not in node.text()
-    assert set(repeated(jobs, "killed")) <= {1, 2}
-    assert_as_without_faults(jobs, "killed", size, *words.split())
-    assert sorted(it.name for it in jobs.directory.glob("killed/checkpoints/*")) in ([], ["step-12", "step-6"])
+    assert_unchanged_by(jobs, size, words, FAULTS, resumes=len(FAULTS) - 1)
 
 
 @pytest.mark.parametrize(
     ("size", "sharding"), [(4, "hsdp"), (2, "tp"), (2, "accelerate:fsdp2"), deepspeed("accelerate:zero2:fp16")]
 )
 def test_a_kill_changes_no_training(jobs, size, sharding):
-    jobs.daemon()
-    node = launch(jobs, "killed", size, sharding, "update-4")
-    assert node.ends() == 0
-    assert "resuming from the snapshot" in node.text()
-    assert_as_without_faults(jobs, "killed", size, sharding)
+    assert_unchanged_by(jobs, size, sharding, FAULTS[:1], resumes=1)
 
 
 @SLOW
