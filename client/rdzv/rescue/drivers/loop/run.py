@@ -5,6 +5,9 @@
 
 The n-th boundary of each rank meets the n-th one of all others. If these are different places, no later boundary is
 used.
+
+An update waits for its boundary, also for one that is skipped. Otherwise the side thread could stay behind for good,
+and no further step would be stored. If another rank is late, this one trains on and catches up when that has come.
 """
 
 from __future__ import annotations
@@ -60,6 +63,7 @@ class Boundary:
     places: tuple[object, object] = (None, None)  # one of these must be the same on all ranks
     problem: str = ""
     is_audit: bool = False
+    is_awaited: bool = False  # by the next update
     small: dict[str, Any] | None = None  # None: the boundary cannot be used
     large: dict[Key, Tensor] = field(default_factory=dict)
     probe: Probe = field(default_factory=lambda: Probe((), ()))
@@ -80,6 +84,7 @@ class LoopRun(run.Run):
         super().__init__(adapter)
         self.taken: Boundary | None = None  # until it is submitted
         self._submitted: tuple[Boundary, Future[None]] | None = None
+        self._overdue: list[threading.Event] = []  # `is_read` of each boundary since an update went on without its own
         self._began: tuple[object, bytes | None, RankStates | None] = (
             None,
             None,
@@ -108,16 +113,22 @@ class LoopRun(run.Run):
             self.check.begin_step(step + 1)
         else:  # its record would replace those of the steps after the last boundary
             self.check.note_pause(ends_step=True)
-        if self._has_skipped:
+        boundary.is_awaited = self._catch_up()  # otherwise the ranks are far apart, and states must not pile up
+        if self._has_skipped or not boundary.is_awaited:
             return
-        if self._submitted is not None and not self._submitted[0].is_read.is_set():
-            return  # the ranks are far apart, and boundaries must not pile up
         with self.disabling_on_error():
             small = self._read_step(step, PARTS, is_audit=is_audit, remade=remade)
             boundary.large, boundary.probe = self.state.large.settled(keeps_addresses=self.is_copied)
             boundary.small = small
             if is_audit or self._needs_comparison(boundary.large):
                 self.state.large.watch_until_update()
+
+    def _catch_up(self) -> bool:
+        """Return whether the side thread has read all boundaries. Wait for that once, when the late ranks have come."""
+        if self._overdue and self._overdue[0].is_set():
+            overdue, self._overdue = self._overdue, []
+            return all(it.wait(PATIENCE_S) for it in overdue)
+        return self._submitted is None or self._submitted[0].is_read.is_set()
 
     def watch_loaders(self) -> None:
         """Call this when the state has the objects of the training's beginning."""
@@ -147,6 +158,8 @@ class LoopRun(run.Run):
         boundary.problem = self.problem
         boundary.on_gpu = torch.cuda.current_stream().record_event() if torch.cuda.is_initialized() else None
         self._submitted = boundary, self._channel.submit(partial(self._store_or_give_up, boundary))
+        if self._overdue:
+            self._overdue.append(boundary.is_read)
         if not (isinstance(self.store, SlotStore) and self.store.keeper.may_overlap):
             self.release_weights(is_update=True)
 
@@ -161,11 +174,11 @@ class LoopRun(run.Run):
 
     def release_weights(self, *, is_update: bool = False) -> None:
         """Return when the large tensors may change."""
-        if self._submitted is not None and (boundary := self._submitted[0]).small is not None:
+        if self._submitted is not None and (boundary := self._submitted[0]).is_awaited:
             if boundary.has_met.wait(PATIENCE_S):
                 boundary.is_read.wait()
             else:
-                boundary.small = None
+                boundary.small, boundary.is_awaited, self._overdue = None, False, [boundary.is_read]
         if isinstance(store := self.store, SlotStore):
             store.release_weights(is_update=is_update)
 

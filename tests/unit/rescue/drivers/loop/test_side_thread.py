@@ -1,0 +1,59 @@
+"""A loop whose steps are faster than the side thread that stores them."""
+
+import threading
+import time
+
+import pytest
+import torch
+
+import rdzv
+from rdzv.rescue.budget.costly_values import CostlyValues, Decision
+from rdzv.rescue.drivers.loop import run as loop_run
+from rdzv.rescue.drivers.loop.run import LoopRun
+
+STEPS = 20
+PATIENCE_S = 60.0  # for a busy machine
+
+
+@pytest.fixture(autouse=True)
+def slow_exchange(monkeypatch):
+    store = LoopRun._store
+    monkeypatch.setattr(LoopRun, "_store", lambda *args: (time.sleep(0.03), store(*args)))
+    monkeypatch.setattr(loop_run, "PATIENCE_S", PATIENCE_S)
+
+
+def train(script):
+    for _ in rdzv.batches(script.state, range(STEPS)):
+        script.learn(torch.rand(2, 4))
+
+
+def test_a_loop_that_saves_fewer_steps_saves_each_one_that_is_due(job, caplog, monkeypatch):
+    monkeypatch.setattr(CostlyValues, "note", lambda *_, **__: Decision({}, [], interval=8))
+    job.resume(train, ("backward", 18))
+    assert "the snapshot of step 16" in caplog.text
+
+
+def test_a_loop_trains_on_without_a_late_rank_and_saves_again_when_that_has_come(job, caplog, monkeypatch):
+    late_at, comes_at = 4, 10
+    has_come, has_met = threading.Event(), threading.Event()
+    take, store = LoopRun.take, LoopRun._store_or_give_up
+
+    def take_ahead(run, step, *args, **named):
+        monkeypatch.setattr(loop_run, "PATIENCE_S", 0 if step == late_at else PATIENCE_S)
+        if step == comes_at and not has_come.is_set():
+            assert not has_met.is_set(), "the training has waited for the late rank"
+            has_come.set()
+            assert has_met.wait(PATIENCE_S)
+        take(run, step, *args, **named)
+
+    def store_with_peer(run, boundary):
+        if boundary.step == late_at:
+            has_come.wait(PATIENCE_S)
+        store(run, boundary)
+        if boundary.step == late_at:
+            has_met.set()
+
+    monkeypatch.setattr(LoopRun, "take", take_ahead)
+    monkeypatch.setattr(LoopRun, "_store_or_give_up", store_with_peer)
+    job.resume(train, ("backward", 18))
+    assert "the snapshot of step 17" in caplog.text  # a resume repeats one finished step, to check it
