@@ -16,8 +16,8 @@ import pytest
 from rdzv.node.processes import supervisor
 from rdzv.node.processes.facts import HelperEnded, SpawnerEnded, SpawnFailed, WorkerExited
 from rendezvousd.common import aio
-from tests.e2e import difficult_worker
-from tests.e2e.processes_harness import LIMIT_S, fds, marked, node, own_descriptors, script, until
+from tests.e2e import difficult_worker, harness
+from tests.e2e.processes_harness import LIMIT_S, fds, marked, node, own_descriptors, script, state, until
 from tests.in_thread import in_thread
 from tests.paths import ROOT
 
@@ -190,6 +190,26 @@ def test_only_an_unrequested_end_of_a_helper_is_a_fact() -> None:
             await n.supervisor.spawn("r1", [n.worker(0, "true")])
             await n.fact(WorkerExited)
             assert n.facts.empty()
+
+    asyncio.run(story())
+
+
+@pytest.mark.parametrize("loop_steps", range(4))
+def test_the_end_of_a_helper_is_not_reported_after_it_was_replaced(loop_steps: int) -> None:
+    """The end is unread, read or delivered by then. A late fact would look like the end of the new helper."""
+
+    async def story() -> None:
+        async with node() as n:
+            old = await n.supervisor.start_helper("h", ["sleep", "3600"], n.env())
+            os.kill(old.pid, signal.SIGKILL)
+            harness.until(lambda: not state(old.pid), "it has ended")  # blocks the loop
+            for _ in range(loop_steps):
+                await asyncio.sleep(0)
+            if not n.facts.empty():
+                assert n.facts.get_nowait() == HelperEnded(name="h", exit_code=0, signal=signal.SIGKILL)
+            await n.supervisor.stop_helper("h")
+            await n.supervisor.start_helper("h", ["sh", "-c", "exit 3"], n.env())
+            assert await n.fact(HelperEnded) == HelperEnded(name="h", exit_code=3, signal=0)
 
     asyncio.run(story())
 

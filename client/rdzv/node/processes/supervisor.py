@@ -63,6 +63,7 @@ class Supervisor:
         self._clearing: asyncio.Task[int] | None = None  # after a spawner's death
         self._children: dict[int, WorkerProcess | HelperProcess] = {}  # by the id in messages
         self._ends: dict[int, WorkerExited] = {}  # the last one of each local rank
+        self._helper_ends: dict[str, asyncio.Handle] = {}  # the delivery of the last HelperEnded of each name
         self._number = 0
         self._stopping: asyncio.Future[int] | None = None
         self._closed = False
@@ -282,7 +283,10 @@ class Supervisor:
         return helper
 
     async def stop_helper(self, name: str) -> None:
-        """Stop a helper and return when it is gone. No fact is reported. No-op if it is not running."""
+        """Stop a helper and return when it is gone. Its end is not reported after this call, even if it has ended
+        already: the fact would look like the end of the next helper with this name."""
+        if (delivery := self._helper_ends.pop(name, None)) is not None:
+            delivery.cancel()
         for number, child in self._children.items():
             if isinstance(child, HelperProcess) and child.name == name:
                 child.ordered = True
@@ -485,7 +489,9 @@ class Supervisor:
 
     def _report(self, fact: ProcessFact) -> None:
         """Report a fact in its own loop step, so that an exception in the receiver affects nothing else."""
-        self._loop.call_soon(self._deliver, fact)
+        delivery = self._loop.call_soon(self._deliver, fact)
+        if isinstance(fact, HelperEnded):
+            self._helper_ends[fact.name] = delivery
 
     def _deliver(self, fact: ProcessFact) -> None:
         if not self._closed:
