@@ -130,17 +130,18 @@ def report_snapshots(steps: tuple[int, int] | None) -> None:
 
 def name_obstacle(why: str) -> None:
     """Say that a training cannot be rescued, and what a failure repeats instead."""
-    _say_once(
+    say_once(
         f"--rescue cannot save this training: {why}. A failure repeats the steps since the script's last checkpoint"
     )
 
 
 def name_untested(what: str) -> None:
     """Say once that a training is followed, although no test has its layout or its version."""
-    _say_once(f"--rescue is not tested with {what}. Check that it resumes this training: rdzvrun --rehearse")
+    say_once(f"--rescue is not tested with {what}. Check that it resumes this training: rdzvrun --rehearse")
 
 
-def _say_once(text: str) -> None:
+def say_once(text: str) -> None:
+    """Print a line on rank 0, unless this worker has printed it before."""
     if text not in _worker.said:
         _worker.said.add(text)
         log_on_rank_0(text)

@@ -8,6 +8,7 @@ loop.py          the epochs and passes of one training, and its boundaries
 resumer.py       brings a loop back to a saved boundary; v05_resumer.py does so for a rescue of release 0.5
 run.py           agrees on each boundary with the other ranks, and stores it, in a thread
 channel.py       that thread, and its own process group
+backlog.py       how long the loop waits for that thread if another rank is late
 steps.py         notices forward passes and updates, and keeps the order of DDP's buckets
 declared.py      finds the models and optimizers of the `rdzv.State`, and refuses those that cannot be rescued
 place.py         where a boundary is, and whether the script has loaded a later state; pure

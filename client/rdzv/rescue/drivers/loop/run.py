@@ -6,8 +6,8 @@
 The n-th boundary of each rank meets the n-th one of all others. If these are different places, no later boundary is
 used.
 
-An update waits for its boundary, also for one that is skipped. Otherwise the side thread could stay behind for good,
-and no further step would be stored. If another rank is late, this one trains on and catches up when that has come.
+An update waits for its boundary, also for one that is skipped. Otherwise the side thread could stay behind, and no
+further step would be stored. backlog.py limits the wait for a late rank.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from rdzv.rescue import launcher_link, resuming, run
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.capture.large_state import UPDATED
+from rdzv.rescue.drivers.loop.backlog import PATIENCE_S, Backlog
 from rdzv.rescue.drivers.loop.channel import SideChannel, open_channel
 from rdzv.rescue.guards import replicas
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
@@ -49,9 +50,12 @@ from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import RankStates
 from rdzv.state.shards import locals_of
 
-PATIENCE_S = 3.0  # of an update, for ranks that have not reached its boundary. It then goes on without that boundary
 CHECKED_STEPS = 2  # after a boundary, that a resume compares
 APART = "its ranks make different updates. Let all of them skip the same ones"
+LATE = (
+    f"ranks often wait {PATIENCE_S:g} s for another one to begin its step, so --rescue saves fewer steps or none, and "
+    "can slow the training. Let each rank begin its forward pass before the others update"
+)
 PARTS = (GraphPart.OBJECTS, *UPDATED)
 
 
@@ -64,6 +68,7 @@ class Boundary:
     problem: str = ""
     is_audit: bool = False
     is_awaited: bool = False  # by the next update
+    has_frequent_timeouts: bool = False  # of this rank's waits for the others
     small: dict[str, Any] | None = None  # None: the boundary cannot be used
     large: dict[Key, Tensor] = field(default_factory=dict)
     probe: Probe = field(default_factory=lambda: Probe((), ()))
@@ -84,7 +89,7 @@ class LoopRun(run.Run):
         super().__init__(adapter)
         self.taken: Boundary | None = None  # until it is submitted
         self._submitted: tuple[Boundary, Future[None]] | None = None
-        self._overdue: list[threading.Event] = []  # `is_read` of each boundary since an update went on without its own
+        self._backlog = Backlog()
         self._began: tuple[object, bytes | None, RankStates | None] = (
             None,
             None,
@@ -113,7 +118,8 @@ class LoopRun(run.Run):
             self.check.begin_step(step + 1)
         else:  # its record would replace those of the steps after the last boundary
             self.check.note_pause(ends_step=True)
-        boundary.is_awaited = self._catch_up()  # otherwise the ranks are far apart, and states must not pile up
+        boundary.is_awaited = self._backlog.catch_up()  # otherwise the ranks are far apart, and states must not pile up
+        boundary.has_frequent_timeouts = self._backlog.has_frequent_timeouts
         if self._has_skipped or not boundary.is_awaited:
             return
         with self.disabling_on_error():
@@ -122,13 +128,6 @@ class LoopRun(run.Run):
             boundary.small = small
             if is_audit or self._needs_comparison(boundary.large):
                 self.state.large.watch_until_update()
-
-    def _catch_up(self) -> bool:
-        """Return whether the side thread has read all boundaries. Wait for that once, when the late ranks have come."""
-        if self._overdue and self._overdue[0].is_set():
-            overdue, self._overdue = self._overdue, []
-            return all(it.wait(PATIENCE_S) for it in overdue)
-        return self._submitted is None or self._submitted[0].is_read.is_set()
 
     def watch_loaders(self) -> None:
         """Call this when the state has the objects of the training's beginning."""
@@ -158,8 +157,7 @@ class LoopRun(run.Run):
         boundary.problem = self.problem
         boundary.on_gpu = torch.cuda.current_stream().record_event() if torch.cuda.is_initialized() else None
         self._submitted = boundary, self._channel.submit(partial(self._store_or_give_up, boundary))
-        if self._overdue:
-            self._overdue.append(boundary.is_read)
+        self._backlog.add(boundary.is_read)
         if not (isinstance(self.store, SlotStore) and self.store.keeper.may_overlap):
             self.release_weights(is_update=True)
 
@@ -175,10 +173,10 @@ class LoopRun(run.Run):
     def release_weights(self, *, is_update: bool = False) -> None:
         """Return when the large tensors may change."""
         if self._submitted is not None and (boundary := self._submitted[0]).is_awaited:
-            if boundary.has_met.wait(PATIENCE_S):
+            if not self._backlog.wait_for_ranks(boundary.has_met):
+                boundary.small, boundary.is_awaited = None, False
+            if boundary.has_met.is_set():  # also just after a timeout, when the copy may have begun
                 boundary.is_read.wait()
-            else:
-                boundary.small, boundary.is_awaited, self._overdue = None, False, [boundary.is_read]
         if isinstance(store := self.store, SlotStore):
             store.release_weights(is_update=is_update)
 
@@ -362,10 +360,13 @@ class LoopRun(run.Run):
             common = self._common[2].take().digest()
         is_void = boundary.small is None or not boundary.probe.is_unchanged_quickly()
         numbers = [*(zlib.crc32(repr(it).encode()) for it in boundary.places), common]
-        any_void, *found = self._ranks.greatest([is_void, *numbers, *(-it for it in numbers)])
+        flags = is_void, boundary.has_frequent_timeouts
+        any_void, any_late, *found = self._ranks.greatest([*flags, *numbers, *(-it for it in numbers)])
         *have_other_places, has_drifted = (found[at] != -found[at + len(numbers)] for at in range(len(numbers)))
         if all(have_other_places):
             raise Refused(APART)
+        if any_late:
+            launcher_link.say_once(LATE)
         return not any_void, has_drifted
 
     def _finished(self, boundary: Boundary, rows: RankStates, own: RankRow) -> FinishedStep:

@@ -8,8 +8,9 @@ import torch
 
 import rdzv
 from rdzv.rescue.budget.costly_values import CostlyValues, Decision
-from rdzv.rescue.drivers.loop import run as loop_run
+from rdzv.rescue.drivers.loop import backlog
 from rdzv.rescue.drivers.loop.run import LoopRun
+from tests.unit.rescue.loop_job import Script
 
 STEPS = 20
 PATIENCE_S = 60.0  # for a busy machine
@@ -19,7 +20,7 @@ PATIENCE_S = 60.0  # for a busy machine
 def slow_exchange(monkeypatch):
     store = LoopRun._store
     monkeypatch.setattr(LoopRun, "_store", lambda *args: (time.sleep(0.03), store(*args)))
-    monkeypatch.setattr(loop_run, "PATIENCE_S", PATIENCE_S)
+    monkeypatch.setattr(backlog, "PATIENCE_S", PATIENCE_S)
 
 
 def train(script):
@@ -33,13 +34,13 @@ def test_a_loop_that_saves_fewer_steps_saves_each_one_that_is_due(job, caplog, m
     assert "the snapshot of step 16" in caplog.text
 
 
-def test_a_loop_trains_on_without_a_late_rank_and_saves_again_when_that_has_come(job, caplog, monkeypatch):
+def test_a_loop_trains_on_without_a_late_rank_and_saves_again_when_it_arrives(job, caplog, monkeypatch):
     late_at, comes_at = 4, 10
     has_come, has_met = threading.Event(), threading.Event()
     take, store = LoopRun.take, LoopRun._store_or_give_up
 
     def take_ahead(run, step, *args, **named):
-        monkeypatch.setattr(loop_run, "PATIENCE_S", 0 if step == late_at else PATIENCE_S)
+        monkeypatch.setattr(backlog, "PATIENCE_S", 0 if step == late_at else PATIENCE_S)
         if step == comes_at and not has_come.is_set():
             assert not has_met.is_set(), "the training has waited for the late rank"
             has_come.set()
@@ -57,3 +58,9 @@ def test_a_loop_trains_on_without_a_late_rank_and_saves_again_when_that_has_come
     monkeypatch.setattr(LoopRun, "_store_or_give_up", store_with_peer)
     job.resume(train, ("backward", 18))
     assert "the snapshot of step 17" in caplog.text  # a resume repeats one finished step, to check it
+
+
+def test_frequent_timeouts_get_one_line(job, caplog, monkeypatch):
+    monkeypatch.setattr(backlog.Backlog, "has_frequent_timeouts", True)
+    train(Script())
+    assert caplog.text.count("ranks often wait 3 s") == 1
