@@ -15,6 +15,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+import time
 import weakref
 import zlib
 from collections.abc import Callable, Container
@@ -50,6 +51,7 @@ from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import RankStates
 from rdzv.state.shards import locals_of
 
+ROUND_END_S = 60.0  # after the death of a peer, the launcher stops this worker within this time
 CHECKED_STEPS = 2  # after a boundary, that a resume compares
 APART = "its ranks make different updates. Let all of them skip the same ones"
 LATE = (
@@ -96,6 +98,7 @@ class LoopRun(run.Run):
             None,
         )  # of the pass: packed, and of all ranks
         self._lost: tuple[int, str] | None = None  # the step at which the channel has failed, and how
+        self._gives_up_at = 0.0  # not before, because steps without a collective go on after a peer's death
         self._weights: list[weakref.ref[Tensor]] = []  # after the loop
         self._common: tuple[object, object, ElementProbe] = (
             None,
@@ -285,7 +288,7 @@ class LoopRun(run.Run):
 
     def _store_or_give_up(self, boundary: Boundary) -> None:
         try:
-            if self._lost is not None and boundary.step > self._lost[0] + 2:  # so no worker has died
+            if self._lost is not None and boundary.step > self._lost[0] + 2 and time.monotonic() >= self._gives_up_at:
                 raise Refused(f"its workers cannot exchange their state ({self._lost[1]})")  # noqa: TRY301
             if self.is_armed and self._lost is None:
                 try:
@@ -296,6 +299,8 @@ class LoopRun(run.Run):
             self._give_up(str(why))
         except Exception as error:  # noqa: BLE001  a peer has died, or a GPU; the earlier boundaries stay valid
             self._lost = boundary.step, reason(error)
+            if isinstance(error, ConnectionError):
+                self._gives_up_at = time.monotonic() + ROUND_END_S
             launcher_link.log.debug("rdzv: the boundary of step %d is lost", boundary.step, exc_info=True)
         finally:
             boundary.has_met.set()

@@ -9,6 +9,7 @@ import torch
 import rdzv
 from rdzv.rescue.budget.costly_values import CostlyValues, Decision
 from rdzv.rescue.drivers.loop import backlog
+from rdzv.rescue.drivers.loop import run as loop_run
 from rdzv.rescue.drivers.loop.run import LoopRun
 from tests.unit.rescue.loop_job import Script
 
@@ -64,3 +65,29 @@ def test_frequent_timeouts_get_one_line(job, caplog, monkeypatch):
     monkeypatch.setattr(backlog.Backlog, "has_frequent_timeouts", True)
     train(Script())
     assert caplog.text.count("ranks often wait 3 s") == 1
+
+
+def fail_exchange_once(monkeypatch, step, error):
+    errors, store = [error], LoopRun._store
+
+    def store_or_fail(run, boundary):
+        if boundary.step == step and errors:
+            raise errors.pop()
+        store(run, boundary)
+
+    monkeypatch.setattr(LoopRun, "_store", store_or_fail)
+
+
+def test_a_rank_that_trains_on_after_the_death_of_its_peer_keeps_its_snapshots(job, caplog, monkeypatch):
+    fail_exchange_once(monkeypatch, 10, ConnectionError("closed by peer"))
+    job.resume(train, ("backward", 18))
+    assert "the snapshot of step 9" in caplog.text
+    assert "cannot save" not in caplog.text
+
+
+@pytest.mark.parametrize(("kind", "round_end_s"), [(ConnectionError, 0), (RuntimeError, 3600)])
+def test_a_failed_exchange_that_ends_no_round_gets_a_line(job, caplog, monkeypatch, kind, round_end_s):
+    monkeypatch.setattr(loop_run, "ROUND_END_S", round_end_s)
+    fail_exchange_once(monkeypatch, 10, kind("broken"))
+    train(Script())
+    assert "its workers cannot exchange their state" in caplog.text
