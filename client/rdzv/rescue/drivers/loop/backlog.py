@@ -21,7 +21,7 @@ class Backlog:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._unread: deque[Event] = deque()
-        self._late: Event | None = None  # of the last timeout; it is set when the late rank arrives
+        self._late: Event | None = None  # it is set when the late rank arrives
         self._timeouts: deque[float] = deque(maxlen=TIMEOUTS)
         self._missed = 0  # updates in a row that went on without their boundary
 
@@ -36,7 +36,11 @@ class Backlog:
         """Return whether all ranks have reached the boundary of an update."""
         is_futile = self._missed >= TIMEOUTS and self.has_frequent_timeouts
         is_reached = has_met.is_set() if is_futile else self._wait(has_met)
-        self._missed = 0 if is_reached else self._missed + 1
+        if is_reached:
+            self._missed = 0
+        else:
+            self._missed += 1
+            self._late = has_met
         return is_reached
 
     def catch_up(self) -> bool:

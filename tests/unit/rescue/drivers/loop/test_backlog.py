@@ -77,3 +77,10 @@ def test_frequent_timeouts_cost_only_their_own_steps_if_the_ranks_stay_together(
         return loop.updated_at[step - 1] + 2 * STEP_S
 
     assert Loop(100, arrives_at).saved == [it for it in range(100) if it % 10]
+
+
+def test_a_rank_that_got_ahead_while_it_did_not_wait_catches_up_later():
+    def arrives_at(loop, step):
+        return loop.updated_at.get(step, math.inf) if step < 10 else 20 + step * STEP_S
+
+    assert Loop(4000, arrives_at).saved[-1:] == [3999]
