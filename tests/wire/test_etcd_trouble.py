@@ -17,7 +17,7 @@ from rendezvousd.backends.etcd_store import EtcdStores
 from rendezvousd.common import aio
 from rendezvousd.v1 import rendezvous_pb2, store_pb2
 from tests.daemon import daemon
-from tests.etcd import connected, etcd, until
+from tests.etcd import STEADY_LEADER, connected, etcd, until
 from tests.in_thread import in_thread
 from tests.wire.calls import call, status
 from tests.wire.ctl import LEASE, play, started
@@ -85,7 +85,7 @@ def test_a_fast_writer_waits_and_a_full_etcd_is_named(tmp_path):
         member.ask("maintenance/alarm", action="DEACTIVATE", **alarm)
         await other(b"3")
 
-    with etcd(tmp_path) as cluster, serving(cluster, tmp_path, "--max-store-write-rate=1000") as served:
+    with etcd(tmp_path) as cluster, serving(cluster, tmp_path, "--max-store-write-rate=1000", STEADY_LEADER) as served:
         play(served, story)
 
 

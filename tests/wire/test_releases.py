@@ -18,7 +18,7 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
 from tests.daemon import daemon
 from tests.e2e.harness import until
-from tests.etcd import connected, etcd
+from tests.etcd import STEADY_LEADER, connected, etcd
 from tests.releases import COMMITS, HERE, etcd_keys, restore_folder
 from tests.wire.calls import call, status
 from tests.wire.ctl import Rdzvctl, play, started
@@ -43,7 +43,7 @@ async def content(cluster):
 
 
 def serving(cluster, directory, *options):
-    return daemon(directory, "--backend=etcd", f"--etcd-endpoints={cluster.endpoints[0]}", *options)
+    return daemon(directory, "--backend=etcd", f"--etcd-endpoints={cluster.endpoints[0]}", STEADY_LEADER, *options)
 
 
 def lasting(view):

@@ -19,7 +19,7 @@ from rendezvousd.etcd_pb import etcd_pb2 as pb_etcd
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon import DaemonProcess, daemon
 from tests.e2e.harness import until
-from tests.etcd import connected, etcd
+from tests.etcd import STEADY_LEADER, connected, etcd
 from tests.wire.ctl import started
 from tests.wire.node import cast
 
@@ -76,9 +76,9 @@ def test_only_the_leader_serves_and_a_standby_is_alive(tmp_path: Path) -> None:
     leads, lives = [SERVING] * 5, [NOT_SERVING] * 4 + [SERVING]
     with etcd(tmp_path) as cluster:
         options = ("--backend=etcd", f"--etcd-endpoints={','.join(cluster.endpoints)}", "--reconnect-grace=60")
-        with daemon(tmp_path, *options) as first:
+        with daemon(tmp_path, *options, STEADY_LEADER) as first:
             until(lambda: health(first) == leads, "the first daemon leads")
-            with daemon(tmp_path, *options) as second:
+            with daemon(tmp_path, *options, STEADY_LEADER) as second:
                 until(lambda: f"stands by: the daemon at {first.endpoint} leads" in second.text(), "it stands by")
                 assert health(second) == lives
                 assert f"listens on {second.endpoint} (etcd)" in second.text()
