@@ -25,7 +25,7 @@ from rdzv.rescue.check import records
 from rdzv.rescue.drivers.loop import calls, channel
 from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.guards import non_finite
-from rdzv.rescue.stores.slots import pace, slots
+from rdzv.rescue.stores.slots import pace, pressure, slots
 from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.torch_hooks import TorchHooks
 from rendezvousd.common.memory_file import memory_file
@@ -234,6 +234,7 @@ def job(worker, monkeypatch, caplog):
     yield made
     torch.set_num_threads(threads)
     made.restart()
+    pressure.stop()
     for thread in threading._enumerate():
         if thread.name == "rdzv-shard-write":
             thread.join()

@@ -67,7 +67,10 @@ class MemoryWatch:
 
     def _follow(self) -> None:
         while (free := memory.free_bytes()) is not None and self._inodes() == self._first_inodes:
-            reserve = self._expected and pace.reserve(self.workers * max(self._expected, self._allocated_bytes()))
+            try:
+                reserve = self._expected and pace.reserve(self.workers * max(self._expected, self._allocated_bytes()))
+            except OSError:  # the script has just closed them
+                return
             if free < reserve:
                 self._expected = 0
                 self._free_slots()
