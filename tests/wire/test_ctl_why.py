@@ -9,7 +9,7 @@ import pytest
 
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon import DaemonProcess, daemon
-from tests.etcd import etcd
+from tests.etcd import STEADY_LEADER, etcd
 from tests.ports import free_port
 from tests.wire.ctl import LEASE, Make, Rdzvctl, play, started
 
@@ -159,7 +159,7 @@ def test_a_spare_that_is_never_let_in(served: DaemonProcess) -> None:
 @pytest.mark.deep
 def test_a_standby_names_the_leader_and_both_name_a_broken_etcd(tmp_path: Path) -> None:
     with etcd(tmp_path, members=3) as cluster:
-        options = (LEASE, "--leader-ttl=20", "--backend=etcd", f"--etcd-endpoints={','.join(cluster.endpoints)}")
+        options = (LEASE, STEADY_LEADER, "--backend=etcd", f"--etcd-endpoints={','.join(cluster.endpoints)}")
         with daemon(tmp_path, *options) as first:
 
             async def story(rdzvctl: Rdzvctl, make: Make) -> None:

@@ -22,6 +22,7 @@ def slow_exchange(monkeypatch):
     store = LoopRun._store
     monkeypatch.setattr(LoopRun, "_store", lambda *args: (time.sleep(0.03), store(*args)))
     monkeypatch.setattr(backlog, "PATIENCE_S", PATIENCE_S)
+    monkeypatch.setattr(loop_run, "PATIENCE_S", PATIENCE_S)
 
 
 def train(script):
