@@ -51,7 +51,7 @@ from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import RankStates
 from rdzv.state.shards import locals_of
 
-ROUND_END_S = 60.0  # after the death of a peer, the launcher stops this worker within this time
+ROUND_END_S = 60.0  # for the launcher to stop this worker, if a lost connection means that a peer has died
 CHECKED_STEPS = 2  # after a boundary, that a resume compares
 APART = "its ranks make different updates. Let all of them skip the same ones"
 LATE = (
