@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from importlib.util import MAGIC_NUMBER
 from typing import Any, Literal
 
 from rdzv.node.agent import hardware
@@ -47,6 +48,7 @@ class Options(NodeOptions):
     module: bool = False
     no_python: bool = False
     run_path: bool = False
+    is_source: bool = True  # the program is Python source, so it can be forked and can run with hooks
     training_script: str
     training_script_args: tuple[str, ...]
     exit_barrier_timeout_s: float | None = None  # None: a node that has succeeded waits for the outcome of the job
@@ -227,6 +229,7 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
         module=module,
         no_python=no_python,
         run_path=run_path,
+        is_source=forkable,
         start_method=_start_method(line, forkable, notes),
         reports_steps=_reports_steps(line, forkable, notes),
         warns_of_size=not line.flag("no_size_warning"),
@@ -341,7 +344,18 @@ def _reports_steps(line: CommandLine, is_source: bool, notes: list[str]) -> bool
 
 def _is_source(script: str) -> bool:
     """Return whether it is a directory or zip file with a __main__.py, or a file of Python source."""
-    return os.path.isdir(script) or (os.path.isfile(script) and not script.endswith(".pyc"))
+    return os.path.isdir(script) or (os.path.isfile(script) and not _is_bytecode(script))
+
+
+def _is_bytecode(script: str) -> bool:
+    """Return whether Python runs this file as bytecode. It looks at the name, and then at the first bytes."""
+    if script.endswith(".pyc"):
+        return True
+    try:
+        with open(script, "rb") as file:
+            return file.read(len(MAGIC_NUMBER)) == MAGIC_NUMBER
+    except OSError:
+        return False  # the worker reports the error
 
 
 def _check_script(script: str, directory: str) -> None:

@@ -14,7 +14,7 @@ from rdzv.net import credentials
 from rdzv.node.agent.model import UNSERVED
 from rdzv.node.cli.nesting import marked
 from rdzv.node.processes.facts import ZygotePlan
-from rdzv.node.processes.interpreter import has_rdzv, is_recent, workers_python
+from rdzv.node.processes.interpreter import has_rdzv, is_python, is_recent, workers_python
 from rdzv.page.layout import PATH
 from rdzv.worker import OF_ROUND, OLDEST_NODE, RESCUE_JOB
 
@@ -126,11 +126,26 @@ def can_seat_late(options: Options, environ: Mapping[str, str]) -> bool:
 
 
 def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Return what is added to the script."""
-    steps: tuple[str, ...] = STEP_HOOKS if options.reports_steps and is_recent(environ) else ()
-    steps += DRAIN_HOOKS if options.drains and has_rdzv(environ) and is_recent(environ) else ()
-    steps += ("start=rdzv.inprocess.before_loop:watch",) if can_seat_late(options, environ) else ()
-    return steps + (RESCUE_HOOKS + REHEARSAL_HOOKS * options.rehearse if can_rescue(options, environ) else ())
+    """Return the hooks that the options add to the script. Empty: the command runs as it is.
+
+    rdzv.bare.hooks runs in the place of the command, which is possible only for Python source.
+    """
+    if not options.is_source or not is_recent(environ):
+        return ()
+    hooks: list[str] = []
+    if options.reports_steps:
+        hooks += STEP_HOOKS
+    # A drain works with any program, so it alone is no reason to assume that PYTHON_EXEC is a Python.
+    needs_python = options.rescue or options.start_method == "zygote"
+    if options.drains and has_rdzv(environ) and (needs_python or is_python(environ)):
+        hooks += DRAIN_HOOKS
+    if can_seat_late(options, environ):
+        hooks.append("start=rdzv.inprocess.before_loop:watch")
+    if can_rescue(options, environ):
+        hooks += RESCUE_HOOKS
+        if options.rehearse:
+            hooks += REHEARSAL_HOOKS
+    return tuple(hooks)
 
 
 # What a worker that calls rdzv.rounds() imports. While a new one does so, the survivors wait.

@@ -102,6 +102,11 @@ def has_rdzv(environ: Mapping[str, str]) -> bool:
     return _about(workers_python(environ), environ).has_rdzv
 
 
+def is_python(environ: Mapping[str, str]) -> bool:
+    """Return whether the workers' interpreter is known to take Python's options. PYTHON_EXEC may name any program."""
+    return _about(workers_python(environ), environ).has_replied
+
+
 def is_recent(environ: Mapping[str, str]) -> bool:
     """Return whether the workers' interpreter can run our programs, such as the zygote."""
     return _about(workers_python(environ), environ).version >= RECENT
@@ -119,6 +124,7 @@ class _Python(NamedTuple):
     version: tuple[int, ...]
     has_torch: bool
     has_rdzv: bool
+    has_replied: bool = True  # False: the other fields are assumed
 
 
 def _about(python: str, environ: Mapping[str, str]) -> _Python:
@@ -133,7 +139,7 @@ def _query(python: str, environ: frozenset[tuple[str, str]]) -> _Python:
     error."""
     numbers = _run(dict(environ), python, "-c", _CODE)
     if len(numbers) < 4:
-        return _Python(sys.version_info[:2], has_torch=True, has_rdzv=True)
+        return _Python(sys.version_info[:2], has_torch=True, has_rdzv=True, has_replied=False)
     *_, major, minor, has_torch, has_rdzv = numbers
     return _Python((major, minor), bool(has_torch), bool(has_rdzv))
 
