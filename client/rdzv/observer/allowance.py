@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import NamedTuple
+
+from rdzv.state.clock import work_time
 
 
 class _Allowance(NamedTuple):
@@ -23,7 +24,7 @@ _excess_s: ContextVar[float] = ContextVar("excess", default=0.0)
 def within(seconds: float | None, *, may_exceed: bool = False) -> Iterator[None]:
     """Allow this much from now on. With None, and without such a block, audits and first readings are whole.
     `may_exceed`: they are whole too, and `take_excess` returns what that has cost."""
-    token = _present.set(_Allowance(math.inf if seconds is None else time.thread_time() + seconds, may_exceed))
+    token = _present.set(_Allowance(math.inf if seconds is None else work_time() + seconds, may_exceed))
     try:
         yield
     finally:
@@ -38,12 +39,12 @@ def share(fraction: float = 0.5) -> Callable[[], bool]:
     """Return a function that is true until this fraction of the remaining time is used. Later data needs the rest."""
     if not is_limited():
         return lambda: True
-    now, (end, may_exceed) = time.thread_time(), _present.get()
+    now, (end, may_exceed) = work_time(), _present.get()
     until = now + fraction * max(0, end - now)
 
     def has_time() -> bool:
         nonlocal until
-        if (excess_s := time.thread_time() - until) > 0 and may_exceed:
+        if (excess_s := work_time() - until) > 0 and may_exceed:
             until += excess_s
             _excess_s.set(_excess_s.get() + excess_s)
         return excess_s < 0 or may_exceed

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import cached_property
@@ -30,6 +29,7 @@ from rdzv.observer.policy import (
 )
 from rdzv.observer.rows import Rows
 from rdzv.observer.sweep import Comparison
+from rdzv.state.clock import work_time
 from rdzv.state.tensors import CONSTANT
 
 ABSENT = ("absent",)
@@ -207,11 +207,11 @@ class Node:
 
     def _finder(self, has_changed: Callable[[int], object]) -> Callable[[int], str]:
         def find(at: int) -> str:
-            began = time.thread_time()
+            began = work_time()
             if not has_changed(at):
                 return ""
             self._open()
-            self._is_stale, self._seconds[None] = True, time.thread_time() - began
+            self._is_stale, self._seconds[None] = True, work_time() - began
             return self.name
 
         return find
@@ -335,7 +335,7 @@ class Node:
         is_pid = type(value) is int and type(key) is str and "pid" in key and value == os.getpid()
         if is_pid or self.accepted.get(key, PROCESS_LOCAL) is value:
             return encoder.encode_key(key, path), PROCESS_LOCAL
-        began, size = time.thread_time(), encoder.result.chunk_bytes
+        began, size = work_time(), encoder.result.chunk_bytes
         try:
             if key is ORDER:
                 return ORDER, [encoder.encode_key(it, path) for it in self.place]
@@ -348,7 +348,7 @@ class Node:
         finally:
             if not self.has_order and type(value) not in CONSTANT:
                 copied_s = (encoder.result.chunk_bytes - size) / CHUNK_BYTES_A_S
-                self._seconds[key] = time.thread_time() - began + copied_s
+                self._seconds[key] = work_time() - began + copied_s
 
     def _encode(self, encoder: Encoder, names: Mapping[int, str]) -> None:
         self.uncarried, encoder.result = {}, Encoded()

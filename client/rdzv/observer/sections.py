@@ -7,7 +7,6 @@ nodes are as in the last step. The nodes of inner layers and of rows are *swept*
 from __future__ import annotations
 
 import random
-import time
 import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import chain
@@ -24,6 +23,7 @@ from rdzv.observer.policy import NODES_SLICE, QUIET_STEPS, SAMPLED, SWEPT
 from rdzv.observer.rows import Rows
 from rdzv.observer.sweep import Comparison, Sweep
 from rdzv.state import values
+from rdzv.state.clock import work_time
 
 
 class _Slice:
@@ -233,9 +233,9 @@ class Section:
     def _read(self, stale: Mapping[Node, Any], encoder: Encoder, names: Mapping[int, str]) -> None:
         opened: dict[setups.Guards, set[str]] = {}
         for node in sorted(stale, key=lambda it: it.columns is None):  # these decide how their rows are numbered
-            began, was_read = time.thread_time(), node.was_read
+            began, was_read = work_time(), node.was_read
             node.read(encoder, names)
-            self.costs |= node.take_costs(time.thread_time() - began)
+            self.costs |= node.take_costs(work_time() - began)
             keys = node.missing_handles(node.entries, node.first)
             if keys and (new := set(keys).difference(node.missing_handles(stale[node], node.first))):
                 opened[node.guards] = node.names_in_code(new)

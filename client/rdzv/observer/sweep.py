@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from rdzv.observer import allowance
 from rdzv.observer.policy import TURNS_MIN_S
+from rdzv.state.clock import work_time
 
 
 class Comparison(NamedTuple):
@@ -91,7 +92,7 @@ class Sweep:
         has_time = allowance.share() if is_audit or (allowance.is_limited() and not self._owed_s) else bool
         compared, ended, work = dict[str, int](), list[Comparison](), 0.0
         until = self._least_until()
-        while self._turns and ((work < self._affordable and time.thread_time() < until) or has_time()):
+        while self._turns and ((work < self._affordable and work_time() < until) or has_time()):
             it = self._turns.popleft()
             at, compared[it.name] = self._next[it.name], compared.get(it.name, 0) + 1
             self._next[it.name], work = (at + 1) % it.slices, work + it.work / it.slices
@@ -99,14 +100,14 @@ class Sweep:
             if (name := it.find(at)) and changed.get(it.name) != name:
                 changed[it.name] = name
                 self.late += [name] * self.has_skipped(it)
-        self._owed_s = max(0, time.thread_time() - until) if until < math.inf and not is_audit else 0
+        self._owed_s = max(0, work_time() - until) if until < math.inf and not is_audit else 0
         self._compared = compared if self._turns else None
         self._turns += ended
         return list(changed.values())
 
     def _least_until(self) -> float:
         is_timed = self._is_timed and self._turns and allowance.is_limited()
-        return time.thread_time() + TURNS_MIN_S - self._owed_s if is_timed else math.inf
+        return work_time() + TURNS_MIN_S - self._owed_s if is_timed else math.inf
 
     def overlooked(self, until: float) -> list[str]:
         """Return what has changed of that which the last step has skipped. No slice begins after this time."""

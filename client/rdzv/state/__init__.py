@@ -24,6 +24,7 @@ How it gets to others:
 exchange.py       gives each rank the small state of all ranks
 link.py           the socket between a worker and its launcher
 
+clock.py          the CPU time of a thread, without its waits for a GPU
 errors.py         Refused
 
 errors.py, guard.py and link.py need no torch.

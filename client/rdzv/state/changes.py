@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from rdzv.compat import native, torch_private
+from rdzv.state import clock
 from rdzv.state.tensors import (
     PLAIN,
     SAMPLE,
@@ -176,10 +177,12 @@ def checksums(tensors: Sequence[Tensor]) -> list[int]:
             found[at] = zlib.crc32(native.bytes_at(it.data_ptr(), size))
         else:
             found[at] = zlib.crc32(bytes_of(it))
-    for kinds in summed.values():
+    for device, kinds in summed.items():
         batches = [(kind, it[at : at + SUMMED]) for kind, it in kinds.items() for at in range(0, len(it), SUMMED)]
         sums = [_weighted_sums([tensors[at] for at in places], kind) for kind, places in batches]
-        for at, checksum in zip(chain(*kinds.values()), torch.cat(sums).tolist(), strict=True):
+        joined = torch.cat(sums)
+        clock.wait_for_device(device)
+        for at, checksum in zip(chain(*kinds.values()), joined.tolist(), strict=True):
             found[at] = checksum
     return found
 

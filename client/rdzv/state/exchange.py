@@ -21,7 +21,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from rdzv.state import nccl, tensors, values
+from rdzv.state import clock, nccl, tensors, values
 from rdzv.state.errors import Refused
 from rendezvousd.common.releases import RESCUE_WIRE
 
@@ -174,7 +174,9 @@ class Exchange:
         """Return the greatest of each number on all ranks. Unlike `values`, this is cheap at any size."""
         if size() == 1:
             return list(numbers)
-        found = torch.tensor(list(numbers), dtype=torch.int64).to(group_device())
+        device = group_device()
+        clock.wait_for_device(device)
+        found = torch.tensor(list(numbers), dtype=torch.int64).to(device)
         dist.all_reduce(found, dist.ReduceOp.MAX)
         self.collectives.confirm()
         return list(found.tolist())

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from rdzv.compat import torch_private
-from rdzv.state import shards, tensors
+from rdzv.state import clock, shards, tensors
 from rdzv.state.shards import locals_of
 
 JOINED, JOINED_BYTES = 64, 16 << 10
@@ -51,7 +51,8 @@ class Norms:
 
     def synchronize(self) -> None:
         for it in (it for it in self._events if not it.query()):
-            it.synchronize()
+            with clock.waiting():
+                it.synchronize()
 
     def values(self) -> list[float]:
         """Return the norms. This waits only if a GPU has not reached them."""

@@ -19,6 +19,7 @@ import torch.distributed as dist
 
 from rdzv.compat import torch_private
 from rdzv.publishing import wait_for_gpu
+from rdzv.state import clock
 from rdzv.state.errors import Refused
 
 log = logging.getLogger("rdzv")
@@ -69,7 +70,9 @@ def begin_abort(group: Any) -> threading.Thread:
 def confirm_collectives(check: Callable[[], None]) -> None:
     """Wait until the GPU has done all collectives so far. If some may have been aborted, `check` raises an
     exception."""
-    if wait_for_gpu():
+    with clock.waiting():
+        has_gpu = wait_for_gpu()
+    if has_gpu:
         check()
 
 

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from rdzv.compat import native, torch_private
 from rdzv.publishing import wait_for_gpu
+from rdzv.state import clock
 from rdzv.state.errors import Refused
 
 T = TypeVar("T")
@@ -147,7 +148,8 @@ def fetching(wait: Callable[[], object]) -> Iterator[Callable[[object], None]]:
 def await_pinned(found: Iterable[Tensor]) -> None:
     """Call this before a script's tensors are read. A copy with `non_blocking=True` may still be filling one."""
     if torch.cuda.is_initialized() and any(it.is_cpu and it.is_pinned() for it in found):
-        wait_for_gpu()
+        with clock.waiting():
+            wait_for_gpu()
 
 
 def on_cpu(tensor: Tensor) -> Tensor:
@@ -155,7 +157,10 @@ def on_cpu(tensor: Tensor) -> Tensor:
     if tensor.is_cuda and (ready := _fetched.copies.get(id(tensor))) is not None:
         return ready[1]
     tensor = tensor.detach()
-    if not tensor.is_cuda or tensor.layout is not torch.strided or tensor.is_contiguous():
+    if not tensor.is_cuda:
+        return tensor.cpu()
+    clock.wait_for_device(tensor.device)
+    if tensor.layout is not torch.strided or tensor.is_contiguous():
         return tensor.cpu()
     if tensor.ndim == 1 and len(tensor) <= 2 * SAMPLE and _span(tensor) > SMALL:
         return torch.stack([it.cpu() for it in tensor.unbind()])
@@ -189,6 +194,7 @@ def same_bits(one: Tensor, other: Tensor) -> bool:
         return False
     if all(it.is_cpu and it.is_contiguous() and not it.is_conj() and not it.is_neg() for it in (one, other)):
         return not native.memcmp(one.data_ptr(), other.data_ptr(), one.nbytes)  # torch.equal takes twice as long
+    clock.wait_for_device(one.device)
     return bool(torch.equal(one, other)) or bytes_of(one) == bytes_of(other)
 
 

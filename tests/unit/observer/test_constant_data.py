@@ -5,7 +5,6 @@ import itertools
 import mmap
 import sys
 from collections import defaultdict
-from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
@@ -34,7 +33,7 @@ kinds = pytest.mark.parametrize("kind", DATA)
 @pytest.fixture(autouse=True)
 def clock(monkeypatch):
     """Each look at the allowance takes a second."""
-    monkeypatch.setattr(allowance, "time", SimpleNamespace(thread_time=itertools.count().__next__))
+    monkeypatch.setattr(allowance, "work_time", itertools.count().__next__)
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ from typing import ParamSpec, TypeVar
 
 from rdzv.observer import allowance
 from rdzv.rescue.budget.spent import EPOCH_S, PAUSE_S, START_S, Spent, step_limit_s
+from rdzv.state.clock import work_time
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -31,7 +32,7 @@ class Budget:
     """Measures the CPU time of one training's rescue, in the thread that has started it."""
 
     def __init__(
-        self, factor: float = 1.0, *, compares_all: bool = False, clock: Callable[[], float] = time.thread_time
+        self, factor: float = 1.0, *, compares_all: bool = False, clock: Callable[[], float] = work_time
     ) -> None:
         """`factor`: of all limits. `compares_all`: audits compare large data whole, and the excess does not count."""
         self.spent, self._factor, self._compares_all, self._clock = Spent(), factor, compares_all, clock

@@ -32,7 +32,7 @@ from rdzv.rescue.check.records import StepRecord
 from rdzv.rescue.check.sketches import Kernels, Sketch, is_same, rounding_gap
 from rdzv.rescue.data import batch_marks
 from rdzv.rescue.torch_hooks import TorchHooks
-from rdzv.state import exchange, finite, shards, tensors
+from rdzv.state import clock, exchange, finite, shards, tensors
 
 BATCH, INPUT, LOSS, SETTINGS, GRADIENTS = "batch", "input", "loss", "settings", "gradients"
 EACH_MAX = 4  # of a kind in one step, such as the losses of its micro-batches
@@ -118,7 +118,8 @@ class StepCheck:
                 if event is not None and not event.query():
                     if record.step not in self._earlier:
                         return
-                    event.synchronize()
+                    with clock.waiting():
+                        event.synchronize()
                 self._pending.popleft()
                 record.values[name] = list(found := read())
                 records.write(self._fd, record)
