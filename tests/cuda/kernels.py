@@ -19,6 +19,7 @@ from rdzv.rescue.guards import speed_probe
 
 _process = ctypes.CDLL(None)
 _library = torch.library.Library("aten", "IMPL")
+_captured = []  # graphs call these functions
 _generator_lock = threading.Lock()
 # These only manage memory, or call the runtime.
 _WITHOUT_KERNEL = ("empty", "resize_", "set_", "is_", "record_stream", "_local_scalar", "_pin_", "_efficientzero")
@@ -100,17 +101,47 @@ def _launch(operator, /, *arguments, **named):
                 _alias(found).copy_(value)
             return found
 
-        if error := _process.stand_in_launch(ctypes.c_void_p(torch.cuda.current_stream(gpu).cuda_stream)):
-            raise RuntimeError(f"CUDA error: {error}")
-        if operator.__name__.startswith(_WITH_HOST_RESULTS):
-            torch.cuda.current_stream(gpu).synchronize()
+        _wait_for_turn(operator, gpu)
         is_random = torch.Tag.nondeterministic_seeded in operator.tags
-        with _drawing(gpu, given) if is_random else contextlib.nullcontext():
-            result = operator(*tree_map(for_cpu, arguments), **tree_map(for_cpu, named))
+        kernel = functools.partial(operator, *tree_map(for_cpu, arguments), **tree_map(for_cpu, named))
+        generators = [value for value in given if isinstance(value, torch.Generator)]
+        drawing = functools.partial(_drawing, gpu, generators) if is_random else contextlib.nullcontext
+        if torch.cuda.is_current_stream_capturing():
+            return _capture(kernel, drawing, list(aliases.values()), for_gpu)
+        with drawing():
+            result = kernel()
         for tensor, alias in aliases.items():
             if alias.shape != tensor.shape:  # an `out=` that the kernel has resized
                 _alias(tensor.resize_(alias.shape)).copy_(alias)
         return tree_map(for_gpu, result)
+
+
+def _wait_for_turn(operator, gpu):
+    if error := _process.stand_in_launch(ctypes.c_void_p(torch.cuda.current_stream(gpu).cuda_stream)):
+        raise RuntimeError(f"CUDA error: {error}")
+    if operator.__name__.startswith(_WITH_HOST_RESULTS):
+        torch.cuda.current_stream(gpu).synchronize()
+
+
+def _capture(kernel, drawing, inputs, for_gpu):
+    """Add a kernel to the graph, and return its outputs. It runs once to show their shapes, and that is taken back."""
+    memories = [tensor.untyped_storage() for tensor in inputs] if kernel.func._schema.is_mutable else []
+    contents = [memory.clone() for memory in memories]
+    with torch.random.fork_rng(devices=[]):
+        result = tree_map(for_gpu, kernel())
+    for memory, content in zip(memories, contents, strict=True):
+        memory.copy_(content)
+    outputs = [_alias(tensor) for tensor in tree_leaves(result) if torch.is_tensor(tensor)]
+
+    @ctypes.CFUNCTYPE(None)
+    def replay():
+        with drawing():
+            for output, value in zip(outputs, filter(torch.is_tensor, tree_leaves(kernel())), strict=True):
+                output.copy_(value)
+
+    _captured.append(replay)
+    _process.stand_in_capture_kernel(ctypes.c_void_p(torch.cuda.current_stream().cuda_stream), replay)
+    return result
 
 
 def _device_of(operator, given):

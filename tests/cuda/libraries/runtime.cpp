@@ -29,12 +29,15 @@ struct Process {
   std::map<const char *, size_t> page_locked;
   std::map<int, std::pair<int, long long>> accounts;  // the file and the bytes, by GPU
   std::atomic<cudaError_t> sticky_error{cudaSuccess};
+  std::atomic<CUgraph_st *> capture{nullptr};
 } &process = *new Process;
 
 thread_local int device;
 thread_local cudaError_t last_error;  // "produced by any of the runtime calls in the same host thread"
 thread_local int waits;               // calls that have blocked this thread for the device
 thread_local bool has_just_copied;    // torch synchronises after a blocking copy, which is no second wait
+thread_local CUstream_st *drained;    // a blocking copy right after a wait for this stream is no second one either
+thread_local cudaStreamCaptureMode capture_mode = cudaStreamCaptureModeGlobal;
 
 bool is_page_locked(const void *pointer) {
   std::lock_guard lock(process.mutex);
@@ -89,10 +92,25 @@ void account(int gpu, long long bytes) {
   if (pwrite(file, text, snprintf(text, sizeof text, "%20lld", total += bytes), 0) < 0) abort();
 }
 
+// Return the error of a query or a wait, and invalidate the capture. `captured`: the graph of its stream or event.
+// No thread may ask for captured work (CUDA C++ Programming Guide, "Prohibited and Unhandled Operations"). For other
+// work these calls are "potentially unsafe", and the modes decide (cudaThreadExchangeStreamCaptureMode).
+cudaError_t refuse_in_capture(CUgraph_st *captured) {
+  CUgraph_st *graph = process.capture;
+  if (!captured) {
+    if (!graph || graph->mode == cudaStreamCaptureModeRelaxed || capture_mode == cudaStreamCaptureModeRelaxed)
+      return cudaSuccess;
+    bool are_global = graph->mode == cudaStreamCaptureModeGlobal && capture_mode == cudaStreamCaptureModeGlobal;
+    if (!are_global && graph->thread != std::this_thread::get_id()) return cudaSuccess;
+  }
+  if (graph) graph->is_invalidated = true;
+  return last_error = cudaErrorStreamCaptureUnsupported;
+}
+
 cudaError_t wait_for(CUstream_st &stream, long ticket) {
   waits += !std::exchange(has_just_copied, false);
   queued_bytes = 0;
-  stream.wait(ticket);
+  stream.spin(ticket);
   return status();
 }
 
@@ -101,6 +119,7 @@ cudaError_t wait_for(CUstream_st &stream, long ticket) {
 struct CUevent_st {
   CUstream_st *stream = nullptr;  // null: it was never recorded, and counts as complete
   long ticket = 0;
+  CUgraph_st *capture = nullptr;  // in which it was last recorded
 };
 
 // CUDA_DEVICE_MAX_CONNECTIONS is the number of work queues that the streams share (CUDA C++ Programming Guide,
@@ -117,6 +136,9 @@ int current_gpu() { return gpu_of(device); }
 
 #define INITIALISE \
   if (cudaError_t error = initialise()) return error
+
+#define OUTSIDE_OF(capture) \
+  if (cudaError_t error = refuse_in_capture(capture)) return error
 
 extern "C" {
 
@@ -136,9 +158,12 @@ int stand_in_waits() { return waits; }
 
 long stand_in_most_queued_bytes() { return most_queued_bytes; }
 
+void stand_in_capture_kernel(cudaStream_t handle, void (*kernel)()) { stream_of(handle).issue(kernel); }
+
 // Return when a kernel may run. torch checks the last error after each launch.
 cudaError_t stand_in_launch(cudaStream_t handle) {
   has_just_copied = false;
+  drained = nullptr;
   stream_of(handle).wait(stream_of(handle).last_ticket());
   return cudaGetLastError();
 }
@@ -213,11 +238,12 @@ cudaError_t cudaPeekAtLastError() { return status() ? status() : last_error; }
 
 // "Blocks until the device has completed all preceding requested tasks", of all streams.
 cudaError_t cudaDeviceSynchronize() {
+  OUTSIDE_OF(process.capture);
   waits++;
   std::unique_lock lock(process.mutex);
   auto streams = process.streams;
   lock.unlock();
-  for (auto *stream : streams) stream->wait(stream->last_ticket());
+  for (auto *stream : streams) stream->spin(stream->last_ticket());
   return status();
 }
 
@@ -278,6 +304,7 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes *attributes, const vo
 // and waits for data from the device. It does neither if the host's memory is page-locked.
 cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, cudaMemcpyKind kind, cudaStream_t handle) {
   auto &stream = stream_of(handle);
+  bool is_drained = std::exchange(drained, nullptr) == &stream;
   has_just_copied = false;
   if (kind == cudaMemcpyHostToDevice && !is_page_locked(const_cast<void *>(from))) {
     std::string data(static_cast<const char *>(from), size);
@@ -290,6 +317,8 @@ cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, cudaMemcpyK
     most_queued_bytes = std::max(most_queued_bytes.load(), queued_bytes += size);
     return status();
   }
+  OUTSIDE_OF(stream.capture);
+  has_just_copied = is_drained;
   wait_for(stream, ticket);
   has_just_copied = true;
   return status();
@@ -337,10 +366,13 @@ cudaError_t cudaDeviceGetStreamPriorityRange(int *least, int *greatest) {
 }
 
 cudaError_t cudaStreamSynchronize(cudaStream_t handle) {
+  OUTSIDE_OF(stream_of(handle).capture);
+  drained = has_just_copied ? nullptr : &stream_of(handle);
   return wait_for(stream_of(handle), stream_of(handle).last_ticket());
 }
 
 cudaError_t cudaStreamQuery(cudaStream_t handle) {
+  OUTSIDE_OF(stream_of(handle).capture);
   if (device_has_failed()) return status();
   return stream_of(handle).is_done(stream_of(handle).last_ticket()) ? cudaSuccess : cudaErrorNotReady;
 }
@@ -357,7 +389,7 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
 
 // An event captures "the contents of stream at the time of this call".
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t handle) {
-  *event = {&stream_of(handle), stream_of(handle).last_ticket()};
+  *event = {&stream_of(handle), stream_of(handle).last_ticket(), stream_of(handle).capture};
   return status();
 }
 
@@ -366,16 +398,19 @@ cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t handle, uns
 }
 
 cudaError_t cudaEventQuery(cudaEvent_t event) {
+  OUTSIDE_OF(event->capture);
   if (device_has_failed()) return status();
   return !event->stream || event->stream->is_done(event->ticket) ? cudaSuccess : cudaErrorNotReady;
 }
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+  OUTSIDE_OF(event->capture);
   return event->stream ? wait_for(*event->stream, event->ticket) : status();
 }
 
 // The stream waits for the work that the event has captured by now. A later record does not change this.
 cudaError_t cudaStreamWaitEvent(cudaStream_t handle, cudaEvent_t event, unsigned) {
+  if (event->capture && event->capture == process.capture) stream_of(handle).capture = event->capture;  // it joins
   if (event->stream) stream_of(handle).issue([captured = *event] { captured.stream->wait(captured.ticket); });
   return status();
 }
@@ -387,17 +422,65 @@ cudaError_t cudaEventElapsedTime(float *milliseconds, cudaEvent_t, cudaEvent_t) 
 
 // ---------------------------------------------------------------------------------------------- graphs and kernels
 
-cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus *capture) {
+// One capture at a time is enough for torch. Graphs are never freed, because events may refer to them.
+cudaError_t cudaStreamBeginCapture(cudaStream_t handle, cudaStreamCaptureMode mode) {
+  static unsigned long long count;
+  if (process.capture) return last_error = cudaErrorIllegalState;
+  process.capture = stream_of(handle).capture = new CUgraph_st{{}, ++count, mode, std::this_thread::get_id()};
+  return status();
+}
+
+// "If capture was invalidated, due to a violation of the rules of stream capture, then a NULL graph will be returned."
+cudaError_t cudaStreamEndCapture(cudaStream_t, cudaGraph_t *graph) {
+  std::lock_guard lock(process.mutex);
+  for (auto *stream : process.streams) stream->capture = nullptr;
+  *graph = process.capture.exchange(nullptr);
+  if (*graph && !(*graph)->is_invalidated) return status();
+  *graph = nullptr;
+  return last_error = cudaErrorStreamCaptureInvalidated;
+}
+
+cudaError_t cudaStreamIsCapturing(cudaStream_t handle, cudaStreamCaptureStatus *capture) {
   *capture = cudaStreamCaptureStatusNone;
+  if (CUgraph_st *graph = stream_of(handle).capture)
+    *capture = graph->is_invalidated ? cudaStreamCaptureStatusInvalidated : cudaStreamCaptureStatusActive;
   return cudaSuccess;
 }
 
-cudaError_t cudaStreamGetCaptureInfo(cudaStream_t handle, cudaStreamCaptureStatus *capture, unsigned long long *,
-                                     cudaGraph_t *, const cudaGraphNode_t **, const cudaGraphEdgeData **, size_t *) {
+cudaError_t cudaStreamGetCaptureInfo(cudaStream_t handle, cudaStreamCaptureStatus *capture, unsigned long long *id,
+                                     cudaGraph_t *graph, const cudaGraphNode_t **, const cudaGraphEdgeData **, size_t *) {
+  if (CUgraph_st *found = stream_of(handle).capture) {
+    if (id) *id = found->id;
+    if (graph) *graph = found;
+  }
   return cudaStreamIsCapturing(handle, capture);
 }
 
-cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode *) { return cudaSuccess; }
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode *mode) {
+  std::swap(*mode, capture_mode);
+  return cudaSuccess;
+}
+
+cudaError_t cudaGraphGetNodes(cudaGraph_t graph, cudaGraphNode_t *, size_t *count) {
+  *count = graph->work.size();
+  return cudaSuccess;
+}
+
+cudaError_t cudaGraphInstantiateWithFlags(cudaGraphExec_t *executable, cudaGraph_t graph, unsigned long long) {
+  *executable = reinterpret_cast<cudaGraphExec_t>(graph);
+  return cudaSuccess;
+}
+
+// A replay is synchronous, as the kernels of ../kernels.py are.
+cudaError_t cudaGraphLaunch(cudaGraphExec_t executable, cudaStream_t handle) {
+  stream_of(handle).wait(stream_of(handle).last_ticket());
+  for (auto &work : reinterpret_cast<cudaGraph_t>(executable)->work) work();
+  return status();
+}
+
+cudaError_t cudaGraphDestroy(cudaGraph_t) { return cudaSuccess; }
+
+cudaError_t cudaGraphExecDestroy(cudaGraphExec_t) { return cudaSuccess; }
 
 // nvcc compiles kernel<<<...>>>() to a call of this function, and skips the launch if the result is not 0.
 unsigned __cudaPushCallConfiguration(dim3, dim3, size_t, void *) { return 1; }
