@@ -29,4 +29,12 @@ def test_a_shard_is_copied_in_chunks_and_a_refused_pin_costs_only_speed(jobs, st
     node = jobs.run("a", "-m", "tests.cuda.workers.copies", env=host.env)
     assert node.ends() == 0
     queued = int(re.search(r"is copied, with at most (\d+) % of it queued", node.text())[1])
+    assert node.text().count("refuses to pin") == refuses_pins
     assert queued == 0 if refuses_pins else 0 < queued <= 4
+
+
+def test_our_waits_for_the_gpu_are_not_billed_to_the_budget(jobs, stand_ins):
+    node = jobs.run("a", "-m", "tests.cuda.workers.billed", env=stand_ins().env)
+    assert node.ends() == 0
+    billed = dict(re.findall(r"(\w+) is billed for (\d+) waits", node.text()))
+    assert billed == {"script": "1", "list": "0", "pinned": "0", "exchange": "0"}

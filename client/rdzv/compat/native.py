@@ -75,8 +75,9 @@ def allow_tracing(pid: int) -> None:
 
 def relax_stream_capture() -> None:
     """Keep the calls of this thread from failing a CUDA graph that another thread captures."""
-    with suppress(AttributeError):  # torch has linked the runtime statically
-        _libc.cudaThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_RELAXED)))
+    for runtime in ("cuda", "hip"):
+        with suppress(AttributeError):  # torch has the other runtime, or has linked this one statically
+            getattr(_libc, f"{runtime}ThreadExchangeStreamCaptureMode")(ctypes.byref(ctypes.c_int(_RELAXED)))
 
 
 def _wait_for_ever(_: object) -> int:

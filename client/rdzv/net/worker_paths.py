@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import socket
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -17,6 +18,8 @@ Interfaces = Sequence[tuple[str, str]]  # names with an address, in the order of
 
 # The filters that NCCL tries in turn if the user has given none.
 _NCCL_DEFAULTS = ("ib", "^docker,lo,virbr", "docker", "lo", "virbr")
+_OLD_NCCL_DEFAULTS = ("ib", "^docker,lo", "docker", "lo")
+_NEW_NCCL = (2, 28)  # earlier versions also take `virbr`, and interfaces without a link
 
 
 class Found(NamedTuple):
@@ -25,8 +28,13 @@ class Found(NamedTuple):
     missing: str = ""  # the interface that the user has named and this host lacks, for people
 
 
-def find_paths(environ: Mapping[str, str], address: str, *, has_gpus: bool) -> Found:
-    """Return the paths of this host. Other nodes reach it at `address`; empty: that is not known yet."""
+def find_paths(
+    environ: Mapping[str, str], address: str, *, has_gpus: bool, is_rocm: bool = False, nccl_version: str = ""
+) -> Found:
+    """Return the paths of this host. Other nodes reach it at `address`; empty: that is not known yet.
+
+    An unknown `nccl_version` counts as the newest.
+    """
     address = address or host_address()
     variables, interfaces = interface_variables(environ, address), addresses_by_interface()
     if not interfaces:
@@ -37,8 +45,12 @@ def find_paths(environ: Mapping[str, str], address: str, *, has_gpus: bool) -> F
     if given and not all(_first(GLOO, name, interfaces) for name in names if name):
         missing.append(f"{VARIABLES[GLOO]}={given}")
     if has_gpus:
-        settings = {**_nccl_files(environ), **environ}
-        paths.append(nccl_path(settings, [it for it in interfaces if is_running(it[0])]))
+        settings = {**_nccl_files(environ, "rccl.conf" if is_rocm else "nccl.conf"), **environ}
+        version = tuple(map(int, re.findall(r"\d+", nccl_version)))
+        if version and version < _NEW_NCCL:
+            paths.append(nccl_path(settings, interfaces, _OLD_NCCL_DEFAULTS))
+        else:
+            paths.append(nccl_path(settings, [it for it in interfaces if is_running(it[0])]))
         if paths[-1] is None and settings.get(VARIABLES[NCCL]):
             missing.append(f"{VARIABLES[NCCL]}={settings[VARIABLES[NCCL]]}")
     detour = _first(DAEMON, interface_of(address), interfaces) if address else None
@@ -50,12 +62,14 @@ def find_paths(environ: Mapping[str, str], address: str, *, has_gpus: bool) -> F
     return Found(found, variables, text if missing else "")
 
 
-def nccl_path(settings: Mapping[str, str], interfaces: Interfaces) -> Path | None:
+def nccl_path(
+    settings: Mapping[str, str], interfaces: Interfaces, defaults: Sequence[str] = _NCCL_DEFAULTS
+) -> Path | None:
     """Return the path of NCCL's bootstrap: the first interface that passes its filter. None: there is none."""
     given, family = settings.get(VARIABLES[NCCL], ""), settings.get("NCCL_SOCKET_FAMILY", "")
     excluded = {"AF_INET": ":", "AF_INET6": "."}.get(family, "%")
     interfaces = [it for it in interfaces if it[1] != "::1" and excluded not in it[1]]
-    for wanted in (given,) if given else _NCCL_DEFAULTS:
+    for wanted in (given,) if given else defaults:
         is_inverted, is_exact = wanted.startswith("^"), wanted.lstrip("^").startswith("=")
         names = tuple(filter(None, (it.partition(":")[0] for it in wanted.lstrip("^=").split(","))))
         for name, address in interfaces:
@@ -64,10 +78,10 @@ def nccl_path(settings: Mapping[str, str], interfaces: Interfaces) -> Path | Non
     return None
 
 
-def _nccl_files(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the settings in NCCL's own files."""
+def _nccl_files(environ: Mapping[str, str], name: str) -> dict[str, str]:
+    """Return the settings in the files of NCCL or RCCL, which have this name."""
     found: dict[str, str] = {}
-    for path in ("/etc/nccl.conf", environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf")):
+    for path in (f"/etc/{name}", environ.get("NCCL_CONF_FILE") or os.path.expanduser(f"~/.{name}")):
         with contextlib.suppress(OSError), open(path, errors="replace") as file:
             found.update(line.strip().partition("=")[::2] for line in file)
     return found

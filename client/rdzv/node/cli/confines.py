@@ -15,6 +15,7 @@ from rendezvousd.common.text_files import read_or_empty
 FILES_WANTED = 65536  # not more, because some programs close each possible descriptor before they start a child
 FILES_LOW = 1024
 _SHELLS = ("sh", "bash", "dash", "ash", "zsh", "ksh")
+CPUS_PER_WORKER = 3  # the training and the copy of a step both spin while they wait for a GPU, and data must load
 _ROOT = Path("/")
 
 
@@ -43,7 +44,8 @@ def _few_cpus(workers: int, root: Path) -> str:
     share = f"{workers} workers share {usable} of this host's {of_host} CPUs"
     if usable < len(os.sched_getaffinity(0)):
         return f"{share}; a quota limits them: raise the container's CPU limit"
-    return f"{share}; their affinity limits them: give srun --cpus-per-task={workers}, or mpirun --bind-to none"
+    advised = min(CPUS_PER_WORKER * workers, of_host)
+    return f"{share}; their affinity limits them: give srun --cpus-per-task={advised}, or mpirun --bind-to none"
 
 
 def _quotas(root: Path) -> Iterator[float]:

@@ -23,6 +23,7 @@ from rendezvousd.common.vitals import NETWORK, Description
 
 # How long an offer waits for the survey, which takes milliseconds unless a name server or a file system is slow.
 FIRST_S, AGAIN_S = 3.0, 0.05
+VERSION_S = 1.0  # for the first description, before the paths are chosen without it
 NAMES_S = 5.0  # to look up this host's own name
 WAITING_S = 30.0  # between two looks at the script while the node waits for a seat
 GONE_S = 2.0  # until the daemon knows that a neighbour whose port is closed has died
@@ -139,9 +140,16 @@ class Survey:
 
     def _find(self, address: str) -> asyncio.Task[None]:
         def look() -> Found:
-            return find_paths(self._environ, address, has_gpus=has_nvidia_driver(self._environ) or has_amd_driver())
+            is_cuda = has_nvidia_driver(self._environ)
+            is_rocm = not is_cuda and has_amd_driver()
+            version = dict(self._description).get("nccl", "")
+            return find_paths(
+                self._environ, address, has_gpus=is_cuda or is_rocm, is_rocm=is_rocm, nccl_version=version
+            )
 
         async def find() -> None:
+            if self._describing is not None and not self._description:  # it has the version of NCCL
+                await asyncio.wait([self._describing], timeout=VERSION_S)
             with contextlib.suppress(OSError):  # TimeoutError is one. A node without paths is not checked
                 self._found = await run_blocking(look, within_s=NAMES_S)
                 found = (self._detours.get(it.library, it) for it in self._found.paths)

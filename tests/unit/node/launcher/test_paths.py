@@ -132,3 +132,21 @@ def test_workers_must_be_seen_twice_in_init_process_group(monkeypatch):
         return seen
 
     assert (asyncio.run(story()), stacks) == ([None] * 5 + [200, None], [])
+
+
+@pytest.mark.parametrize(("first", "has_link"), [("virbr0", True), ("eth9", False)])
+@pytest.mark.parametrize("version", ["2.27.5", "2.28.3", ""])
+def test_an_old_nccl_also_takes_a_bridge_or_an_interface_without_a_link(monkeypatch, first, has_link, version) -> None:
+    monkeypatch.setattr(worker_paths, "addresses_by_interface", lambda: [(first, "127.0.0.2"), ("eth0", "127.0.0.3")])
+    monkeypatch.setattr(worker_paths, "is_running", lambda name: has_link or name != first)
+    found = worker_paths.find_paths({"GLOO_SOCKET_IFNAME": "eth0"}, "127.0.0.1", has_gpus=True, nccl_version=version)
+    assert found.paths[1].interface == (first if version == "2.27.5" else "eth0")
+
+
+@pytest.mark.parametrize("library", ["nccl", "rccl"])
+def test_each_library_reads_its_own_file(monkeypatch, tmp_path, library) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    for name in ("nccl", "rccl"):
+        (tmp_path / f".{name}.conf").write_text(f"NCCL_SOCKET_IFNAME={name}0\n")
+    found = worker_paths.find_paths({"GLOO_SOCKET_IFNAME": "lo"}, "127.0.0.1", has_gpus=True, is_rocm=library == "rccl")
+    assert f"NCCL_SOCKET_IFNAME={library}0" in found.missing

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import json
 import mmap
-import os
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from functools import cache
 from itertools import compress
 from operator import is_not
 
@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from rdzv.compat import torch_private
+from rdzv.rescue import launcher_link
 from rdzv.rescue.stores.gpu import HIGH_PRIORITY, allow_captures
 from rdzv.rescue.stores.slots import chunks, image
 from rdzv.rescue.stores.slots.label import Label
@@ -69,12 +70,14 @@ class _Mapped:
 
     def __init__(self, slot: Slot, size: int, *, pins: bool) -> None:
         size = -(-(size + SPARE_BYTES) // mmap.PAGESIZE) * mmap.PAGESIZE
-        os.posix_fallocate(slot.fd, 0, size)  # a lack of memory is then an error, and not a SIGBUS
+        slot.allocate(size)
         self.bytes = mmap.mmap(slot.fd, size, flags=mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0))
         self.bytes.madvise(mmap.MADV_DONTFORK)
         self._memory = torch.frombuffer(self.bytes, dtype=torch.uint8)
         self._gpu = torch.cuda.current_device() if pins else -1
-        self._is_pinned = pins and self._succeeds("cudaHostRegister", size, 0)  # otherwise the copy is only slower
+        self._is_pinned = pins and self._succeeds("cudaHostRegister", size, 0)
+        if pins and not self._is_pinned:
+            _name_refused_pin()
         self._layout: Layout | None = None
 
     def arrange(self, layout: Layout) -> None:
@@ -201,6 +204,12 @@ class Copier:
         self._stream.wait_event(mark.on_gpu)
         context: AbstractContextManager[object] = torch.cuda.stream(self._stream)
         return context
+
+
+@cache
+def _name_refused_pin() -> None:
+    """Each worker prints this once, because only its host may refuse."""
+    launcher_link.log.warning("rdzv: the GPU's driver refuses to pin the memory for snapshots, so each copy is slower")
 
 
 def _enter_gpu(index: int) -> None:

@@ -29,9 +29,10 @@ def free_or_shared_bytes(root: Path = Path("/")) -> int | None:
 
 def _limits(root: Path) -> Iterator[tuple[int, int]]:
     """Yield the free and the shared memory of the host and of each cgroup with a limit."""
-    host = dict(re.findall(r"^(MemAvailable|Shmem): +(\d+) kB", read_or_empty(root / "proc/meminfo"), re.MULTILINE))
+    host = _meminfo(root / "proc/meminfo")
     if "MemAvailable" in host:
-        yield 1024 * int(host["MemAvailable"]), 1024 * int(host.get("Shmem", 0))
+        on_devices = _free_on_devices(root, host.get("MemTotal", 0))
+        yield max(0, host["MemAvailable"] - on_devices), host.get("Shmem", 0)
     for controllers, path in re.findall(r"^\d+:([^:]*):/(.*)$", read_or_empty(root / "proc/self/cgroup"), re.MULTILINE):
         if (version := _VERSIONS.get("memory" if "memory" in controllers.split(",") else controllers)) is None:
             continue
@@ -45,3 +46,26 @@ def _limits(root: Path) -> Iterator[tuple[int, int]]:
                     )
                     cached = sum(int(counts.get(it, 0)) for it in ("active_file", "inactive_file"))  # it can be dropped
                     yield max(0, allowed - int(read_or_empty(folder / usage)) + cached), int(counts.get("shmem", 0))
+
+
+def _free_on_devices(root: Path, total: int) -> int:
+    """Return the free bytes of NUMA nodes without CPUs, if the host's `total` includes them.
+
+    On GH200 and GB200, these nodes are the memory of the GPUs. A container may report only its own share as the total.
+    """
+    folder = root / "sys/devices/system/node"
+    if read_or_empty(folder / "has_memory") == read_or_empty(folder / "has_cpu"):
+        return 0
+    free = beside_cpus = 0
+    for node in folder.glob("node[0-9]*"):
+        counts = _meminfo(node / "meminfo")
+        if read_or_empty(node / "cpulist").strip():
+            beside_cpus += counts.get("MemTotal", 0)
+        else:
+            free += counts.get("MemFree", 0)
+    return free if 0 < beside_cpus < total else 0
+
+
+def _meminfo(path: Path) -> dict[str, int]:
+    """Return the bytes of the fields that this module uses."""
+    return {name: 1024 * int(size) for name, size in re.findall(r"\b(Mem\w+|Shmem): +(\d+) kB", read_or_empty(path))}

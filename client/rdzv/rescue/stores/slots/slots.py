@@ -18,6 +18,7 @@ from rdzv.state.link import inherited
 
 # A background thread holds it while it reads a mapped slot. A read would allocate freed memory again, or get SIGBUS.
 IN_USE = threading.Lock()
+_FREED = b"rdzvfree"  # in the place of the label, if the kernel still reports the blocks of a freed slot
 
 
 class Slot:
@@ -28,7 +29,12 @@ class Slot:
 
     @property
     def allocated_bytes(self) -> int:
-        return os.fstat(self.fd).st_blocks * 512
+        return 0 if self._is_marked_free() else os.fstat(self.fd).st_blocks * 512
+
+    def allocate(self, size: int) -> None:
+        """Erase the label and take this much memory. A lack of it raises OSError here, and no SIGBUS later."""
+        os.pwrite(self.fd, bytes(len(label.MAGIC)), 0)
+        os.posix_fallocate(self.fd, 0, size)
 
     def label(self) -> Label | None:
         """Return what the slot has. None: nothing that this release can read."""
@@ -37,7 +43,7 @@ class Slot:
         return None
 
     def erase(self) -> None:
-        if os.fstat(self.fd).st_size:
+        if os.fstat(self.fd).st_size and not self._is_marked_free():
             os.pwrite(self.fd, bytes(len(label.MAGIC)), 0)
 
     def free(self) -> None:
@@ -51,9 +57,14 @@ class Slot:
                 except OSError:  # gVisor lacks it
                     os.ftruncate(self.fd, 0)
                     os.ftruncate(self.fd, size)
+                if os.fstat(self.fd).st_blocks:  # gVisor computes them from the size
+                    os.pwrite(self.fd, _FREED, 0)
 
     def commit(self, it: Label) -> None:
         os.pwrite(self.fd, label.encode(it), 0)
+
+    def _is_marked_free(self) -> bool:
+        return os.pread(self.fd, len(_FREED), 0) == _FREED
 
 
 def of_this_worker() -> list[Slot]:
