@@ -394,3 +394,8 @@ def never_compile(function: Any) -> None:
     from torch._dynamo import eval_frame
 
     getattr(eval_frame, "skip_code", bool)(function.__code__)
+
+
+def plugin_device_type() -> str:
+    """Return the name that a plugin has given to its type of device, such as `npu`."""
+    return str(torch._C._get_privateuse1_backend_name())

@@ -8,16 +8,22 @@ from collections.abc import Hashable
 from contextlib import suppress
 from typing import Any
 
-from rdzv.rescue.guards import last_weights
+from rdzv.rescue.guards import last_weights, unseen_updates
+from rdzv.state import finite
 
 _first_weights: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
 os.register_at_fork(after_in_child=_first_weights.clear)
 
 
 def note_first_update(optimizer: Any) -> None:
-    """Record the weights with which an optimizer begins. rdzv.bare.hooks calls this before each of its steps."""
+    """Record the weights with which an optimizer begins, and whether a CUDA graph captures it.
+
+    rdzv.bare.hooks calls this before each of its steps.
+    """
     with suppress(Exception):  # a script may have any kind of optimizer or tensor, and must train on
-        if optimizer not in _first_weights:
+        if finite.is_capturing():
+            unseen_updates.note_captured(optimizer)
+        elif optimizer not in _first_weights:
             from rdzv.rescue.identity.fingerprints import of_optimizer
 
             _first_weights[optimizer] = ""

@@ -48,7 +48,7 @@ from rdzv.rescue.stores.slots.store import SlotStore
 from rdzv.rescue.stores.store import StepStore
 from rdzv.rescue.stores.survivor.store import SurvivorStore
 from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
-from rdzv.state import exchange, shards, values
+from rdzv.state import exchange, generators, shards, values
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import Exchange
 from rendezvousd.common.text import listed
@@ -200,6 +200,7 @@ class Run:
             self._processes.close()
             return
         self._begin_check()
+        self._name_unread_generators()
         if not self.is_shared and self.resumed is None:
             unshared.name_cost()
         if self.record.is_kept:
@@ -334,6 +335,11 @@ class Run:
                     "the job has another size" if is_resized else "no later step has left a record"
                 )
         self.check.begin(training, earlier, origin, is_retry=is_retry())
+
+    def _name_unread_generators(self) -> None:
+        kinds = {weight.device.type for weight in self.model.parameters()}
+        for kind in sorted(kinds - {"cpu", "meta"} - generators.read().keys()):
+            self.left_out.note({f"the random state of {kind}": LeftOut("torch cannot read it", has_changed=False)})
 
     def _on_difference(self, difference: str) -> None:
         """Never returns if the job goes back to its last checkpoint."""

@@ -9,6 +9,7 @@ tensors.py        the elements of a tensor
 shards.py         a tensor as a part of a whole; a replica is the part that covers it
 modules.py        the tensors and modes of modules, and the groups of optimizers
 generators.py     the random state of torch, Python and numpy, and each kind of generator that a script may make
+accelerators.py   the devices that torch does not call `cuda`
 finite.py         whether tensors are finite
 
 When it may be read:

@@ -52,6 +52,17 @@ def group_device() -> torch.device:
     return torch.device("cuda", torch.cuda.current_device()) if on_gpu else torch.device("cpu")
 
 
+def obstacle() -> str:
+    """Return why the default group cannot carry an exchange, or an empty text. It makes no collective."""
+    if size() == 1:
+        return ""
+    backends = dist.get_backend_config()
+    served = {pair.partition(":")[0] for pair in backends.split(",")}
+    if served & {"cpu", "cuda"} or group_device().type in served:  # Ascend's plugin can redirect `cuda` to itself
+        return ""
+    return f"its process group ({backends}) serves neither the CPU nor CUDA"
+
+
 class Gather:
     """All-gathers bytes of any length in the default group. This takes one collective, unless they have grown.
 

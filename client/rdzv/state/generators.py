@@ -6,12 +6,14 @@ import random
 import struct
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from types import ModuleType
 from typing import Any, TypeAlias
 
 import torch
 
 from rdzv.compat import library_private, native, torch_private
+from rdzv.state import accelerators
 
 # By library. Checkpoints have these bytes, so their layout must not change.
 States: TypeAlias = dict[str, bytes]
@@ -27,6 +29,9 @@ def read() -> States:
     states = of_host()
     if torch.cuda.is_initialized():
         states["cuda"] = _bytes(torch.cuda.get_rng_state())
+    for kind, module in accelerators.in_use().items():
+        with suppress(AttributeError, RuntimeError, TypeError):  # a plugin need not have it, and a rescue names that
+            states[kind] = _bytes(module.get_rng_state().cpu().contiguous())
     for prefix, tracked in _trackers().items():
         states |= {prefix + name: _bytes(it.cpu()) for name, it in tracked.items() if torch.is_tensor(it)}
     return states
@@ -70,6 +75,9 @@ def put(states: States) -> None:
         random.setstate((random.Random.VERSION, tuple(words), gauss if has_gauss else None))
     if "cuda" in states and torch.cuda.is_available():
         torch.cuda.set_rng_state(_as_tensor(states["cuda"]))
+    for kind, module in accelerators.modules().items():
+        if kind in states and module.is_available():
+            module.set_rng_state(_as_tensor(states[kind]))
     for prefix, tracked in _trackers().items():
         tracked |= {name.removeprefix(prefix): _as_tensor(it) for name, it in states.items() if name.startswith(prefix)}
     if "numpy" in states:

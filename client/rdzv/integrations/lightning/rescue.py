@@ -29,7 +29,7 @@ from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.drivers.trainer import AgreedStop, follow_framework, outermost, start_workers
 from rdzv.rescue.files.writer import WithoutCollectives
 from rdzv.rescue.identity import fingerprints
-from rdzv.state import shards, tensors
+from rdzv.state import exchange, shards, tensors
 from rdzv.state.errors import Refused
 from rdzv.state.values import snapshot
 from rendezvousd.common.text import listed
@@ -381,6 +381,12 @@ class LightningAdapter:
 
     def _restore(self, stock: Callable[..., None], path: Any = None, *more: Any, **named: Any) -> None:
         """Lightning reads its checkpoint here. The process group exists by now."""
+        if why := exchange.obstacle():
+            launcher_link.name_obstacle(why)
+            self._trainer.callbacks.remove(self)
+            self._stack.close()
+            stock(path, *more, **named)
+            return
         trainer, run, asked = self._trainer, self.run, None if path is None else os.fspath(path)
         self._note_place()
         if trainer.reload_dataloaders_every_n_epochs:  # the hook `setup` may have set it

@@ -34,7 +34,7 @@ from rdzv.rescue.data import samplers
 from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.drivers.trainer import AgreedStop, follow_framework, outermost, start_workers
 from rdzv.rescue.files.folder import HIDDEN
-from rdzv.state import generators
+from rdzv.state import exchange, generators
 from rdzv.state.errors import Refused
 from rdzv.state.values import snapshot
 from rdzv.stopping import has_stopped
@@ -59,7 +59,7 @@ def _train(
         if is_implicit := callback not in handler.callbacks:
             handler.callbacks.append(callback)
             stack.callback(handler.remove_callback, callback)
-        if why := _untested(trainer, named.get("trial", more[0] if more else None)):
+        if why := exchange.obstacle() or _untested(trainer, named.get("trial", more[0] if more else None)):
             launcher_link.name_obstacle(why)
             if is_implicit:
                 stack.enter_context(recording_in(None))

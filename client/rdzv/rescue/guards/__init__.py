@@ -7,6 +7,7 @@ divergence.py     how long a script may go on, and what it may save, if the NaN 
 last_weights.py   checks the weights at the end of any training
 replicas.py       when DDP's replicas are compared, and which one differs from the majority
 speed_probe.py    times a matrix product on each device, to find a slow rank
+unseen_updates.py names updates that call no hook, such as the replays of a CUDA graph
 nccl_watchdog.py  reports a failed collective, for which torch would end the process
 
 It may import the stores and all parts below them in rdzv.rescue.

@@ -19,7 +19,7 @@ from torch.utils.hooks import unserializable_hook
 
 from rdzv.compat import fsdp, torch_private
 from rdzv.rescue.torch_hooks import TorchHooks
-from rdzv.state import shards, tensors
+from rdzv.state import finite, shards, tensors
 
 FIRST_WEIGHTS = 4  # the smallest of these keeps its hook
 SUMS_MAX = 4096
@@ -44,7 +44,9 @@ class OwnGradients:
         with flat ones."""
 
         def note(gradient: Tensor | None) -> None:
-            if gradient is not None and not torch.compiler.is_compiling() and tensors.is_plain(gradient):
+            if gradient is None or torch.compiler.is_compiling() or finite.is_capturing():
+                return
+            if tensors.is_plain(gradient):
                 if (step := self._step()) != self._of_step:
                     self._of_step = step
                     self._sums.clear()

@@ -28,7 +28,7 @@ from rdzv.rescue.check.steps import kernels
 from rdzv.rescue.rehearsal import loads
 from rdzv.rescue.rehearsal.census import census, variables
 from rdzv.rescue.rehearsal.records import BATCHES, COMPARED, PLAN, LoadRecord, Moment, Plan, Take
-from rdzv.state import exchange, generators, modules, tensors, updates
+from rdzv.state import exchange, finite, generators, modules, tensors, updates
 from rdzv.worker import REHEARSAL
 
 T = TypeVar("T")
@@ -101,7 +101,7 @@ class StepRecorder:
         if torch.is_grad_enabled() and (is_loss or next(module.parameters(), None) is not None):
             self._called[id(module)] = module
             self._next.loads, self._loads = self._next.loads + self._loads, []
-            if self._records:
+            if self._records and not finite.is_capturing():
                 with self._aside():
                     computed = {id(it): "" for it in tensors.leaves(inputs) if it.grad_fn is not None}
                     named = ((f"{_kind(module)}.forward(), {name}", it) for name, it in inputs.items())
@@ -109,7 +109,7 @@ class StepRecorder:
 
     def _before_update(self, optimizer: Optimizer) -> None:
         take, called, self._called, self._has_trained = self._take, list(self._called.values()), {}, True
-        if self._plan.task in ("resume", "idle"):
+        if self._plan.task in ("resume", "idle") or finite.is_capturing():
             return
         with self._aside() as now:
             if called:  # otherwise this is another optimizer of the same update, or one that makes its state

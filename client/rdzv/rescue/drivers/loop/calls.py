@@ -154,6 +154,9 @@ def _choose(state: DeclaredValues, iterable: object, caller: FrameType) -> Resum
     with outermost() as is_outermost:
         if not is_outermost:
             return None
+    if why := exchange.obstacle():
+        launcher_link.name_obstacle(why)
+        return None
     if not all_ranks_come():
         launcher_link.name_obstacle("not all ranks call rdzv.epochs() or rdzv.batches()")
         return None

@@ -37,6 +37,7 @@ from rdzv.rescue.drivers.loop.script_saves import SavedCounts, ScriptSaves
 from rdzv.rescue.drivers.loop.steps import StepWatch
 from rdzv.rescue.drivers.loop.v05_resumer import V05LoopResumer
 from rdzv.rescue.files import torn_saves
+from rdzv.rescue.guards import unseen_updates
 from rdzv.rescue.run import outermost
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import exchange, tensors, values
@@ -255,8 +256,8 @@ class ResumableLoop:
     def fetch(self, present: Pass) -> tuple[int, Any] | None:
         """Return the next batch with its index. None: the pass has ended. Raises SystemExit in a drain."""
         run, steps = self.run, self.steps
-        if present is not self.present and run.is_armed:
-            run.give_up("one rdzv.batches() is used in several epochs. Call it in each one, or leave out rdzv.epochs()")
+        if run.is_armed and (why := self._obstacle(present)):
+            run.give_up(why)
         if not run.is_armed or present is not self.present:
             self.unfollow()
             steps.begin_body()
@@ -310,6 +311,12 @@ class ResumableLoop:
         self.run.state.remove([self._inner.values, self._sources], self._inner_names)
         del self._inner, self._sources
         self.steps.end_pass()
+
+    def _obstacle(self, present: Pass) -> str:
+        """Return why the next batch of a pass cannot be followed, or an empty text."""
+        if present is not self.present:
+            return "one rdzv.batches() is used in several epochs. Call it in each one, or leave out rdzv.epochs()"
+        return unseen_updates.CAPTURED if unseen_updates.is_captured(self.declared.model) else ""
 
     def _follow_variables(self, caller: FrameType, iterable: object) -> None:
         """What the epoch has made so far, the next round makes too. But it has other weights then."""

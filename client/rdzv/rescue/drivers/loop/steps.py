@@ -19,8 +19,9 @@ from rdzv.rescue.budget import meter
 from rdzv.rescue.drivers.evaluations import Evaluations
 from rdzv.rescue.drivers.loop.declared import LAZY, DeclaredTraining
 from rdzv.rescue.drivers.loop.run import LoopRun
+from rdzv.rescue.guards import unseen_updates
 from rdzv.rescue.torch_hooks import TorchHooks
-from rdzv.state import modules
+from rdzv.state import finite, modules
 
 T = TypeVar("T")
 
@@ -45,6 +46,7 @@ class StepWatch:
         self._found: object = None  # the modules of the last `find_models`
         self._stepped: list[Any] = []  # optimizers, in this iteration
         self._is_forward_last = self._has_resumed = self._has_reported = False
+        self._idle = unseen_updates.IdleIterations(declared.fingerprint)
         self._weights = {*map(id, declared.model.parameters()), *map(id, declared.weights)}
 
     def begin(self) -> None:
@@ -91,6 +93,8 @@ class StepWatch:
             reporting.report_step(None)
         self.is_in_body, self._stepped = True, []
         self.evaluations.next_iteration()
+        if self.is_followed:
+            self._idle.note_iteration()
 
     def end_pass(self) -> None:
         self.is_in_body = False
@@ -149,6 +153,8 @@ class StepWatch:
         if id(module) not in self._models or not self.is_followed:
             return
         self.has_used_model = True
+        if finite.is_capturing():  # the update submits the boundary instead
+            return
         wrapper = getattr(module, torch_private.COMPILED, module)
         if self._has_resumed and isinstance(wrapper, DistributedDataParallel):
             _sort_before_evaluation(wrapper)
@@ -173,7 +179,7 @@ class StepWatch:
             self._after_update(optimizer)
 
     def _before_update(self) -> None:
-        if self.is_followed:
+        if self.is_followed and not finite.is_capturing():
             with self._declared.on_device():
                 if self.is_in_body:
                     self.on_update(False)
@@ -182,6 +188,7 @@ class StepWatch:
     def _after_update(self, optimizer: Any) -> None:
         self.updates += optimizer not in self._stepped or self._is_forward_last
         self._is_forward_last = False
+        self._idle.note_update()
         if self.is_in_body and not self._stepped:
             self.count, self.has_updated, self._has_reported = self.count + 1, True, True
             meter.present.note_update()
@@ -190,7 +197,7 @@ class StepWatch:
             reporting.report_step(None)
         if self.is_in_body:
             self._stepped.append(optimizer)
-            if self.is_followed:
+            if self.is_followed and not finite.is_capturing():
                 self.on_update(True)
 
 

@@ -24,11 +24,11 @@ from rdzv.rescue import launcher_link, rehearsal, run
 from rdzv.rescue.drivers.evaluations import Evaluations
 from rdzv.rescue.drivers.script_checkpoint import offer
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
-from rdzv.rescue.guards import last_weights, replicas
+from rdzv.rescue.guards import last_weights, replicas, unseen_updates
 from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard
 from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.stores.store import StepStore
-from rdzv.state import exchange
+from rdzv.state import exchange, finite
 from rdzv.state.changes import is_audit
 from rdzv.state.errors import Refused
 
@@ -68,6 +68,8 @@ class PointDriver:
         self._store: StepStore | None = None
         self._vote, self._steps = ReplicaVote(), 0
         try:
+            if obstacle := exchange.obstacle():
+                raise Refused(obstacle)  # noqa: TRY301
             if launcher_link.has_joined() or not all_ranks_come():
                 offer.withdraw()
                 raise Refused(  # noqa: TRY301
@@ -84,6 +86,8 @@ class PointDriver:
             return
 
         def before_step(optimizer: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
+            if finite.is_capturing():
+                return None
             if kind.replica is not None and len(args) == 1 and not options:  # a closure would make other gradients
                 sentinel.look_ahead()
             return kind.before_step(optimizer, args, options)
@@ -101,6 +105,8 @@ class PointDriver:
         """Make the state of this moment the one that a rescue saves. Raises SystemExit in a drain."""
         store = self._store
         self._evaluations.next_iteration()
+        if store is not None and store.is_armed and unseen_updates.is_captured(self.kind.replica):
+            store.give_up(unseen_updates.CAPTURED)
         is_step = store is not None and store.is_armed and self.kind.has_updated
         if store is not None:
             self._step = self._step + 1 if position.step is None else position.step
@@ -139,6 +145,8 @@ _drivers: list[PointDriver] = []
 
 def reach(path: str, state: Any, values: dict[str, Any], kind_of: Callable[[], ScriptCheckpoint]) -> None:
     """See rdzv.rescue_point."""
+    if finite.is_capturing():
+        return
     folder, name = os.path.split(path.rstrip("/"))
     target = Path(os.path.realpath(folder), name)  # a link is replaced, and not the older checkpoint that it names
     if (position := _drivers[0].kind.take(state, values) if _drivers else None) is None:

@@ -41,7 +41,7 @@ from rdzv.rescue.drivers.trainer.observed import ObservedState
 from rdzv.rescue.files import reading, room
 from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.formats.v05_restore import V05Restore
-from rdzv.rescue.guards import replicas
+from rdzv.rescue.guards import replicas, unseen_updates
 from rdzv.rescue.restore import Restore
 from rdzv.rescue.run import Run
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
@@ -51,7 +51,7 @@ from rdzv.state import tensors, values
 from rdzv.state.changes import is_audit
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import RankStates
-from rdzv.state.finite import are_finite
+from rdzv.state.finite import are_finite, is_capturing
 from rdzv.state.link import is_secondary
 
 T = TypeVar("T")
@@ -153,6 +153,8 @@ class TrainerRun(Run):
             raise RuntimeError(f"rdzv: cannot resume: {NO_UPDATE}")
         if self._steps == STEPS_WITHOUT_UPDATE and self.store is not None and self.is_armed and self.sharing is None:
             self.store.give_up(NO_UPDATE)
+        if self.store is not None and self.is_armed and unseen_updates.is_captured(self.model):
+            self.store.give_up(unseen_updates.CAPTURED)
         if self.is_armed and is_audit(self._steps):
             with self.disabling_on_error():
                 self.state.large.watch_until_update()
@@ -164,6 +166,8 @@ class TrainerRun(Run):
     @meter.metered
     def begin_update(self) -> None:
         self._skipping.close()
+        if is_capturing():  # the next step gives up
+            return
         if self.is_armed:
             self.check.note_update(self.state.optimizers)
             if self.state.objects.masters is None:  # otherwise the update is over
@@ -186,6 +190,8 @@ class TrainerRun(Run):
 
     @meter.metered
     def end_update(self, step: int) -> None:
+        if is_capturing():
+            return
         rows, is_replayed, self._rows, self._update = self._rows, self.is_replaying, None, None
         meter.present.note_update()
         self.check.begin_step(step + 1)

@@ -1,0 +1,26 @@
+"""The accelerators that torch does not call `cuda`, such as Intel's XPU, Gaudi and Ascend."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from rdzv.compat import torch_private
+
+
+def in_use() -> dict[str, Any]:
+    """Return those of the `modules` that the script has initialised. A plugin that cannot report this counts too."""
+    found = {}
+    for kind, module in modules().items():
+        is_used = getattr(module, "is_initialized", module.is_available)
+        if is_used():
+            found[kind] = module
+    return found
+
+
+def modules() -> dict[str, Any]:
+    """Return torch's module for each type of device that it knows."""
+    kinds = ("xpu", "hpu", "mtia", torch_private.plugin_device_type())
+    known = vars(torch)
+    return {kind: known[kind] for kind in kinds if hasattr(known.get(kind), "is_available")}
