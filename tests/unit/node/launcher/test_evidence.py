@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
 import subprocess
 import sys
@@ -10,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.node.launcher.watch import evidence, timeouts
+from rdzv.node.launcher.watch import evidence, joining, timeouts
+from rdzv.node.launcher.watch.debugging import DebuggedWorkers
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.node.output.failure_report import last_words
 from rdzv.page.layout import PATH, Word
@@ -210,10 +213,11 @@ def decode():
     time.sleep(1000)
 def _worker_loop():
     decode()
-def _try_get_data():
-    os.wait()
+class Iterator:
+    def _try_get_data(self):
+        os.wait()
 rdzv.progress(step=1)
-_try_get_data() if os.fork() else _worker_loop()
+Iterator()._try_get_data() if os.fork() else _worker_loop()
 """
 
 
@@ -228,13 +232,76 @@ def test_a_loader_process_is_named_without_waiting_for_py_spy(page, tmp_path, mo
 
     monkeypatch.setattr(evidence, "py_spy", slow_py_spy)
     monkeypatch.setattr(evidence, "LOADERS_S", 600)
-    (script := tmp_path / "dataloader.py").write_text(LOADER)
-    command = [sys.executable, script]
-    with subprocess.Popen(command, env={PATH: page.path}, stdout=subprocess.PIPE, start_new_session=True) as process:
+    with hanging(page, tmp_path / "dataloader.py", LOADER, b"hangs") as pid:
+        found = collect(page, pid)
+    assert (found.stack[0].partition(" ")[0], asked) == ("decode", [pid])
+
+
+@contextlib.contextmanager
+def hanging(page: WorkerPage, script: Path, source: str, last_output: bytes) -> Iterator[int]:
+    """Run a worker, and yield its pid when it has printed this and sleeps."""
+    script.write_text(source)
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, script], env={PATH: page.path}, start_new_session=True, **pipes) as process:
         try:
-            assert process.stdout.read(5) == b"hangs"
+            output = b""
+            while not output.endswith(last_output):
+                more = process.stdout.read1()
+                assert more, output
+                output += more
             until_asleep(page, process.pid)
-            found = collect(page, process.pid)
+            yield process.pid
         finally:
             os.killpg(process.pid, 9)
-    assert (found.stack[0].partition(" ")[0], asked) == ("decode", [process.pid])
+
+
+@pytest.mark.usefixtures("patient")
+def test_the_installed_py_spy_finds_a_loader_process(page, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(evidence, "LOADERS_S", 600)
+    with hanging(page, tmp_path / "dataloader.py", LOADER, b"hangs") as pid:
+        found = collect(page, pid, may_signal=False)
+    assert found.loader_pid not in (0, pid)
+    assert [frame.partition(" ")[0] for frame in found.stack] == ["decode", "_worker_loop"]
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("scope", ["", "Backend.", "main.<locals>.", "Long" * 20 + "."])
+def test_a_frame_has_the_same_name_with_each_py_spy(tmp_path, monkeypatch, scope) -> None:
+    threads = [{"frames": [{"name": f"{scope}init_process_group", "filename": "a.py", "line": 1}]}]
+    program = tmp_path / "py-spy"
+    program.write_text(f"#!/bin/sh\necho '{json.dumps(threads)}'\n")
+    program.chmod(0o755)
+    monkeypatch.setattr(evidence, "find_py_spy", lambda: str(program))
+    assert evidence.py_spy(os.getpid())[1] == ("init_process_group (a.py:1)",)
+    assert joining.waits_in([os.getpid()]) == "init_process_group"
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("reader", ["py-spy", "signal"])
+@pytest.mark.parametrize(
+    ("source", "state"),
+    [
+        ("breakpoint()\npass", "t"),
+        ("try: 1 / 0\nexcept Exception: pdb.post_mortem()", "t"),
+        ("def interaction(): input('(Pdb) ')\ninteraction()", "S"),
+    ],
+    ids=["breakpoint", "post mortem", "no debugger"],
+)
+def test_a_worker_at_the_prompt_of_pdb_is_in_a_debugger(page, tmp_path, request, reader, source, state) -> None:
+    if reader == "signal":
+        request.getfixturevalue("without_py_spy")
+    with hanging(page, tmp_path / "train.py", f"import pdb, rdzv\nrdzv.progress(step=1)\n{source}", b"(Pdb) ") as pid:
+        assert collect(page, pid, may_signal=reader == "signal").process_state == state
+
+
+def test_a_worker_that_leaves_the_debugger_gets_its_limit_again() -> None:
+    debugged = DebuggedWorkers()
+
+    def reported(state: str, now: float, round_uid: str = "first", rank: int = 0) -> str:
+        worker = WorkerEvidence(rank=rank, idle_s=now, limit_s=120, process_state=state)
+        return debugged.update(round_uid, worker, now).process_state
+
+    assert reported("t", 500) == "t"
+    assert reported("R", 501, rank=1) == reported("R", 501, round_uid="second") == "R"
+    assert reported("R", 619) == "t"
+    assert reported("R", 621) == "R"

@@ -16,7 +16,8 @@ from rdzv.node.agent.limits import Idle
 from rdzv.node.agent.model import DesiredState, WorkerGroup
 from rdzv.node.agent.orders import CollectEvidence
 from rdzv.node.launcher.watch import timeouts
-from rdzv.node.launcher.watch.evidence import collect
+from rdzv.node.launcher.watch.debugging import DebuggedWorkers
+from rdzv.node.launcher.watch.evidence import IN_DEBUGGER, collect
 from rdzv.node.launcher.watch.watcher import WorkerWatcher
 from rdzv.node.output.failure_report import last_output
 from rdzv.node.processes.supervisor import Supervisor
@@ -47,6 +48,7 @@ class EvidenceCollector:
     ) -> None:
         self._watcher, self._workers, self._supervisor = watcher, workers, supervisor
         self._worker_group, self._apply = worker_group, apply
+        self._debugged = DebuggedWorkers()
 
     async def reply(self, order: CollectEvidence) -> None:
         """Find out what each worker does, and report it to the agent."""
@@ -62,8 +64,10 @@ class EvidenceCollector:
                 if rank not in group.ended
             )
         )
+        now = asyncio.get_running_loop().time()
+        found = [self._debugged.update(order.round_uid, worker, now) for worker in found]
         for it in found:
-            if it.process_state == "t":
+            if it.process_state == IN_DEBUGGER:
                 self._watcher.warn_once("traced", messages.traced(it.rank))
             elif it.moves_data and it.idle_s >= it.limit_s > 0:
                 self._watcher.warn_once("busy", messages.busy(it.rank, it.idle_s, BUSY_FACTOR * it.limit_s))

@@ -49,9 +49,12 @@ RECORDERS = (
 P2P = "send or receive"
 ON_GPU = " nccl"  # after the name of a process group
 _NO_FRAMES: tuple[str, ...] = ()
+IN_DEBUGGER = "t"  # the process state under gdb, which the daemon does not count as a hang
 NO_ANSWER = ("T", "t", "Z", "X")  # process states in which no signal handler runs
 
 _WAITS_FOR_LOADER = re.compile(r"_try_get_data \(.*dataloader\.py:")
+# The prompt of pdb, on which ipdb and torch.distributed.breakpoint() build; that of pudb; a pause of VS Code or PyCharm.
+_AT_PROMPT = re.compile(r"interaction \(.*/(pdb|pudb/debugger)\.py:|_?do_wait_suspend \(.*/pydevd\.py:")
 _FRAME = re.compile(r'^\s*File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 
 
@@ -86,6 +89,8 @@ def collect(
             loader_pid, text, stack = found[0], f"{text}\n\nloader process {found[0]}\n{found[1]}", found[2]
     if text:
         save(text)
+    if _waits_in_debugger(text):
+        states = [IN_DEBUGGER]
     return WorkerEvidence(
         rank=about.rank,
         local_rank=about.local_rank,
@@ -101,6 +106,12 @@ def collect(
         no_stack="" if stack else no_stack,
         loader_pid=loader_pid,
     )
+
+
+def _waits_in_debugger(text: str) -> bool:
+    """Return whether a thread is at the prompt of a Python debugger. `text`: from `py_spy` or `stack_by_signal`."""
+    signalled = [_frame(name, file, line) for file, line, name in _FRAME.findall(text)]
+    return any(_AT_PROMPT.match(frame) for frame in (*text.splitlines(), *signalled))
 
 
 def _busy_loader(pids: list[int], path: str, until: float) -> tuple[int, str, tuple[str, ...]] | None:
@@ -239,7 +250,12 @@ def _without_ours(frames: Iterable[str]) -> list[str]:
 
 
 def _frame(name: str, file: str, line: object) -> str:
-    """Return a frame as text. Of a long path the end is kept."""
+    """Return a frame as text. Of a long path the end is kept.
+
+    py-spy 0.4.4 prints `Class.method`, while 0.4.2 and faulthandler print `method`. Frames are matched by name and
+    compared between ranks, so all get the short name.
+    """
+    name = name.rpartition(".")[2]
     return f"{name[:NAME_CHARS]} ({file if len(file) <= PATH_CHARS else '...' + file[-PATH_CHARS:]}:{line})"
 
 
