@@ -123,3 +123,9 @@ def ask_torch(code: str, environ: Mapping[str, str], *arguments: str) -> str:
         errors = [line.strip() for line in done.stderr.splitlines() if line.strip()]
         raise DeviceError(errors[-1] if errors else "torch has failed without a message")
     return answers[-1].strip()
+
+
+def visibility_variable(environ: Mapping[str, str]) -> str:
+    """Return the name of the variable that selects the GPUs. ROCm prefers its own, and counts both within
+    ROCR_VISIBLE_DEVICES."""
+    return "HIP_VISIBLE_DEVICES" if environ.get("HIP_VISIBLE_DEVICES") else "CUDA_VISIBLE_DEVICES"

@@ -15,7 +15,7 @@ from rdzv.node.cli.arguments import CommandLine, Given, UsageError, read
 from rdzv.node.cli.chaos import Chaos
 from rdzv.node.cli.command import Entry, working_directory
 from rdzv.node.cli.confines import cpu_count
-from rdzv.node.cli.devices import DeviceError, count_devices, has_plugin_backends
+from rdzv.node.cli.devices import DeviceError, count_devices, has_plugin_backends, visibility_variable
 from rdzv.node.cli.node_options import NodeOptions, complete
 from rdzv.node.cli.numa import worker_cpus
 from rdzv.node.cli.rendezvous import ETCD_BACKENDS, with_place
@@ -377,9 +377,10 @@ def _nproc(line: CommandLine, environ: Mapping[str, str], *, virtual: bool) -> i
     given = line.given.get("nproc_per_node", Given("1", "--nproc-per-node"))
     text = given.text.strip()
     count = int(text) if is_whole(text) and 1 <= int(text) <= COUNT_MAX else _count(given, text, environ)
-    visible = environ.get("CUDA_VISIBLE_DEVICES")
+    variable = visibility_variable(environ)
+    visible = environ.get(variable)
     if virtual and visible is not None and count > len(visible.split(",")):
-        given.refuse(f"--virtual-local-rank gives each worker a GPU, and CUDA_VISIBLE_DEVICES={visible} has fewer")
+        given.refuse(f"--virtual-local-rank gives each worker a GPU, and {variable}={visible} has fewer")
     return count
 
 

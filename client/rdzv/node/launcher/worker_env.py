@@ -12,6 +12,7 @@ from rdzv.bare.wire import RESCUE_RECORDS, RESCUE_SLOTS, RESCUE_SOCKET
 from rdzv.bare.wrapped.variables import ASKED_NODES
 from rdzv.net import credentials
 from rdzv.node.agent.model import UNSERVED
+from rdzv.node.cli.devices import visibility_variable
 from rdzv.node.cli.nesting import marked
 from rdzv.node.processes.facts import ZygotePlan
 from rdzv.node.processes.interpreter import has_rdzv, is_python, is_recent, workers_python
@@ -184,7 +185,9 @@ def zygote_plan(options: Options, environ: Mapping[str, str]) -> ZygotePlan | No
     defaults = standing_defaults(environ, options.nproc_per_node, as_deepspeed=as_deepspeed)
     if as_deepspeed:  # this one is the same in all rounds
         defaults["LOCAL_SIZE"] = str(options.nproc_per_node)
-    varies = (*VARIES, *(("CROSS_RANK", "CROSS_SIZE") if as_deepspeed else ()))
+    varies: tuple[str, ...] = (*VARIES, *(("CROSS_RANK", "CROSS_SIZE") if as_deepspeed else ()))
+    if options.virtual_local_rank:
+        varies += tuple(sorted({"CUDA_VISIBLE_DEVICES", visibility_variable(environ)}))
     return ZygotePlan(
         worker_argv=worker_argv(options, environ, 0),
         env={**credentials.without_token(environ), **defaults},
@@ -194,7 +197,7 @@ def zygote_plan(options: Options, environ: Mapping[str, str]) -> ZygotePlan | No
         learns=options.learns_imports,
         vouched=options.learn_packages,
         stagger_s=random.uniform(0.0, min(STAGGER_MAX_S, STAGGER_S * (options.max_nodes - 1))),
-        varies=(*varies, *(("CUDA_VISIBLE_DEVICES",) if options.virtual_local_rank else ())),
+        varies=varies,
         # Most failures take one worker, and the others of the node stay.
         reserves=int(in_process),
         learned_reserves=1 if in_process else options.nproc_per_node,
@@ -242,14 +245,15 @@ def _deepspeeds_variables(assignment: Assignment) -> dict[str, str]:
 
 def _virtual(base: Mapping[str, str], local_rank: int) -> dict[str, str]:
     """Return the one device that this worker sees, as device 0."""
-    visible = base.get("CUDA_VISIBLE_DEVICES")
+    variable = visibility_variable(base)
+    visible = base.get(variable)
     device = str(local_rank)
     if visible is not None:
         devices = visible.split(",")
         if local_rank >= len(devices):
-            raise ValueError(f"CUDA_VISIBLE_DEVICES={visible} has no device for local rank {local_rank}")
+            raise ValueError(f"{variable}={visible} has no device for local rank {local_rank}")
         device = devices[local_rank].strip()
-    return {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": device}
+    return {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": device, variable: device}
 
 
 def _with_local_rank(arg: str, local_rank: int) -> str:

@@ -10,8 +10,8 @@ from unittest.mock import ANY
 import pytest
 from msgspec.structs import replace
 
-from rdzv.node.cli.options import parse
-from rdzv.node.launcher.worker_env import script_missing, worker_argv, worker_environment
+from rdzv.node.cli.options import UsageError, parse
+from rdzv.node.launcher.worker_env import script_missing, worker_argv, worker_environment, zygote_plan
 from rendezvousd.config.load import Config, load
 from tests.unit.examples import ASSIGNED
 
@@ -93,6 +93,28 @@ def test_with_a_virtual_local_rank_a_worker_sees_its_own_device_as_the_first() -
     assert environment({"CUDA_VISIBLE_DEVICES": "4, 6"}, virtual=True)["CUDA_VISIBLE_DEVICES"] == "6"
     with pytest.raises(ValueError, match="CUDA_VISIBLE_DEVICES=4 has no device for local rank 1"):
         environment({"CUDA_VISIBLE_DEVICES": "4"}, virtual=True)
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ({"HIP": "4,5"}, {"HIP": "5", "CUDA": "5"}),
+        ({"HIP": "4,5", "CUDA": "0"}, {"HIP": "5", "CUDA": "5"}),
+        ({"HIP": "", "CUDA": "2,3"}, {"HIP": "", "CUDA": "3"}),
+        ({"ROCR": "4,5"}, {"ROCR": "4,5", "CUDA": "1"}),
+    ],
+)
+def test_a_virtual_local_rank_narrows_the_variables_of_rocm_as_torchrun_does(given, expected) -> None:
+    base = {f"{name}_VISIBLE_DEVICES": value for name, value in given.items()}
+    found = {name: value for name, value in environment(base, virtual=True).items() if "VISIBLE" in name}
+    assert found == {f"{name}_VISIBLE_DEVICES": value for name, value in expected.items()}
+    plan = zygote_plan(parse(["--virtual-local-rank", "--nproc-per-node=2", __file__], base), base)
+    assert {name for name in found if found[name] != base.get(name)} <= set(plan.varies)
+
+
+def test_too_few_devices_of_rocm_are_refused() -> None:
+    with pytest.raises(UsageError, match="HIP_VISIBLE_DEVICES=4 has fewer"):
+        parse(["--virtual-local-rank", "--nproc-per-node=2", __file__], {"HIP_VISIBLE_DEVICES": "4"})
 
 
 @pytest.mark.parametrize(
