@@ -40,6 +40,24 @@ NodeName=n[1-2] CPUs=1
 PartitionName=usual Nodes=ALL Default=YES PriorityTier=1 GraceTime=60
 PartitionName=urgent Nodes=ALL PriorityTier=2 PreemptMode=OFF
 """
+TRAINING = """
+import os, signal, sys, time, torch, rdzv
+from tests.e2e.workers.stand_in import record
+assert sys.argv[1:] == {arguments}
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(0)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = torch.optim.Adam(model.parameters())
+for step, _ in rdzv.batches(rdzv.State(model=model, optimizer=optimizer), range(40)):
+    optimizer.zero_grad()
+    model(torch.ones(4)).square().sum().backward()
+    optimizer.step()
+    record("step", step=step)
+    time.sleep(0.1)
+    if (step, os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"]) == (20, "1", "0"):
+        os.kill(os.getpid(), signal.SIGKILL)
+torch.distributed.destroy_process_group()
+"""
 
 
 class Slurm:
@@ -66,14 +84,15 @@ class Slurm:
         (self.jobs.directory / ".rendezvousd-token").write_text("0123456789abcdef")
         self.servers.start(self.head, RDZVRUN.with_name("rendezvousd"), "--insecure")
 
-    def submit(self, name, *options, changes=None):
+    def submit(self, name, *options, changes=None, script=None):
         """Submit a script, and return when both nodes train."""
         text = (ROOT / "deploy/slurm" / name).read_text()
         for old, new in (CHANGES | (changes or {})).items():
             assert old in text
             text = text.replace(old, new)
         (self.jobs.directory / name).write_text(text.replace(",head-2:29400", ""))
-        (self.jobs.directory / "train.py").write_text((WORKERS / "saver.py").read_text().replace("0.002", "0.05"))
+        script = script or (WORKERS / "saver.py").read_text().replace("0.002", "0.05")
+        (self.jobs.directory / "train.py").write_text(script)
         self.run("sbatch", *options, name)
         self.trains(2)
 
@@ -106,6 +125,22 @@ def slurm(jobs, tmp_path):
         cluster = Slurm(jobs, servers, head, nodes)
         yield cluster
         print(cluster.output())
+
+
+@pytest.mark.parametrize("program", ["train.py", "train.sh"])
+def test_the_job_trains_through_a_kill(slurm, jobs, program):
+    """The shell script has no --rescue, so it begins again."""
+    if program == "train.sh":
+        (jobs.directory / program).write_text('#!/bin/sh\npython train.py "$@"\n')
+        (jobs.directory / program).chmod(0o755)
+        changes = {"rdzvrun --rescue": "rdzvrun", "  train.py\n": "  --no-python ./train.sh --lr 3\n"}
+        slurm.submit("train.sbatch", changes=changes, script=TRAINING.format(arguments=["--lr", "3"]))
+    else:
+        slurm.submit("train.sbatch", script=TRAINING.format(arguments=[]))
+    assert slurm.next_state() == "COMPLETED"
+    steps = [event["step"] for event in jobs.progress(event="step", rank=1, round=2, world=2)]
+    assert steps[0] in ((0,) if program == "train.sh" else (19, 20, 21))
+    assert steps == list(range(steps[0], 40))
 
 
 def test_the_job_is_complete_although_its_second_node_dies(slurm, jobs):

@@ -1,0 +1,33 @@
+"""Each form of a program runs with the options that add hooks. tests/unit has all pairs of a form and an option."""
+
+import sys
+
+import pytest
+
+from tests.e2e.harness import RDZVRUN
+from tests.programs import ARGUMENTS, FORMS, write_programs
+from tests.slow import slow
+
+each_form = pytest.mark.parametrize("form", FORMS, ids=lambda form: form.name)
+
+
+def seen_by(jobs, form, *words):
+    write_programs(jobs.directory)
+    command = (str(RDZVRUN), "--standalone", "--drain-grace=60", "--progress=optimizer", *words, *form.words)
+    assert jobs.start("a", *command, env=form.variables, directory=jobs.directory).ends() == 0
+    return tuple((jobs.directory / "seen").read_text().splitlines())
+
+
+@each_form
+@pytest.mark.torch(False)
+@pytest.mark.parametrize("method", ["exec", slow("zygote")])
+def test_a_program_gets_exactly_its_arguments(jobs, form, method):
+    rescue = ["--rescue"] if form.is_source else []
+    assert seen_by(jobs, form, f"--start-method={method}", *rescue) == ARGUMENTS
+
+
+@each_form
+@pytest.mark.slow
+def test_a_program_of_a_wrapped_torchrun_gets_exactly_its_arguments(jobs, form):
+    torchrun = (sys.executable, "-m", "torch.distributed.run", "--start-method=spawn")
+    assert seen_by(jobs, form, "--wrap", *torchrun) == ARGUMENTS
