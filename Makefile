@@ -13,7 +13,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: help picture newest-torch test-newest-torch test-old-torches test-frameworks test-nfs demo test test-deep test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: help day test-promises test-slice test-slow test-dependencies picture newest-torch test-newest-torch test-old-torches test-frameworks test-nfs demo test test-deep test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -60,6 +60,42 @@ test-deep: $(VENV)/.installed  ## run the further jobs and simulations that CI r
 test-system: $(VENV)/.installed  ## run the tests that need root or the programs that .ci/run installs
 	$(PYTEST) -n 4 -m 'system and not slow' --no-skips $(FOLDERS)
 	$(PYTEST) -n 2 -m 'system and not slow' --no-skips tests/chaos
+
+LAST_RELEASE = $(shell ls tests/releases | grep '^[0-9]' | sort --version-sort | tail -n 1)
+test-promises: $(VENV)/.installed  ## upgrade from the last release, and test the promises and features that have only slow cases; needs root
+	$(PYTEST) -n 4 --no-skips \
+	  'tests/e2e/daemon/test_upgrade.py::test_workers_train_on_while_their_etcd_daemon_is_upgraded[$(LAST_RELEASE)]' \
+	  'tests/e2e/daemon/test_rotation.py::test_a_job_trains_on_while_everything_is_replaced[short]' \
+	  'tests/wire/test_extremes.py::test_no_field_of_a_report_harms_another_job' \
+	  'tests/e2e/node/test_late_seats.py::test_a_node_joins_and_returns_while_the_other_trains' \
+	  'tests/e2e/node/test_first_minute.py::test_workers_get_an_interface_that_works_if_the_name_leads_to_one_that_does_not' \
+	  'tests/e2e/rescue/test_shards_no_harm.py::test_snapshots_give_way_to_checkpoints_that_fill_the_disk' \
+	  'tests/unit/rescue/drivers/trainer/test_data.py::test_persistent_processes_keep_the_data_of_the_first_epoch' \
+	  'tests/unit/integrations/test_lightning_reloads.py::test_a_loader_may_serve_several_epochs[epoch]'
+
+DAY ?= $(shell TZ=UTC git log -1 --format=%cd --date=short-local)
+day:
+	@echo $(DAY)
+
+SLICE_SECONDS ?= 480
+test-slice: $(VENV)/.installed  ## run the slow cases of one DAY (that of the last commit), for at most 8 minutes
+	$(PYTEST) -n 3 -m slow --slice=$(DAY) --slice-seconds=$(SLICE_SECONDS) $(FOLDERS)
+
+# Each part fits the six hours of a job on GitHub.
+PARTS ?= rescue jobs others packages
+SLOW = $(PYTEST) -m slow -o faulthandler_timeout=0
+.PHONY: slow-rescue slow-jobs slow-others slow-packages
+test-slow: $(PARTS:%=slow-%)  ## run all slow cases, or those of some PARTS; takes hours, and needs root
+slow-rescue: $(VENV)/.installed-packages newest-torch
+	$(SLOW) -n 3 tests/e2e/rescue
+slow-jobs: $(VENV)/.installed-packages
+	$(SLOW) -n 3 tests/e2e --ignore=tests/e2e/rescue
+slow-others: $(VENV)/.installed-packages
+	$(SLOW) -n 3 $(filter-out tests/e2e,$(FOLDERS))
+	$(SLOW) -n 2 tests/chaos
+slow-packages: CUDA_CASES = slow
+slow-packages: KEPT_TESTS += tests/e2e/inprocess/test_soak.py
+slow-packages: test-packages test-kept-wrappers test-cuda
 
 # Takes hours. New seeds, at least ten times as many simulated histories as `make test`, and all cases of failover.
 NEW_SEED := $(or $(SEED),$(shell date +%s))
@@ -197,6 +233,9 @@ test-packages: $(VENV)/.installed-packages newest-torch  ## compare the learned 
 
 test-wheel: $(VENV)/.installed  ## build the packages, install them in a new environment, and run the tests there
 	$(BIN)/python -m tests.installed
+
+test-dependencies: $(VENV)/.installed  ## install the wheel without constraints.txt, as users do, and test what uses its dependencies
+	$(BIN)/python -m tests.unpinned
 
 # The oldest Python, torch, grpcio and protobuf that pyproject.toml accepts.
 build/oldest/.installed: pyproject.toml

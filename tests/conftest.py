@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import gc
 import os
 import shutil
@@ -14,6 +15,7 @@ from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
 from tests.paths import python_path
+from tests.slices import Slice
 from tests.slow import HUNT, SEED
 
 # Many container images set this variable. Each daemon and launcher of the tests would then compile its source again.
@@ -87,6 +89,13 @@ def browser():
 
 def pytest_addoption(parser):
     parser.addoption("--no-skips", action="store_true", help="fail each test that would be skipped")
+    parser.addoption("--slice", metavar="YYYY-MM-DD", help="run this day's cases")
+    parser.addoption("--slice-seconds", type=float, default=480, help="end the slice after this time")
+
+
+def pytest_configure(config):
+    if day := config.getoption("--slice"):
+        config.pluginmanager.register(Slice(datetime.date.fromisoformat(day), config.getoption("--slice-seconds")))
 
 
 def pytest_report_header():

@@ -50,6 +50,8 @@ def run(*command: str, cwd: Path = ROOT) -> None:
     """Run a command with its output on the console. Raises CalledProcessError."""
     print("+", *command, flush=True)
     environ = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
+    # The launcher looks for py-spy on the PATH first, where it may find that of another environment.
+    environ["PATH"] = os.pathsep.join(filter(None, [os.path.dirname(command[0]), environ["PATH"]]))
     subprocess.run(command, cwd=cwd, env=environ, check=True)
 
 

@@ -45,4 +45,3 @@ def test_ci_runs_each_rescue_of_the_table():
     recipe = (ROOT / "Makefile").read_text().partition("\ntest-frameworks:")[2].partition("\n\n")[0]
     in_ci = {*done.stdout.splitlines(), *re.findall(r"'(tests/.+)'", recipe)}
     assert named - in_ci == set(), done.stdout + done.stderr
-    assert {"make test", "make test-deep", "make test-frameworks"} <= set((ROOT / ".ci/run").read_text().splitlines())

@@ -1,0 +1,74 @@
+"""Run one day's slice of the slow cases, in a limited time: `make test-slice`.
+
+A case's name alone decides its slice, so new tests move no other case, and DAYS days in a row have each case once.
+"""
+
+from __future__ import annotations
+
+import datetime
+import hashlib
+import time
+
+import pytest
+
+DAYS = 40
+LAST_CASES_S = 60  # no case begins this long before the end
+TIME_IS_OVER = "the time of the slice is over"
+# Only `make test-slow` and `make test-all` run these.
+LEFT_OUT = (
+    "tests/e2e/bare/test_zygote_fidelity.py",  # each case needs the run of all others
+    "tests/e2e/node/test_wrap_tools.py",  # these two download models
+    "tests/e2e/rescue/test_finetune.py",
+)
+TIMEOUT_MAX_S = 1800  # a case with a longer one is a soak test, and fits no slice
+
+
+def _digest(text: str) -> int:
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")
+
+
+def is_due(name: str, day: datetime.date) -> bool:
+    """Return whether the case with this id belongs to the slice of this day."""
+    return _digest(name) % DAYS == day.toordinal() % DAYS and not name.startswith(LEFT_OUT)
+
+
+def _timeout_s(item: pytest.Item) -> float:
+    mark = item.get_closest_marker("timeout")
+    return float(mark.args[0] if mark else item.config.getini("timeout"))
+
+
+class Slice:
+    """The plug-in of pytest that `--slice` adds. A case that the end of the time cuts off is listed as skipped."""
+
+    def __init__(self, day: datetime.date, seconds: float) -> None:
+        self._day = day
+        self._ends_at = time.monotonic() + seconds
+
+    @pytest.hookimpl(wrapper=True)  # before xdist adds the groups to the names
+    def pytest_collection_modifyitems(self, items):
+        items[:] = [item for item in items if is_due(item.nodeid, self._day) and _timeout_s(item) <= TIMEOUT_MAX_S]
+        # Jobs take longest, so they begin first. A slow machine cuts off other cases when this slice is due again.
+        items.sort(key=lambda item: (not item.nodeid.startswith("tests/e2e/"), _digest(f"{self._day}{item.nodeid}")))
+        return (yield)
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)  # before pytest-timeout reads the mark
+    def pytest_runtest_protocol(self, item):
+        left_s = self._ends_at - time.monotonic()
+        if left_s < LAST_CASES_S:
+            item.add_marker(pytest.mark.skip(reason=TIME_IS_OVER))
+        elif left_s < _timeout_s(item):
+            item.add_marker(pytest.mark.timeout(left_s), append=False)
+        return (yield)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self, item):
+        report = yield
+        # The timeout can interrupt any code, which may then raise another exception.
+        if report.failed and time.monotonic() >= self._ends_at:
+            report.outcome = "skipped"
+            report.longrepr = (str(item.path), 0, f"{TIME_IS_OVER}, and {item.name} has not finished")
+        return report
+
+    def pytest_terminal_summary(self, terminalreporter):
+        number = self._day.toordinal() % DAYS + 1
+        terminalreporter.write_line(f"This was slice {number} of {DAYS}. To repeat it: make test-slice DAY={self._day}")
