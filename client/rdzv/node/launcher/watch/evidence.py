@@ -53,7 +53,7 @@ IN_DEBUGGER = "t"  # the process state under gdb, which the daemon does not coun
 NO_ANSWER = ("T", "t", "Z", "X")  # process states in which no signal handler runs
 
 _WAITS_FOR_LOADER = re.compile(r"_try_get_data \(.*dataloader\.py:")
-# The prompt of pdb, on which ipdb and torch.distributed.breakpoint() build; that of pudb; a pause of VS Code or PyCharm.
+# The prompt of pdb (also under ipdb and torch.distributed.breakpoint) or of pudb, and a pause of VS Code or PyCharm.
 _AT_PROMPT = re.compile(r"interaction \(.*/(pdb|pudb/debugger)\.py:|_?do_wait_suspend \(.*/pydevd\.py:")
 _FRAME = re.compile(r'^\s*File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 
