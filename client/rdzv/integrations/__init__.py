@@ -4,7 +4,7 @@ lightning/        the callback for `Trainer(callbacks=[...])` of Lightning
 transformers/     the callback for `Trainer(callbacks=[...])` of Hugging Face Transformers
 accelerate/       hand-written loops with an Accelerator; shards.py has those with FSDP or DeepSpeed, and their files
 deepspeed/        the shards of its engine
-torchtitan/       its Trainer
+torchtitan/       its Trainer; engine.py has that of 0.4, and adapter.py what all versions share
 
 In each folder, private.py lists the names of the framework that it replaces or reads, and rescue.py has its adapter.
 The adapter also decides which options of the framework turn the rescue off.

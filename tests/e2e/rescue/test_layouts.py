@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e import rescue_plans
 from tests.e2e.harness import ROOT
-from tests.e2e.layouts import differences, verdict
+from tests.e2e.layouts import differences, run, verdict
 
 pytestmark = pytest.mark.timeout(900)
 LOOPS = (
@@ -62,3 +62,26 @@ def test_kills_change_no_training_of_transformers_4(jobs, monkeypatch, version):
     cases = enumerate((with_short_step, {"stream": True}), 1)
     plans = [rescue_plans.plan_of(seed, "trainer", (1, 2), **fixed, **it) for seed, it in cases]
     assert rescue_plans.differences(jobs, plans, "--no-learn-imports") == []
+
+
+@pytest.mark.slow
+def test_a_kill_changes_no_training_of_torchtitan_0_4(jobs, monkeypatch):
+    use(monkeypatch, "torchtitan-0.4", "torch-2.*", "frameworks")
+    jobs.daemon()
+    assert differences(jobs, ["titan_engine:saves+average"], "torchtitan.trainer", faults="worker-5") == []
+    assert any("the same as before" in log.read_text() for log in jobs.directory.glob("faulty-*.log"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["fsdp2", "replicas+saves+average", "pipeline+saves", "tp"])
+def test_kills_change_no_layout_of_torchtitan_0_4(jobs, monkeypatch, layout):
+    use(monkeypatch, "torchtitan-0.4", "torch-2.*", "frameworks")
+    jobs.daemon()
+    assert differences(jobs, [f"titan_engine:{layout}"], "") == []
+
+
+@pytest.mark.slow
+def test_torchtitan_0_4_trains_without_a_rescue_if_it_captures_its_updates(jobs, monkeypatch):
+    use(monkeypatch, "torchtitan-0.4", "torch-2.*", "frameworks")
+    jobs.daemon()
+    assert "optim.enable_cuda_graph is not covered" in run(jobs, "off", ["titan_engine:graph"], "", "--rescue")

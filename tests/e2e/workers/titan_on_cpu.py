@@ -6,11 +6,13 @@ import sys
 import types
 
 import tokenizers
+import torch
 from torch.distributed.fsdp import FSDPModule
 
 CPU = types.SimpleNamespace(
     set_device=lambda _: None,
     current_device=lambda: 0,
+    device_count=lambda: 1,
     synchronize=lambda: None,
     empty_cache=lambda: None,
     reset_peak_memory_stats=lambda: None,
@@ -29,6 +31,12 @@ def write_inputs(folder):
     tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel({it: at for at, it in enumerate(WORDS)}, "w0"))
     tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
     tokenizer.save(str(folder / "tokenizer.json"))
+
+
+def attend(*tensors, scale, enable_gqa, **_):
+    """FlexAttention has no backward pass on a CPU."""
+    more = {"is_causal": True, "scale": scale, "enable_gqa": enable_gqa}
+    return torch.nn.functional.scaled_dot_product_attention(*tensors, **more), None
 
 
 def use_cpu(of_trainer=None):

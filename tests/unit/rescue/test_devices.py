@@ -19,6 +19,7 @@ pytestmark = pytest.mark.xdist_group("optimizers")
 def pretend_group(monkeypatch, backends, size=2):
     """No group exists, so any collective raises an exception."""
     monkeypatch.setattr(exchange, "size", lambda: size)
+    monkeypatch.setattr(exchange, "rank", lambda: 0)
     monkeypatch.setattr(dist, "get_backend_config", lambda: backends)
 
 

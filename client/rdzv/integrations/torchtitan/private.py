@@ -1,6 +1,7 @@
 """All names of torchtitan that this folder replaces, and the private ones that it reads.
 
 `manager` is its CheckpointManager, `trainer` the Trainer that has it, and `config` the configuration of that.
+Since 0.4, the Trainer has an `engine`, and that has the manager.
 """
 
 from __future__ import annotations
@@ -27,5 +28,34 @@ NAMES = PrivateNames(
         "trainer.model_parts",
         "trainer.ntokens_seen",
         "trainer.parallel_dims",
+    ),
+)
+
+ENGINE_NAMES = PrivateNames(
+    tested=("0.4", "0.4"),
+    replaced=(
+        "engine.load_checkpoint",  # in its class
+        "engine.close",
+        "engine.optim_step",
+        "engine.optim.optimizers.step",
+        "manager.save",
+        "trainer.should_continue_training",
+        "trainer.train_step",
+    ),
+    read=(
+        "manager._create_checkpoint_id",
+        "manager._find_load_step",
+        "manager._should_save",
+        "engine.config.checkpointer",
+        "engine.config.optim.enable_cuda_graph",
+        "engine.config.optim.optimizer.optimizers",
+        "engine.config.training.enable_cpu_offload",
+        "engine.model_parts",
+        "engine.ntokens_seen",
+        "engine.num_completed_steps",
+        "engine.optim.ema",
+        "engine.optim.lr_schedulers",
+        "engine.parallelism_context",
+        "trainer.dataloader.state_dict",
     ),
 )

@@ -104,6 +104,7 @@ RESCUE_HOOKS = (
     "transformers.trainer:Trainer.train=rdzv.integrations.transformers.rescue:train",
     "torchtitan.components.checkpoint:CheckpointManager.load=rdzv.integrations.torchtitan.rescue:load",
     "torchtitan.components.checkpointer.base:BaseCheckpointManager.load=rdzv.integrations.torchtitan.rescue:load",
+    "torchtitan.training_engine:TrainingEngine.load_checkpoint=rdzv.integrations.torchtitan.engine:load_checkpoint",
     "lightning.pytorch.trainer.trainer:Trainer.fit=rdzv.integrations.lightning.rescue:fit",
     "pytorch_lightning.trainer.trainer:Trainer.fit=rdzv.integrations.lightning.rescue:fit",
     f"lightning.pytorch.{_SIGNALS_OF_LIGHTNING}=rdzv.page.sigterm:defer_handler",

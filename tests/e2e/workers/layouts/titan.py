@@ -11,13 +11,7 @@ from torchtitan.models.deepseek_v3.config_registry import deepseek_v3_debugmodel
 from torchtitan.models.llama3.config_registry import llama3_debugmodel
 
 from tests.e2e.workers.layouts.common import RANK, STEPS
-from tests.e2e.workers.titan_on_cpu import use_cpu, write_inputs
-
-
-def attend(*tensors, scale, enable_gqa, **_):
-    """FlexAttention has no backward pass on a CPU."""
-    more = {"is_causal": True, "scale": scale, "enable_gqa": enable_gqa}
-    return torch.nn.functional.scaled_dot_product_attention(*tensors, **more), None
+from tests.e2e.workers.titan_on_cpu import attend, use_cpu, write_inputs
 
 
 def all_to_all(outputs, inputs, group):
