@@ -46,7 +46,7 @@ from tests.releases import (
     unpack_training,
     variables_of,
 )
-from tests.releases.trainings import KINDS
+from tests.releases.trainings import KINDS, NO_SECOND_ROUND
 from tests.wire.calls import call
 from tests.wire.ctl import started
 from tests.wire.node import cast
@@ -149,7 +149,7 @@ def record_folder(directory, version):
 def train(mode, directory, kind):
     """Run a job of trainings.py or requeued.py, and return its exit code."""
     options = ("--standalone", "--nproc-per-node=2", "--rescue", "--max-restarts=1", "--start-method=exec")
-    command = [sys.executable, "-m", "rdzv.run", *options]
+    command = [sys.executable, "-m", "rdzv.run", *options, f"--no-retry-exit-codes={NO_SECOND_ROUND}"]
     if kind not in REQUEUED:
         return subprocess.run([*command, TRAININGS, mode, directory, kind], cwd=directory, check=False).returncode
     (run := directory / kind / "run").mkdir(parents=True, exist_ok=True)

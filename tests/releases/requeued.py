@@ -154,7 +154,7 @@ def lightning():
 
 if __name__ == "__main__":
     if os.environ["RENDEZVOUSD_ROUND"] != "1":
-        sys.exit("only the first round trains")
+        sys.exit(3)  # NO_SECOND_ROUND of trainings.py
     dist.init_process_group("gloo")
     found = {"loop": loop, "point": point, "lightning": lightning}[KIND.partition("_")[0]]()
     values = {name: getattr(it, "to_local", it.detach)().flatten().tolist() for name, it in found.items()}

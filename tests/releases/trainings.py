@@ -21,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 import rdzv
 
 STEPS, EVERY, KILLED_AFTER = 12, 4, 6  # EVERY: steps between regular checkpoints
+NO_SECOND_ROUND = 3  # an exit code that ends the job; after an ordinary failure, the rescue would be set aside
 LARGE = 1 << 14  # elements of the smallest tensor that a State stores apart
 
 
@@ -203,7 +204,7 @@ KINDS = {
 
 def main(mode, folder, *kinds):
     if os.environ["RENDEZVOUSD_ROUND"] != "1":
-        sys.exit("only the first round trains")
+        sys.exit(NO_SECOND_ROUND)
     dist.init_process_group("gloo")
     for kind in kinds:
         run = Run(Path(folder, kind), records=mode == "record")
