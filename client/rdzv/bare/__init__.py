@@ -15,6 +15,7 @@ hooks.py               what --progress=optimizer and --rescue add to a script
 unlisted.py            hides the folder of rescues from a script's listings
 stale_keys.py          warns a script that makes its process group again
 store_server.py        serves the bootstrap stores
+scribe.py              writes the log files
 bare_torch.py          imports torch's TCPStore without the rest of torch, and serves one
 prctl.py               Linux's prctl(2)
 wire.py                messages between two of these processes

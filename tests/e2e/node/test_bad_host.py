@@ -10,20 +10,14 @@ from tests.e2e.harness import JobHarness
 
 pytestmark = pytest.mark.torch(False)
 
-AT_ONCE = {
-    "the program is missing": {"worker": ("/nowhere/program",), "options": ("--no-python",)},
-    "its log directory fails": {"options": ("--log-dir=/dev/null/logs", "--redirects=3")},
-}
 
-
-@pytest.mark.parametrize("what", ["the program is missing", "its log directory fails"])
 @pytest.mark.slow
-def test_suspects_a_host_that_cannot_start_its_workers_sits_out_and_uses_no_restart(
-    jobs: JobHarness, what: str
-) -> None:
+def test_suspects_a_host_that_cannot_start_its_workers_sits_out_and_uses_no_restart(jobs: JobHarness) -> None:
     jobs.daemon()
     good = [jobs.launch(name, "2:3", conf={"last_call_timeout": "10"}) for name in ("a", "b")]
-    bad = jobs.launch("c", "2:3", conf={"last_call_timeout": "10"}, **AT_ONCE[what])  # type: ignore[arg-type]
+    bad = jobs.launch(
+        "c", "2:3", conf={"last_call_timeout": "10"}, worker=("/nowhere/program",), options=("--no-python",)
+    )
     world = jobs.world(2)
     assert (set(world.nodes), world.restart) == ({"a", "b"}, 0)
     for node in good:

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from rendezvousd.common.exit_codes import RUN_AGAIN
-from tests.e2e.harness import JobHarness
-from tests.e2e.speaking import SPEAKER, out_of, start
+from tests import needs
+from tests.e2e.harness import JobHarness, until
+from tests.e2e.speaking import SPEAKER, start
+from tests.ports import free_port
 
 # Every Python of a node imports this. Creating a directory below $SLOW blocks until a file $SLOW.released exists.
 _SLOW = """
@@ -41,24 +42,10 @@ def slow(jobs: JobHarness, path: Path) -> dict[str, str]:
 
 
 @pytest.mark.torch(False)
-@pytest.mark.slow
-def test_workers_start_late_when_the_log_directory_responds_late(jobs: JobHarness) -> None:
-    logs = jobs.directory / "logs"
-    launcher = start(jobs, f"--log-dir={logs}", "--tee=3", SPEAKER, "both", env=slow(jobs, logs))
-    launcher.prints(f"^warning: waiting for {logs} to respond: the workers' log files are created there$")
-    assert not launcher.printed("could not be started")
-    Path(f"{logs}.released").touch()
-    assert launcher.ends() == 0
-    assert launcher.printed("round 1: ")
-    assert not launcher.printed("round 2: ")
-    (log,) = logs.glob("*/attempt_0/0/stdout.log")
-    assert log.read_bytes() == out_of(launcher.log).read_bytes() != b""
-
-
-@pytest.mark.torch(False)
 def test_a_launcher_that_waits_for_a_directory_can_be_stopped(jobs: JobHarness) -> None:
-    logs = jobs.directory / "logs"
-    launcher = start(jobs, f"--log-dir={logs}", SPEAKER, "both", env=slow(jobs, logs))
+    temporary = jobs.directory / "tmp"
+    temporary.mkdir()
+    launcher = start(jobs, SPEAKER, "both", env={**slow(jobs, temporary), "TMPDIR": str(temporary)})
     launcher.prints("to respond")
     launcher.send(signal.SIGTERM)
     assert launcher.ends() == 128 + signal.SIGTERM
@@ -95,19 +82,57 @@ def test_log_files_that_cannot_be_created_are_reported(jobs: JobHarness) -> None
     if subprocess.run([*READ_ONLY, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this system permits no mount namespace")
     launcher = jobs.run("host", "--redirects=3", "--no-python", "true", before=READ_ONLY)
-    assert launcher.ends() == RUN_AGAIN
-    assert "use --log-dir for the log files" in launcher.summary()[0]
+    assert launcher.ends() == 0
+    launcher.prints("cannot write .*torchelastic_.*: Read-only file system; the workers train on")
 
 
-@pytest.mark.parametrize(("streams", "before"), [("--redirects=3", "echo started >&2;"), ("--tee=3", "")])
+@pytest.mark.parametrize("streams", ["--redirects=3", "--tee=3"])
 @pytest.mark.torch(False)
-def test_a_full_log_directory_is_named_if_it_hides_the_error(jobs: JobHarness, streams: str, before: str) -> None:
+def test_a_full_log_directory_fails_no_write_and_hides_no_error(jobs: JobHarness, streams: str) -> None:
     logs = jobs.directory / "logs"
     logs.mkdir()
     small = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs -o size=64k small "$0" && exec "$@"', str(logs))
     if subprocess.run([*small, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this system permits no mount namespace")
-    fails = ("--no-python", "sh", "-c", f"{before} yes | head -c 100k; echo why >&2; exit 3")
-    launcher = jobs.run("host", f"--log-dir={logs}", streams, *fails, before=small)
+    fails = ("--no-python", "sh", "-ec", "yes | head -c 100k; echo why > $TORCHELASTIC_ERROR_FILE; exit 3")
+    launcher = jobs.run("host", f"--log-dir={logs}", "--max-restarts=1", streams, *fails, before=small)
     assert launcher.ends() == 3
-    assert f"no space is left in {logs}" in " ".join(launcher.summary())
+    assert launcher.summary()[-1].strip() == "why"
+    assert launcher.text().count("No space left on device") == 1
+    launcher.prints(f"^warning: {(2 * 100 - 64) * 512 + 2} lines were dropped from the log files")
+    assert launcher.text().splitlines().count("y") == (2 * 100 * 512 if streams == "--tee=3" else 0)
+
+
+@pytest.mark.slow
+@pytest.mark.system(needs.root() or needs.program("bindfs"))
+@pytest.mark.parametrize("more", ["--standalone", "--logs-specs=default", "--rdzv-endpoint=127.0.0.1:{port}"])
+def test_a_job_restarts_and_ends_while_the_server_of_its_logs_hangs(jobs: JobHarness, more: str) -> None:
+    logs = jobs.directory / "logs"
+    served = jobs.directory / "served"
+    logs.mkdir()
+    served.mkdir()
+    with subprocess.Popen(["bindfs", "-f", served, logs]) as server:
+        try:
+            until(logs.is_mount, "the folder is mounted")
+            script = f"""
+                echo begins
+                until grep -qr begins {served}; do sleep 0.1; done
+                kill -STOP {server.pid}
+                echo trains
+                echo why > $TORCHELASTIC_ERROR_FILE
+                test $RENDEZVOUSD_ROUND = 3
+            """
+            options = (
+                f"--log-dir={logs}",
+                "--tee=3",
+                "--max-restarts=2",
+                "--rdzv-id=job",
+                more.format(port=free_port()),
+            )
+            launcher = jobs.run("host", *options, "--no-python", "sh", "-ec", script)
+            assert launcher.ends() == 0
+        finally:
+            server.kill()
+            subprocess.run(["umount", "--lazy", "--no-canonicalize", logs], check=False)
+    assert launcher.text().count("trains\n") == 3
+    launcher.prints("^warning: [89] lines were dropped")  # the reply to the first write may be late too

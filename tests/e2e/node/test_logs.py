@@ -60,3 +60,11 @@ def test_a_stream_that_only_goes_to_a_file_is_quoted_too(jobs: JobHarness) -> No
     (log,) = jobs.directory.glob("torchelastic_*/*/attempt_0/1/stderr.log")
     assert "LookupError" in log.read_text()
     assert not list(jobs.directory.glob("rdzvrun-*"))
+
+
+@pytest.mark.torch(False)
+def test_the_error_file_of_each_round_is_in_the_log_directory(jobs: JobHarness) -> None:
+    logs = jobs.directory / "logs"
+    fails = ("--no-python", "sh", "-c", "echo $RENDEZVOUSD_ROUND > $TORCHELASTIC_ERROR_FILE; exit 3")
+    assert jobs.run("host", f"--log-dir={logs}", "--rdzv-id=job", "--max-restarts=1", *fails).ends() == 3
+    assert tree(logs) == {"attempt_0/0/error.json": b"1\n", "attempt_1/0/error.json": b"2\n"}

@@ -167,7 +167,7 @@ class SimStdio:
         self._node = current_node()
         self.log_dir = SimpleNamespace(path="")
 
-    def prepare(self, seat: model.Assignment, scratch: str, envs: Mapping[int, dict[str, str]]) -> Files:
+    async def prepare(self, seat: model.Assignment, scratch: str, envs: Mapping[int, dict[str, str]]) -> Files:
         return Files({}, [""] * seat.slots, {}, {})
 
     def open(self, seat: model.Assignment, files: Files) -> dict[int, tuple[int, int]]:
@@ -182,9 +182,6 @@ class SimStdio:
     def shows_errors(self, local_rank: int) -> bool:
         return False
 
-    def error_log(self, local_rank: int) -> str:
-        return ""
-
     def last_bytes(self, local_rank: int, **_: bool) -> bytes:
         return SECONDARY if any(it.hint and it.local_rank == local_rank for it in self._node.workers) else b""
 
@@ -193,11 +190,6 @@ class SimStdio:
 
     async def close(self) -> None:
         pass
-
-
-async def run_slow(call: Callable[[], T], *, slow: object) -> T:
-    """Replaces run_blocking.run_slow, without a thread."""
-    return call()
 
 
 def _now() -> float:
@@ -213,7 +205,6 @@ def patches() -> list[tuple[Any, str, Any]]:
         (workers, "Stdio", SimStdio),
         (workers, "Pages", SimPages),
         (workers, "run_blocking", run_blocking),
-        (workers, "run_slow", run_slow),
         (workers, "oom_kills", tuple),
         (workers, "time", SimpleNamespace(time=_now, monotonic=_now)),
     ]

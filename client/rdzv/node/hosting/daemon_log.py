@@ -6,8 +6,8 @@ import os
 from collections.abc import Callable
 
 from rdzv.node.hosting.own_daemon import Warnings
-from rdzv.node.output.log_files import append_to
-from rdzv.node.output.writer import Writer
+from rdzv.node.output.log_files import absolute
+from rdzv.node.output.log_writer import LogFile, LogWriter
 
 NAME = "rendezvousd.log"
 
@@ -17,26 +17,21 @@ class DaemonLog:
 
     def __init__(self, log_dir: str | None, warn: Callable[[str], None]) -> None:
         self._log_dir = log_dir
-        self._warn = warn
-        self._writer: Writer | None = None
+        self._writer = LogWriter(lambda path, why: warn(f"no log of the daemon: {why}: {path}"))
+        self._file: LogFile | None = None
         self._warnings = Warnings(warn)
 
     def open(self) -> None:
-        """Create the file. Blocks."""
-        if self._log_dir in (None, os.devnull):
-            return
-        try:
-            os.makedirs(self._log_dir, exist_ok=True)
-            self._writer = Writer(append_to(os.path.join(self._log_dir, NAME)), NAME)
-        except OSError as error:
-            self._warn(f"no log of the daemon: {error.strerror}: {error.filename}")
+        """Create the file, without a wait for its disk."""
+        if self._log_dir not in (None, os.devnull):
+            self._file = LogFile(self._writer, absolute(os.path.join(self._log_dir, NAME)))
+            self._file.write(b"")
 
     def put(self, line: str) -> None:
         """Add a line of the log."""
-        if self._writer is not None:
-            self._writer.put(f"{line}\n".encode("utf-8", "replace"))
+        if self._file is not None:
+            self._file.write(f"{line}\n".encode("utf-8", "replace"))
         self._warnings.put(line)
 
     def close(self) -> None:
-        if self._writer is not None:
-            self._writer.close()
+        self._writer.close()

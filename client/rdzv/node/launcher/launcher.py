@@ -74,7 +74,6 @@ if TYPE_CHECKING:
 TIDY_S = 2.0  # to remove temporary directories of killed launchers; the file system may hang
 LONELY_S = 5.0  # a node that waits this long for others may be at the wrong endpoint
 LATE_S = 20.0  # the launchers of one allocation have started by then
-LOG_S = 2.0  # to open the daemon's log; the file system may hang
 # Under --wrap, a signal to all processes of the node arrives once directly, and again from each parent.
 SAME_SIGNAL_S = 1.0
 OWN_DAEMON = "daemon"  # name of the helper process
@@ -347,8 +346,7 @@ class Launcher(NodeDriver):
             raise NotServing(str(error)) from error
 
     async def _host_daemon(self, host: Host) -> None:
-        with contextlib.suppress(TimeoutError):
-            await run_blocking(self._daemon_log.open, within_s=LOG_S)
+        self._daemon_log.open()
         try:
             await host.run()
         except CannotHost as error:

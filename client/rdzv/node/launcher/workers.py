@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 
 from rdzv.net import credentials
-from rdzv.net.run_blocking import SLOW_S, run_blocking, run_slow
+from rdzv.net.run_blocking import SLOW_S, run_blocking
 from rdzv.node.agent import facts, messages, model, orders, symptoms
 from rdzv.node.cli.options import Options
 from rdzv.node.connection.worker_token import WorkerTokenFile
@@ -32,7 +32,6 @@ from rdzv.node.launcher.worker_env import (
 from rdzv.node.output.failure_report import (
     last_output,
     last_words,
-    no_space,
     preceding_output,
     read_error_file,
     shortened,
@@ -81,7 +80,7 @@ class Workers:
         self._options = options
         self._environ = environ
         self._warn = warn
-        self._stdio = Stdio(options, environ, stderr)
+        self._stdio = Stdio(options, environ, stderr, warn)
         self.torch_events = TorchEvents(options, warn)
         self.pages = Pages(evidence=options.hang_limits.exist, drains=options.drains, bad_numbers=options.bad_numbers)
         self.survivors, self.rescues = survivors, rescues
@@ -91,8 +90,7 @@ class Workers:
         self._error_files: list[str] = []  # of this round, by local rank
         self._oom_kills: tuple[int, ...] = ()  # before this round
         self._has_token_file = credentials.may_be_replaced(environ)
-        needs_scratch = self._has_token_file or not self._stdio.log_dir
-        self._scratch = asyncio.create_task(run_blocking(Scratch, within_s=None)) if needs_scratch else None
+        self._scratch: asyncio.Task[Scratch] | None = asyncio.create_task(run_blocking(Scratch, within_s=None))
         self._token_file: WorkerTokenFile | None = None
         self._following: asyncio.Task[None] | None = None
         self._preparing: asyncio.Future[Files] | None = None
@@ -103,13 +101,13 @@ class Workers:
     @property
     def log_dir(self) -> str:
         """Return the directory with the log files of this run; empty: none."""
-        return self._stdio.log_dir.path if self._stdio.log_dir is not None else ""
+        return self._stdio.log_dir.path
 
     async def commands(
         self, order: orders.Spawn, *, run_id: str, endpoint: str, job_uid: str, address: str
     ) -> list[WorkerCommand] | None:
         """Return the commands to start, or None after `withdraw`. Workers that go on in this round need none: see
-        `continue_round`. Other nodes reach this host at `address`. The call waits for the file system of the log files.
+        `continue_round`. Other nodes reach this host at `address`.
         Raises OSError, and ValueError for a missing device. `started` must be called after it."""
         seat, survivors = order.assignment, order.survivors
         self.survivors.keep_only(survivors)
@@ -185,11 +183,9 @@ class Workers:
             self._pages_failed = True
             return [""] * seat.slots
 
-    def stack_file(self, local_rank: int) -> str:
-        """Return where the stacks of a worker that hangs are written; empty: there is no log directory."""
-        if not self.log_dir or local_rank >= len(self._error_files):
-            return ""
-        return os.path.join(os.path.dirname(self._error_files[local_rank]), "stack.txt")
+    def save_stack(self, local_rank: int, text: str) -> None:
+        """Keep the stacks of a worker that hangs, if there is a log directory. Any thread may call this."""
+        self._stdio.save_stack(local_rank, text)
 
     async def _files(self, seat: model.Assignment, address: str) -> Files | None:
         """Choose the interfaces of a round, and create its files. Return None after `withdraw`. Raises OSError."""
@@ -214,13 +210,10 @@ class Workers:
             }
             for local_rank in range(seat.slots)
         }
-        return await run_slow(
-            lambda: self._stdio.prepare(seat, scratch, envs),
-            slow=lambda: self._warn(messages.slow_directory(self._options.log_dir or location(), "log files")),
-        )
+        return await self._stdio.prepare(seat, scratch, envs)
 
     async def _scratch_dir(self) -> str:
-        """Return the directory for error files and the workers' token; empty: there is none, or it is not needed."""
+        """Return the directory for error files and the workers' token; empty: there is none."""
         making = self._scratch
         if making is None:
             return ""
@@ -311,14 +304,9 @@ class Workers:
         had_oom = moved(self._oom_kills, oom_kills())
         return symptoms.of_failure(ended, who, shm=(used, size), had_oom=had_oom, is_first_node=not seat.group_rank)
 
-    async def last_errors(self) -> dict[int, str]:
-        """Return the end of each worker's stderr by local rank. Empty: the log files do not answer."""
-        ranks = range(len(self._error_files))
-        try:
-            tails = await run_blocking(lambda: [self._stdio.last_bytes(rank) for rank in ranks], within_s=TIDY_S)
-        except TimeoutError:
-            return {}
-        return {rank: tail.decode(errors="replace") for rank, tail in zip(ranks, tails, strict=True)}
+    def last_errors(self) -> dict[int, str]:
+        """Return the end of each worker's stderr by local rank."""
+        return {rank: self._stdio.last_bytes(rank).decode(errors="replace") for rank in range(len(self._error_files))}
 
     def has_shown(self, local_rank: int, text: str) -> bool:
         """Return whether the console has shown the end of this text as stderr of this worker."""
@@ -377,8 +365,7 @@ class Workers:
         # The stack is in the middle of an error file, which is not read if the message is huge.
         if report is not None and report.message and not (_WAS_CUT in report.message and exception_at(whole)):
             return report.message, report.is_secondary
-        text, log = shortened(whole), self._stdio.error_log(fact.local_rank)
-        return (f"{text}\n{no_space(log)}".strip() if log else text), looks_like_victim(whole)
+        return shortened(whole), looks_like_victim(whole)
 
     def _kind(self, fact: WorkerExited) -> str:
         """Return the kind of a failure. Blocks."""

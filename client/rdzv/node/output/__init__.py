@@ -9,5 +9,6 @@ relay.py           one thread that reads the output of all workers
 line_prefixer.py   merges the output of several workers into lines
 folding.py         holds back tracebacks of secondary failures
 log_files.py       log files in the layout of torchrun
+log_writer.py      the queue for log files, which drops lines if their disk fails
 failure_report.py  reads error files, and recognises secondary failures
 """

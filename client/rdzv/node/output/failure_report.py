@@ -47,16 +47,6 @@ def read_error_file(path: str | os.PathLike[str]) -> ErrorReport | None:
     return _report(data, text)
 
 
-def no_space(path: str | os.PathLike[str]) -> str:
-    """Return that the file system of a log file is full, which may leave no error to read. Empty: it is not."""
-    directory = os.path.dirname(path)
-    try:
-        full = not os.statvfs(directory).f_bavail
-    except OSError:
-        return ""
-    return f"no space is left in {directory}, so output of this worker may be missing" if full else ""
-
-
 def _read_ends(path: str | os.PathLike[str]) -> str:
     """Return the file's text; of a large one the beginning and the end. Raises OSError, also if it is not a regular
     file."""

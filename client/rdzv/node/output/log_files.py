@@ -9,11 +9,19 @@ restart count does not change when a node was lost, so torchrun then deletes the
 
 from __future__ import annotations
 
+import base64
+import contextlib
 import os
-import tempfile
+from collections.abc import Callable, Mapping
+
+from rdzv.net.run_blocking import run_blocking
+from rdzv.node.cli.command import working_directory
+from rdzv.node.output.log_writer import PENDING_MAX, LogFile, LogWriter
 
 OUT, ERR = 1, 2  # torchrun's numbers of the streams; 3 is both
 NAMES = {OUT: "stdout", ERR: "stderr"}
+CREATE_S = 1.0  # how long a round waits for its folders to exist
+READ_S = 5.0  # to read the error files of a round
 
 
 def streams_of(text: str, slots: int) -> tuple[int, ...]:
@@ -26,70 +34,67 @@ def streams_of(text: str, slots: int) -> tuple[int, ...]:
 
 
 class LogDir:
-    """The log directory of one launcher. Directories are created when they are needed."""
+    """The log files of one launcher. No call fails because of their disk, and each wait for it has a limit."""
 
-    def __init__(self, log_dir: str | None, run_id: str) -> None:
+    def __init__(self, log_dir: str | None, run_id: str, warn: Callable[[str], None]) -> None:
+        """`warn` may be called in any thread."""
         self._log_dir = log_dir
         self._run_id = run_id
-        self.path = ""  # of this run, once it exists
+        self._warn = warn
+        self._writer = LogWriter(lambda path, why: warn(f"cannot write {path}: {why}; the workers train on"))
+        self._private = ""  # the first folder of `path` that is ours
+        self._error_files: dict[str, str] = {}  # where each one belongs, by the path that its worker has
+        self.path = ""  # of this run, after the first `attempt`
 
-    def attempt(self, number: int | str) -> str:
-        """Create and return the directory of one round. Blocks. Raises OSError."""
+    def attempt(self, number: int | str, temporary: str) -> str:
+        """Return the directory of one round. Without --log-dir, it is below the directory `temporary`."""
         if not self.path:
-            self.path = self._make()
-        directory = os.path.join(self.path, f"attempt_{number}")
-        os.makedirs(directory, exist_ok=True)
-        return directory
+            # torchrun's prefix, by which users find the directory
+            base = absolute(self._log_dir or os.path.join(temporary, _unique("torchelastic")))
+            # A run id may have any characters, and may be too long for a file name.
+            self.path = os.path.join(base, _unique(self._run_id.replace(os.sep, "_")[:60]))
+            self._private = self.path if self._log_dir else base
+        return os.path.join(self.path, f"attempt_{number}")
 
-    def worker(self, number: int | str, local_rank: int) -> str:
-        """Create and return the directory of one worker of one round. Blocks. Raises OSError."""
-        directory = os.path.join(self.attempt(number), str(local_rank))
-        os.makedirs(directory, exist_ok=True)
-        return directory
+    def create(self, path: str) -> LogFile:
+        """Return a file to append to, which the caller closes. A path that ends with a slash creates a folder."""
+        file = LogFile(self._writer, absolute(path), self._private)
+        file.write(b"")
+        return file
 
-    def _make(self) -> str:
-        if self._log_dir is None:
-            try:
-                base = tempfile.mkdtemp(prefix="torchelastic_")  # torchrun's prefix, by which users find the directory
-            except FileNotFoundError as none:
-                raise OSError(none.errno, f"{none.strerror}; use --log-dir for the log files") from none
-        else:
-            base = os.path.abspath(self._log_dir)
-            os.makedirs(base, exist_ok=True)
-        # A run id may have any characters, and may be too long for a file name.
-        return tempfile.mkdtemp(prefix=f"{self._run_id.replace(os.sep, '_')[:60]}_", dir=base)
+    async def created(self) -> None:
+        """Return when all that `create` was called for exists, or after CREATE_S."""
+        await run_blocking(lambda: self._writer.flush(CREATE_S), within_s=None)
 
+    def expect_error_files(self, places: Mapping[str, str]) -> None:
+        """Note where the error files of a round belong. Its workers write them to the paths that are the keys."""
+        self._error_files = dict(places)
 
-class Log:
-    """A worker's log file, opened where blocking is allowed. Descriptors that are not taken are closed with this
-    object."""
+    async def collect_error_files(self) -> None:
+        """Copy the error files that workers have written to their places."""
+        if self._error_files:
+            with contextlib.suppress(TimeoutError):
+                await run_blocking(self._copy_error_files, within_s=READ_S)
 
-    def __init__(self, path: str, *, read: bool) -> None:
-        """`read`: also open the file for reading. Blocks. Raises OSError."""
-        self.path = path
-        self._write = open(path, "ab", buffering=0)  # noqa: SIM115
-        self._read = open(path, "rb", buffering=0) if read else None  # noqa: SIM115
+    def _copy_error_files(self) -> None:
+        for source, place in list(self._error_files.items()):
+            if os.path.isfile(source):
+                with contextlib.suppress(OSError), open(source, "rb") as file:
+                    LogFile(self._writer, absolute(place), self._private, replaces=True).close(file.read(PENDING_MAX))
+                self._error_files.pop(source, None)
 
-    def take(self) -> tuple[int, int]:
-        """Return a descriptor to read, or -1, and one to append. The caller closes both. Raises OSError."""
-        with self._write:
-            theirs = os.dup(self._write.fileno())
-        if self._read is None:
-            return -1, theirs
-        with self._read:
-            return os.dup(self._read.fileno()), theirs
+    async def close(self) -> None:
+        """Write the rest, and print how many lines the files lack."""
+        await run_blocking(self._writer.close, within_s=None)
+        if dropped := self._writer.dropped:
+            self._warn(f"{dropped} {'line was' if dropped == 1 else 'lines were'} dropped from the log files")
 
 
-def append_to(path: str) -> int:
-    """Return a descriptor that appends to this file. Raises OSError."""
-    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o666)
+def absolute(path: str) -> str:
+    """Return an absolute path with its last slash. Unlike os.path.abspath, this works in a removed directory."""
+    return os.path.normpath(os.path.join(working_directory(), path)) + (os.sep if path.endswith(os.sep) else "")
 
 
-def last_bytes(path: str, size: int) -> bytes:
-    """Return the end of a file, or nothing if it cannot be read. Blocks."""
-    try:
-        with open(path, "rb") as file:
-            file.seek(max(0, os.fstat(file.fileno()).st_size - size))
-            return file.read(size)
-    except OSError:
-        return b""
+def _unique(prefix: str) -> str:
+    """Return a name like that of tempfile.mkdtemp, without disk access."""
+    return f"{prefix}_{base64.b32encode(os.urandom(5)).decode().lower()}"

@@ -1,14 +1,12 @@
-"""Relay the workers' output to the console. Two threads read all streams and never block on a writer.
+"""Relay the workers' output to the console and to log files. One thread reads all streams.
 
     worker ──pipe──→ ┬── a thread ────┬──→ Writer of stdout     prefixed whole lines, if there are several workers
     worker ──pty───→ ┘                ├──→ Writer of stderr
-    worker ──file──→ ─── a thread ────┴──→ the last bytes, kept for an error text
-                         (tail -f)
+                                      ├──→ LogWriter            the same bytes
+                                      └──→ the last bytes, kept for an error text
 
-Log files have their own thread, because their file system may hang.
-
-A pipe has room for a mebibyte, so a worker can be this far ahead of the thread. Nothing else delays a worker. If the
-console is too slow, lines are dropped (see Writer). A worker with a log file writes the file itself.
+A pipe has room for a mebibyte, so a worker can be this far ahead of the thread. If the console is too slow, or the disk
+of the log files fails, lines are dropped there (see Writer and LogWriter).
 """
 
 from __future__ import annotations
@@ -23,11 +21,12 @@ import termios
 import threading
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import BinaryIO, TypeVar
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeVar
 
 from rdzv.node.output.folding import Folding
 from rdzv.node.output.line_prefixer import LinePrefixer
+from rdzv.node.output.log_writer import LogFile
 from rdzv.node.output.tail import Tail
 from rdzv.node.output.writer import Writer
 
@@ -35,14 +34,14 @@ READ_MAX = 256 << 10  # bytes of one read
 # Pause between two rounds of reading, so that fast output arrives in large pieces. 100,000 lines a second then need a
 # tenth of a core instead of half of one.
 NAP_S = 0.005
-TICK_S = 0.05  # interval for files, and for lines that are shown while they grow
+TICK_S = 0.05  # interval for lines that are shown while they grow
 # A line that is incomplete for this long is a progress bar or a prompt. Its current state is shown.
 LIVE_S = 1.0
 TERMINAL_READS = 64  # reads of a pseudo-terminal in a row; each returns 4 KiB at most
 PIPE_BYTES = 1 << 20  # the limit for unprivileged users
 # The most that a drain reads of a stream that is still written to; more than a pipe holds.
 DRAIN_MAX = 4 << 20
-DRAIN_S = 5.0  # for a drain; it takes milliseconds unless a file system hangs
+DRAIN_S = 5.0  # for a drain; it takes milliseconds unless the queue of the log files is full
 JOIN_S = 1.0  # for the thread to end after the request; it takes microseconds
 
 
@@ -65,26 +64,23 @@ class Passthrough:
 class Copy:
     """A file for the lines that contain one of some texts. All workers' streams share it."""
 
-    def __init__(self, file: BinaryIO, texts: Iterable[str]) -> None:
+    def __init__(self, file: LogFile, texts: Iterable[str]) -> None:
         self._file = file
         self._texts = tuple(os.fsencode(text) for text in texts if text)
 
     def take(self, lines: bytes) -> None:
         found = [line for line in lines.splitlines(keepends=True) if any(text in line for text in self._texts)]
         if found:
-            with contextlib.suppress(OSError):  # a full disk ends the copy, not the training
-                self._file.write(b"".join(found))
-                self._file.flush()
+            self._file.write(b"".join(found), may_wait=True)
 
     def close(self) -> None:
-        with contextlib.suppress(OSError):
-            self._file.close()
+        self._file.close()
 
 
 class Stream:
     """One stream of one worker. The relay owns the descriptor.
 
-    `follow`: a regular file that grows. `prefix`: None passes all output on unchanged. `writer`: None shows nothing.
+    `log`: is closed with the stream. `prefix`: None passes all output on unchanged. `writer`: None shows nothing.
     """
 
     def __init__(
@@ -93,13 +89,13 @@ class Stream:
         *,
         writer: Writer | None,
         prefix: bytes | None = None,
-        follow: bool = False,
+        log: LogFile | None = None,
         copy: Copy | None = None,
         terminal: int | None = None,
         folding: Folding | None = None,
     ) -> None:
         self.fd = fd
-        self.follow = follow
+        self.log = log
         self.tail = Tail()
         self.ended = False
         self._writer = writer
@@ -110,8 +106,7 @@ class Stream:
         self._columns_used = len(prefix or b"")
         self._grows_since = 0.0  # since when a line is incomplete; 0: none is
         self._folding = folding
-        if not follow:
-            os.set_blocking(fd, False)
+        os.set_blocking(fd, False)
 
     def read(self) -> int:
         """Read up to READ_MAX bytes. Return their number; 0 also at the end of the stream."""
@@ -122,10 +117,10 @@ class Stream:
                 chunk = os.read(self.fd, READ_MAX)
             except BlockingIOError:
                 break
-            except OSError:  # the end of a pseudo-terminal, or a failing file system
+            except OSError:  # the end of a pseudo-terminal
                 chunk = b""
             if not chunk:
-                over = not self.follow
+                over = True
                 break
             chunks.append(chunk)
         if chunks:
@@ -137,7 +132,7 @@ class Stream:
     def drain(self) -> None:
         """Read everything that was written so far."""
         left = DRAIN_MAX
-        while not self.ended and (left > 0 or self.follow) and (size := self.read()):
+        while not self.ended and left > 0 and (size := self.read()):
             left -= size
 
     def end(self) -> None:
@@ -151,6 +146,8 @@ class Stream:
             self._show(self._lines.end())
         if self._copy is not None:
             self._copy.take(self._copied.end())
+        if self.log is not None:
+            self.log.close()
         os.close(self.fd)
 
     def rename(self, prefix: bytes) -> None:
@@ -203,6 +200,8 @@ class Stream:
         self._pass_on(chunk if self._folding is None else self._folding.feed(chunk, time.monotonic()))
         if self._copy is not None:
             self._copy.take(self._copied.feed(chunk))
+        if self.log is not None:
+            self.log.write(chunk, may_wait=True)
 
     def _pass_on(self, chunk: bytes) -> None:
         if self._lines is not None:
@@ -216,40 +215,9 @@ class Stream:
 
 
 class Relay:
-    """All streams of a launcher. All calls belong to one event loop."""
+    """All streams of a launcher, and their thread. All calls belong to one event loop."""
 
     def __init__(self) -> None:
-        self._pipes, self._files = _Reader("relay"), _Reader("relay of log files")
-
-    def add(self, stream: Stream) -> None:
-        """Read the stream from now on, until it ends or `finish`."""
-        (self._files if stream.follow else self._pipes).add(stream)
-
-    async def drain(self, streams: Iterable[Stream]) -> None:
-        """Return when everything that was written to these streams so far has been read."""
-        await self._each(_Reader.drain, streams)
-
-    async def finish(self, streams: Iterable[Stream]) -> None:
-        """Read the streams like `drain`, then close them, even if a process still has them open."""
-        await self._each(_Reader.finish, streams)
-
-    async def close(self) -> None:
-        """End the threads. Call `finish` for all streams first, because unread output is lost. Call this once."""
-        await asyncio.gather(self._pipes.close(), self._files.close())
-
-    async def _each(
-        self, do: Callable[[_Reader, Sequence[Stream]], Awaitable[None]], streams: Iterable[Stream]
-    ) -> None:
-        wanted = tuple(streams)
-        files = [stream for stream in wanted if stream.follow]
-        pipes = [stream for stream in wanted if not stream.follow]
-        await asyncio.gather(do(self._pipes, pipes), do(self._files, files))
-
-
-class _Reader:
-    """One thread and its streams."""
-
-    def __init__(self, name: str) -> None:
         self._epoll = select.epoll()
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._epoll.register(self._wake, select.EPOLLIN)
@@ -257,22 +225,26 @@ class _Reader:
         self._streams: dict[int, Stream] = {}  # by descriptor; only the thread uses it
         self._over = False
         self._late: asyncio.Future[None] | None = None  # a call that the thread did not answer in time
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread = threading.Thread(target=self._run, name="relay", daemon=True)
 
     def add(self, stream: Stream) -> None:
+        """Read the stream from now on, until it ends or `finish`."""
         if not self._thread.is_alive():
             self._thread.start()
         self._call(lambda: self._add(stream))
 
-    async def drain(self, streams: Sequence[Stream]) -> None:
-        await self._run_in_thread(Stream.drain, streams)
+    async def drain(self, streams: Iterable[Stream]) -> None:
+        """Return when everything that was written to these streams so far has been read."""
+        await self._run_in_thread(Stream.drain, tuple(streams))
 
-    async def finish(self, streams: Sequence[Stream]) -> None:
-        await self._run_in_thread(self._finish, streams)
+    async def finish(self, streams: Iterable[Stream]) -> None:
+        """Read the streams like `drain`, then close them, even if a process still has them open."""
+        await self._run_in_thread(self._finish, tuple(streams))
 
     async def close(self) -> None:
+        """End the thread. Call `finish` for all streams first, because unread output is lost. Call this once."""
         if self._thread.is_alive():
-            await self._run_in_thread(_Reader._stop, (self,))
+            await self._run_in_thread(Relay._stop, (self,))
             if self._over:
                 self._thread.join(JOIN_S)
         if not self._thread.is_alive():  # a hanging thread would use the reused descriptor numbers
@@ -318,7 +290,7 @@ class _Reader:
                     self._calls.popleft()()
             size, now = 0, time.monotonic()
             for stream in list(self._streams.values()):
-                if stream.follow or stream.fd in ready:
+                if stream.fd in ready:
                     size += stream.read()
                 stream.show_live(now)
                 self._forget(stream)
@@ -327,13 +299,12 @@ class _Reader:
         # The loop closes the thread's descriptors, because a caller may still be writing to wake it.
 
     def _ticks(self) -> bool:
-        """Return whether there is a stream that epoll cannot watch."""
-        return any(stream.follow or stream.grows or stream.folded for stream in self._streams.values())
+        """Return whether a stream holds output back."""
+        return any(stream.grows or stream.folded for stream in self._streams.values())
 
     def _add(self, stream: Stream) -> None:
         self._streams[stream.fd] = stream
-        if not stream.follow:
-            self._epoll.register(stream.fd, select.EPOLLIN)
+        self._epoll.register(stream.fd, select.EPOLLIN)
 
     def _finish(self, stream: Stream) -> None:
         stream.drain()
@@ -355,6 +326,11 @@ def channel(like: int) -> tuple[int, int]:
     if os.isatty(like):
         with contextlib.suppress(OSError, termios.error):
             return _pseudo_terminal()
+    return pipe()
+
+
+def pipe() -> tuple[int, int]:
+    """Return a large pipe: (our end, the worker's end). Raises OSError."""
     ours, theirs = os.pipe2(os.O_CLOEXEC)
     with contextlib.suppress(OSError):  # the user's limit for large pipes is reached: use the default size
         fcntl.fcntl(theirs, fcntl.F_SETPIPE_SZ, PIPE_BYTES)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 TAIL_BYTES = 16 << 10  # a usual traceback, and the lines around it
 HEAD_BYTES = 64 << 10  # the deepest stack, and the beginning of the message
-FILE_BYTES = 4 << 20  # of a log file that are searched for the traceback
 # To print one exception. If output pushes a traceback out later, the worker has caught the exception and gone on.
 PRINT_S = 2.0
 _MARK = b"Traceback (most recent call last)"

@@ -11,6 +11,7 @@
     Modules of the launcher
     supervisor.py         starts, watches and stops processes through the spawner
     children.py           what it knows of them
+    scribe_process.py     the child that writes log files
     spawner_process.py    starts the keeper and the spawner, and cleans up after them
     stores.py             the node's bootstrap stores
     ports.py              the ports of bootstrap stores

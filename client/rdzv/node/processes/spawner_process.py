@@ -23,6 +23,7 @@ from rdzv.bare.wire import INSTANT, LEASE_ENDED
 from rdzv.node.processes.exits import describe_exit
 from rdzv.node.processes.facts import SpawnerEnded
 from rdzv.node.processes.link import Link
+from rdzv.node.processes.scribe_process import SCRIBE_PIDS
 from rendezvousd.common import aio
 
 if TYPE_CHECKING:
@@ -128,7 +129,7 @@ class SpawnerProcess:
         deadline = self._loop.time() + CLEAR_S
         while True:
             self._kill_adopted(statuses)
-            below = proc_tree.descendants(os.getpid(), without=self._others)
+            below = proc_tree.descendants(os.getpid(), without=self._others | SCRIBE_PIDS)
             if not below or self._loop.time() > deadline:
                 return len(below), statuses
             spared = self.pid if any(pid != self.pid and not proc_tree.is_dead(pid) for pid in below) else 0
@@ -141,7 +142,7 @@ class SpawnerProcess:
         """Kill direct children first. A process that keeps replacing itself may have changed its pid before a full scan
         ends."""
         for pid in proc_tree.children(os.getpid()):
-            if pid not in self._others and pid != self.pid:
+            if pid not in self._others and pid not in SCRIBE_PIDS and pid != self.pid:
                 _kill_and_reap(pid, statuses)
 
     def _receive(self, body: Body) -> None:

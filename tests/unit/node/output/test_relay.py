@@ -16,11 +16,11 @@ from typing import Any
 
 import pytest
 
-from rdzv.node.output.relay import Copy, Relay, Stream, channel
+from rdzv.node.output.log_writer import LogFile, LogWriter
+from rdzv.node.output.relay import Copy, Relay, Stream, channel, pipe
 from rdzv.node.output.tail import TAIL_BYTES
 from rdzv.node.output.writer import Writer
 from rendezvousd.common import aio
-from tests.e2e.processes_harness import until
 from tests.in_thread import in_thread
 
 PATIENCE_S = 60.0  # for conditions that must hold, on the busiest machine
@@ -195,51 +195,28 @@ def test_a_stream_that_a_process_keeps_open_ends_with_its_round() -> None:
     run(story)
 
 
-def test_a_log_file_is_followed_to_its_end_and_matching_lines_are_copied(tmp_path: Path) -> None:
+def test_a_log_file_gets_all_output_and_matching_lines_are_copied(tmp_path: Path) -> None:
     log, copied = tmp_path / "stdout.log", tmp_path / "filtered_stdout.log"
 
     async def story() -> None:
         async with relaying() as (relay, writer, reader):
-            with log.open("ab", buffering=0) as log_file:
-                copy = Copy(copied.open("ab"), ("apple", "", "orange"))
-                stream = Stream(
-                    os.open(log, os.O_RDONLY), writer=writer, prefix=b"[host:0] ", follow=True, copy=copy
-                )  # fmt: skip
-                relay.add(stream)
-                for i in range(50_000):
-                    log_file.write(b"%s %d\n" % ((b"apple", b"pear", b"plum")[i % 3], i))
-                log_file.write(b"an orange without end")
+            files = LogWriter(print)
+            copy = Copy(LogFile(files, str(copied)), ("apple", "", "orange"))
+            ours, theirs = pipe()
+            stream = Stream(ours, writer=writer, prefix=b"[host:0] ", log=LogFile(files, str(log)), copy=copy)
+            relay.add(stream)
+            for i in range(50_000):
+                write(theirs, b"%s %d\n" % ((b"apple", b"pear", b"plum")[i % 3], i))
+            write(theirs, b"an orange without end")
+            os.close(theirs)
             await relay.finish([stream])
             copy.close()
+            files.close()
         lines = log.read_bytes().splitlines()
         assert len(lines) == 50_001
         assert reader.data.splitlines() == [b"[host:0] " + line for line in lines]
         wanted = [line for line in lines if b"apple" in line or b"orange" in line]
         assert copied.read_bytes().splitlines() == [b"[host:0] " + line for line in wanted]
-
-    run(story)
-
-
-def test_a_log_file_that_cannot_be_read_delays_no_other_stream(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A read of a pipe without data blocks like one of a file whose file system hangs."""
-    monkeypatch.setattr("rdzv.node.output.relay.DRAIN_S", 0.1)
-
-    async def story() -> None:
-        async with relaying() as (relay, writer, reader):
-            hangs, end = os.pipe()
-            log = Stream(hangs, writer=writer, prefix=b"[host:0] ", follow=True)
-            relay.add(log)
-            stream, theirs = worker(relay, writer, 1)
-            write(theirs, b"trains\n")
-            await relay.drain([log, stream])
-            await until(lambda: stream.tail.last == b"trains\n", "the line is read")  # the drain may end before
-            await relay.finish([log, stream])
-            monkeypatch.undo()  # the end of the relay must wait for its threads
-            os.close(theirs)
-            os.write(end, b"late\n")
-            os.close(end)
-            await until(lambda: log.ended, "the log has ended")
-        assert sorted(reader.data.splitlines()) == [b"[host:0] late", b"[host:1] trains"]
 
     run(story)
 
@@ -363,12 +340,12 @@ def test_the_caller_that_ends_the_thread_may_be_slower_than_the_thread(monkeypat
         async with relaying() as (relay, writer, _):
             ours, theirs = channel(like=os.open(os.devnull, os.O_WRONLY))
             os.close(theirs)
-            relay.add(Stream(ours, writer=writer, prefix=b"", follow=False))
+            relay.add(Stream(ours, writer=writer, prefix=b""))
             wake = os.eventfd_write
 
             def slowly(fd: int, value: int) -> None:
                 wake(fd, value)
-                relay._pipes._thread.join(PATIENCE_S)
+                relay._thread.join(PATIENCE_S)
                 wake(fd, value)
 
             monkeypatch.setattr(os, "eventfd_write", slowly)

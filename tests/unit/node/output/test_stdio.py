@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from pathlib import Path
 
@@ -10,7 +11,7 @@ from torch.distributed.elastic.multiprocessing.api import DefaultLogsSpecs, Logs
 
 from rdzv.node.cli.options import Options, parse
 from rdzv.node.output.failure_report import TRACEBACK_BYTES_MAX, last_words
-from rdzv.node.output.log_files import ERR, OUT, LogDir, last_bytes, streams_of
+from rdzv.node.output.log_files import ERR, OUT, LogDir, streams_of
 from rdzv.node.output.stdio import routings
 from rdzv.secondary import looks_like_victim
 
@@ -64,22 +65,14 @@ def test_streams_by_number_and_by_rank() -> None:
 
 def test_each_run_has_its_own_directory_whatever_its_name(tmp_path: Path) -> None:
     for run_id in ("job", "a/b c", "../up", "x" * 250):
-        dirs = [LogDir(str(tmp_path / "logs"), run_id) for _ in range(2)]
-        paths = [Path(each.worker(7, 1)) for each in dirs]
+        dirs = [LogDir(str(tmp_path / "logs"), run_id, print) for _ in range(2)]
+        paths = [Path(each.attempt(7, "/tmp")) for each in dirs]
         assert paths[0] != paths[1]
-        for path in paths:
-            assert path.is_dir()
-            assert (path.name, path.parent.name) == ("1", "attempt_7")
-            assert path.parents[2] == tmp_path / "logs"
-
-
-def test_the_end_of_a_file(tmp_path: Path) -> None:
-    path = tmp_path / "stderr.log"
-    assert last_bytes(str(path), 4) == b""
-    path.write_bytes(b"abc")
-    assert last_bytes(str(path), 4) == b"abc"
-    path.write_bytes(b"abcdef")
-    assert last_bytes(str(path), 4) == b"cdef"
+        dirs[0].create(f"{paths[0]}/")
+        asyncio.run(dirs[0].close())
+        assert paths[0].is_dir()
+        assert (paths[0].name, paths[0].parents[1]) == ("attempt_7", tmp_path / "logs")
+        assert paths[0].parent.stat().st_mode & 0o777 == 0o700
 
 
 # ------------------------------------------------------------------------------------------------ last words

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -92,7 +91,7 @@ class EvidenceCollector:
             return
         if timeouts.of_nccl2(texts):
             await asyncio.sleep(WATCHDOGS_S)
-        first_rank, pids, outputs = group.assignment.first_rank, self._watcher.pids(), await self._workers.last_errors()
+        first_rank, pids, outputs = group.assignment.first_rank, self._watcher.pids(), self._workers.last_errors()
         waiting = {it.local_rank for it in group.failures if it.victim}  # under --rescue, victims do not exit
 
         async def about(rank: int) -> WorkerEvidence | None:
@@ -114,15 +113,13 @@ class EvidenceCollector:
         known = WorkerEvidence(
             rank=first_rank + local_rank, local_rank=local_rank, pid=pid, idle_s=idle.idle_s, limit_s=idle.limit_s
         )
-        page, file = self._workers.pages.of_workers.get(local_rank), self._workers.stack_file(local_rank)
+        page = self._workers.pages.of_workers.get(local_rank)
         if page is None or not pid:
             return known
         more: dict[str, Any] = {"is_awaited": idle.is_awaited, "steps": page.steps}
 
         def save(text: str) -> None:
-            if file:
-                with contextlib.suppress(OSError), open(file, "a") as opened:
-                    opened.write(f"{time.strftime('%F %T')}, pid {pid}\n{text}\n\n")
+            self._workers.save_stack(local_rank, f"{time.strftime('%F %T')}, pid {pid}\n{text}\n\n")
 
         hangs = may_signal or (idle.limit_s > 0 and idle.idle_s >= idle.limit_s / 2)
         try:
