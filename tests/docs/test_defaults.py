@@ -29,6 +29,8 @@ CONSTANTS = [
     ("limits", "until the daemon is {} old", "rdzv.node.hosting.hosting:STALE_NAME_S"),
     ("limits", "line of output | {}", "rdzv.node.output.line_prefixer:LINE_MAX"),
     ("limits", "a slow console | {}", "rdzv.node.output.writer:PENDING_MAX"),
+    ("limits", "a log folder that hangs | {}", "rdzv.node.output.log_writer:PENDING_MAX"),
+    ("limits", "at the launcher's exit | {}", "rdzv.node.output.log_writer:HUNG_S"),
     ("limits", "step of a round | {} times", "rdzv.node.agent.limits:FIRST_STEPS_FACTOR"),
     ("limits", "3 times the longest so far, and at least {}", "rdzv.node.agent.limits:LEARNT_MIN_S"),
     ("limits", "5 times the longest so far, and at least {}", "rdzv.node.agent.limits:RESCUE_MIN_S"),
