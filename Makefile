@@ -141,16 +141,19 @@ test-newest-torch: test-kept-wrappers  ## test what depends on the version of to
 	  'tests/cuda/test_inprocess.py::test_survivors_keep_their_state_if_the_new_worker_dies_too[init]' \
 	  tests/cuda/test_start.py::test_the_zygote_does_not_keep_nvml_initialised
 
-build/frameworks/.installed: requirements-frameworks.txt | $(BIN)/pip
+build/frameworks/.installed: requirements-frameworks.txt
+build/torchtitan-0.4/.installed: requirements-torchtitan.txt
+build/frameworks/.installed build/torchtitan-0.4/.installed: | $(BIN)/pip
 	rm -rf $(@D)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_FLAGS) --no-compile --no-deps --use-pep517 --target $(@D) --requirement $<
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_FLAGS) --no-compile --no-deps --use-pep517 --target $(@D) --requirement $^
 	@touch $@
 
 # torchtitan needs Triton, which is installed only with the newest torch.
-test-frameworks: $(VENV)/.installed newest-torch build/frameworks/.installed  ## rescue torchtitan, and each driver with DeepSpeed (5 GB); needs c++
+test-frameworks: $(VENV)/.installed newest-torch build/frameworks/.installed build/torchtitan-0.4/.installed  ## rescue torchtitan, and each driver with DeepSpeed (5 GB); needs c++
 	PYTHONPATH='$(abspath $(NEW_TORCH)):$(abspath build/frameworks)' $(PYTEST) -n 2 --no-skips \
 	  'tests/cuda/test_layouts.py::test_a_kill_changes_no_lightning_with_fsdp1_or_zero3' \
 	  'tests/e2e/rescue/test_shards.py::test_a_kill_changes_no_training_of_torchtitan' \
+	  'tests/e2e/rescue/test_layouts.py::test_a_kill_changes_no_training_of_torchtitan_0_4' \
 	  'tests/e2e/rescue/test_shards.py::test_a_kill_changes_no_trainer_with_deepspeed' \
 	  'tests/e2e/rescue/test_sharded_loops.py::test_kills_change_no_training[accelerate:zero3:bf16]' \
 	  'tests/e2e/rescue/test_sharded_points.py::test_a_kill_changes_no_training[2-accelerate:zero2:fp16]'
@@ -226,7 +229,7 @@ $(VENV)/.installed-packages: $(VENV)/.installed
 # timm and torchtitan need torchvision and Triton, which only the newest torch has beside it.
 WITH_PACKAGES = PYTHONPATH='$(abspath $(NEW_TORCH)):$(abspath build/packages)'
 
-test-packages: $(VENV)/.installed-packages newest-torch  ## compare the learned packages in forked workers and in new Pythons
+test-packages: $(VENV)/.installed-packages newest-torch build/frameworks/.installed build/torchtitan-0.4/.installed  ## compare the learned packages in forked workers and in new Pythons
 	$(WITH_PACKAGES) $(BIN)/python -m pytest --no-skips tests/e2e/bare/test_learned_packages.py \
 	  tests/e2e/rescue/test_shards.py::test_seeded_faults_change_no_training_of_torchtitan
 	$(BIN)/python -m pytest --no-skips tests/e2e/rescue/test_layouts.py

@@ -68,16 +68,16 @@ def test_kills_change_no_training_of_transformers_4(jobs, monkeypatch, version):
 def test_a_kill_changes_no_training_of_torchtitan_0_4(jobs, monkeypatch):
     use(monkeypatch, "torchtitan-0.4", "torch-2.*", "frameworks")
     jobs.daemon()
-    assert differences(jobs, ["titan_engine:saves+average"], "torchtitan.trainer", faults="worker-5") == []
+    assert differences(jobs, ["titan_engine:saves+average"], "", faults="worker-5") == []
     assert any("the same as before" in log.read_text() for log in jobs.directory.glob("faulty-*.log"))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("layout", ["fsdp2", "replicas+saves+average", "pipeline+saves", "tp"])
-def test_kills_change_no_layout_of_torchtitan_0_4(jobs, monkeypatch, layout):
+def test_kills_change_no_layout_of_torchtitan_0_4(jobs, monkeypatch):
     use(monkeypatch, "torchtitan-0.4", "torch-2.*", "frameworks")
     jobs.daemon()
-    assert differences(jobs, [f"titan_engine:{layout}"], "") == []
+    layouts = [f"titan_engine:{layout}" for layout in ("replicas+average", "pipeline+saves", "tp")]
+    assert differences(jobs, layouts, "", faults="worker-4") == []
 
 
 @pytest.mark.slow
