@@ -62,3 +62,18 @@ def slice_of(iterator: object) -> list[int] | None:
 
     is_known = type(iterator) is itertools.islice and fields(itertools.islice((), 5, 7, 3)) == [5, 7, 3, 0]
     return fields(iterator) if is_known else None
+
+
+def youngest_first(kinds: frozenset[type]) -> Iterator[list[Any]]:
+    """Yield the objects with exactly these classes, for each generation. Only the last one is costly."""
+    wanted = set(map(id, kinds))  # a metaclass may forbid a hash
+    for generation in range(3):
+        objects = gc.get_objects(generation)
+        yield list(itertools.compress(objects, map(wanted.__contains__, map(id, map(type, objects)))))
+
+
+def holders_of(values: list[Any]) -> list[Any]:
+    """Return the objects that refer to these, directly or through their `__dict__`. This reads the whole heap."""
+    found = gc.get_referrers(*values) if values else []
+    dictionaries = [holder for holder in found if type(holder) is dict and "__builtins__" not in holder]
+    return found + (gc.get_referrers(*dictionaries) if dictionaries else [])

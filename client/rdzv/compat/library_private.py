@@ -81,3 +81,9 @@ def forget_start(stream: Any) -> None:
     """Keep a stream from beginning each later epoch at the state that it has loaded."""
     if getattr(stream, "_starting_state_dict", None):
         stream._starting_state_dict = None
+
+
+def logging_streams() -> list[Any]:
+    """Return the streams of all handlers of `logging`."""
+    handlers = [reference() for reference in getattr(sys.modules.get("logging"), "_handlerList", ())]
+    return [getattr(handler, "stream", None) for handler in handlers]

@@ -37,6 +37,8 @@ from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.identity import fingerprints
 from rdzv.rescue.identity.recognition import SHARDED, Identity
 from rdzv.rescue.identity.record import Record
+from rdzv.rescue.process import parameters
+from rdzv.rescue.process.watch import ProcessWatch
 from rdzv.rescue.restore import ResumedStep
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
 from rdzv.rescue.stores.gpu import Gpu
@@ -183,6 +185,7 @@ class Run:
             if self._chosen.folder is None:
                 raise Refused(NO_PLACE)
             self.state = TrainingState(objects, self.iterators.follow)
+            self._process = ProcessWatch(self.folder, is_loop=objects.declared is not None)
             self._stale_steps = PossiblyStaleSteps(self.folder, self.state.graph)
             self._copied.found = self.state.large.found()
             self._copied.verify = lambda: self.state.large.check_masters()
@@ -369,10 +372,11 @@ class Run:
         with meter.present.audit() if is_audit else nullcontext():
             small = self.state.of_step(parts, is_audit=is_audit, fetch=fetch)
         self._stale_steps.after_read(step, is_whole=is_audit and self.state.graph.has_compared_all())
+        self._process.before_saving(self.state.graph, is_audit=is_audit)
         self._keep_to_budget()
         if is_audit and not self._has_named_unread:
             self._name_unread()
-        found = self.state.left_out(parts) | self._processes.left_out()
+        found = self.state.left_out(parts) | self._processes.left_out() | parameters.replaced(self.state.graph)
         self.left_out.note({name: it for name, it in found.items() if name not in remade})
         return small
 

@@ -1,0 +1,117 @@
+"""The files that the script keeps open for writing.
+
+The descriptors show whether there is a new one. Only then is the heap searched for its objects. A hook on `open` would
+be simpler, but an audit hook slows each `id()` down, and a replaced builtin changes what imports find.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import io
+import os
+import stat
+import sys
+import weakref
+from collections.abc import Container, Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from rdzv.compat import heap, library_private
+from rdzv.observer import policy
+from rdzv.rescue.files.folder import HIDDEN
+
+_BUFFERS = (io.BufferedWriter, io.BufferedRandom)
+_KINDS = frozenset({io.TextIOWrapper, *_BUFFERS})
+
+
+class _Descriptor(NamedTuple):
+    number: int
+    path: str
+
+
+class OpenFiles:
+    """It keeps no file open. All calls belong to the training thread."""
+
+    def __init__(self) -> None:
+        self._files: weakref.WeakValueDictionary[_Descriptor, Any] = weakref.WeakValueDictionary()
+        self._without_object: set[_Descriptor] = set()  # such as the files of compiled libraries
+        self._count = 0
+
+    def has_lost_one(self) -> bool:
+        """Return whether a file was closed since the last search. The script may have opened it again."""
+        return bool(self._count) and sum(map(_is_open, self._files.values())) < self._count
+
+    def search(self) -> None:
+        """Find the files that were opened since the last call."""
+        present = set(_written_descriptors())
+        self._without_object &= present
+        for descriptor, file in list(self._files.items()):
+            if not _is_open(file):
+                del self._files[descriptor]
+        if new := present - self._without_object - set(self._files):
+            flushed = set(map(_number_of, library_private.logging_streams()))
+            self._find_objects({found.number: found for found in new if found.number not in flushed})
+            self._without_object |= new - set(self._files)
+        self._count = len(self._files)
+
+    def flush(self) -> None:
+        """Hand all buffered rows to the kernel, where they outlive this process."""
+        for file in self._files.values() if self._count else ():
+            with suppress(OSError, ValueError, RuntimeError):  # the script's own flush reports a full disk
+                file.flush()
+
+    def emptied(self, followed: Container[int]) -> list[str]:
+        """Return the paths that were opened with "w". A binary file counts only if its id is in `followed`, because
+        most are checkpoints that a thread writes."""
+        return [
+            descriptor.path
+            for descriptor, file in self._files.items()
+            if _is_open(file) and "w" in getattr(file, "mode", "")
+            if type(file) is io.TextIOWrapper or id(file) in followed
+        ]
+
+    def is_of_library(self, path: str) -> bool:
+        """Return whether an object of a logger or a framework has this file. It reads the whole heap."""
+        files = [file for descriptor, file in self._files.items() if descriptor.path == path]
+        for holder in heap.holders_of(files):
+            module = str(type(holder).__module__)
+            package = module.partition(".")[0]
+            may_be_logger = package != "rdzv" and package not in sys.stdlib_module_names
+            if module == "tempfile" or (may_be_logger and policy.is_library(module)):
+                return True
+        return False
+
+    def _find_objects(self, wanted: dict[int, _Descriptor]) -> None:
+        if not wanted:
+            return
+        for generation in heap.youngest_first(_KINDS):
+            for file in generation:
+                descriptor = wanted.get(_number_of(file))
+                if descriptor is not None and (type(file) is io.TextIOWrapper or descriptor not in self._files):
+                    self._files[descriptor] = file  # a text file has a second buffer
+            if all(descriptor in self._files for descriptor in wanted.values()):
+                return
+
+
+def _is_open(file: Any) -> bool:
+    return _number_of(file) >= 0
+
+
+def _number_of(file: Any) -> int:
+    """Return the descriptor of a plain open file, or -1. A flush would change the bytes of a compressed one."""
+    with suppress(ValueError):  # it is closed or detached
+        buffer: Any = file.buffer if type(file) is io.TextIOWrapper else file
+        if type(buffer) in _BUFFERS and type(buffer.raw) is io.FileIO:
+            return int(buffer.fileno())
+    return -1
+
+
+def _written_descriptors() -> Iterator[_Descriptor]:
+    """Yield those of regular files, apart from ours and the standard streams. Slots have no links."""
+    for number in map(int, os.listdir("/proc/self/fd")):
+        with suppress(OSError):  # it has been closed
+            status = os.fstat(number)
+            if number > 2 and stat.S_ISREG(status.st_mode) and status.st_nlink:
+                path = os.readlink(f"/proc/self/fd/{number}")
+                if fcntl.fcntl(number, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY and f"{HIDDEN}/" not in path:
+                    yield _Descriptor(number, path)

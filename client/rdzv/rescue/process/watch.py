@@ -1,0 +1,108 @@
+"""Look at the script's files and timers between its steps, and name each finding once in a job."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+import zlib
+from contextlib import suppress
+
+from rdzv import worker
+from rdzv.compat import frames
+from rdzv.observer import GraphPart, Watch, policy, spelled
+from rdzv.rescue import launcher_link
+from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.process import headers, sources, timers
+from rdzv.rescue.process.open_files import OpenFiles
+from rdzv.state.clock import work_time
+
+REST = 300  # times the cost of a look, until the next one
+REST_MAX_S = 5.0  # a single costly look, with a search of the heap, must not delay the next for longer
+EMPTIED = (
+    'steps write to {}, which the script opens with "w". A restart that opens it again loses the earlier rows. '
+    'Open it with "a"'
+)
+CLOCK = (
+    "{} is a reading of a monotonic clock, and a rescue can carry it. On another host it is wrong by the difference of "
+    "their uptimes. Use time.time()"
+)
+
+
+class ProcessWatch:
+    """Follows one training of one rank, from the training thread. It makes no collective, and raises nothing."""
+
+    def __init__(self, folder: Folder, *, is_loop: bool = False) -> None:
+        """`is_loop`: a resume can also restore numbers that no step has changed, such as those of an epoch's top."""
+        self._is_loop = is_loop
+        self._folder = folder
+        self._files = OpenFiles()
+        self._headers: list[str] | None = None
+        self._sizes: dict[str, int] = {}  # of the emptied files, when they were found
+        self._settled: set[str] = set()  # files and values that need no further line
+        self._due_at = 0.0
+
+    def before_saving(self, graph: Watch | None, *, is_audit: bool) -> None:
+        """Flush the rows of a step that is about to be saved, and look around if that is due.
+
+        `graph` has the carried values. It is None if the script saves its own checkpoint.
+        """
+        if not (is_audit or time.monotonic() >= self._due_at or self._files.has_lost_one()):
+            self._files.flush()
+            return
+        began = work_time()
+        try:
+            self._files.search()
+            self._files.flush()
+            self._name_files(graph)
+            if graph is not None:
+                self._name_timers(graph)
+        except Exception:  # noqa: BLE001  a script may have any kind of object, and its rescue does not need these lines
+            launcher_link.log.debug("rdzv: cannot look at the script's files and timers", exc_info=True)
+        self._due_at = time.monotonic() + min(REST * (work_time() - began), REST_MAX_S)
+
+    def _name_files(self, graph: Watch | None) -> None:
+        if self._headers is None:
+            self._headers = []
+            for frame in sources.running():
+                self._headers += headers.emptied_by(frame)
+        paths = {*self._headers, *self._files.emptied(() if graph is None else graph.names)}
+        for path in sorted(paths - self._settled):
+            with suppress(OSError):
+                size = os.stat(path).st_size
+                if size > self._sizes.setdefault(path, size):
+                    self._settled.add(path)
+                    if not self._files.is_of_library(path):
+                        self._print_once(EMPTIED.format(path))
+
+    def _name_timers(self, graph: Watch) -> None:
+        running = tuple(dict.fromkeys(map(frames.file_of, sources.running())))
+        by_module: dict[str, frozenset[str]] = {}
+        section = graph.section(GraphPart.OBJECTS)
+        for node in section.awake():
+            module = getattr(node.owner, "__module__", str(node.owner))
+            if module not in by_module:
+                by_module[module] = timers.deciding(module, running) - self._settled
+            if not (by_module[module] and isinstance(node.place, dict) and len(node.place) <= policy.LONG):
+                continue
+            for key in node.place if self._is_loop else node.dirty:
+                if type(key) is not str or type(node.place.get(key)) not in (int, float):
+                    continue
+                name = key.rpartition(".")[2]  # the key of an outer variable begins with its function
+                if name in by_module[module] and name not in self._settled:
+                    self._settled.add(name)
+                    self._print_once(CLOCK.format(spelled(f"{node.name}.{key}")))
+
+    def _print_once(self, line: str) -> None:
+        """The first worker that makes a marker prints the line. Lines that differ only in a number, such as a rank or
+        a date, count as one."""
+        kind = os.environ[worker.JOB_UID] + re.sub(r"\d+", "", line)
+        marker = self._folder.file(f".named-{zlib.crc32(os.fsencode(kind)):08x}")
+        try:
+            marker.touch(0o600, exist_ok=False)
+        except FileExistsError:
+            return
+        except OSError:
+            launcher_link.say_once(line)
+        else:
+            launcher_link.log.warning("rdzv: %s", line)
