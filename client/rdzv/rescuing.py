@@ -94,7 +94,7 @@ def rescue_point(path: str | os.PathLike[str], state: Any = None, /, **values: A
 
     if calls.is_followed():
         _name_both_calls()
-    else:
+    elif not launcher_link.is_probe():
         driver.reach(os.fspath(path), state, values, lambda: _checkpoint_of(state, values))
 
 
@@ -116,6 +116,8 @@ def _checkpoint_of(state: Any, values: dict[str, Any]) -> ScriptCheckpoint:
 def init_process_group(stock: Callable[..., T], *args: Any, **named: Any) -> T:
     """Stands for torch's function; see rdzv.bare.hooks. It offers the state of a rescue point to the script."""
     result = stock(*args, **named)
+    if launcher_link.is_probe():
+        return result
     if (stem := job.present().outbox) is not None and launcher_link.is_open():
         from rdzv.rescue.drivers.script_checkpoint import outbox
 

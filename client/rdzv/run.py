@@ -196,6 +196,9 @@ async def run_node(
     name = "rdzvrun" if options.standalone else options.node_name
     console = Console(name, Writer(2, name), log_time=options.log_time, terminal=terminal)
     try:
+        if options.takes_latest and await _has_finished(options, console):
+            console.close()
+            os._exit(0)
         options, meeting = await find_meeting(options, lambda text: console.log(LogLine(Topic.WARN, text), began_at))
         # First of all lines, because nodes of one job that were given different ids are found by comparing it.
         if not options.standalone and options.run_id:
@@ -220,6 +223,25 @@ async def run_node(
     # Exit here, where signals still have handlers. The event loop restores the default actions when it closes, and a
     # late SIGTERM would then replace the exit code.
     os._exit(in_style(code, options.exit_codes))
+
+
+async def _has_finished(options: Options, console: Console) -> bool:
+    """Return whether an earlier job of a chain has succeeded, and report that as the outcome of this one."""
+    from rdzv.net.run_blocking import run_slow
+    from rdzv.node.agent import messages
+    from rdzv.node.agent.orders import LogLine, Topic
+    from rdzv.node.launcher import chain
+
+    def inform(text: str) -> None:
+        console.log(LogLine(Topic.NEWS, text), time.monotonic())
+
+    mark = await run_slow(lambda: chain.skip_if_finished(options), slow=lambda: inform(messages.SLOW_CHAIN))
+    if mark is None:
+        return False
+    inform(messages.finished_before(str(mark)))
+    if options.outcome_file is not None:
+        await _write_outcome(options.outcome_file, 0, console)
+    return True
 
 
 async def _write_outcome(path: str, code: int, console: Console) -> None:

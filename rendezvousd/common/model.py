@@ -32,6 +32,7 @@ NO_PROGRESS = "no-progress"  # several rounds in a row have ended without a grea
 WENT_BACK = "went-back"  # the worker began at an earlier step than the job had reached
 NOT_FINITE = "not-finite"  # the worker lives, and has refused an update whose gradients are not finite
 DIVERGED = "diverged"  # the same, and the step is tried no more
+PROBED = "probed"  # the worker lives, and has made the one update of a round without the rescue
 # A restart would not help, so the job fails even if restarts are left.
 HOPELESS = (NO_RETRY, NO_PROGRESS, WENT_BACK, DIVERGED)
 

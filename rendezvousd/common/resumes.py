@@ -1,4 +1,4 @@
-"""Which failures a resume under `--rescue` can cause. The daemon charges none for them, and launchers count them."""
+"""Which failures a resume under `--rescue` can cause."""
 
 from __future__ import annotations
 

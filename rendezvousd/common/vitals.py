@@ -35,6 +35,10 @@ KINDS = (
 ALERTS_MAX = 4  # in one message between a node and the daemon
 ALERT_BYTES = 1024
 
+# The beginnings of the warnings about nodes that may belong to different jobs. The job's last line repeats them.
+OF_SUBMISSIONS = "this job has nodes of"
+OF_COMMANDS = "not all nodes run the same script and arguments"
+
 # The names and values of what should be the same on all nodes. A frozenset keeps its hash, which each node of a large
 # job needs.
 Description: TypeAlias = frozenset[tuple[str, str]]

@@ -71,9 +71,8 @@ def next_decision(job: Job, now: float) -> Waiting:
         return _until(WaitReason.RECOVERING, recover.due_at(job), now)
     if job.running is None:
         due_at = ending.too_few_due_at(job)
-        due_at = (
-            due_at if due_at is not None else job.hold_until_at or worker_lease.due_at(job) or sealing.seal_due_at(job)
-        )
+        if due_at is None:
+            due_at = job.hold_until_at or job.work.retry_at or worker_lease.due_at(job) or sealing.seal_due_at(job)
         return _until(WaitReason.GATHERING, due_at, now)
     if job.spec.grow is Grow.NEVER or not growth.has_room(job) or (job.spec.unit > 1 and not growth.joining(job)):
         return Waiting(WaitReason.SPARE, None)
@@ -98,6 +97,7 @@ def urgent(job: Job) -> object:
         peers.wanted(job),
         job.work.change is not None,
         job.work.rescue,
+        job.work.retry_at,
         failure is not None and failure.likely_secondary,  # nodes delay their stop until a better cause is known
         job.ending,
         None if job.running is None or job.running.stop is None else job.running.stop.call,

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterable, Sequence
 
 from rendezvousd.common.paths import HOST_NETWORK, may_be_docker
 from rendezvousd.common.text import NAMES_MAX, listed
-from rendezvousd.core.model import Job, Node
+from rendezvousd.common.vitals import OF_COMMANDS, OF_SUBMISSIONS
+from rendezvousd.core.model import Job, MembershipEnd, Node
 
 
 def differences(nodes: Iterable[Node]) -> str:
@@ -29,6 +30,17 @@ def continuation(job: Job, members: Iterable[Node], now: float) -> str:
     )
 
 
+def repetition(job: Job) -> str:
+    """Return a warning if the next round follows one in which a node had succeeded."""
+    last = job.round
+    if last is None:
+        return ""
+    names = [seat.name for seat in last.seats if last.ends.get(seat.uid) is MembershipEnd.SUCCEEDED]
+    if not names:
+        return ""
+    return f"{listed(names)} had succeeded in round {last.number}; all nodes now run the script again"
+
+
 def duration(seconds: float) -> str:
     """Return a duration in seconds, minutes or hours."""
     if seconds < 120:
@@ -42,7 +54,7 @@ def _submissions(nodes: Sequence[Node]) -> str:
         return ""
     parts = [f"{token} ({_names(those)})" for token, those in list(groups.items())[:NAMES_MAX]]
     return (
-        f"this job has nodes of {len(groups)} submissions: {', '.join(parts)}; "
+        f"{OF_SUBMISSIONS} {len(groups)} submissions: {', '.join(parts)}; "
         "if they are different jobs, give each its own --rdzv-id"
     )
 
@@ -54,7 +66,7 @@ def _entries(nodes: Sequence[Node]) -> str:
         return ""
     different = [node for those in others for node in those]
     differ = "differs" if len(different) == 1 else "differ"
-    return f"not all nodes run the same script and arguments: {_names(different)} {differ} from {_names(first)}"
+    return f"{OF_COMMANDS}: {_names(different)} {differ} from {_names(first)}"
 
 
 def _addresses(nodes: Sequence[Node]) -> str:

@@ -13,6 +13,7 @@ from rendezvousd.common.model import (
     NO_RETRY,
     NOT_FINITE,
     OOM,
+    PROBED,
     SPAWN,
     WENT_BACK,
 )
@@ -45,6 +46,11 @@ OPTIONS = {
     WENT_BACK: " (--on-step-loss=fail)",
     DIVERGED: " (--bad-numbers)",
 }
+OF_LIVE_WORKERS = {
+    NOT_FINITE: "has refused an update whose gradients are not finite",
+    COLLECTIVE: "could not finish a collective",
+    PROBED: "has made the update of the probe",
+}
 # Characters that are shown of the reason why a worker could not be started.
 TEXT_MAX = 300
 
@@ -69,10 +75,8 @@ def describe_end(failure: Failure) -> str:
     why = OPTIONS.get(failure.kind, "")
     if failure.kind == WENT_BACK:
         return f"began at an earlier step than the job had reached{why}"
-    if failure.kind == NOT_FINITE:
-        return "has refused an update whose gradients are not finite"
-    if failure.kind == COLLECTIVE:
-        return "could not finish a collective"
+    if failure.kind in OF_LIVE_WORKERS:
+        return OF_LIVE_WORKERS[failure.kind]
     if failure.kind == ALONE:
         why = ": a peer had finished"
     elif failure.likely_secondary and not why and (found := re.search(NO_CONNECTION, failure.text)):

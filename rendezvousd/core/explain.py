@@ -8,10 +8,22 @@ from heapq import nsmallest
 
 from rendezvousd.common.model import Outcome
 from rendezvousd.common.text import NAMES_MAX, first_few, listed
+from rendezvousd.common.verdicts import OUTAGE
 from rendezvousd.core import shape
 from rendezvousd.core.differences import duration
 from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Recovery, Round
-from rendezvousd.core.rules import ending, growth, health, recover, rescue, resize, sealing, work, worker_lease
+from rendezvousd.core.rules import (
+    ending,
+    growth,
+    health,
+    recover,
+    rescue,
+    resize,
+    sealing,
+    verdicts,
+    work,
+    worker_lease,
+)
 
 
 class WaitsFor(enum.Enum):
@@ -24,6 +36,7 @@ class WaitsFor(enum.Enum):
     READY = "nodes to be ready"
     WORKER_LEASE = "the end of a worker lease"
     LAST_CALL = "the last call"
+    OUTAGE = "the next try in an outage"
 
 
 def waits_for(job: Job) -> WaitsFor | None:
@@ -38,6 +51,8 @@ def waits_for(job: Job) -> WaitsFor | None:
         return WaitsFor.LOST_NODES
     if ending.too_few_due_at(job) is not None:
         return WaitsFor.NODES
+    if job.work.retry_at is not None:
+        return WaitsFor.OUTAGE
     if job.counts.members_ready < job.counts.members or sealing.ready(job) < job.spec.min_nodes:
         return WaitsFor.READY
     return WaitsFor.WORKER_LEASE if job.unreachable_waits else WaitsFor.LAST_CALL
@@ -120,6 +135,8 @@ def _running(job: Job, round_: Round, now: float) -> str:
         text += (
             f"; it stops after this step: {round_.stop.cause.text}; {ended}, {_left(round_.stop.until_at, now)} left"
         )
+    if verdicts.is_probing(job):
+        text += "; it is a probe without the rescue"
     if round_.done:
         text += f"; {round_.done} of {len(round_.seats)} nodes have finished"
     if round_.notice:
@@ -203,6 +220,8 @@ def _waiting(job: Job, now: float) -> str:
         case WaitsFor.READY:
             slow = _names(n for n in job.nodes.values() if n.usable and n.offer_state is OfferState.UNREADY)
             return f"waiting for {slow} to be ready"
+        case WaitsFor.OUTAGE if job.work.retry_at is not None:
+            return f"{OUTAGE} next try in {_left(job.work.retry_at, now)}; {verdicts.describe_outage(job, now)}"
         case WaitsFor.WORKER_LEASE:
             return _unreachable(job, now)
         case _:

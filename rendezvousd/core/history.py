@@ -20,7 +20,7 @@ from rendezvousd.core.events import (
     RestartRequested,
 )
 from rendezvousd.core.model import Cause, CauseKind, Departure, Job, NodeUid, Round
-from rendezvousd.core.rules import rescue, rescued
+from rendezvousd.core.rules import rescue, rescued, verdicts
 from rendezvousd.core.rules.admit import DAEMON
 from rendezvousd.core.rules.steering import describe
 
@@ -67,6 +67,7 @@ class Activity(enum.Enum):
     TRAINING = "training"
     STOPPING = "stopping workers"
     RESCUING = "rescuing"
+    OUTAGE = "outage"
     REPEATING = "repeating steps"
     SETTING_UP = "setting up"
     IN_PHASES = "in phases"
@@ -79,6 +80,8 @@ def activity(job: Job) -> Activity | None:
         return None
     if job.recovering is not None:
         return Activity.TRAINING  # the workers of an earlier daemon's round
+    if job.work.retry_at is not None or verdicts.is_probing(job):
+        return Activity.OUTAGE
     if job.running is not None and job.running.stop is not None:
         return Activity.STOPPING
     if job.running is not None:

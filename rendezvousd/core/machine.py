@@ -42,6 +42,7 @@ from rendezvousd.core.rules import (
     steering,
     suspects,
     timeouts,
+    verdicts,
     worker_lease,
 )
 from rendezvousd.core.settings import Limits
@@ -112,6 +113,7 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = growth.note_waiting(job, now)
     job = resize.settle(job, now)
     job = worker_lease.drop_expired(job, now)
+    job = verdicts.end_pause(job, now)
     job = sealing.note_enough(job, now)
     job = sealing.seal_if_due(job, now)
     return ending.let_go(job, now)
@@ -130,6 +132,7 @@ def wakes_at(job: Job) -> float | None:
         worker_lease.due_at(job),
         hangs.due_at(job),
         job.hold_until_at,
+        job.work.retry_at,
         job.peer_check.due_at,
         ending.may_exit_at(job),
         ending.forgettable_at(job),

@@ -6,7 +6,9 @@ from immutables import Map
 from msgspec import Struct
 
 from rendezvousd.common.model import LateSeat, Rescue, Rescued, RescuePlan, RescueState
+from rendezvousd.common.verdicts import Recap
 from rendezvousd.common.vitals import Alert, Vitals
+from rendezvousd.core.streak import Streak
 
 
 class Reached(Struct, frozen=True, order=True):
@@ -40,6 +42,8 @@ class Work(Struct, frozen=True, kw_only=True):
     alerts: tuple[Alert, ...] = ()
     vitals: Vitals = Vitals()
     late_seat: LateSeat | None = None
+    recap: Recap | None = None  # None: its workers run, or it reports none
+    streak: Streak | None = None  # as an earlier daemon has sent it
 
     @property
     def rescues(self) -> bool:
@@ -79,3 +83,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     not_resumed: tuple[int, str] = (0, "")  # the last round that did not continue from the last rescue, and why
     ended_round: int = 0  # as in Work
     hangs: int = 0  # that have used a restart; each doubles the default limit of `--rescue`
+    streak: Streak = Streak()  # see rules.verdicts
+    streak_at: float | None = None  # when this daemon has made it; None: an earlier one has
+    retry_at: float | None = None  # the end of the pause before the next try of an outage
+    replaced: str = ""  # uid of the member in whose place the next round tries a spare

@@ -75,6 +75,13 @@ class Timeline:
         if self._running and (not points or points[-1][1] != self._running or now >= points[-1][0] + self._gap_s):
             self._add((now, self._running, step))
 
+    def running_step(self) -> int | None:
+        """Return a recent step of the running round. None: it has reported none."""
+        if not self.points:
+            return None
+        _, number, step = self.points[-1]
+        return step if number == self._running else None
+
     def add_start(self, number: int, phases_ms: dict[str, int]) -> None:
         """Note how long the phases of a round's start took on one node."""
         if (record := self.rounds.get(number)) is not None:

@@ -33,9 +33,14 @@ def job(view: pb.JobView) -> dict[str, Any]:
         "age": view.age_ms / 1000,
         "roundAge": view.round_age_ms / 1000,
         "cause": view.break_cause.text,
-        "alerts": [[it.kind, it.text] for it in view.alerts],
+        "alerts": _alerts(view),
         "stepsMeasured": view.steps_measured,
     }
+
+
+def _alerts(view: pb.JobView) -> list[list[str]]:
+    rows = [[alert.kind, alert.text] for alert in view.alerts]
+    return [["outage", view.outage], *rows] if view.outage else rows
 
 
 def job_with_nodes(data: bytes, time_spent: Spent, recorded: Iterable[Recorded], more: dict[str, Any]) -> bytes:

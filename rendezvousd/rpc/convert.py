@@ -30,6 +30,7 @@ from rendezvousd.common.model import (
     WorkerEvidence,
 )
 from rendezvousd.common.paths import PATHS_BYTES
+from rendezvousd.common.verdicts import Recap
 from rendezvousd.common.vitals import (
     ALERT_BYTES,
     ALERTS_MAX,
@@ -46,6 +47,7 @@ from rendezvousd.core.errors import BadRequest
 from rendezvousd.core.lease_math import LEASE_MAX_S
 from rendezvousd.core.model import Failure
 from rendezvousd.core.settings import Limits
+from rendezvousd.core.streak import from_memo
 from rendezvousd.core.work import Reached, Work
 from rendezvousd.rpc.bounds import (
     COUNT_MAX,
@@ -418,9 +420,24 @@ def _work(it: pb.Work) -> Work:
         ),
         not_resumed=cut(it.not_resumed, RESCUE_BYTES, one_line=True),
         has_resumed=it.has_resumed,
+        recap=_recap(it.recap) if it.HasField("recap") else None,
+        streak=from_memo(it.memo),
         ended_round=min(it.ended_round, NUMBER_MAX),
         alerts=tuple(_bounded(Alert, alert) for alert in it.alerts[:ALERTS_MAX]),
         vitals=_vitals(it.vitals) if it.HasField("vitals") else _IDLE.vitals,
+    )
+
+
+def _recap(recap: pb.Recap) -> Recap:
+    timeout_s = min(recap.outage_timeout_ms / 1000, DURATION_MAX_S)
+    return Recap(
+        ran_s=min(recap.ran_ms / 1000, DURATION_MAX_S),
+        step=min(recap.step, NUMBER_MAX) if recap.HasField("step") else None,
+        training=recap.training,
+        has_resumed=recap.has_resumed,
+        unfit=cut(recap.unfit, RESCUE_BYTES, one_line=True),
+        is_stranded=recap.is_stranded,
+        outage_timeout_s=timeout_s if recap.HasField("outage_timeout_ms") else None,
     )
 
 

@@ -21,7 +21,16 @@ from rendezvousd.core.rules.admit import why_it_waits
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.engine.waiting import Waiter
-from rendezvousd.rpc.replies import add_alerts, add_check, add_work, last_cause_pb, set_seat, status_pb, watermark_pb
+from rendezvousd.rpc.replies import (
+    add_alerts,
+    add_check,
+    add_verdict,
+    add_work,
+    last_cause_pb,
+    set_seat,
+    status_pb,
+    watermark_pb,
+)
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 # `seq` (field 31, fixed64) comes last.
@@ -139,6 +148,7 @@ class Renderer:
         if self.hosting.moves:
             message.successors.extend(self.engine.successors.of(job))
         add_work(message, job)
+        add_verdict(message, job)
         add_alerts(message, job)
         message.watermark.CopyFrom(watermark_pb(job.watermark, job.uid))
         if job.running is not None and job.running.stop is not None:

@@ -9,7 +9,7 @@ from rendezvousd.core import model
 from rendezvousd.core.assignment import Assigned, DesiredState, Waiting
 from rendezvousd.core.explain import getting_ready
 from rendezvousd.core.model import CauseKind, Departure, Ending, Failure
-from rendezvousd.core.rules import alerts, peers
+from rendezvousd.core.rules import alerts, peers, verdicts
 from rendezvousd.core.rules.work import went_back
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import OUTCOME_NUMBERS, WAIT_NUMBERS, alerts_pb
@@ -129,6 +129,11 @@ def add_work(message: pb.DesiredState, job: model.Job) -> None:
         message.work.ended_round = job.work.ended_round
     if job.trainings:
         message.work.trainings.extend(job.trainings)
+
+
+def add_verdict(message: pb.DesiredState, job: model.Job) -> None:
+    if job.work.streak.round:
+        message.work.verdict.CopyFrom(pb.Verdict(**asdict(verdicts.for_nodes(job.work.streak))))
 
 
 def add_alerts(message: pb.DesiredState, job: model.Job) -> None:

@@ -20,6 +20,7 @@ KNOWN_OPTIONS = frozenset(
         "--health-command",
         "--late-seats",
         "--node-multiple",
+        "--outage-timeout",
         "--segment-size",
         "--rescue",  # only launchers of 0.5 name it
     }

@@ -24,7 +24,7 @@ from rendezvousd.core.explain import WaitsFor, busy_worker, explain_spare, waits
 from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Seat
 from rendezvousd.core.oddities import oddities
 from rendezvousd.core.progress import Straggler, straggler
-from rendezvousd.core.rules import alerts, growth
+from rendezvousd.core.rules import alerts, growth, verdicts
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.cordons import explain as explain_cordons
 from rendezvousd.engine.delivery import JobEntry
@@ -43,7 +43,11 @@ SLICE = 128
 # changes all the time take at most a fifth of the daemon's time.
 REST = 4.0
 
-WAIT_NUMBERS = {reason: pb.JobWait.Value(f"JOB_WAIT_{reason.name}") for reason in WaitsFor}
+# An rdzvctl before 0.8 fails on a new value of JobWait, so an outage has its own field.
+WAIT_NUMBERS = {
+    reason: pb.JOB_WAIT_READY if reason is WaitsFor.OUTAGE else pb.JobWait.Value(f"JOB_WAIT_{reason.name}")
+    for reason in WaitsFor
+}
 
 _JOBS_TAG = bytes([pb.ListJobsReply.DESCRIPTOR.fields_by_name["jobs"].number << 3 | 2])
 
@@ -178,6 +182,7 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         busy=busy_worker(job),
         left_over=job.counts.usable - shape.usable(job) // job.spec.unit * job.spec.unit,
         went_back=job.work.went_back,
+        outage=verdicts.describe_outage(job, now, engine.history.timeline(job).running_step()),
         alerts=alerts_pb(alerts.standing(job)),
         steps_measured=engine.history.is_measured(job),
     )

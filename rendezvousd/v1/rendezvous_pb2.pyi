@@ -308,7 +308,7 @@ class _JobWaitEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTy
     JOB_WAIT_NODES: _JobWait.ValueType  # 4
     """it has fewer than min_nodes"""
     JOB_WAIT_READY: _JobWait.ValueType  # 5
-    """nodes have joined, and are not ready yet"""
+    """nodes have joined, and are not ready yet; or the job pauses in an outage"""
     JOB_WAIT_WORKER_LEASE: _JobWait.ValueType  # 6
     """workers may be alive on nodes that do not answer"""
     JOB_WAIT_LAST_CALL: _JobWait.ValueType  # 7
@@ -327,7 +327,7 @@ JOB_WAIT_LOST_NODES: JobWait.ValueType  # 3
 JOB_WAIT_NODES: JobWait.ValueType  # 4
 """it has fewer than min_nodes"""
 JOB_WAIT_READY: JobWait.ValueType  # 5
-"""nodes have joined, and are not ready yet"""
+"""nodes have joined, and are not ready yet; or the job pauses in an outage"""
 JOB_WAIT_WORKER_LEASE: JobWait.ValueType  # 6
 """workers may be alive on nodes that do not answer"""
 JOB_WAIT_LAST_CALL: JobWait.ValueType  # 7
@@ -361,6 +361,8 @@ class _ActivityEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumT
     """a hang, or the wait until a failure is noticed"""
     ACTIVITY_RESCUING: _Activity.ValueType  # 10
     """a worker saves the last finished step"""
+    ACTIVITY_OUTAGE: _Activity.ValueType  # 11
+    """the pauses between the tries of an outage, and probes"""
 
 class Activity(_Activity, metaclass=_ActivityEnumTypeWrapper): ...
 
@@ -385,6 +387,8 @@ ACTIVITY_STALLED: Activity.ValueType  # 9
 """a hang, or the wait until a failure is noticed"""
 ACTIVITY_RESCUING: Activity.ValueType  # 10
 """a worker saves the last finished step"""
+ACTIVITY_OUTAGE: Activity.ValueType  # 11
+"""the pauses between the tries of an outage, and probes"""
 global___Activity = Activity
 
 class _JobEventKind:
@@ -1044,6 +1048,8 @@ class Work(google.protobuf.message.Message):
     NOT_RESUMED_FIELD_NUMBER: builtins.int
     ENDED_ROUND_FIELD_NUMBER: builtins.int
     HAS_RESUMED_FIELD_NUMBER: builtins.int
+    RECAP_FIELD_NUMBER: builtins.int
+    MEMO_FIELD_NUMBER: builtins.int
     ALERTS_FIELD_NUMBER: builtins.int
     VITALS_FIELD_NUMBER: builtins.int
     LATE_SEAT_FIELD_NUMBER: builtins.int
@@ -1068,7 +1074,11 @@ class Work(google.protobuf.message.Message):
     ended_round: builtins.int
     """the last round whose last step was the end of a training under --rescue; 0: none"""
     has_resumed: builtins.bool
-    """They have resumed from a rescue, which may be the reason if one of them fails by itself. That uses no restart."""
+    """They have resumed from a rescue, which may be the reason if one of them fails by itself. That uses no restart.
+    A daemon that reads `recap` ignores this.
+    """
+    memo: builtins.bytes
+    """that of the newest Verdict, unless this daemon has sent it"""
     @property
     def reached(self) -> global___Reached:
         """in the node's last round that has made steps"""
@@ -1092,6 +1102,10 @@ class Work(google.protobuf.message.Message):
     @property
     def rescued(self) -> global___Rescued:
         """of the workers of `worker_group`"""
+
+    @property
+    def recap(self) -> global___Recap:
+        """of the workers of `worker_group`, once they have ended. Unset: the job gets no Verdict"""
 
     @property
     def alerts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Alert]:
@@ -1124,14 +1138,62 @@ class Work(google.protobuf.message.Message):
         not_resumed: builtins.str = ...,
         ended_round: builtins.int = ...,
         has_resumed: builtins.bool = ...,
+        recap: global___Recap | None = ...,
+        memo: builtins.bytes = ...,
         alerts: collections.abc.Iterable[global___Alert] | None = ...,
         vitals: global___Vitals | None = ...,
         late_seat: global___LateSeat | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["late_seat", b"late_seat", "reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "busy", b"busy", "continues", b"continues", "ended_round", b"ended_round", "has_resumed", b"has_resumed", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_seat", b"late_seat", "lineage", b"lineage", "not_resumed", b"not_resumed", "reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "saves", b"saves", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["late_seat", b"late_seat", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "busy", b"busy", "continues", b"continues", "ended_round", b"ended_round", "has_resumed", b"has_resumed", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "saves", b"saves", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
+
+@typing.final
+class Recap(google.protobuf.message.Message):
+    """How far the workers of a node have got in their round."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RAN_MS_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    TRAINING_FIELD_NUMBER: builtins.int
+    HAS_RESUMED_FIELD_NUMBER: builtins.int
+    UNFIT_FIELD_NUMBER: builtins.int
+    IS_STRANDED_FIELD_NUMBER: builtins.int
+    OUTAGE_TIMEOUT_MS_FIELD_NUMBER: builtins.int
+    ran_ms: builtins.int
+    step: builtins.int
+    """the last finished one"""
+    training: builtins.int
+    """a digest of the training that the step belongs to"""
+    has_resumed: builtins.bool
+    """from a rescue, or from a checkpoint that the script has not chosen"""
+    unfit: builtins.str
+    """why they cannot go on from their rescue, for people"""
+    is_stranded: builtins.bool
+    """the node has a saved step that it cannot hand over"""
+    outage_timeout_ms: builtins.int
+    """--outage-timeout; unset: auto"""
+    def __init__(
+        self,
+        *,
+        ran_ms: builtins.int = ...,
+        step: builtins.int | None = ...,
+        training: builtins.int = ...,
+        has_resumed: builtins.bool = ...,
+        unfit: builtins.str = ...,
+        is_stranded: builtins.bool = ...,
+        outage_timeout_ms: builtins.int | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_outage_timeout_ms", b"_outage_timeout_ms", "_step", b"_step", "outage_timeout_ms", b"outage_timeout_ms", "step", b"step"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_outage_timeout_ms", b"_outage_timeout_ms", "_step", b"_step", "has_resumed", b"has_resumed", "is_stranded", b"is_stranded", "outage_timeout_ms", b"outage_timeout_ms", "ran_ms", b"ran_ms", "step", b"step", "training", b"training", "unfit", b"unfit"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_outage_timeout_ms", b"_outage_timeout_ms"]) -> typing.Literal["outage_timeout_ms"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
+
+global___Recap = Recap
 
 @typing.final
 class LateSeat(google.protobuf.message.Message):
@@ -2096,6 +2158,7 @@ class Failure(google.protobuf.message.Message):
     earlier step; "collective": it lives, but its collectives fail.
     "preload": learned imports may be the reason. As a root cause it uses no restart, and all nodes stop learning.
     "not-finite": it lives, and has refused an update. The daemon makes that "diverged" if it tries the step no more.
+    "probed": it lives, and has made the one update of a probe; see Verdict.
     """
     pid: builtins.int
     """of the worker, on its node; for people"""
@@ -2326,6 +2389,7 @@ class JobWork(google.protobuf.message.Message):
     ALERTS_FIELD_NUMBER: builtins.int
     HAS_FINISHED_NODE_FIELD_NUMBER: builtins.int
     GETTING_READY_FIELD_NUMBER: builtins.int
+    VERDICT_FIELD_NUMBER: builtins.int
     asks: builtins.bool
     """the active round is about to change its size: keep `Work.busy` up to date, and set `Work.answers`"""
     state_is_held: builtins.bool
@@ -2358,6 +2422,10 @@ class JobWork(google.protobuf.message.Message):
     def alerts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Alert]:
         """the last four. Print each once"""
 
+    @property
+    def verdict(self) -> global___Verdict:
+        """about the last round whose root cause is known"""
+
     def __init__(
         self,
         *,
@@ -2373,11 +2441,89 @@ class JobWork(google.protobuf.message.Message):
         alerts: collections.abc.Iterable[global___Alert] | None = ...,
         has_finished_node: builtins.bool = ...,
         getting_ready: builtins.str = ...,
+        verdict: global___Verdict | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "can_rescue", b"can_rescue", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "hangs", b"hangs", "has_finished_node", b"has_finished_node", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "went_back", b"went_back"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "can_rescue", b"can_rescue", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "hangs", b"hangs", "has_finished_node", b"has_finished_node", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
+
+@typing.final
+class Verdict(google.protobuf.message.Message):
+    """What follows from the end of a round. It applies to the round with the next number."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    class _Resume:
+        ValueType = typing.NewType("ValueType", builtins.int)
+        V: typing_extensions.TypeAlias = ValueType
+
+    class _ResumeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[Verdict._Resume.ValueType], builtins.type):
+        DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+        USUAL: Verdict._Resume.ValueType  # 0
+        PROBE: Verdict._Resume.ValueType  # 1
+        """start without the rescue, and report a Failure of the kind "probed" at the first update"""
+        RETRY: Verdict._Resume.ValueType  # 2
+        """resume as usual, after a probe that has trained"""
+        SET_ASIDE: Verdict._Resume.ValueType  # 3
+        TAKE_BACK: Verdict._Resume.ValueType  # 4
+        """resume from the rescue that was set aside"""
+
+    class Resume(_Resume, metaclass=_ResumeEnumTypeWrapper): ...
+    USUAL: Verdict.Resume.ValueType  # 0
+    PROBE: Verdict.Resume.ValueType  # 1
+    """start without the rescue, and report a Failure of the kind "probed" at the first update"""
+    RETRY: Verdict.Resume.ValueType  # 2
+    """resume as usual, after a probe that has trained"""
+    SET_ASIDE: Verdict.Resume.ValueType  # 3
+    TAKE_BACK: Verdict.Resume.ValueType  # 4
+    """resume from the rescue that was set aside"""
+
+    ROUND_FIELD_NUMBER: builtins.int
+    ERROR_FIELD_NUMBER: builtins.int
+    WAS_FREE_FIELD_NUMBER: builtins.int
+    IS_TRY_FIELD_NUMBER: builtins.int
+    IS_SUSPECTED_FIELD_NUMBER: builtins.int
+    RESUME_FIELD_NUMBER: builtins.int
+    WHY_FIELD_NUMBER: builtins.int
+    DROPS_RECORD_FIELD_NUMBER: builtins.int
+    HAS_ASIDE_FIELD_NUMBER: builtins.int
+    MEMO_FIELD_NUMBER: builtins.int
+    round: builtins.int
+    error: builtins.int
+    """a digest of the error that has ended it; 0: no worker has failed by itself"""
+    was_free: builtins.bool
+    """it counts neither as a restart, nor as lack of progress"""
+    is_try: builtins.bool
+    """the next round is a try of an outage, so a failure without a new step is free"""
+    is_suspected: builtins.bool
+    """the rescue may be the reason for `error`"""
+    resume: global___Verdict.Resume.ValueType
+    why: builtins.str
+    """the reason for `resume`, for people"""
+    drops_record: builtins.bool
+    """with SET_ASIDE: the script then chooses its checkpoint itself"""
+    has_aside: builtins.bool
+    """a rescue that was set aside is further than the training"""
+    memo: builtins.bytes
+    """the daemon's own state, at most 4,096 bytes. Keep the newest one, and return it in `Work.memo`"""
+    def __init__(
+        self,
+        *,
+        round: builtins.int = ...,
+        error: builtins.int = ...,
+        was_free: builtins.bool = ...,
+        is_try: builtins.bool = ...,
+        is_suspected: builtins.bool = ...,
+        resume: global___Verdict.Resume.ValueType = ...,
+        why: builtins.str = ...,
+        drops_record: builtins.bool = ...,
+        has_aside: builtins.bool = ...,
+        memo: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["drops_record", b"drops_record", "error", b"error", "has_aside", b"has_aside", "is_suspected", b"is_suspected", "is_try", b"is_try", "memo", b"memo", "resume", b"resume", "round", b"round", "was_free", b"was_free", "why", b"why"]) -> None: ...
+
+global___Verdict = Verdict
 
 @typing.final
 class RescuePlan(google.protobuf.message.Message):
@@ -3194,6 +3340,7 @@ class JobView(google.protobuf.message.Message):
     STEPS_MEASURED_FIELD_NUMBER: builtins.int
     ALERTS_FIELD_NUMBER: builtins.int
     DESCRIPTIONS_FIELD_NUMBER: builtins.int
+    OUTAGE_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     job_uid: builtins.str
     phase: global___JobPhase.ValueType
@@ -3227,6 +3374,8 @@ class JobView(google.protobuf.message.Message):
     """fit nodes that complete no multiple and no segment, even if the round had room for all"""
     steps_measured: builtins.bool
     """its workers have timed steps with numbers; otherwise ACTIVITY_TRAINING is an upper bound"""
+    outage: builtins.str
+    """for people: the failed tries of an outage, until a round has trained; empty: there are none"""
     @property
     def watermark(self) -> global___JobWatermark: ...
     @property
@@ -3301,9 +3450,10 @@ class JobView(google.protobuf.message.Message):
         steps_measured: builtins.bool = ...,
         alerts: collections.abc.Iterable[global___Alert] | None = ...,
         descriptions: collections.abc.Iterable[global___Description] | None = ...,
+        outage: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["break_cause", b"break_cause", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "alerts", b"alerts", "break_cause", b"break_cause", "busy", b"busy", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "explain", b"explain", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_count", b"node_count", "nodes", b"nodes", "phase", b"phase", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "alerts", b"alerts", "break_cause", b"break_cause", "busy", b"busy", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "explain", b"explain", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
 
 global___JobView = JobView
 

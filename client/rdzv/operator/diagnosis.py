@@ -140,6 +140,17 @@ def _backend(facts: Facts) -> Diagnosis | None:
     return Diagnosis(topic=topic, text=f"{job.id} {effect}: {facts.trouble}.", todo=REMEDIES[topic])
 
 
+def _outage(facts: Facts) -> Diagnosis | None:
+    job = facts.job
+    if not job.outage or job.last_break is None or job.waits_for == "nodes":
+        return None
+    now = f"The next try is in {duration(job.left_s)}." if job.left_s else f"Round {job.round} tries again."
+    cause = job.last_break.text.partition("; outage: ")[0]
+    text = f"{job.id} waits out an outage: {job.outage}. {now} Tries use no restart. In the last one, {cause}."
+    todo = remedy(Topic.OUTAGE, job=job.id)
+    return Diagnosis(topic=Topic.OUTAGE, text=text, todo=todo, details=_tail(job.last_break.traceback))
+
+
 def _fails_again(facts: Facts) -> Diagnosis | None:
     job, cause = facts.job, facts.job.last_break
     again = _each_time(facts)
@@ -304,6 +315,7 @@ def _running(facts: Facts) -> Diagnosis:
 RULES: tuple[Callable[[Facts], Diagnosis | None], ...] = (
     _ended,
     _backend,
+    _outage,
     _fails_again,
     _busy,
     _stalled,

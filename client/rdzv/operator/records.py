@@ -26,6 +26,7 @@ ACTIVITIES = {
     pb.ACTIVITY_IN_PHASES: "in phases",
     pb.ACTIVITY_STALLED: "stalled",
     pb.ACTIVITY_RESCUING: "rescuing",
+    pb.ACTIVITY_OUTAGE: "outage",
 }
 
 
@@ -149,6 +150,7 @@ class Job(Struct, kw_only=True):
     nodes: list[Node] | None
     straggler: Straggler | None = None  # null in a list of jobs, and if all are about equally fast
     busy: str = ""  # the worker that a change of size or the next round waits for
+    outage: str = ""  # the failed tries of an outage that is not known to be over
     went_back: str = ""  # the last time that a round began at an earlier step than the job had reached
     alerts: dict[str, str] = {}  # the last one of each kind, if it still applies
     left_over: int = 0  # fit nodes that complete no multiple and no segment
@@ -253,6 +255,7 @@ def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
         straggler=_straggler(view.straggler) if view.HasField("straggler") else None,
         busy=view.busy,
         went_back=view.went_back,
+        outage=view.outage,
         alerts={it.kind: it.text for it in view.alerts},
         left_over=view.left_over,
         goodput_is_upper_bound=not view.steps_measured,

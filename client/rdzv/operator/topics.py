@@ -20,6 +20,7 @@ class Topic(str, enum.Enum):
     TOKEN = "a-refused-token"
     LOST = "a-lost-node"
     WORKER = "a-failing-worker"
+    OUTAGE = "an-outage"
     SHORT = "short-rounds"
     HANG = "a-worker-that-hangs"
     UNREACHABLE = "nodes-that-cannot-reach-each-other"
@@ -85,6 +86,9 @@ REMEDIES = {
         "its place."
     ),
     Topic.WORKER: "Fix what the traceback shows. If it is always the same node, look at this host.",
+    Topic.OUTAGE: (
+        "Repair what the traceback shows, and the job goes on by itself. If the script has a bug: rdzvctl close {job}"
+    ),
     Topic.HANG: (
         "Look at the place that the stack shows. The other stacks are in the log directories of the nodes. If "
         "the worker was only slow, use rdzv.phase() or a longer --hang-timeout."

@@ -12,6 +12,8 @@ resuming.py       lists the rescues and checkpoints of a training, lets all rank
 sharing.py        finds which tensors are the same on which ranks
 first_update.py   notes the first update of each optimizer
 rehearsal/        records steps for `rdzvrun --rehearse`
+earlier_jobs.py   names the rescue beside which a training starts afresh
+kept.py           which step the files of a training have, and how its rescue is set aside
 guards/           NaN, replicas that differ, slow devices, failed collectives
 stores/           a survivor's own tensors, or slots in the launcher's memory
 check/            compares a repeated step with its record

@@ -6,13 +6,14 @@ import json
 import os
 import secrets
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from rdzv import worker
 
+ASIDE = ".aside"  # ends the name of the folder with a training's rescue that was set aside
 POINTS = "points-"  # begins the name of the stem of a sharded loop with `rdzv.rescue_point()`
 OUTBOX = f"{POINTS}outbox-"  # the same for rdzv.rescue.drivers.script_checkpoint.outbox
 
@@ -30,6 +31,9 @@ class Job:
     is_inexact: bool = False  # `--rescue-inexact`
     budget: float = 1.0  # of `--rescue-budget`
     lacks_memory: bool = False  # the kernel has killed a worker of this node while its slots were full
+    chain: str = ""  # the same for all runs of this command
+    takes_latest: bool = False  # `--rescue-from=latest`
+    is_try: bool = False  # of an outage, so a failure of this round costs the job nothing
 
     @property
     def points(self) -> Path | None:
@@ -42,7 +46,8 @@ class Job:
     def has_written(self, record: Mapping[str, Any]) -> bool:
         """Return whether a record is of this job, or of one that a scheduler or a user continues with it."""
         is_requeued = self.continues and bool(self.lineage) and record.get("lineage") == self.lineage
-        return is_requeued or record.get("job") in (self.uid, *self.adopted)
+        is_chained = self.takes_latest and record.get("chain") == self.chain
+        return is_requeued or is_chained or record.get("job") in (self.uid, *self.adopted)
 
 
 def present() -> Job:
@@ -53,13 +58,23 @@ def present() -> Job:
         directory=given.get("dir", ""),
         lineage=given.get("lineage", ""),
         continues=given.get("continues", False),
-        trainings=tuple(map(Path, given.get("trainings", ()))),
+        trainings=in_use(map(Path, given.get("trainings", ()))),
         adopted=tuple(given.get("adopted", ())),
         write_interval_s=given.get("write_interval_s"),
         is_inexact=given.get("is_inexact", False),
         budget=given.get("budget", 1.0),
         lacks_memory=given.get("lacks_memory", False),
+        chain=given.get("chain", ""),
+        takes_latest=given.get("takes_latest", False),
+        is_try=given.get("is_try", False),
     )
+
+
+def in_use(trainings: Iterable[Path]) -> tuple[Path, ...]:
+    """Return the stems without those whose place a rescue has taken that was set aside; see rdzv.rescue.kept."""
+    stems = list(trainings)
+    replaced = {folder.with_suffix("") for stem in stems for folder in stem.parents if folder.suffix == ASIDE}
+    return tuple(stem for stem in stems if stem not in replaced)
 
 
 def tag_of(launcher: str) -> str:

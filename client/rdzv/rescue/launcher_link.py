@@ -7,6 +7,7 @@ rdzv.node.launcher.rescues is the other end.
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import sys
@@ -21,6 +22,7 @@ from rdzv.compat import frames, loaded_torch
 from rdzv.page import mine
 from rdzv.page.layout import Word
 from rdzv.state.link import Link, inherited, is_secondary
+from rdzv.worker import RESCUE_JOB
 from rendezvousd.common.text import cut, one_line
 
 if TYPE_CHECKING:
@@ -41,6 +43,7 @@ class Holding(Protocol):
 
     def answer(self, order: str) -> None: ...
     def arrive(self) -> None: ...
+    def must_outlive_error(self) -> bool: ...
     def close(self) -> None: ...
     def give_up(self, why: str) -> None: ...
 
@@ -74,6 +77,11 @@ def is_open() -> bool:
         if address.count(":") == 2 and (fd := inherited(address)) is not None:
             _worker.link = Link(os.dup(fd))
     return _worker.link is not None
+
+
+def is_probe() -> bool:
+    """Return whether this round must start without its rescue, save nothing, and end at its first update."""
+    return bool(json.loads(os.environ.get(RESCUE_JOB) or "{}").get("is_probe"))
 
 
 def send(word: str, number: int = 0, text: str = "") -> None:
@@ -130,6 +138,8 @@ def report_snapshots(steps: tuple[int, int] | None) -> None:
 
 def name_obstacle(why: str) -> None:
     """Say that a training cannot be rescued, and what a failure repeats instead."""
+    if is_probe():
+        return
     say_once(
         f"--rescue cannot save this training: {why}. A failure repeats the steps since the script's last checkpoint"
     )
@@ -177,8 +187,14 @@ def disarm(holder: Holding, *, has_given_up: bool = False) -> None:
 
 
 def note_optimizer_step(_: object) -> None:
-    """Name a script that trains without a known trainer or a rescue point. rdzv.bare.hooks calls this."""
+    """Name a script that trains without a known trainer or a rescue point. rdzv.bare.hooks calls this.
+
+    In a probe it never returns, so that the script cannot write a checkpoint.
+    """
     _worker.steps += 1
+    if _worker.steps == 1 and is_open() and is_probe():
+        send("probed")
+        threading.Event().wait()
     if (page := mine.page()) is not None:
         page.words[Word.UPDATES] = _worker.steps
     if _worker.steps in (1, UNNOTICED_STEPS) and not _worker.is_used and is_open():
@@ -214,6 +230,7 @@ def has_joined() -> bool:
 
 def script_ends(error: BaseException | None) -> None:
     """Keep a worker alive whose script has failed only because another worker did, until the launcher stops it.
+    The same goes for one that has raised its own exception, if the step would otherwise be lost.
 
     rdzv.bare.script calls this. Up to here the exception has taken its usual way, so a script can still handle it.
     """
@@ -222,7 +239,7 @@ def script_ends(error: BaseException | None) -> None:
             call()
     if (holder := _worker.holder) is None:
         return
-    if error is None or not is_secondary(error):
+    if error is None or not (is_secondary(error) or (_is_uncaught(error) and holder.must_outlive_error())):
         holder.close()
         return
     holder.arrive()
@@ -232,3 +249,10 @@ def script_ends(error: BaseException | None) -> None:
         sys.stderr.flush()
     send("victim", text=text)
     threading.Event().wait()
+
+
+def _is_uncaught(error: BaseException) -> bool:
+    """Return whether an exception ends the script. Hydra and others print it, and then exit with 1."""
+    if isinstance(error, SystemExit):
+        return error.code == 1 and isinstance(error.__context__, Exception)
+    return isinstance(error, Exception)

@@ -17,7 +17,7 @@ from typing import Any
 
 from rdzv.checkpoints import latest, layouts
 from rdzv.checkpoints.files import Incomplete
-from rdzv.rescue import job, launcher_link
+from rdzv.rescue import earlier_jobs, job, kept, launcher_link
 from rdzv.rescue.check.stale_steps import take_stale_value
 from rdzv.rescue.files import places, privacy, reading
 from rdzv.rescue.files.folder import HIDDEN, Folder, stamp_of
@@ -26,7 +26,6 @@ from rdzv.rescue.identity.choice import Asked, Saved
 from rdzv.rescue.identity.recognition import Identity, Known, Match
 from rdzv.rescue.identity.record import checkpoints_in
 from rdzv.rescue.saved_step import SavedStep
-from rdzv.rescue.stores.slots.files import ASIDE
 from rdzv.rescue.stores.slots.finding import Resumed, Search
 from rdzv.state import exchange
 from rdzv.state.errors import reason
@@ -59,6 +58,7 @@ class Chosen:
     has_snapshot: bool = False  # that rescue is one
     is_exact: bool = True  # False: the script is another one, and has asked for this state
     stale_value: str = ""  # a value whose first change the rescue may lack
+    is_declined: bool = False  # the folder has a rescue of another job that is not used, so it must stay as it is
     is_void: bool = False  # the script has gone back on purpose
     search: Search | None = None  # of a sharded training; its snapshot stands for the rescue
 
@@ -72,13 +72,25 @@ class _Found:
     stem: Path | None = None  # None: it is a new training
     fields: dict[str, Any]
     match: Match
+    others: Sequence[Path] = ()  # the trainings of other jobs that `--rescue-from` would continue
 
 
 def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -> Chosen:
     """Return what this training resumes from. Only rank 0 calls `identify`."""
+    if launcher_link.is_probe():
+        return Chosen(folder=None, checkpoint=request.path)
     launchers = sorted(set(ranks.values(job.present().launcher)))
     found = _recognise(request, identify(), launchers) if exchange.rank() == 0 else None
-    known, name, fields = ranks.values(found and (found.stem, secrets.token_hex(6), list(found.fields)))[0]
+    chosen = _agree_on(ranks, request, found, launchers)
+    if chosen.is_declined:
+        chosen = _agree_on(ranks, request, found and replace(found, stem=None, fields={}), launchers)
+    return chosen
+
+
+def _agree_on(ranks: Exchange, request: Request, found: _Found | None, launchers: Sequence[str]) -> Chosen:
+    """Agree on the folder of this training, and choose one of its states. Only rank 0 has `found`."""
+    told = found and (found.stem, secrets.token_hex(6), list(found.fields), found.stem is None or found.match.is_own)
+    known, name, fields, is_own = ranks.values(told)[0]
     has_shards, is_local, were_dropped = (it in fields for it in ("has_shards", "is_local", "is_refused"))
     stems = [None if it is None else it / name for it in places.places_of(request.home)]
     folder = None
@@ -94,16 +106,20 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
             folder = places.agree_on_own_disks(ranks, stems)
     if folder is None:
         return Chosen(folder=None, checkpoint=request.path)
-    launcher_link.send("uses", 1, str(folder.stem))  # see `TrainingUsed.is_read_next`
+    if is_own:
+        launcher_link.send("uses", 1, str(folder.stem))  # see `TrainingUsed.is_read_next`
     search = Search(str(folder.stem), ranks, is_local=is_local, were_dropped=were_dropped) if has_shards else None
     snapshot = None if search is None else search.newest
     chosen: Chosen = ranks.values(found and _decide(folder, request, found, launchers, snapshot))[0]
+    if not is_own and not chosen.is_declined:
+        launcher_link.send("uses", 1, str(folder.stem))
     if search is not None and chosen.is_void:
         search.void()
     return replace(chosen, folder=folder, is_local=is_local, search=search)
 
 
 def _recognise(request: Request, identity: Identity, launchers: Sequence[str]) -> _Found:
+    _require_folders()
     for stem in _used:  # the script has given up one that it has not finished
         if (fields := Folder(stem).read()) and not fields.get("has_ended"):
             with suppress(OSError):
@@ -121,13 +137,23 @@ def _recognise(request: Request, identity: Identity, launchers: Sequence[str]) -
         passed = {Folder(it).read().get("identity", {}).get("weights") for it in _trained} - {identity.weights, ""}
         known = [it for it in known if it.identity.weights not in passed]
     match = recognition.recognise(identity, known, asks_newest=asked.is_newest)
+    earlier = (it for it in known if not it.is_of_this_submission and not it.is_named)
+    others = [Path(it.name) for it in earlier if recognition.could_continue(identity, it)]
     if match.is_same and match.known is not None:
         stem = Path(match.known.name)
-        return _Found(identity=identity, asked=asked, stem=stem, fields=records[stem], match=match)
+        return _Found(identity=identity, asked=asked, stem=stem, fields=records[stem], match=match, others=others)
     if is_old:
         match = Match(known=None, is_same=True, is_own=job.present().has_written(old.read()))
         return _Found(identity=identity, asked=asked, stem=old.stem, fields=old.read(), match=match)
-    return _Found(identity=identity, asked=asked, fields={}, match=match)
+    return _Found(identity=identity, asked=asked, fields={}, match=match, others=others)
+
+
+def _require_folders() -> None:
+    """Raises OSError if the file server of the job's rescues is away, and the job can wait for it."""
+    present = job.present()
+    for stem in present.trainings if present.is_try else ():
+        with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+            Folder(stem).file(".json").read_bytes()
 
 
 def _is_deleted(stem: Path, fields: dict[str, Any], identity: Identity) -> bool:
@@ -153,8 +179,7 @@ def _stems(request: Request) -> Iterable[Path]:
     for folder in filter(None, folders):
         with suppress(OSError):
             found |= {it.with_suffix("") for it in folder.glob("*.json")}
-    # `--rescue-from` may name the snapshots that were set aside, in the place of their training.
-    return sorted(found - {it.parent.with_suffix("") for it in found if it.parent.suffix == ASIDE})
+    return job.in_use(sorted(found))
 
 
 def _known(stem: Path, fields: dict[str, Any], launchers: Sequence[str]) -> Known | None:
@@ -168,6 +193,7 @@ def _known(stem: Path, fields: dict[str, Any], launchers: Sequence[str]) -> Know
             has_ended=fields.get("has_ended", False),
             final_weights=fields.get("final_weights", ()),
             has_rescue=Folder(stem).file(".pt").exists() or Folder(stem).file(".shards").exists(),
+            written_ns=Folder(stem).file(".json").stat().st_mtime_ns,
             has_state=Folder(stem).file(".pt").exists() or "has_shards" in fields or bool(checkpoints_in(fields)),
         )
     except (KeyError, TypeError, OSError):  # it is that of a loop, of release 0.4, or damaged
@@ -178,10 +204,7 @@ def _decide(
     folder: Folder, request: Request, found: _Found, launchers: Sequence[str], snapshot: Resumed | None
 ) -> Chosen:
     """Choose a state, say so, and begin this round's record."""
-    _used.append(folder.stem)
     old, is_own = found.fields, found.match.is_own and found.stem is not None
-    if not (is_own and old.get("has_ended")):
-        _trained.append(folder.stem)
     owner = old.get("owner", old.get("job", "")) if is_own else secrets.token_hex(8)
     origin = old.get("origin") if is_own else found.asked.path
     asked = replace(found.asked, is_origin=found.asked.path == origin)
@@ -196,12 +219,24 @@ def _decide(
     chosen = choice.choose(asked, saved := [*rescues, *_checkpoints(old, is_own=is_own)])
     if chosen is not None and chosen.is_rescue and not _is_whole(folder):
         chosen = choice.choose(asked, saved := saved[1:])
+    if found.stem is not None and not is_own and _would_lose_rescue(folder, asked, chosen):
+        return Chosen(folder=None, is_declined=True)
+    _used.append(folder.stem)
+    if not (is_own and old.get("has_ended")):
+        _trained.append(folder.stem)
+    _explain_new(folder, request, found)
     _explain(request, found, asked, saved, chosen, snapshot)
+    unused = choice.unused(asked, saved)
+    has_gone_back = unused is not None and unused.is_of_this_job  # on purpose
+    if has_gone_back and snapshot is None:
+        with suppress(OSError):
+            kept.set_aside(folder)
     goes_on = chosen is not None or any(it.path == asked.path for it in saved)
     fields = {"identity": found.identity.to_json(), "owner": owner, "origin": origin, "launchers": launchers}
     fields |= {"token": folder.read().get("token", "")}
-    fields |= {"job": job.present().uid, "lineage": job.present().lineage}
+    fields |= {"job": job.present().uid, "lineage": job.present().lineage, "chain": job.present().chain}
     fields |= {"births": deletion.births([folder.stem.parent, request.home, request.output])}
+    fields |= {"resumed": chosen.step if chosen is not None and job.present().is_try else None}
     old.pop("is_deleted", None)
     if old.pop("is_refused", False):
         launcher_link.send("not resumed", text="--rescue could not save this training, as the last round has printed")
@@ -216,8 +251,16 @@ def _decide(
             folder=None, owner=owner, has_rescue=True, has_snapshot=snapshot is not None, stale_value=stale_value
         )
         return replace(rescue, is_exact=is_own or not found.match.difference)
-    is_void = is_unfit or ((unused := choice.unused(asked, saved)) is not None and unused.is_of_this_job)
+    is_void = is_unfit or has_gone_back
     return Chosen(folder=None, owner=owner, checkpoint=request.path if chosen is None else chosen.path, is_void=is_void)
+
+
+def _would_lose_rescue(folder: Folder, asked: Asked, chosen: Saved | None) -> bool:
+    """Return whether the folder of another job has a step that this one neither uses nor has passed."""
+    if chosen is not None and chosen.is_rescue:
+        return False
+    furthest = kept.furthest_step(folder)
+    return furthest is not None and furthest > (asked.step if chosen is None else chosen.step)
 
 
 def unfit(stem: Path, why: str, *, is_own: bool) -> RuntimeError:
@@ -240,6 +283,27 @@ def _take_unfit(folder: Folder, step: int | None) -> bool:
     return False
 
 
+def _does(request: Request) -> str:
+    return f"has chosen {request.path}" if request.path else "starts afresh"
+
+
+def _explain_new(folder: Folder, request: Request, found: _Found) -> None:
+    """Name the rescue beside which a new training begins, if there is one."""
+    if found.stem is not None:
+        return
+    match = found.match
+    does = _does(request)
+    is_edited = match.difference == recognition.EDITED
+    advice = "" if found.asked.is_newest else request.advice
+    if earlier_jobs.name_furthest(found.others, folder, f"was edited and {does}" if is_edited else does, advice):
+        return
+    if match.known is not None and (match.known.is_of_this_job or match.known.has_rescue):
+        why = match.difference or "it is of another job, or of another part of the script"
+        launcher_link.not_resumed(
+            f"this is another training than that of {match.known.name}.json: {why}. The script {does}"
+        )
+
+
 def _explain(
     request: Request,
     found: _Found,
@@ -248,12 +312,8 @@ def _explain(
     chosen: Saved | None,
     snapshot: Resumed | None,
 ) -> None:
-    match, does = found.match, f"has chosen {request.path}" if request.path else "starts afresh"
-    if not match.is_same and match.known is not None and (match.known.is_of_this_job or match.known.has_rescue):
-        why = match.difference or "it is of another job, or of another part of the script"
-        launcher_link.not_resumed(
-            f"this is another training than that of {match.known.name}.json: {why}. The script {does}"
-        )
+    match = found.match
+    does = _does(request)
     if not saved and found.fields.get("job") in job.present().adopted:
         launcher_link.not_resumed(f"the job of --rescue-from has left no usable rescue, so the script {does}")
     if match.is_own and found.fields.get("has_ended") and not (chosen and chosen.is_final):
@@ -261,9 +321,8 @@ def _explain(
     if (unused := choice.unused(asked, saved)) is not None:
         edited = f"{match.difference}, and " if match.difference else ""
         rescue = f"the rescue of step {unused.step} in {unused.path}"
-        launcher_link.not_resumed(f"{edited}the script {does}, so {rescue} is not used; {request.advice}")
-        if unused.is_of_this_job and snapshot is None:  # it has gone back on purpose, and those steps are void
-            Path(unused.path).unlink(missing_ok=True)
+        advice = request.advice or "--rescue-from would use it"
+        launcher_link.not_resumed(f"{edited}the script {does}, so {rescue} is not used; {advice}")
     if (bad := choice.not_finite(asked, saved, chosen)) is not None:
         is_asked = chosen is None and bad.path == asked.path
         launcher_link.not_resumed(
@@ -273,7 +332,7 @@ def _explain(
         launcher_link.log_on_rank_0(
             f"resuming from {chosen.path}, the last {'finite ' * bool(bad)}checkpoint of this training"
         )
-    elif chosen is not None:
+    elif chosen is not None and not (job.present().is_try and found.fields.get("resumed") == chosen.step):
         end = ", at which this training had ended" * chosen.is_final
         differs = f". The rescue's values count where the script's differ: {match.difference}" * bool(match.difference)
         kind, source = ("rescue", "") if snapshot is None else ("snapshot", f" {snapshot.source}")

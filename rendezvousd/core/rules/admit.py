@@ -15,6 +15,7 @@ from rendezvousd.core.model import Departure, Job, JobSpec, Node, NodeReport, No
 from rendezvousd.core.rules import lost, restored, trainings, worker_lease
 from rendezvousd.core.rules.recover import begin, is_sole_member
 from rendezvousd.core.settings import Limits
+from rendezvousd.core.streak import Streak
 
 DAEMON = "rendezvousd"
 # The keys of --rdzv-conf that set these.
@@ -324,5 +325,5 @@ def yield_to(job: Job, report: NodeReport, now: float) -> Job:
     watermark = replace(report.watermark, round=max(report.watermark.round, job.watermark.round))
     job = worker_lease.wait_for_all(job, now)
     job = replace(job, uid=report.watermark.job_uid, watermark=watermark, round=None, last_cause=None, ending=None)
-    job = replace(job, provisional_until_at=0.0)
+    job = replace(job, provisional_until_at=0.0, work=replace(job.work, streak=Streak(), retry_at=None))
     return begin(job, report.watermark, now)

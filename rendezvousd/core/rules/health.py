@@ -52,6 +52,7 @@ def without_degraded(job: Job, able: list[Node], size: int) -> list[Node]:
     if len(able) <= size:
         return able
     degraded = [it for it in able if (it.health is not None and it.health.is_degraded) or it.name in job.vitals.avoided]
+    degraded += [node for node in able if node.uid == job.work.replaced and node not in degraded]
     degraded = [it for it in degraded if not (it.member and it.work is not None and it.work.holds_state)]
     if not degraded:
         return able

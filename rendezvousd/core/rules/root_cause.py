@@ -9,17 +9,16 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import BAD_NUMBERS, DO_NOT_RUN_AGAIN, RUN_AGAIN
-from rendezvousd.common.model import DIVERGED, HOPELESS, NOT_FINITE, PRELOAD, SPAWN, Outcome, WorkerGroupPhase
+from rendezvousd.common.model import DIVERGED, HOPELESS, SPAWN, Outcome, WorkerGroupPhase
 from rendezvousd.common.resumes import may_follow_from_resume
 from rendezvousd.common.text import NAMES_MAX
 from rendezvousd.core.counts import recompute, update_node
 from rendezvousd.core.exit_text import timeout_in
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.model import Cause, CauseKind, Ending, Job, MembershipEnd, Node, NodeUid, PeerCheck, Round, SitOut
+from rendezvousd.core.rules import verdicts
 from rendezvousd.core.rules.growth import backoff_after
 from rendezvousd.core.rules.suspects import CAUSES_MAX, hopeless, weigh
-
-# Nodes that the cause of a round names because they sit out.
 
 
 def add_cause(job: Job, cause: Cause, now: float) -> Job:
@@ -111,15 +110,21 @@ def fix_root_cause(job: Job, now: float) -> Job:
         return job  # it may find another cause
     assert round_.cause is not None
     apart_at = _apart_at(job, round_)
+    short_rounds = job.backoff.short_rounds
     job = replace(job, round=replace(round_, final=True), backoff=backoff_after(job, round_), apart_at=apart_at)
-    if round_.cause.failure is not None and round_.cause.failure.kind in (PRELOAD, NOT_FINITE):
+    job = verdicts.decide(job, round_, now)
+    is_free = verdicts.is_free(job, round_)
+    if is_free:
+        job = replace(job, backoff=replace(job.backoff, short_rounds=min(short_rounds, job.backoff.short_rounds)))
+    if verdicts.has_own_rule(job, round_, round_.cause):
         return job
-    if round_.cause.kind.is_failure and job.work.node_counts and len(round_.seats) not in job.work.node_counts:
-        return job  # the workers have refused this size (Global batch)
+    if is_free and round_.cause.kind.is_failure and not verdicts.may_shrink(job, round_):
+        return job
     job, out = weigh(job, round_, now)
     if out:
         job = _suspend(job, out, now)
-    if round_.cause.kind.is_failure and round_.cause.uid not in out and not _follows_resume(job, round_, round_.cause):
+    is_excused = is_free or round_.cause.uid in out or _follows_resume(job, round_, round_.cause)
+    if round_.cause.kind.is_failure and not is_excused:
         return _charge(job, round_, round_.cause, now)
     if round_.cause.kind is CauseKind.NETWORK:  # members that cannot reach a lost host do not sit out
         return _cool_down(job, round_, now)
@@ -127,11 +132,12 @@ def fix_root_cause(job: Job, now: float) -> Job:
 
 
 def _follows_resume(job: Job, round_: Round, cause: Cause) -> bool:
-    """Return whether the rescue may have caused a failure. The launchers limit these rounds; see their Set aside."""
+    """Return whether a launcher before 0.8 suspects its rescue of a failure. It limits these rounds by itself."""
     node, failure = job.nodes.get(cause.uid or round_.master.uid), cause.failure
     if node is None or node.work is None or node.worker_group is None or node.worker_group.round_uid != round_.uid:
         return False
-    return node.work.has_resumed and (failure is None or may_follow_from_resume(failure.kind, failure.signal))
+    is_suspected = node.work.has_resumed and node.work.recap is None
+    return is_suspected and (failure is None or may_follow_from_resume(failure.kind, failure.signal))
 
 
 def _apart_at(job: Job, round_: Round) -> float | None:
@@ -155,7 +161,7 @@ def _charge(job: Job, round_: Round, cause: Cause, now: float) -> Job:
     """Use one restart, or end the job if none is left. A round uses at most one.
 
     Rule "Charge": A worker that fails or hangs uses one of the job's restarts, at most one for each round. Lost nodes,
-    growth, operators and failures that a resume may have caused use none.
+    growth, operators, the tries of an outage and failures that a resume may have caused use none.
     Why: All nodes must agree on the restart count, also after the daemon was restarted.
     Checked in tests/unit/daemon/core/rules/test_root_cause.py.
 

@@ -11,7 +11,7 @@ from rendezvousd.common.model import Grow, RoundUid
 from rendezvousd.core import segments, shape
 from rendezvousd.core.command import or_entry, to_continue
 from rendezvousd.core.counts import recompute
-from rendezvousd.core.differences import continuation, differences
+from rendezvousd.core.differences import continuation, differences, repetition
 from rendezvousd.core.model import Job, Node, OfferState, Round
 from rendezvousd.core.ranks import assign_ranks, choose, order, seat_index, unmet_wishes
 from rendezvousd.core.ring import ring_of
@@ -35,7 +35,7 @@ def settles(job: Job) -> bool:
 
 def blocked(job: Job) -> bool:
     """Return whether the next round waits for something else than the last call: enough nodes, the root cause, the end
-    of old workers (also on unreachable nodes), a member, or the return of lost nodes.
+    of old workers (also on unreachable nodes), a member, the return of lost nodes, or a pause in an outage.
 
     Rule "Members first": The seats of the next round belong to the surviving members. A newcomer gets a seat only if a
     member gave it up, or is degraded.
@@ -52,6 +52,7 @@ def blocked(job: Job) -> bool:
         or job.enough_at is None
         or job.cause_open
         or job.hold_until_at is not None
+        or job.work.retry_at is not None
         or bool(job.unreachable_waits)
         or counts.busy > 0
         or counts.members_ready < counts.members
@@ -106,7 +107,14 @@ def _seal(job: Job, now: float) -> Job:
     seats = assign_ranks(ordered)
     number = job.watermark.round + 1
     last = job.round
-    notices = (continuation(job, ordered, now), wishes, differences(ordered), health.notice(job), job.notice)
+    notices = (
+        continuation(job, ordered, now),
+        wishes,
+        differences(ordered),
+        repetition(job),
+        health.notice(job),
+        job.notice,
+    )
     round_ = Round(
         uid=RoundUid(hashlib.blake2b(f"{job.seed} {job.uid} {number}".encode(), digest_size=12).hexdigest()),
         number=number,

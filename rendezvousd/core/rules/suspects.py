@@ -50,7 +50,7 @@ def weigh(job: Job, round_: Round, now: float) -> tuple[Job, frozenset[NodeUid]]
     lasted = round_.broken_at - round_.sealed_at >= job.spec.timing.growth_backoff_reset_s
     if round_.cause is None or not (round_.cause.kind.is_failure or round_.cause.kind is CauseKind.HARDWARE):
         return (_clear(job, round_) if lasted else job), frozenset()
-    blamed = _to_blame(round_)
+    blamed = to_blame(round_)
     seats = {uid: round_.seats[round_.index[uid]].name for uid in blamed}
     before = job.suspects
     job = _clear(job, round_, keep=set() if lasted else set(seats.values()))
@@ -98,7 +98,7 @@ def take_back(job: Job, now: float) -> Job:
     return job
 
 
-def _to_blame(round_: Round) -> frozenset[NodeUid]:
+def to_blame(round_: Round) -> frozenset[NodeUid]:
     """Return the nodes that failed by themselves, if they are few enough that the nodes are the problem and not the
     script.
 

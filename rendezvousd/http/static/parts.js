@@ -12,7 +12,7 @@ const COLOURS = {
   drained: "#7c9a1e", leaving: "#5f7fa3", ended: "#6e6a5e", unfit: "#b3206b", checking: "#4cb7e8", "slow or odd": "#d4a72c",
   stop: "#fa4549", rendezvous: "#a475f9", start: "#218bff", imports: "#bf8700", "first step": "#1b9aaa",
   step: "#2da44e", "lost steps": "#fa4549", "no round runs": "#8c959f",
-  "setting up": "#e16f24", "in phases": "#8c959f", stalled: "#b3206b", rescuing: "#e85aad",
+  "setting up": "#e16f24", "in phases": "#8c959f", stalled: "#b3206b", rescuing: "#e85aad", outage: "#953800",
 };
 export const colour = (name) => COLOURS[name] ?? "#57606a";
 

@@ -25,6 +25,7 @@ SERVED_SINCE = {
     (0, 2): ("--drain-grace=5", "--hang-timeout=600", "--on-daemon-loss=stop", "--rdzv-conf=grow=polite"),
     (0, 3): ("--health-command=true", "--node-multiple=2", "--segment-size=1"),
     (0, 7): ("--recovery=inprocess", "--late-seats"),
+    (0, 8): ("--outage-timeout=60",),
 }
 TRAINERS = ("trainer", "lightning")
 

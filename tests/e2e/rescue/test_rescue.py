@@ -204,7 +204,7 @@ def test_a_rescue_after_which_two_rounds_fail_is_set_aside(jobs):
     jobs.daemon()
     nodes = launch(jobs, "trainer", "ab", "poison=8")
     assert_whole(jobs, nodes, repeated=3)
-    assert [it[0] for it in steps(jobs)] == [1, 8, 8, 6]
+    assert [it[0] for it in steps(jobs)] == [1, 8, 8, 8, 6]
     assert printed(nodes, "the rescue is set aside")
 
 

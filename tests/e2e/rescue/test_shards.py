@@ -318,7 +318,7 @@ def test_snapshots_after_which_two_rounds_fail_are_set_aside(jobs):
     assert node.ends() == 0
     assert "the rescue is set aside" in node.text()
     first, *resumed, last = (min(it) for it in starts(jobs))
-    assert (first, len(resumed), last) == (0, 2, 0)
+    assert (first, len(resumed), last) == (0, 3, 0)
     assert set(resumed) <= {4, 5}  # the check of a resume may go back one more step
 
 

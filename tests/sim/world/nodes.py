@@ -285,7 +285,7 @@ def patches() -> list[tuple[Any, str, Any]]:
         (launcher, "run_blocking", run_blocking),
         (survey, "run_blocking", run_blocking),
         (survey, "find_paths", lambda *_, **__: survey.Found()),
-        (survey, "Describer", lambda *_: SimpleNamespace(describe=lambda: {"python": "3"})),
+        (survey, "Describer", lambda *_: SimpleNamespace(describe=lambda: {"python": "3"}, code=dict)),
         (joining, "run_blocking", run_blocking),
         (joining, "waits_in", lambda _: ""),
         (own_address, "run_blocking", run_blocking),

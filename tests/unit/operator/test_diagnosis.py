@@ -77,6 +77,7 @@ CASES: dict[Topic, list[Facts]] = {
     Topic.SAME_ID: [facts(waits_for="nodes", kept_out=["node c waits"]), facts(state="running", kept_out=["c waits"])],
     Topic.LOST: [replace(facts(waits_for="nodes"), events=[event("node-lost")]), facts(waits_for="lost-nodes")],
     Topic.WORKER: [facts(state="failed", last_break=cause("worker-failed"))],
+    Topic.OUTAGE: [facts(waits_for="ready", outage="3 tries have failed", last_break=cause("worker-failed"))],
     Topic.SHORT: [facts(state="failed", last_break=cause("short-rounds"))],
     Topic.HANG: [facts(state="failed", last_break=cause("worker-hung"))],
     Topic.UNREACHABLE: [

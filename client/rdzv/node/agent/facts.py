@@ -113,6 +113,7 @@ class WorkersGone(Struct, frozen=True, kw_only=True):
     step: int | None = None  # as in WorkerEnded
     reached: int | None = None  # the same, but by the workers' rdzv.State if they have one
     is_done: bool = False  # a worker had reported the end of its training
+    is_stranded: bool = False  # as in Recap
 
 
 class WorkersSeen(Struct, frozen=True, kw_only=True):
@@ -178,6 +179,8 @@ class RescueWord(enum.Enum):
     NOT_RESUMED = "not resumed"  # `text` says why this round does not continue from the last rescue
     ARMED = "armed"  # it is in this training, which can be rescued
     ADVANCED = "advanced"  # it has made a new step in it
+    INTERRUPTED = "interrupted"  # an exception has left it, so it has not ended
+    PROBED = "probed"  # it has made the update of a probe, and waits to be killed
     SHARDED = "sharded"  # that training copies its shards in each step
     COPIED = "copied"  # all ranks have copied a new step of it, for the first time in this round
     DISARMED = "disarmed"  # `number` is 1 if the training goes on without a rescue

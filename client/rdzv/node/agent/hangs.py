@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import resumes
+from rdzv.node.agent import verdicts
 from rdzv.node.agent.facts import EvidenceCollected, HangSuspected
 from rdzv.node.agent.limits import Limits, Reading
 from rdzv.node.agent.model import WORKER_HUNG, Assignment, DesiredState, WorkerGroup
@@ -21,7 +21,7 @@ def with_hang(agent: Agent, worker_group: WorkerGroup, fact: HangSuspected | Evi
     hang = worker_group.hang if worker_group.hang is not None else Hang()
     if isinstance(fact, HangSuspected):
         return replace(worker_group, hang=replace(hang, suspected=fact.suspected))
-    stuck = resumes.is_stuck(agent, fact.step)
+    stuck = verdicts.is_stuck(agent, fact.step)
     return replace(worker_group, hang=replace(hang, check=fact.check, workers=fact.workers, no_progress=stuck))
 
 

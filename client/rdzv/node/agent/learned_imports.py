@@ -7,8 +7,6 @@ How far a worker has got is its step, if the script reports steps, and otherwise
 
 from __future__ import annotations
 
-import re
-
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -17,14 +15,12 @@ from rdzv.node.agent.model import Cause, Failure
 from rdzv.node.agent.no_progress import later
 from rendezvousd.common.model import PRELOAD
 from rendezvousd.common.resumes import CRASHES
-from rendezvousd.common.text import headline
+from rendezvousd.common.verdicts import error_words
 
 AS_FAR = 0.75  # of the time of earlier workers, which have also waited for the imports of their peers
 FAR_S = 600.0  # a worker that has run this long has got far enough in any case
 FIRST_S = 60.0  # the same for the first workers of a spare
 NOISE_S = 1.0
-# A failure is known by the first words of its exception. Later ones often name sizes, files or hosts.
-_WORDS = 6
 
 
 class Reach(Struct, frozen=True, kw_only=True):
@@ -107,8 +103,7 @@ def _identity(failure: Failure) -> tuple[int, int, float]:
 
 def symptom_of(end: Failure | WorkerEnded, text: str) -> str:
     """Return what two ends have in common if they are the same failure."""
-    words = [word for word in headline(text).split() if not re.search(r"\d", word)]
-    return " ".join((str(end.exit_code), str(end.signal), *words[:_WORDS]))
+    return " ".join((str(end.exit_code), str(end.signal), *error_words(text)))
 
 
 def _further(one: Reach, other: Reach | None) -> Reach:

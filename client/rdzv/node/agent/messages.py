@@ -14,6 +14,7 @@ from rendezvousd.common.exit_codes import RUN_AGAIN
 from rendezvousd.common.model import Outcome
 from rendezvousd.common.releases import REPORTS_WIRE, cannot_mix, is_before
 from rendezvousd.common.text import headline, one_line, size_text
+from rendezvousd.common.verdicts import Resume, Verdict
 
 DAEMON = "rendezvousd"  # `Removed.by` if the daemon itself removed the node
 
@@ -438,6 +439,26 @@ NO_WRITER = "no daemon has named a writer (one before 0.4 cannot)"
 
 def not_rescued(why: str) -> str:
     return f"this node rescues nothing: {why}"
+
+
+def about_rescue(verdict: Verdict) -> str:
+    """Return what the next round does with a rescue that was suspected."""
+    does = {
+        Resume.PROBE: "probing one step without the rescue",
+        Resume.RETRY: "trying the rescue once more",
+    }.get(verdict.resume, "the rescue is taken back")
+    return f"{does}: {verdict.why}"
+
+
+SLOW_CHAIN = "waiting for the file system, to see whether this training has finished"
+
+
+def finished_before(mark: str) -> str:
+    return f"this training has already succeeded; to train again, leave out --rescue-from=latest; or remove {mark}"
+
+
+def changed(what: str, since_round: int) -> str:
+    return f"{what} has changed since round {since_round}; the new workers run the new code"
 
 
 def old_daemon(release: str) -> str:

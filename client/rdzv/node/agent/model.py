@@ -26,6 +26,7 @@ from rendezvousd.common.model import (
     WorkerGroupPhase,
 )
 from rendezvousd.common.paths import Paths
+from rendezvousd.common.verdicts import Recap, Resume, Verdict
 from rendezvousd.common.vitals import Alert, Description, ReplicaSum, Vitals
 
 # ------------------------------------------------------------------------------------------------ daemon to node
@@ -153,6 +154,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     alerts: tuple[Alert, ...] = ()  # to print
     has_finished_node: bool = False  # in the active round
     getting_ready: str = ""  # to print
+    verdict: Verdict = Verdict()
 
 
 class DesiredState(Struct, frozen=True, kw_only=True):
@@ -228,6 +230,8 @@ class Work(Struct, frozen=True, kw_only=True):
     alerts: tuple[Alert, ...] = ()
     vitals: Vitals = Vitals()
     late_seat: LateSeat | None = None
+    recap: Recap | None = None
+    memo: bytes = b""
 
 
 class WorkerGroup(Struct, frozen=True, kw_only=True):
@@ -262,6 +266,13 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
     saves: bool = False  # as in Work
     vitals: Vitals = Vitals()
     sums: tuple[ReplicaSum, ...] = ()  # the last one of each worker
+    verdict: Verdict = Verdict()  # about the round before
+    is_stranded: bool = False  # as in Recap
+
+    @property
+    def is_probe(self) -> bool:
+        """Return whether the workers start without the job's rescue, and end at their first update."""
+        return self.verdict.resume is Resume.PROBE
 
     @property
     def round_uid(self) -> str:

@@ -111,10 +111,14 @@ class WriteRescue(Struct, frozen=True):
 
 
 class DropRescue(Struct, frozen=True):
-    """Take back the last rescue of this training, before the next workers start."""
+    """Set the last rescue of this training aside, before the next workers start."""
 
     training: str
     with_record: bool = False  # so the training begins as a new one, at the checkpoint that its script chooses
+
+
+class TakeBackRescue(Struct, frozen=True):
+    """Let the next workers resume from the rescues that were set aside."""
 
 
 class KillNow(Struct, frozen=True):
@@ -186,6 +190,7 @@ class LogLine(Struct, frozen=True):
     text: str
     cause: Cause | None = None
     after_s: float = 0.0
+    is_repeated: bool = False  # an earlier try of the outage has shown this news, or the output of this cause
 
 
 class Exit(Struct, frozen=True, kw_only=True):
@@ -202,7 +207,7 @@ class Exit(Struct, frozen=True, kw_only=True):
 
 HealthOrder: TypeAlias = ReadHardware | RunHealthCommand | EndChecks
 SurvivorOrder: TypeAlias = LeaveRound | PeerFinished | GiveUp | Dismiss
-RescueOrder: TypeAlias = AskHolders | WriteRescue | DropRescue
+RescueOrder: TypeAlias = AskHolders | WriteRescue | DropRescue | TakeBackRescue
 
 Order: TypeAlias = (
     OpenStore

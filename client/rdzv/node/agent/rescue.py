@@ -17,7 +17,7 @@ from rdzv.node.agent import messages
 from rdzv.node.agent.facts import RescueNews, RescueWord, TrainingUsed
 from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG, Assignment, Cause, DesiredState
 from rdzv.node.agent.no_progress import Steps
-from rdzv.node.agent.orders import AskHolders, LogLine, Order, Topic, WriteRescue
+from rdzv.node.agent.orders import AskHolders, DropRescue, LogLine, Order, Topic, WriteRescue
 from rdzv.node.agent.rescue_state import RoundRescue, Writing
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.model import (
@@ -56,6 +56,8 @@ def apply(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order
         return _of_shards(agent, fact.word), []
     if fact.word is RescueWord.UNFIT:
         return replace(agent, rescue=replace(agent.rescue, unfit=agent.rescue.unfit or fact.text)), []
+    if fact.word is RescueWord.INTERRUPTED:
+        return replace(agent, rescue=replace(agent.rescue, was_interrupted=True)), []
     return _of_holder(agent, fact, now)
 
 
@@ -78,7 +80,7 @@ def _of_holder(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[
             trials, it = replace(agent.trials, training=fact.text), replace(it, resumed=it.resumed | {fact.text})
             return replace(agent, rescue=it, trials=trials), []
         case RescueWord.ADVANCED:
-            it = replace(it, has_advanced=True, is_between=False)
+            it = replace(it, has_advanced=True, is_between=False, was_interrupted=False)
         case RescueWord.NOT_RESUMED:
             it = replace(it, not_resumed=fact.text)
         case RescueWord.DISARMED:
@@ -170,7 +172,10 @@ def due_at(agent: Agent) -> float | None:
 
 
 def frozen(agent: Agent) -> frozenset[int]:
-    """Return the local ranks that no signal handler can end: their training thread waits for ever."""
+    """Return the local ranks that get no grace: their training thread waits for ever, or they belong to a probe, in
+    which no signal handler may write a checkpoint."""
+    if (group := agent.worker_group) is not None and group.is_probe:
+        return frozenset(range(group.assignment.slots)) - group.ended
     return agent.rescue.answered - (agent.worker_group.ended if agent.worker_group is not None else frozenset())
 
 
@@ -274,6 +279,16 @@ def _finish(agent: Agent, text: str, *, saved: bool = False) -> tuple[Agent, lis
     return agent, [LogLine(Topic.NEWS if saved else Topic.WARN, text)] if text else []
 
 
+def set_aside(agent: Agent, why: str, *, with_record: bool) -> tuple[Agent, list[Order]]:
+    """Take the rescues from which the last workers have resumed out of use. `with_record`: as in DropRescue."""
+    trainings = agent.rescue.resumed
+    trials = replace(agent.trials, saved=agent.trials.saved - trainings, dropped=agent.trials.dropped | trainings)
+    text = f"the rescue is set aside, because {why}"
+    orders: list[Order] = [LogLine(Topic.WARN, f"{text}; the job goes back to its last checkpoint")]
+    orders += [DropRescue(training, with_record=with_record) for training in sorted(trainings)]
+    return replace(agent, trials=trials, rescue=replace(agent.rescue, set_aside=text)), orders
+
+
 def begin_round(agent: Agent) -> Agent:
     """Return the agent for a new worker group. It still has the last one."""
     aside = agent.rescue.set_aside
@@ -285,7 +300,7 @@ def begin_round(agent: Agent) -> Agent:
 def has_ended_training(agent: Agent, *, is_done: bool) -> bool:
     """Return whether the last step of the workers was the end of a training that has a rescue. No round repeats its
     steps, so those of the next round belong to another one. `is_done`: as in WorkersGone."""
-    return agent.rescue.is_between or (is_done and agent.rescue.has_advanced)
+    return agent.rescue.is_between or (is_done and agent.rescue.has_advanced and not agent.rescue.was_interrupted)
 
 
 def is_rescued(agent: Agent) -> bool:

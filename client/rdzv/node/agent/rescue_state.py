@@ -31,9 +31,10 @@ class RoundRescue(Struct, frozen=True, kw_only=True):
     result: Rescue | None = None  # of the write
     rescued: Rescued = Rescued()
     resumed: frozenset[str] = frozenset()  # the trainings that have resumed from a rescue, and those that follow them
-    is_on_trial: bool = False  # see rdzv.node.agent.resumes
+    is_on_trial: bool = False  # see old_resumes.py
     unfit: str = ""  # why a worker cannot go on from its rescue
     has_advanced: bool = False  # the workers have made a new step in a training that can be rescued
+    was_interrupted: bool = False  # an exception has left that training
     is_between: bool = False  # they have left that training for another, and have made no new step there
     set_aside: str = ""  # why the next round does not get the last rescue
     is_over: bool = False  # the workers may be stopped
@@ -89,7 +90,7 @@ class FailedAt(Struct, frozen=True, kw_only=True):
 
 
 class Resumes(Struct, frozen=True, kw_only=True):
-    """The last rounds, if workers have failed by themselves in all of them. rdzv.node.agent.resumes changes it."""
+    """The last rounds, if workers have failed by themselves in all of them. old_resumes.py changes it."""
 
     failures: int = 0  # of resumed rounds, since the rescue was last set aside
     stalls: int = 0  # those of them in a row that have made no new step

@@ -6,7 +6,7 @@ import signal
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import agreed_stop, first_failure, messages, rescue, resumes, survivors, vitals, work
+from rdzv.node.agent import agreed_stop, first_failure, messages, rescue, survivors, verdicts, vitals, work
 from rdzv.node.agent.facts import (
     CollectiveFailed,
     EvidenceCollected,
@@ -16,6 +16,7 @@ from rdzv.node.agent.facts import (
     MasterUnreachable,
     Measured,
     RescueNews,
+    RescueWord,
     RoundFact,
     SizesRequested,
     SpawnFailed,
@@ -37,9 +38,20 @@ from rdzv.node.agent.rules import Step
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.backports import assert_never
 from rendezvousd.common.exit_codes import BAD_NUMBERS
-from rendezvousd.common.model import ALONE, HOPELESS, NO_PROGRESS, NOT_FINITE, OOM, PRELOAD, SPAWN, WorkerGroupPhase
+from rendezvousd.common.model import (
+    ALONE,
+    HOPELESS,
+    NO_PROGRESS,
+    NOT_FINITE,
+    OOM,
+    PRELOAD,
+    PROBED,
+    SPAWN,
+    WorkerGroupPhase,
+)
 from rendezvousd.common.releases import MIXED_RELEASES
 from rendezvousd.common.text import cut, headline
+from rendezvousd.common.verdicts import error_of
 from rendezvousd.common.vitals import RefusedUpdate
 
 FAILURES_MAX = 8  # a node with 64 workers need not report 64 times what the first failures show
@@ -84,11 +96,19 @@ def apply(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, now: float) 
         case WorkerEnded():
             return _after_worker(rescue.forget(agent, fact.local_rank), worker_group, fact)
         case RescueNews():
-            return rescue.apply(agent, fact, now)
+            return _rescue_news(agent, worker_group, fact, now)
         case WorkersGone() | WorkersStopped():
             return _no_worker_left(agent, worker_group, fact, now)
         case _:
             return replace(agent, worker_group=_of_live_workers(agent, worker_group, fact, now)), []
+
+
+def _rescue_news(agent: Agent, group: WorkerGroup, fact: RescueNews, now: float) -> Step:
+    if fact.word is not RescueWord.PROBED:
+        return rescue.apply(agent, fact, now)
+    if group.stop_at is not None or group.terminated:
+        return agent, []
+    return replace(agent, worker_group=_failed(group, group.failure(fact.local_rank, "", now, PROBED))), []
 
 
 def _after_worker(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) -> Step:
@@ -181,8 +201,9 @@ def _no_worker_left(agent: Agent, worker_group: WorkerGroup, fact: WorkersGone |
         stopped = WorkerGroupPhase.LEASE_EXPIRED if worker_group.lease_expired else WorkerGroupPhase.STOPPED
         step = later(worker_group.step, fact.step) if isinstance(fact, WorkersGone) else worker_group.step
         worker_group = replace(worker_group.moved({WorkerGroupPhase.STOPPING: stopped}), terminated=True, step=step)
+        worker_group = replace(worker_group, is_stranded=isinstance(fact, WorkersGone) and fact.is_stranded)
         agent = replace(agent, worker_group=worker_group, worker_lease=None, idle_at=now)
-        if isinstance(fact, WorkersGone) and fact.reached is not None:
+        if isinstance(fact, WorkersGone) and fact.reached is not None and not worker_group.is_probe:
             agent = replace(agent, reached_step=(worker_group.assignment.round, fact.reached))
             if rescue.has_ended_training(agent, is_done=fact.is_done):
                 agent = replace(agent, ended_round=worker_group.assignment.round)
@@ -195,8 +216,10 @@ def _no_worker_left(agent: Agent, worker_group: WorkerGroup, fact: WorkersGone |
 
 def _after_instant_failure(agent: Agent, worker_group: WorkerGroup, now: float) -> Step:
     """Pause before the next offer if workers failed at once, from the second time in a row on. The script will probably
-    fail again."""
-    if not any(_failed_at_once(worker_group, failure) for failure in worker_group.failures):
+    fail again. In an outage, the daemon makes the pauses."""
+    if worker_group.verdict.is_try or not any(
+        _failed_at_once(worker_group, failure) for failure in worker_group.failures
+    ):
         return replace(agent, instant_failures=0), []
     agent = replace(agent, instant_failures=agent.instant_failures + 1)
     seat = worker_group.assignment
@@ -238,7 +261,10 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
         return worker_group.moved({WorkerGroupPhase.STARTING: end, WorkerGroupPhase.RUNNING: end})
     if worker_group.stop_at is not None and fact.at >= worker_group.stop_at:
         return worker_group  # it ended after the order to stop, so its exit code does not matter
-    kind = PRELOAD if agent.learned_imports.may_have_caused(fact) else fact.kind
+    verdict = worker_group.verdict
+    is_same_error = verdict.error == error_of(fact.text, fact.exit_code, fact.signal)
+    is_expected = is_same_error and (verdict.is_try or worker_group.is_probe)
+    kind = PRELOAD if not is_expected and agent.learned_imports.may_have_caused(fact) else fact.kind
     failure = Failure(
         rank=worker_group.assignment.first_rank + fact.local_rank,
         local_rank=fact.local_rank,
@@ -253,7 +279,7 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
         preceding=fact.preceding,
     )
     # The failure of a victim shows nothing about progress, and must not become the root cause.
-    is_stuck = not (fact.victim or kind) and resumes.is_stuck(
+    is_stuck = not (fact.victim or kind) and verdicts.is_stuck(
         replace(agent, worker_group=worker_group), fact.step, failure
     )
     return _failed(worker_group, replace(failure, kind=NO_PROGRESS) if is_stuck else failure)

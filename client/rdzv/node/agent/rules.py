@@ -16,10 +16,11 @@ from rdzv.node.agent import (
     gate,
     late_seats,
     messages,
+    old_resumes,
     peers,
     rescue,
-    resumes,
     survivors,
+    verdicts,
     vitals,
     work,
 )
@@ -31,6 +32,7 @@ from rdzv.node.agent.orders import DropStore, Exit, LogLine, OpenStore, Order, R
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.exit_codes import DRAINED, RUN_AGAIN, USAGE
 from rendezvousd.common.model import Outcome, WaitReason, WorkerGroupPhase
+from rendezvousd.common.vitals import OF_COMMANDS, OF_SUBMISSIONS
 
 WARM_UP_S = 60.0  # the longest time that a new node learns before it joins a running job
 STORE_GIVE_UP_S = 30.0  # after failing this long to open a bootstrap store, something is wrong with the host
@@ -59,7 +61,7 @@ def settle(agent: Agent, now: float) -> Step:
         vitals.follow,
         _stop_workers,
         rescue.follow,
-        resumes.follow,
+        old_resumes.follow,
         survivors.release_stop,
         _drop_hosted,
         _fall_back,
@@ -208,8 +210,11 @@ def _take_seat(agent: Agent, now: float) -> Step:
     # Round numbers only grow, so this seat was taken before if its number is not greater than the last one.
     if seat.round_uid != desired_state.active_round_uid or (last is not None and seat.round <= last.assignment.round):
         return agent, []
-    worker_group, offer = WorkerGroup(assignment=seat, after_step=work.step_before(agent, seat)), agent.offer
-    agent, noticed = resumes.after_round(agent, seat, desired_state.cause)
+    offer = agent.offer
+    worker_group = WorkerGroup(assignment=seat, verdict=verdicts.before(agent, seat))
+    if not worker_group.is_probe:  # a probe loses no step
+        worker_group = replace(worker_group, after_step=work.step_before(agent, seat))
+    agent, noticed = verdicts.begin_round(agent, seat, desired_state.cause)
     agent = count_hangs(rescue.begin_round(late_seats.seated(agent)), desired_state)
     if agent.config.has_worker_lease:
         lease = WorkerLease(round_uid=seat.round_uid)
@@ -217,12 +222,10 @@ def _take_seat(agent: Agent, now: float) -> Step:
         agent = replace(
             agent, worker_lease=lease.renewed(desired_state.active_round_uid, sent_at, desired_state.lease_s)
         )
-    logged = LogLine(Topic.NEWS, messages.formed(seat, desired_state.work.getting_ready))
-    notices = dict.fromkeys(seat.notice.splitlines())
-    if agent.config.rescue and seat.round == 1 and not seat.max_restarts:
-        notices[messages.NO_RESTART] = None
-    noticed += [LogLine(Topic.WARN, text) for text in notices if text not in agent.warned]
-    agent = replace(agent, warned=frozenset(notices))
+    formed = messages.formed(seat, desired_state.work.getting_ready)
+    logged = LogLine(Topic.NEWS, formed, is_repeated=verdicts.is_announced(agent, seat))
+    agent, warnings = _warn_of_seat(agent, seat)
+    noticed += warnings
     if offer is not None and offer.port is not None and offer.offer_id == seat.master_offer_id:
         agent = replace(agent, worker_group=replace(worker_group, spawned=True), offer=None, hosted=offer.offer_id)
         agent, spawn = survivors.spawn(agent, seat)
@@ -240,6 +243,16 @@ def _take_seat(agent: Agent, now: float) -> Step:
     own_port = (offer.port or 0) if offer is not None else 0
     reach = ReachMaster(round_uid=seat.round_uid, addr=seat.master_addr, port=seat.master_port, own_port=own_port)
     return replace(agent, worker_group=worker_group), [*drops, *noticed, logged, reach]
+
+
+def _warn_of_seat(agent: Agent, seat: Assignment) -> Step:
+    """Print the warnings about a round that the last one did not have."""
+    notices = dict.fromkeys(seat.notice.splitlines())
+    if agent.config.rescue and seat.round == 1 and not seat.max_restarts:
+        notices[messages.NO_RESTART] = None
+    mixed_jobs = "; ".join(text for text in notices if text.startswith((OF_SUBMISSIONS, OF_COMMANDS)))
+    lines: list[Order] = [LogLine(Topic.WARN, text) for text in notices if text not in agent.warned]
+    return replace(agent, warned=frozenset(notices), mixed_jobs=mixed_jobs or agent.mixed_jobs), lines
 
 
 def _fall_back(agent: Agent, _: float) -> Step:
@@ -309,6 +322,8 @@ def _end(agent: Agent, now: float) -> Step:
         return agent, []
     if not exit_.code:
         exit_ = replace(exit_, text=exit_.text + vitals.reservation(agent))
+    if exit_.is_outcome and agent.mixed_jobs:
+        exit_ = replace(exit_, text=f"{exit_.text}; warning: {agent.mixed_jobs}")
     group = agent.worker_group
     if exit_.code == DRAINED and not exit_.is_outcome and group and group.failures and not rescue.is_rescued(agent):
         exit_ = replace(exit_, text=messages.unsaved(exit_.text, group.failures[0].rank))

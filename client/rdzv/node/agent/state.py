@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Mapping
 
 from msgspec import Struct, field
@@ -18,6 +19,7 @@ from rdzv.node.agent.orders import Stop
 from rdzv.node.agent.rescue_state import Resumes, RoundRescue, Trials
 from rdzv.node.agent.set_up_state import SetUp
 from rendezvousd.common.model import Health, JobWatermark, LateSeat, WorkerGroupPhase
+from rendezvousd.common.verdicts import Recap, Verdict
 from rendezvousd.common.vitals import Alert
 
 
@@ -39,6 +41,7 @@ class Config(Struct, frozen=True, kw_only=True):
     spare_timeout_s: float | None = None  # a spare leaves after this time; None: never
     exit_barrier_timeout_s: float | None = None  # a node that has succeeded leaves after this time; None: never
     no_progress_restarts: int = 0  # rounds in a row without a greater step, until the job fails; 0: no limit
+    outage_timeout_s: float | None = None  # None: auto
     drain_signals: frozenset[int] = frozenset()
     drain_grace_s: float = 300.0
     in_process: bool = False  # workers may survive a round (--recovery=inprocess)
@@ -108,6 +111,8 @@ class Agent(Struct, frozen=True, kw_only=True):
     rescue: RoundRescue = RoundRescue()  # of `worker_group`
     trials: Trials = Trials()
     resumes: Resumes = Resumes()
+    verdict: Verdict = Verdict()  # the newest one of the job
+    mixed_jobs: str = ""  # the last warning that nodes of different jobs may have shared a round
     trainings: tuple[str, ...] = ()  # of the job; see rdzv.node.agent.trainings
     hangs: int = 0  # verdicts of the job, as far as this node knows; each doubles the default limit of --rescue
     phases_since: float | None = None  # since when the stop waits for the end of phases
@@ -244,6 +249,8 @@ def _work(agent: Agent) -> Work:
     stored = desired.work.trainings if desired is not None and agent.away is None else ()
     trainings = tuple(it for it in agent.trainings if it not in stored)
     of_job = Work(trainings=trainings, lineage=config.lineage, continues=config.continues, alerts=agent.alerts)
+    if agent.away is not None or desired is None or desired.work.verdict.round < agent.verdict.round:
+        of_job = replace(of_job, memo=agent.verdict.memo)
     if config.late_seats and agent.no_processes and not agent.is_current:
         of_job = replace(of_job, late_seat=_late_seat(agent))
     if group is None:
@@ -267,6 +274,22 @@ def _work(agent: Agent) -> Work:
         has_resumed=agent.rescue.is_on_trial,
         ended_round=agent.ended_round,
         vitals=group.vitals,
+        recap=_recap(agent, group) if group.terminated else None,
+    )
+
+
+def _recap(agent: Agent, group: WorkerGroup) -> Recap:
+    number, step = agent.reached_step or (0, 0)
+    ran_s = 0.0 if group.started_at is None or group.stop_at is None else group.stop_at - group.started_at
+    return Recap(
+        ran_s=max(0.0, ran_s),
+        step=step if number == group.assignment.round else None,
+        # Nodes may have mounted its folder at different paths.
+        training=zlib.crc32(agent.trials.training.rpartition("/")[2].encode(errors="replace")),
+        has_resumed=bool(agent.rescue.resumed) and not group.is_probe,
+        unfit=agent.rescue.unfit,
+        is_stranded=group.is_stranded,
+        outage_timeout_s=agent.config.outage_timeout_s,
     )
 
 

@@ -33,6 +33,7 @@ from rdzv.node.agent import (
     round_facts,
     survivors,
     trainings,
+    verdicts,
     vitals,
 )
 from rdzv.node.agent.facts import (
@@ -76,6 +77,7 @@ from rdzv.node.agent.rules import (
 from rdzv.node.agent.state import Agent, Away, Config, StoreTrouble, material, report
 from rendezvousd.common.backports import assert_never
 from rendezvousd.common.model import HOPELESS, NOT_FINITE, SPAWN, JobWatermark, WaitReason, WorkerGroupPhase
+from rendezvousd.common.verdicts import OUTAGE
 
 __all__ = [
     "Agent",
@@ -204,7 +206,7 @@ def _desired_state_received(agent: Agent, desired_state: DesiredState, now: floa
     spare = isinstance(desired_state.status, Waiting) and desired_state.status.reason is WaitReason.SPARE
     agent = replace(agent, spare_since=(now if agent.spare_since is None else agent.spare_since) if spare else None)
     agent = replace(
-        trainings.received(agent, old, desired_state),
+        trainings.received(verdicts.received(agent, desired_state), old, desired_state),
         desired_state=desired_state,
         watermark=_greatest(agent.watermark, desired_state.watermark),
         earlier_term=earlier_term,
@@ -229,7 +231,9 @@ def _desired_state_received(agent: Agent, desired_state: DesiredState, now: floa
             logged.append(LogLine(Topic.WAIT, text))
     elif isinstance(desired_state.status, Waiting):
         agent, causes = _report_cause(agent, desired_state, old)
-        logged += [*causes, LogLine(Topic.WAIT, _why_it_waits(agent, desired_state.status, desired_state.explain, now))]
+        why = _why_it_waits(agent, desired_state.status, desired_state.explain, now)
+        is_paused = agent.worker_group is not None and desired_state.explain.startswith(OUTAGE)
+        logged += [*causes, LogLine(Topic.WAIT, why, is_repeated=is_paused)]
     else:
         agent, causes = _report_missed_cause(agent, desired_state)
         logged += causes
@@ -284,6 +288,8 @@ def _print_cause(agent: Agent, worker_group: WorkerGroup, cause: Cause) -> Step:
     """Print a cause once for each round, and again if it has changed. The next round may break for the same reason."""
     if agent.cause_printed == (worker_group.round_uid, cause.text):
         return agent, []
+    if worker_group.verdict.is_try and not cause.final:
+        return agent, []  # a try has one line, which ends with the verdict
     seat, failure = worker_group.assignment, cause.failure
     after_s = CAUSE_S
     if (
@@ -296,7 +302,9 @@ def _print_cause(agent: Agent, worker_group: WorkerGroup, cause: Cause) -> Step:
         )
     ):
         after_s = UNSETTLED_S
-    logged = LogLine(Topic.CAUSE, messages.broke(seat, cause), cause, after_s)
+    if worker_group.verdict.is_try:
+        after_s = 0.0
+    logged = LogLine(Topic.CAUSE, messages.broke(seat, cause), cause, after_s, verdicts.is_repeated_try(agent))
     return replace(agent, cause_printed=(worker_group.round_uid, cause.text)), [logged]
 
 

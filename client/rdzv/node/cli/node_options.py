@@ -57,6 +57,7 @@ class NodeOptions:
     hang_limits: Limits = field(default_factory=Limits)  # how long workers may make no progress
     health_command: str = ""  # the site's own check, for `sh -c`; empty: none
     late_seats: bool = False  # new workers set up while the others train
+    outage_timeout_s: float | None = None  # None: auto
     rescue: bool = False  # a survivor of a broken round saves the last finished step
 
     # `complete` sets these.

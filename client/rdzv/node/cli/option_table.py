@@ -107,8 +107,9 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         ),
         Argument(
             "rescue-from",
-            "PATH",
-            "resume from the rescue of an earlier job; that job prints the path when it ends",
+            "PATH|latest",
+            "resume from the rescue of an earlier job, which prints the path when it ends; latest: from the most "
+            "recent run of this command, if there was one",
             ours=True,
         ),
         Argument(
@@ -353,6 +354,13 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "N",
             "end the job if workers fail or hang in N rounds in a row without reaching a new step; 0: never (3)",
             whole(0),
+            ours=True,
+        ),
+        Argument(
+            "outage-timeout",
+            "SECONDS|auto",
+            "if rounds keep failing without a new step, try again for this long without using restarts; 0: off "
+            "(auto: a tenth of the time that the job has trained, at most 600, and 0 if that is below 30)",
             ours=True,
         ),
     ),

@@ -21,11 +21,12 @@ from rdzv.node.cli.numa import worker_cpus
 from rdzv.node.cli.rendezvous import ETCD_BACKENDS, with_place
 from rdzv.node.cli.scheduler import scheduler_lineage
 from rdzv.node.cli.several_addresses import CURE, addresses
-from rdzv.node.cli.values import as_name, as_nnodes, as_timeout, as_timeout_or_auto
+from rdzv.node.cli.values import as_name, as_nnodes, as_seconds_or_auto, as_timeout, as_timeout_or_auto
 from rendezvousd.common.values import COUNT_MAX, choice, is_whole, number, seconds, whole
 
 __all__ = ["Options", "UsageError", "check_alone", "interpret", "parse"]
 
+_LATEST = "latest"
 _RETRY_MAX_S = 1.0  # the daemon assumes this if workers end with their lease
 _HOSTED_BACKENDS = ("c10d", "static")  # of torch, where one node hosts the rendezvous, as here
 # torchrun's variables besides PET_*, with their fields. An option overrides its variable.
@@ -85,6 +86,8 @@ class Options(NodeOptions):
     warns_of_size: bool = True
     rescue_dir: str = ""  # absolute; empty: the workers choose
     rescue_from: str = ""  # absolute
+    takes_latest: bool = False  # --rescue-from=latest
+    chain: str = ""  # with --rescue, the same for all runs of this command
     rescue_inexact: bool = False
     rescue_budget: int = 1
     rescue_write_interval_s: float | None = None  # None: auto
@@ -154,6 +157,7 @@ def check_alone(line: CommandLine, environ: Mapping[str, str]) -> None:
     _rescue_dir(line)
     _rescue_from(line)
     _write_interval_s(line)
+    _outage_timeout_s(line)
     _hang_limits(line, environ, rescue=_rescue(line))
     _start_method(line, True, [])
     _reports_steps(line, True, [])
@@ -224,8 +228,10 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
         rescue=rescue,
         rescue_dir=_rescue_dir(line),
         rescue_from=_rescue_from(line),
+        takes_latest=line.text("rescue_from") == _LATEST,
         rescue_inexact=line.flag("rescue_inexact"),
         rescue_write_interval_s=_write_interval_s(line),
+        outage_timeout_s=_outage_timeout_s(line),
         module=module,
         no_python=no_python,
         run_path=run_path,
@@ -257,7 +263,9 @@ def _rescue_dir(line: CommandLine) -> str:
 
 
 def _rescue_from(line: CommandLine) -> str:
-    if (path := line.text("rescue_from")) and not os.path.isfile(f"{path}.json"):
+    if (path := line.text("rescue_from")) == _LATEST:
+        return ""
+    if path and not os.path.isfile(f"{path}.json"):
         line.given["rescue_from"].refuse("there is no such rescue; a job removes it when it succeeds")
     return path and os.path.realpath(path)
 
@@ -267,10 +275,20 @@ def _write_interval_s(line: CommandLine) -> float | None:
     return None if is_auto else line.given["rescue_write_interval"].read(as_timeout_or_auto)
 
 
+def _outage_timeout_s(line: CommandLine) -> float | None:
+    is_auto = line.text("outage_timeout") in ("", "auto")
+    return None if is_auto else line.given["outage_timeout"].read(as_seconds_or_auto)
+
+
 def _with_lineage(options: Options, entry: Entry, environ: Mapping[str, str]) -> Options:
     job, continues = scheduler_lineage(environ)
     named = options.run_id if options.run_id_given else ""
     options = replace(options, rescue_command=entry.lineage(f"{job} {named}", working_directory()))
+    # The tasks of an array often differ in nothing else.
+    chain = entry.lineage(f"{_LATEST} {environ.get('SLURM_ARRAY_TASK_ID', '')}", working_directory())
+    options = replace(options, chain=chain)
+    if options.takes_latest:
+        return replace(options, lineage=chain, continues=True)
     return replace(options, lineage=entry.lineage(job, working_directory()), continues=continues) if job else options
 
 
@@ -409,7 +427,7 @@ def _without_effect(line: CommandLine) -> list[str]:
     if all(part.rpartition(":")[2] in ("", "0") for part in line.text("tee").split(",")):
         for dest in ("duplicate_stdout_filters", "duplicate_stderr_filters"):
             reasons[dest] = "only output that --tee selects is copied"
-    if not line.flag("rescue"):
+    if not (line.flag("rescue") or line.flag("rehearse")):
         reasons["bad_numbers"] = "it is for --rescue"
     if "health_command" not in line.given:
         reasons["health_timeout"] = "it is for --health-command"

@@ -52,6 +52,14 @@ def as_timeout_or_auto(text: str) -> float:
         raise ValueError(f"{error}, or auto") from None
 
 
+def as_seconds_or_auto(text: str) -> float:
+    """Return a number of seconds, which may be 0. The caller has read the other value, "auto"."""
+    try:
+        return seconds()(text)
+    except ValueError as error:
+        raise ValueError(f"{error}, or auto") from None
+
+
 def as_text(text: str) -> str:
     if not text:
         raise ValueError("expected a value")

@@ -47,6 +47,7 @@ from rendezvousd.common.paths import Path, Paths
 from rendezvousd.common.releases import RESCUE_WIRE
 from rendezvousd.common.text import one_line
 from rendezvousd.common.trainings import remember
+from rendezvousd.common.verdicts import Recap, Resume, Verdict
 from rendezvousd.common.vitals import Alert, Vitals
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import (
@@ -82,6 +83,8 @@ _assignment_fields = _shared(Assignment, pb.Assigned)
 _returned_fields = _shared(Assignment, pb.Assigned, without=("notice", "oldest_node"))  # no daemon needs these
 _watermark_fields = _shared(JobWatermark, pb.JobWatermark)
 _failure_fields = _shared(Failure, pb.Failure)
+_recap_fields = _shared(Recap, pb.Recap)
+_verdict_fields = _shared(Verdict, pb.Verdict, without=("resume",))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -149,6 +152,7 @@ def _needs_daemon(options: NodeOptions) -> list[str]:
         "--health-command": bool(options.health_command),
         "--late-seats": options.late_seats,
         "--node-multiple": options.node_multiple > 1,
+        "--outage-timeout": bool(options.outage_timeout_s),
         "--segment-size": options.segment_size > 0,
         "--on-daemon-loss=stop": options.on_daemon_loss == "stop",
         "--rdzv-conf=grow=polite": options.rdzv_conf.grow == "polite",
@@ -254,10 +258,22 @@ def _work_pb(work: Work) -> pb.Work:
         rescued=None if work.rescued == Rescued() else pb.Rescued(**msgspec.structs.asdict(work.rescued)),
         not_resumed=work.not_resumed,
         has_resumed=work.has_resumed,
+        recap=None if work.recap is None else _recap_pb(work.recap),
+        memo=work.memo,
         alerts=alerts_pb(work.alerts),
         vitals=None if work.vitals == Vitals() else vitals_pb(work.vitals),
         ended_round=work.ended_round,
     )
+
+
+def _recap_pb(recap: Recap) -> pb.Recap:
+    timeout_ms = None if recap.outage_timeout_s is None else round(recap.outage_timeout_s * 1000)
+    return pb.Recap(**_recap_fields(recap), ran_ms=round(recap.ran_s * 1000), outage_timeout_ms=timeout_ms)
+
+
+def _verdict(verdict: pb.Verdict) -> Verdict:
+    resume = Resume(verdict.resume) if 0 <= verdict.resume <= max(Resume) else Resume.USUAL
+    return Verdict(**_verdict_fields(verdict), resume=resume)
 
 
 def _job_work(work: pb.JobWork) -> JobWork:
@@ -272,6 +288,7 @@ def _job_work(work: pb.JobWork) -> JobWork:
         rescue=plan if work.HasField("rescue") else None,
         can_rescue=work.can_rescue,
         hangs=work.hangs,
+        verdict=_verdict(work.verdict),
         alerts=tuple(Alert(alert.kind, alert.text, alert.round) for alert in work.alerts),
         has_finished_node=work.has_finished_node,
         getting_ready=work.getting_ready,

@@ -18,6 +18,7 @@ class Checks:
         self._inform = inform
         self._files: dict[int, int] = {}  # by local rank
         self._verdicts: dict[int, tuple[int, str] | None] = {}  # of the present workers
+        self._printed = ""
 
     def connect(self, local_rank: int, env: dict[str, str], *, after: int) -> tuple[int, ...]:
         """See `Slots.connect`."""
@@ -28,14 +29,16 @@ class Checks:
             return (fd,)
         return ()
 
-    def note(self, local_rank: int, extent: int, text: str) -> None:
+    def note(self, local_rank: int, extent: int, text: str, *, is_try: bool = False) -> None:
         """Print one line when all workers have a verdict. `extent` grows with what was compared, and is negative for a
-        difference, which has an alert."""
+        difference, which has an alert. `is_try`: of an outage, which does not repeat the last line."""
         self._verdicts[local_rank] = extent, text
         if len(found := list(filter(None, self._verdicts.values()))) == len(self._verdicts):
             self._verdicts = dict.fromkeys(self._verdicts)
-            if min(found)[0] >= 0:
-                self._inform(max(found)[1])
+            _, line = max(found)
+            if min(found)[0] >= 0 and not (is_try and line == self._printed):
+                self._printed = line
+                self._inform(line)
 
     def close(self) -> None:
         while self._files:

@@ -25,7 +25,16 @@ POLL_S = 0.1
 class Delivery:
     """The shards of one training. `node` names the launcher's promise."""
 
-    def __init__(self, node: str, held: Sequence[tuple[Slot, Label]], on_progress: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        node: str,
+        held: Sequence[tuple[Slot, Label]],
+        on_progress: Callable[[], None],
+        *,
+        with_dropped: bool = False,
+    ) -> None:
+        """`with_dropped`: they are being set aside, which another node may have recorded already."""
+        self._with_dropped = with_dropped
         self._node, self._held, self._on_progress = node, held, on_progress
         self._files = Files(held[0][1].training)
 
@@ -49,7 +58,9 @@ class Delivery:
     def _choose(self, agreed_step: int | None) -> list[Name]:
         if not Folder(Path(self._files.training)).read():  # the job has succeeded
             return []
-        own = generations.read(self._files.training).kept(it for _, it in self._held)
+        own = [shard for _, shard in self._held]
+        if not self._with_dropped:
+            own = generations.read(self._files.training).kept(own)
         names, ends_at = leaving.to_write(own, agreed_step, ()), time.monotonic() + PROMISES_S
         while len(names) > 1 and time.monotonic() < ends_at:
             time.sleep(POLL_S)

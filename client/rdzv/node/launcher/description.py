@@ -11,7 +11,10 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 
+import rdzv
+import rendezvousd.common
 from rdzv.node.cli.options import Options
 from rdzv.node.processes.interpreter import QUERY_S, workers_python
 
@@ -51,6 +54,11 @@ class Describer:
             self._host = {name: value for name, value in found.items() if value} | variables(self._environ)
         return {**self._script(), **self._host}
 
+    def code(self) -> dict[str, str]:
+        """Return a digest of each part of the code that new workers would run, by its name for people."""
+        script = self._script().get(SCRIPT, "")
+        return {f"the script {self._options.training_script}": script, "the installation of rendezvousd": _installed()}
+
     def _script(self) -> dict[str, str]:
         name = self._options.training_script
         files = [shutil.which(name, path=self._environ.get("PATH")) or name] if self._options.no_python else [name]
@@ -61,6 +69,19 @@ class Describer:
             with contextlib.suppress(OSError), open(path, "rb") as file:
                 return {SCRIPT: f"{_text(os.path.basename(name))}@{_digest(file.read(SCRIPT_BYTES), 8)}"}
         return {}
+
+
+def _installed() -> str:
+    """Return a digest of the sizes and times of our own source files. Empty: they cannot be read."""
+    stamps = []
+    try:
+        for package in (rdzv, rendezvousd.common):
+            for path in sorted(Path(package.__path__[0]).rglob("*.py")):
+                status = path.stat()
+                stamps.append((path.name, status.st_size, status.st_mtime_ns))
+    except OSError:
+        return ""
+    return _digest(repr(stamps).encode(), 16) if stamps else ""
 
 
 def packages(folders: Iterable[str]) -> dict[str, str]:

@@ -502,17 +502,20 @@ class Launcher(NodeDriver):
                 self._health.execute(order)
             case orders.PrepareStop() | orders.StopAt() | orders.CheckStop() | orders.OpenGate():
                 self._tasks.create_task(self._agree_on_stop(order))
-            case orders.AskHolders() | orders.WriteRescue() | orders.DropRescue():
+            case orders.AskHolders() | orders.WriteRescue() | orders.DropRescue() | orders.TakeBackRescue():
                 self._tasks.create_task(self._rescue(self._workers, order))
             case _:
                 self._execute_on_survivors(self._workers, order)
 
     async def _rescue(self, workers: Workers, order: orders.RescueOrder) -> None:
-        if not isinstance(order, orders.DropRescue):
+        if isinstance(order, orders.AskHolders | orders.WriteRescue):
             workers.rescues.send(order)
             return
         async with self._processing:  # so the stop, and with it the next round, waits
-            await workers.rescues.drop(order)
+            if isinstance(order, orders.DropRescue):
+                await workers.rescues.drop(order)
+            else:
+                await workers.rescues.take_back()
 
     def _execute_on_survivors(self, workers: Workers, order: orders.SurvivorOrder) -> None:
         workers.survivors.execute(order)
@@ -609,6 +612,8 @@ class Launcher(NodeDriver):
 
     async def _commands(self, workers: Workers, order: orders.Spawn) -> list[process_facts.WorkerCommand] | None:
         desired_state = self._agent.desired_state
+        if (group := self._agent.worker_group) is not None:
+            workers.expect(group.verdict)
         commands = await workers.commands(
             order,
             run_id=(desired_state.run_id if desired_state is not None else "") or self._options.run_id,
@@ -646,7 +651,7 @@ class Launcher(NodeDriver):
                 self._console.fold(
                     (worker_group.assignment.first_rank if worker_group is not None else 0) + local_rank, stream
                 )
-            self._apply(gone)
+            self._apply(replace(gone, is_stranded=self._workers.rescues.slots.is_stranded))
 
     async def _stop_processes(self, order: orders.Stop, grace_s: float) -> int:
         """Return how many processes have not ended although they were killed."""

@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from rdzv.rescue import job, kept
 from rdzv.rescue.files.folder import HIDDEN, Folder
 from rendezvousd.common.text import one_line, size_text
 
@@ -60,48 +61,87 @@ def is_on_a_mount_point() -> bool:
 
 
 def describe(trainings: Sequence[str]) -> list[str]:
-    """Return the line about what a job leaves, if anything."""
-    if not (sizes := {it: size for it in _folders(trainings) if (size := it.state_bytes())}):
+    """Return the lines about what a job leaves, if anything. The last one has its furthest rescue."""
+    used = [str(stem) for stem in job.in_use(map(Path, trainings))]
+    if not (sizes := {it: size for it in _folders(used) if (size := it.state_bytes())}):
         return []
     last = list(sizes)[-1]
-    line = f"{size_text(sum(sizes.values()))} stay in {', '.join({str(it.stem.parent): 0 for it in sizes})}"
+    lines = [f"{size_text(sum(sizes.values()))} stay in {', '.join({str(it.stem.parent): 0 for it in sizes})}"]
     if last.has_own_state():
-        line += f"; to go on from there, run the command again with --rescue-from={shlex.quote(str(last.stem))}"
-    return [one_line(line)]
+        lines[0] += f"; {_how_to_continue(last)}"
+    if kept.has_further_aside(last):
+        lines.append(f"step {kept.furthest_step(last)} is set aside; {_how_to_continue(kept.aside_of(last))}")
+    return list(map(one_line, lines))
+
+
+def _how_to_continue(folder: Folder) -> str:
+    return f"to go on from there, run the command again with --rescue-from={shlex.quote(str(folder.stem))}"
+
+
+def is_unused(folder: Folder, job_uid: str) -> bool:
+    """Return whether a job was given this interrupted training, as by `--rescue-from`, and has not continued it."""
+    record = folder.read()
+    is_interrupted = "identity" in record and not record.get("has_ended")
+    is_continued = job_uid in (record.get("job"), kept.aside_of(folder).read().get("job"))
+    return is_interrupted and not is_continued and bool(folder.state_bytes())
 
 
 def sweep(claim: JobClaim, *, has_succeeded: bool, spared: Sequence[str] = ()) -> list[str]:
-    """Remove the files of dead jobs that this one has replaced, or that have expired. Return lines about the others.
+    """Remove the files of dead jobs that this one has passed, or that have expired. Return a line for each removal,
+    and one about the others.
+
+    Rule "Saved steps stay": Only the success or a later step of the same training deletes a saved step, apart from the
+    limits on age and disk. A run with other settings or another script passes none.
+    Why: A command that is repeated by mistake must not cost the steps of its last run.
+    Checked in tests/unit/rescue/identity/test_leftovers.py.
 
     `claim` must just have been renewed, because the time of its file stands for the clock of the file server.
     """
-    own, lines = _folders(claim.trainings), []
-    replaced = [_course(it) for it in own if "identity" in it.read() and (has_succeeded or it.state_bytes())]
+    own = _folders(claim.trainings)
+    lines = []
     for place, mine in {it.stem.parent: it for it in own}.items():
-        left = removed = 0
+        left = 0
         stems = {str(it.with_suffix("")) for it in place.glob("*.json")}.difference(claim.trainings, spared)
         for folder in _folders(sorted(stems)):
             with suppress(OSError):
-                other = _claim_of(folder)
-                age_s = mine.file(".job").stat().st_mtime - folder.file(".job" if other else ".json").stat().st_mtime
-                is_dead = other is not None and (other.has_left or age_s > DEAD_S)
-                is_replaced = other is not None and other.command == claim.command and _course(folder) in replaced
-                is_useless = is_replaced or age_s > KEPT_DAYS * 86400
-                if is_dead and is_useless and not os.path.lexists(folder.file(".before")):  # that is the script's
-                    removed += folder.state_bytes()
+                size = folder.state_bytes()
+                if why := _why_useless(folder, claim, mine, has_succeeded=has_succeeded):
                     folder.remove()
+                    lines += [f"the rescue {folder.stem} ({size_text(size)}) is removed: {why}"] if size else []
                 else:
-                    left += folder.state_bytes()
-        lines += [f"{size_text(removed)} of replaced or expired rescues are removed from {place}"] * bool(removed)
-        lines += [f"{place} has {size_text(left)} of rescues of other jobs"] * bool(left)
+                    left += size
+        if left:
+            lines.append(f"{place} has {size_text(left)} of rescues of other jobs")
     return list(map(one_line, lines))
+
+
+def _why_useless(folder: Folder, claim: JobClaim, mine: Folder, *, has_succeeded: bool) -> str:
+    """Return why the files of another job can go. Empty: they stay. Raises OSError."""
+    other = _claim_of(folder)
+    if other is None or os.path.lexists(folder.file(".before")):  # that is the script's
+        return ""
+    age_s = mine.file(".job").stat().st_mtime - folder.file(".job").stat().st_mtime
+    if not other.has_left and age_s <= DEAD_S:
+        return ""
+    if age_s > KEPT_DAYS * 86400:
+        return f"no job has used it for {KEPT_DAYS} days"
+    same = [it for it in _folders(claim.trainings) if "identity" in it.read() and _course(it) == _course(folder)]
+    if other.command != claim.command or not same:
+        return ""
+    if has_succeeded:
+        return "its training has now succeeded"
+    reached = max((found.step for found in map(kept.step_in, same) if found is not None), default=0)
+    step = kept.furthest_step(folder)
+    is_passed = not folder.state_bytes() if step is None else reached > step
+    return "this job has saved a later step" if is_passed else ""
 
 
 def _course(folder: Folder) -> object:
     """Return what shapes a training. One command may run different ones, by its environment."""
     identity = folder.read().get("identity", {})
     is_seeded = "seeds" in identity.get("details", ())  # otherwise each job begins with other weights
-    return [identity.get(it) for it in ("shapes", "layers", "order", "settings", "details", *["weights"] * is_seeded)]
+    course = [identity.get(name) for name in ("shapes", "layers", "order", "settings", "details", "script")]
+    return [*course, identity.get("weights")] if is_seeded else course
 
 
 def _folders(trainings: Sequence[str]) -> list[Folder]:

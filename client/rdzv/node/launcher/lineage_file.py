@@ -22,10 +22,9 @@ class LineageFile:
     """All calls block."""
 
     def __init__(self, options: Options) -> None:
-        """It is in the first folder that can be written. Each of them is the same in each submission."""
-        meeting = options.arbiter.path if isinstance(options.arbiter, Folder) else ""
-        folders = (options.rescue_dir, meeting, working_directory()) if options.lineage else ()
-        self.paths = [Path(it, f".rdzv-{options.lineage}.json") for it in folders if it]
+        """It is in the first folder that can be written."""
+        folders = folders_of(options) if options.lineage else []
+        self.paths = [Path(folder, f".rdzv-{options.lineage}.json") for folder in folders]
 
     def read(self) -> tuple[str, ...]:
         """Return the trainings. A file that is missing or damaged has none."""
@@ -33,9 +32,7 @@ class LineageFile:
         for path in self.paths:
             with suppress(OSError, ValueError, KeyError, TypeError, RecursionError), path.open("rb") as file:
                 record = json.loads(file.read(BYTES_MAX))
-                # In a folder like /tmp, any user could lead the job to another one's weights.
-                is_trusted = os.fstat(file.fileno()).st_uid == os.geteuid() or not path.parent.stat().st_mode & S_IWOTH
-                if is_trusted and record["version"] == VERSION:
+                if is_trusted(path, os.fstat(file.fileno())) and record["version"] == VERSION:
                     found = remember(found, (it for it in record["trainings"] if isinstance(it, str)))
         return found
 
@@ -52,6 +49,17 @@ class LineageFile:
         for path in self.paths:
             with suppress(OSError):  # another node may be able to
                 path.unlink()
+
+
+def folders_of(options: Options) -> list[str]:
+    """Return the folders that are the same in each submission of a command, the best one first."""
+    meeting = options.arbiter.path if isinstance(options.arbiter, Folder) else ""
+    return [folder for folder in (options.rescue_dir, meeting, working_directory()) if folder]
+
+
+def is_trusted(path: Path, status: os.stat_result) -> bool:
+    """In a folder like /tmp, any user could lead the job to another one's weights. Raises OSError."""
+    return status.st_uid == os.geteuid() or not path.parent.stat().st_mode & S_IWOTH
 
 
 def _replace(path: Path, text: str) -> None:

@@ -6,7 +6,6 @@ rdzv.node.agent.rescue has the decisions, and rdzv.rescue.launcher_link the othe
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import json
 import os
 from collections.abc import Callable
@@ -22,18 +21,20 @@ from rdzv.bare.wire import RESCUE_SOCKET
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages, orders
 from rdzv.node.agent.rescue import is_fault_of_script, sits_out
-from rdzv.node.launcher import leftovers
+from rdzv.node.launcher import chain, leftovers
 from rdzv.node.launcher.checks import Checks
 from rdzv.node.launcher.lineage_file import LineageFile
 from rdzv.node.launcher.slots import Slots
 from rdzv.node.launcher.worker_links import WorkerLinks
+from rdzv.rescue import kept
 from rdzv.rescue.files import ended_launches, torn_saves
-from rdzv.rescue.files.folder import HIDDEN, OF_REHEARSAL, Folder
+from rdzv.rescue.files.folder import HIDDEN, OF_REHEARSAL, PROBED, Folder
 from rdzv.rescue.job import POINTS
 from rendezvousd.common import aio
 from rendezvousd.common.model import Progress, Snapshots
 from rendezvousd.common.releases import REPORTS_WIRE, is_before
 from rendezvousd.common.trainings import remember
+from rendezvousd.common.verdicts import Resume, Verdict
 from rendezvousd.common.vitals import RESUME_DIFFERS, RefusedUpdate, ReplicaSum
 
 if TYPE_CHECKING:
@@ -60,7 +61,7 @@ class Rescues:
         inform: Callable[[str], None] = lambda _: None,
     ) -> None:
         earlier = ended_launches.read(options.ended_launches) if options.rescue and options.ended_launches else []
-        self._options, self._node_uid = _numbered(options, earlier), node_uid
+        self._options, self._node_uid = chain.numbered(options), node_uid
         self._on_fact, self._warn = on_fact, warn
         self._links = WorkerLinks(RESCUE_SOCKET)
         self.slots, self._checks = Slots(warn, inform), Checks(id if options.rehearse else inform)
@@ -75,6 +76,10 @@ class Rescues:
         self._adopted: dict[str, str] = {}  # the trainings of `--rescue-from`, and their jobs
         self._group_rank, self._has_new_training = RECORDERS, asyncio.Event()
         self.has_begun = False  # the present workers have come to a training
+        self.verdict = Verdict()  # about the round before that of the present or next workers
+        self._job_uid = ""
+        self._has_aside = False  # as in the newest verdict
+        self._unused: set[str] = set()  # trainings of earlier jobs that the success of this one must leave
 
     def served_by(self, release: str) -> None:
         """Note the release of the daemon before a round. Empty: it is not an old one."""
@@ -88,7 +93,8 @@ class Rescues:
         job = {"launcher": self._node_uid, "dir": it.rescue_dir, "lineage": it.lineage, "continues": it.continues}
         job |= {"adopted": list(self._adopted.values()), "lacks_memory": self.slots.lacks_memory}
         job |= {"write_interval_s": it.rescue_write_interval_s, "is_inexact": it.rescue_inexact}
-        job |= {"budget": it.rescue_budget}
+        job |= {"budget": it.rescue_budget, "chain": it.chain, "takes_latest": it.takes_latest}
+        job |= {"is_probe": self.verdict.resume is Resume.PROBE, "is_try": self.verdict.is_try}
         # All ranks or none must know of rescue points, and an old daemon does not pass them to a new node.
         is_common = it.max_nodes == 1 or not self._has_old_daemon
         trainings = [path for path in self._of_job if is_common or not Path(path).name.startswith(POINTS)]
@@ -129,6 +135,7 @@ class Rescues:
 
     async def keep_claim(self) -> None:
         """Show other jobs that this one lives, until the launcher ends."""
+        replaces_finished = not self._options.takes_latest
         while True:
             with suppress(TimeoutError):
                 async with aio.timeout(leftovers.RENEW_S):
@@ -136,10 +143,14 @@ class Rescues:
             self._has_new_training.clear()
             if self._group_rank < RECORDERS and not self._has_ended:
                 await run_blocking(partial(leftovers.renew, self._claim()), within_s=None)
+            if replaces_finished and self.has_begun:
+                replaces_finished = False
+                await run_blocking(partial(chain.remove_mark, self._options), within_s=None)
 
     def _known(self) -> list[str]:
         """Return the job's trainings, with those whose names the protocol cannot carry."""
-        return [*sorted(self._trainings.union(self._adopted).difference(self._of_job)), *self._of_job]
+        known = [*sorted(self._trainings.union(self._adopted).difference(self._of_job)), *self._of_job]
+        return [training for training in known if training not in self._unused]
 
     def _claim(self) -> leftovers.JobClaim:
         command = self._options.rescue_command
@@ -149,6 +160,10 @@ class Rescues:
         """Note the job's trainings. Return whether `record` must be called."""
         self._of_job, group = agent.trainings, agent.worker_group
         self._group_rank = self._group_rank if group is None else group.assignment.group_rank
+        self._job_uid = agent.watermark.job_uid
+        self._has_aside = agent.verdict.has_aside or (
+            agent.verdict != self.verdict and agent.verdict.resume is Resume.TAKE_BACK
+        )
         if sits_out(agent):
             self.slots.deliver()
         writes = self._options.lineage and group is not None and group.assignment.group_rank < RECORDERS
@@ -190,21 +205,56 @@ class Rescues:
             self._links.post(local_rank, {"do": "hold" if asks else "write"})
 
     async def drop(self, order: orders.DropRescue) -> None:
-        """Put back what the rescue has replaced. Each node tries this, and one succeeds."""
+        """Set a rescue aside, and put back what it has replaced. Each node tries this, and one succeeds."""
         folder = _folder(order.training)
         if aside := await self.slots.drop(order.training):
             self._warn(f"the snapshots are now in {aside.parent}, until the job has succeeded")
         try:
-            if moved := await run_blocking(folder.drop, within_s=FILES_S):
+            if moved := await run_blocking(partial(kept.set_aside, folder), within_s=FILES_S):
                 self._warn(f"the last rescue is now {moved}, until the job has succeeded")
             if order.with_record:
                 await run_blocking(partial(folder.file(".json").unlink, missing_ok=True), within_s=FILES_S)
         except (OSError, TimeoutError) as error:
             self._warn(f"cannot drop the last rescue: {messages.problem(error)}")
 
+    async def take_back(self) -> None:
+        """Use the rescues again that were set aside."""
+
+        def take(folder: Folder) -> str:
+            if kept.has_further_aside(folder):
+                return str(kept.aside_of(folder).stem)
+            folder.undo_drop()
+            return ""
+
+        for training in filter(None, await self._for_each(take, "take back")):
+            self._trainings.add(training)
+            self._on_fact(facts.TrainingUsed(training, is_read_next=True))
+            self._of_job = remember(self._of_job, [training])  # an agent that has exited takes no fact
+
+    async def prepare_round(self) -> None:
+        """Call this before workers start. Those of the last round have then ended on all nodes."""
+        is_first = not self._round_uid
+        is_probe = self.verdict.resume is Resume.PROBE
+
+        def prepare(folder: Folder) -> None:
+            if "identity" in folder.read():  # the workers choose by themselves
+                return
+            if is_probe:
+                folder.drop(PROBED)
+            else:
+                folder.undo_drop(PROBED)  # if the launchers of a probe have died
+                folder.undo_failure()
+
+        await self.slots.make_room()
+        await self.remove_torn_saves()
+        if is_first or is_probe:
+            await self._for_each(prepare, "prepare")
+
     async def repair(self) -> None:
         """Finish what a writer that was killed has left half done. The launcher calls this after each stop."""
         await self.slots.promise()
+        if self.verdict.resume is Resume.PROBE:
+            await self._for_each(lambda folder: folder.undo_drop(PROBED), "take back")
         for training in sorted(self._trainings):
             with suppress(OSError, TimeoutError):  # the next round then finds an earlier checkpoint, or says so
                 await run_blocking(_folder(training).repair, within_s=FILES_S)
@@ -213,7 +263,7 @@ class Rescues:
                 await run_blocking(partial(folder.remove_placeholder, self._round_uid), within_s=FILES_S)
 
     async def remove_torn_saves(self) -> None:
-        """Call this before workers start. Those of the last round have then ended on all nodes."""
+        """Remove the checkpoints that a kill has cut short, if the last workers did not get past them."""
         if self.has_begun or not self._round_uid:
             return
         for paths in await self._for_each(torn_saves.remove, "check"):
@@ -225,6 +275,13 @@ class Rescues:
         has_succeeded, lines = end.is_outcome and not end.code, []
         if not has_succeeded or self._options.ended_launches:
             await self.slots.leave(is_quiet=has_succeeded)
+        if has_succeeded:
+            await self._note_success()
+        elif end.has_failed and self._has_aside:
+            await self.take_back()
+            if self._options.lineage and self._group_rank < RECORDERS:
+                self._recorded = self._of_job
+                await self.record()
         self._has_ended = True
         await asyncio.sleep(0)  # a last `record` may not have begun
         async with self._recording:
@@ -243,6 +300,17 @@ class Rescues:
                     if self._options.lineage:
                         await run_blocking(self._file.remove, within_s=FILES_S)
             return list(dict.fromkeys(filter(None, lines)))
+
+    async def _note_success(self) -> None:
+        def if_unused(folder: Folder) -> str:
+            return str(folder.stem) if leftovers.is_unused(folder, self._job_uid) else ""
+
+        self._unused = set(filter(None, await self._for_each(if_unused, "check"))) - self._trainings
+        if self._options.takes_latest:
+            try:
+                await run_blocking(partial(chain.mark_finished, self._options), within_s=FILES_S)
+            except (OSError, TimeoutError) as error:
+                self._warn(f"cannot record that this training has finished: {_problem(error)}; give --rescue-dir")
 
     def _tidy(self, *, has_succeeded: bool) -> list[str]:
         for training in self._trainings:
@@ -301,7 +369,9 @@ class Rescues:
             if self._snapshots is not None:
                 self.slots.note_agreed(self._snapshots.in_memory)
         elif word == "checked":
-            self._checks.note(local_rank, body["number"], body["text"])
+            self._checks.note(
+                local_rank, body["number"], body["text"], is_try=self.verdict.is_try and self.verdict.was_free
+            )
         elif word in ("alert", "differs"):
             self._on_fact(facts.Alerted(body["fields"]["kind"] if word == "alert" else RESUME_DIFFERS, body["text"]))
         elif word == "sum":
@@ -321,14 +391,6 @@ class Rescues:
                     round_uid=round_uid, local_rank=local_rank, word=facts.RescueWord(word), number=number, text=text
                 )
             )
-
-
-def _numbered(options: Options, earlier: list[ended_launches.EndedLaunch]) -> Options:
-    """A wrapped command that makes the same launch twice wants two trainings, also in its requeue."""
-    count = sum(it.command.partition("-")[0] == options.rescue_command for it in earlier)
-    end = f"-{count}" if count else ""
-    lineage = options.lineage and options.lineage + end
-    return dataclasses.replace(options, rescue_command=options.rescue_command + end, lineage=lineage)
 
 
 def _folder(training: str) -> Folder:

@@ -15,6 +15,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from rdzv.bare.wire import RESCUE_SLOTS
@@ -22,10 +23,12 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.node.launcher.delivery import Delivery
 from rdzv.node.launcher.worker_links import PLACE
+from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.stores.slots import choice, memory, pace
 from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.label import Label
 from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.state.errors import Refused
 from rendezvousd.common.memory_file import memory_file
 
 FILES_S = 5.0  # the file system may hang
@@ -49,6 +52,8 @@ class Slots:
         self._watch: asyncio.TimerHandle | None = None  # while workers start
         self._freeing: asyncio.Future[list[None]] | None = None
         self.lacks_memory = False  # see rdzv.rescue.job
+        self.is_stranded = False  # after `promise`: no other node could get these shards
+        self._is_dropping = False
 
     async def make_room(self) -> None:
         """Before new workers start, write the slots and free them if the workers would lack their memory."""
@@ -101,11 +106,23 @@ class Slots:
     async def promise(self) -> None:
         """Call this when the workers have ended, and before the daemon learns of that."""
         self.note_started()
+        self.is_stranded = False
         for training, held in self._held().items():
             self._is_promised = True
-            with suppress(OSError, TimeoutError):  # the next round then does not wait for this node
-                shards = [it for _, it in held]
-                await run_blocking(lambda: Files(training).promise(self._name, shards), within_s=FILES_S)  # noqa: B023
+            shards = [shard for _, shard in held]
+            try:
+                await run_blocking(partial(self._promise, training, shards), within_s=FILES_S)
+            except (OSError, TimeoutError, Refused):  # without a promise, the next round does not wait for this node
+                self.is_stranded = True
+
+    def _promise(self, training: str, shards: list[Label]) -> None:
+        """Raises OSError, and Refused if the promise could not be kept."""
+        files = Files(training)
+        files.promise(self._name, shards)
+        if Folder(Path(training)).read().get("is_local"):
+            raise Refused("the nodes share no folder")
+        if not files.has(shards[-1]):
+            files.require_room(shards[-1])
 
     def deliver(self, *, is_quiet: bool = False) -> None:
         """Begin to write the promised shards, because the job goes on without this node."""
@@ -124,7 +141,9 @@ class Slots:
 
     async def drop(self, training: str) -> Path | None:
         """Move the snapshots of a training aside, also those in memory. Return the result of `Files.drop`."""
+        self._is_dropping = True
         await self.leave(is_quiet=True)
+        self._is_dropping = False
         held = {slot: it for slot in self._all() if (it := slot.label()) is not None and it.training == training}
         for slot in held:
             slot.erase()
@@ -170,7 +189,8 @@ class Slots:
 
         inform, warn = (lambda _: None, lambda _: None) if is_quiet else (self._inform, self._warn)
         for shards in held.values():
-            await Delivery(self._name, shards, note_progress).run(self._agreed_step, inform, warn)
+            delivery = Delivery(self._name, shards, note_progress, with_dropped=self._is_dropping)
+            await delivery.run(self._agreed_step, inform, warn)
 
     def _all(self) -> list[Slot]:
         return [slot for slots in self._slots.values() for slot in slots]

@@ -68,6 +68,7 @@ class Survey:
         self._description: Description = frozenset()
         self._describing: asyncio.Task[None] | None = None
         self._described_at = 0.0
+        self._code: dict[str, tuple[str, int]] = {}  # the last digest of each part, and its round
         self._own = Paths(node_name=options.node_name, key=secrets.token_hex(8))
         self._responder = Responder(self._own.key, self._checked_by)
         self._finding: tuple[str, asyncio.Task[None]] | None = None  # with the address for which it was started
@@ -96,6 +97,7 @@ class Survey:
         if group is None or desired is None or group.round_uid == self._round_uid:
             return
         self._round_uid, self._neighbours, self._has_workers = group.round_uid, desired.neighbours, False
+        self._tasks.create_task(self._compare_code(group.assignment.round))
         for peer in desired.neighbours:
             if peer.key not in self._passed:
                 self._tasks.create_task(self._check(peer, agent, group.round_uid))
@@ -137,6 +139,15 @@ class Survey:
         if self._describing is None or self._describing.done():
             self._describing = self._tasks.create_task(describe())
         return self._describing
+
+    async def _compare_code(self, number: int) -> None:
+        """Name what has changed since this node's last round. A file that cannot be read now has not changed."""
+        for what, digest in (await run_blocking(self._describer.code, within_s=None)).items():
+            before, since_round = self._code.get(what, (digest, number))
+            if digest:
+                self._code[what] = digest, number
+            if digest and digest != before:
+                self._warn(messages.changed(what, since_round))
 
     def _find(self, address: str) -> asyncio.Task[None]:
         def look() -> Found:

@@ -46,6 +46,7 @@ from rdzv.secondary import looks_like_victim
 from rdzv.worker import RESCUE_JOB
 from rendezvousd.common.model import NO_RETRY, OOM, SPAWN, Progress
 from rendezvousd.common.text import exception_at
+from rendezvousd.common.verdicts import Verdict
 
 _WAS_CUT = " bytes cut] ...\n"
 _RAISED = 1  # Python's exit code after an exception
@@ -168,6 +169,11 @@ class Workers:
             )
         return commands
 
+    def expect(self, verdict: Verdict) -> None:
+        """Note the verdict about the last round, before `commands`."""
+        self._stdio.known_error = verdict.error if verdict.is_try else 0
+        self.rescues.verdict = verdict
+
     def continue_round(self, round_uid: str) -> None:
         """Let the survivors of the last round begin this one, after `commands`."""
         environments, self._continued = self._continued, {}
@@ -199,8 +205,7 @@ class Workers:
     async def _make_files(self, seat: model.Assignment, address: str) -> Files:
         self._interface_variables = await self._interfaces(address) if seat.group_size > 1 else {}
         if self._options.rescue:
-            await self.rescues.slots.make_room()
-            await self.rescues.remove_torn_saves()
+            await self.rescues.prepare_round()
         scratch = await self._scratch_dir()
         envs = {
             local_rank: {

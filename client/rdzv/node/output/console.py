@@ -52,6 +52,10 @@ class Foldable(Protocol):
     def interrupted(self) -> bool:
         """Return whether it is of a KeyboardInterrupt."""
 
+    @property
+    def repeated(self) -> bool:
+        """Return whether it has the error of the last try of an outage."""
+
     def unfold(self) -> None:
         """Show the output."""
 
@@ -82,6 +86,8 @@ class Console:
         """Print a line, or schedule the reason for a wait or the cause of a break. `now` is from any monotonic
         clock."""
         match line.topic:
+            case Topic.WAIT | Topic.NEWS if line.is_repeated:
+                self.end_wait()
             case Topic.WAIT:
                 if self._wait is None:
                     self._wait = Wait.begin(line.text, now)
@@ -166,6 +172,10 @@ class Console:
             return
         line, self._cause = self._cause.line, None
         self._last = line.cause
+        if line.is_repeated:
+            self._folds = []
+            self._put(line.text, "yellow")
+            return
         self._print_folds(line.cause)
         before, self._cause_printed = self._cause_printed, line.text
         if before and line.text.startswith(f"{before}; "):
@@ -190,7 +200,7 @@ class Console:
         for rank, stream in folds:
             if stream.interrupted and not (failure is not None and failure.rank == rank and failure.signal == SIGINT):
                 interrupted += stream.folded
-            elif failure is not None and (failure.victim or failure.rank == rank):
+            elif stream.repeated or (failure is not None and (failure.victim or failure.rank == rank)):
                 stream.unfold()
             else:
                 self._put(f"rank {rank} lost its peers, {stream.folded} lines hidden (see --console=all)")

@@ -1,5 +1,6 @@
 """Hold back the traceback of a worker that fails because another one did, until the first failure is known. Pure.
-The traceback of a KeyboardInterrupt is held back too, because each worker prints one after Ctrl-C.
+The traceback of a KeyboardInterrupt is held back too, because each worker prints one after Ctrl-C. So is one that
+repeats the error of an outage.
 
 Such a worker prints a long traceback of a broken collective on every node, often before the cause is known. Only this
 is held back; all other output passes at once. An incomplete traceback is evaluated when its last line, the exception,
@@ -10,7 +11,9 @@ from __future__ import annotations
 
 import re
 
+from rdzv.node.output.failure_report import last_output
 from rdzv.secondary import looks_like_victim
+from rendezvousd.common.verdicts import error_of
 
 HELD_MAX = 256 << 10  # bytes; longer output is not a traceback, and is shown
 UNDECIDED_S = 0.5  # for a traceback to be complete
@@ -26,18 +29,29 @@ _CONTINUED = re.compile(rb"(?:\x1b\[[0-9;]*m|\[rank\d+\]: )*(?:\s|$)")
 class Folding:
     """One stream. `feed` and `tick` return output to show. `held` has the output that is still held back at the end."""
 
-    def __init__(self) -> None:
+    def __init__(self, known_error: int = 0) -> None:
+        """`known_error`: that of the last try of an outage, by `error_of`; 0: none."""
+        self._known_error = known_error
         self.held = b""
         self.interrupted = False  # the held output is of a KeyboardInterrupt
         self._victim = False  # the held output is of a secondary failure, or of a KeyboardInterrupt
         self._since = 0.0
+
+    @property
+    def repeated(self) -> bool:
+        """Whether the last traceback that is held has the error of the last try."""
+        return bool(self._known_error and self.held) and error_of(last_output(self.held)) == self._known_error
 
     def feed(self, chunk: bytes, now: float) -> bytes:
         """Return the part of the old and new output to show now."""
         if not self.held and not any(mark in chunk for mark in _MARKS):
             return chunk
         shown, rest = b"", self.held + chunk
-        while rest and not self._victim:
+        if self._known_error and not self.held:  # only the last of several chained exceptions shows the error
+            start = _marked_line(rest)
+            shown = rest[:start]
+            rest = rest[start:]
+        while rest and not self._victim and not self._known_error:
             start = _marked_line(rest)
             shown, rest = shown + rest[:start], rest[start:]
             end = _end_of_block(rest)
@@ -54,17 +68,23 @@ class Folding:
 
     def tick(self, now: float) -> bytes:
         """Return output that was held for too long."""
-        late = self.held and now >= self._since + (HELD_S if self._victim else UNDECIDED_S)
+        late = self.held and now >= self._since + (HELD_S if self._is_folded() else UNDECIDED_S)
         return self.release() if late else b""
 
     def end(self) -> bytes:
         """End the stream: return held output that is not from a secondary failure."""
-        return b"" if self._victim else self.release()
+        return b"" if self._is_folded() else self.release()
 
     def release(self) -> bytes:
         """Return all held output."""
         held, self.held, self._victim = self.held, b"", False
         return held
+
+    def _is_folded(self) -> bool:
+        if not self._known_error:
+            return self._victim
+        self.interrupted = _INTERRUPT.search(self.held) is not None
+        return self.interrupted or self.repeated or looks_like_victim(self.held.decode("utf-8", "replace"))
 
 
 def _marked_line(data: bytes) -> int:

@@ -170,6 +170,11 @@ class Stream:
         """Return whether the held-back output is of a KeyboardInterrupt."""
         return self._folding is not None and self._folding.interrupted
 
+    @property
+    def repeated(self) -> bool:
+        """Return whether the held output has the error of the last try of an outage."""
+        return self._folding is not None and self._folding.repeated
+
     def unfold(self) -> None:
         """Show the held-back output."""
         if self._folding is not None and self._folding.held:

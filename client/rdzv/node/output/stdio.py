@@ -87,6 +87,7 @@ class Stdio:
         self._template = options.log_line_prefix_template or environ.get(PREFIX_TEMPLATE) or None
         self._merged = same_file(1, 2)
         self._writers = {OUT: stderr if self._merged else Writer(1, options.node_name), ERR: stderr}
+        self.known_error = 0  # for the streams of the next workers; see Folding
         self._relay = Relay()
         self._streams: dict[Key, Stream] = {}  # of this round
         self._folders: list[str] = []  # of this round's workers; empty: there is no log directory
@@ -261,7 +262,7 @@ class Stdio:
         writer = self._writers[stream] if shown else None
         # torchrun copies only streams that are teed.
         copy = self._copies.get(stream) if shown and log is not None else None
-        folding = Folding() if shown and stream == ERR and self._options.console == "auto" else None
+        folding = Folding(self.known_error) if shown and stream == ERR and self._options.console == "auto" else None
         return Stream(fd, writer=writer, prefix=prefix, log=log, copy=copy, terminal=terminal, folding=folding)
 
     def _add(self, local_rank: int, name: int, stream: Stream) -> None:

@@ -6,8 +6,10 @@ NAME.end      the best model, which Transformers has loaded at the end of the tr
 NAME.json     which round trains; for a trainer, also what rdzv.rescue.identity.record lists
 NAME.wrote    which file the last rescue is, and its step
 NAME.before   the script's own last checkpoint, which a rescue has replaced
-NAME.dropped  a rescue that was taken back
-NAME.aside    a folder with the snapshots that were taken back
+NAME.dropped  a rescue point's file that is not in use; NAME.dropped-wrote is its record
+NAME.probed   the same, for the time of a probe
+NAME.failed   the script's own checkpoint that a failed job has put back; a requeue undoes that
+NAME.aside    a folder with the rescue or the snapshots that were set aside; see rdzv.rescue.kept
 NAME.doubts   the steps whose saved state may lack a change; see rdzv.rescue.check.stale_steps
 NAME.unfit    the job and the step of a rescue that a round of release 0.6 could not restore
 NAME.batch    the global batch of a trainer
@@ -45,8 +47,11 @@ OF_REHEARSAL = ".rehearsal"  # so that it leaves the rescues of real jobs alone
 HIDDEN = OF_REHEARSAL if worker.REHEARSAL in os.environ else ".rescue"
 VERSION = 2  # of the records
 NO_PLACE = "its nodes cannot write beside its output folder. Give --rescue-dir"
-_OF_STATE = (".pt", ".ckpt", ".end", ".before", ".dropped", ".aside")
-_ENDINGS = (*_OF_STATE, ".json", ".wrote", ".unfit", ".doubts", ".batch", ".shards", ".job", ".torn")
+DROPPED = ".dropped"
+PROBED = ".probed"
+_OF_STATE = (".pt", ".ckpt", ".end", ".before", DROPPED, PROBED, job.ASIDE)
+_RECORDS = (".json", ".wrote", f"{DROPPED}-wrote", f"{PROBED}-wrote", ".failed")
+_ENDINGS = (*_OF_STATE, *_RECORDS, ".unfit", ".doubts", ".batch", ".shards", ".job", ".torn")
 
 Stamp: TypeAlias = list[int]
 
@@ -88,12 +93,18 @@ class Folder:
         names = (
             {"job": os.environ[worker.JOB_UID]} | fields | {"version": VERSION, "round": os.environ[worker.ROUND_UID]}
         )
+        self.put(ending, names)
+
+    def put(self, ending: str, record: dict[str, Any]) -> None:
+        """Replace a record with this one, unchanged. Raises OSError."""
         new = self.file(f"{ending}.new")
         try:
-            new.write_text(text := json.dumps(names))
+            new.write_text(text := json.dumps(record))
             new.replace(self.file(ending))
         except OSError:  # a full disk still has the block of the old record
             new.unlink(missing_ok=True)
+            if not self.file(ending).exists():
+                raise
             with self.file(ending).open("r+b", buffering=0) as file:
                 content = text.encode().ljust(os.fstat(file.fileno()).st_size)
                 os.posix_fallocate(file.fileno(), 0, len(content))
@@ -151,19 +162,45 @@ class Folder:
             with suppress(FileNotFoundError):  # another node was quicker
                 self.stem.with_name(name).rename(wrote["path"])
 
-    def drop(self) -> Path | None:
+    def drop(self, ending: str = DROPPED) -> Path | None:
         """Move the last rescue aside, and put back what it has replaced. Return where it is now; None: it was gone."""
         if not (wrote := self.last_rescue()):
             return None
         try:
-            self.file(".wrote").unlink()  # only one node can
+            self.file(".wrote").replace(self.file(f"{ending}-wrote"))  # only one node can
         except FileNotFoundError:
             return None
-        remove(dropped := self.file(".dropped"))
+        remove(dropped := self.file(ending))
         Path(wrote["path"]).rename(dropped)
         with suppress(FileNotFoundError):
             self.file(".before").rename(wrote["path"])
         return dropped
+
+    def undo_drop(self, ending: str = DROPPED) -> None:
+        """Put a rescue back in the place of an earlier step. Each node may try this. Raises OSError."""
+        wrote = self.read(f"{ending}-wrote")
+        if not wrote or not os.path.lexists(self.file(ending)):
+            return
+        target = Path(wrote["path"])
+        is_rescue = self.last_rescue().get("path") == str(target)
+        try:
+            self.file(f"{ending}-wrote").replace(self.file(".wrote"))  # only one node can
+        except FileNotFoundError:
+            return
+        if is_rescue:
+            remove(target)
+        elif os.path.lexists(target):
+            remove(self.file(".before"))
+            target.rename(self.file(".before"))
+        self.file(ending).rename(target)
+
+    def undo_failure(self) -> None:
+        """Give a requeue the rescue that `after_failure` has dropped, unless the script has saved since."""
+        if failed := self.read(".failed"):
+            self.file(".failed").unlink(missing_ok=True)
+            with suppress(FileNotFoundError):
+                if failed["written_ns"] == _written_ns(Path(failed["path"])):
+                    self.undo_drop()
 
     def after_failure(self, is_fault_of_script: bool) -> str:
         """Return a line that says where the rescue of a failed job is. Empty: there is none.
@@ -175,6 +212,8 @@ class Folder:
         which = f"the rescue of step {wrote['step']}" if wrote.get("step") is not None else "the last rescue"
         has_replaced = os.path.lexists(before)
         if wrote and has_replaced and is_fault_of_script and self.drop():
+            with suppress(OSError):
+                self.put(".failed", wrote | {"written_ns": _written_ns(Path(wrote["path"]))})
             return f"{wrote['path']} is the script's own checkpoint again; {which} is {dropped}"
         if wrote := self.last_rescue():
             return f"{which} is {wrote['path']}" + f"; the checkpoint that it has replaced is {before}" * has_replaced

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from rdzv.bare import unlisted
-from rdzv.rescue import job
+from rdzv.rescue import job, launcher_link
 from rdzv.rescue.files import privacy
 from rdzv.rescue.files.folder import HIDDEN, Folder
 from rdzv.state import exchange
@@ -32,6 +32,8 @@ def places_of(output: Path) -> list[Path | None]:
     unique = f"{output.name[:NAME_MAX]}-{hashlib.sha256(os.fsencode(output)).hexdigest()[:8]}"
     name = output.name if len(output.name) <= NAME_MAX else unique
     own = _of_this_user(Path(chosen, unique)) if (chosen := job.present().directory) else None
+    if chosen and own is None:
+        name_unusable(Path(chosen), f"{unique} there belongs to another user")
     beside, inside = _of_this_user(output.parent / f".{name}{HIDDEN}"), output / HIDDEN
     is_usable = bool(name) and beside is not None and is_same_mount(output, beside)
     found = [own, beside if is_usable else None, None if privacy.is_of_stranger(inside) else inside]
@@ -46,6 +48,7 @@ def agree(ranks: Exchange, stems: Sequence[Path | None], *, takes_rank_0s: bool)
     `stems`: those of this rank, whose node may have mounted the folder elsewhere. `takes_rank_0s`: a rank may also use
     the path of rank 0, because a script may make up another name on each rank.
     """
+    unshared = None
     for stem in stems:
         is_new = exchange.rank() == 0 and stem is not None and not Folder(stem).file(".json").exists()
         token = secrets.token_hex(8)  # nodes with their own disks may each have a record of this round
@@ -57,7 +60,10 @@ def agree(ranks: Exchange, stems: Sequence[Path | None], *, takes_rank_0s: bool)
         if all(ranks.values(found is not None)):
             if first.parent.name == HIDDEN:
                 unlisted.hide(HIDDEN)
+            if unshared is not None:
+                name_unusable(unshared, "not all nodes see the same files there")
             return found
+        unshared = unshared or first
         if is_new:
             with suppress(OSError):
                 Folder(first).remove()
@@ -74,7 +80,17 @@ def agree_on_own_disks(ranks: Exchange, stems: Sequence[Path | None]) -> Folder 
             if first.parent.name == HIDDEN:
                 unlisted.hide(HIDDEN)
             return Folder(first)
+        name_unusable(first, "another node cannot write there")
     return None
+
+
+def name_unusable(place: Path, why: str) -> None:
+    """Print why the rescues are not kept in this place, if the user has chosen it."""
+    chosen = job.present().directory
+    if chosen and place.is_relative_to(chosen):
+        launcher_link.say_once(
+            f"--rescue-dir={chosen} is not used: {why}. The rescues go beside the output folder, and end with its disk"
+        )
 
 
 def is_first_on_node() -> bool:
@@ -95,7 +111,9 @@ def _begin(stem: Path | None, **fields: str) -> Path | None:
         return None
     try:
         Folder(stem).write(**Folder(stem).read() | fields)
-    except OSError:
+    except OSError as error:
+        if not Folder(stem).read():
+            name_unusable(stem, f"cannot write or rename a file there ({error.strerror or error})")
         return None
     return stem
 

@@ -58,6 +58,7 @@ class Known:
     final_weights: Sequence[str] = ()
     has_state: bool = True  # a rescue or a checkpoint
     has_rescue: bool = True
+    written_ns: int = 0  # of its record
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,6 +79,12 @@ def recognise(new: Identity, records: Sequence[Known], *, asks_newest: bool) -> 
     matches = [_match(new, it, asks_newest) for it in (*own, *others)]
     usable = [it for it in matches if it.is_same or (it.known is not None and it.known.has_state)]
     return max(usable, key=lambda it: _likeness(new, it), default=Match(known=None))
+
+
+def could_continue(new: Identity, known: Known) -> bool:
+    """Return whether `--rescue-from` would continue this earlier training."""
+    named = _under_run_id_of(new, replace(known, is_of_this_job=True, is_named=True))
+    return known.identity.shapes == new.shapes and _match(new, named, asks_newest=False).is_same
 
 
 def _under_run_id_of(new: Identity, known: Known) -> Known:
@@ -101,9 +108,7 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
     if is_edited or not known.is_of_this_job:
         # The script may skip the trainings that it had finished, so the interrupted one comes earlier.
         is_moved = not (known.has_ended or settings or _differing(new.details, old.details))
-        # A job that starts afresh replaces an unused rescue. Without one, the other job may still run beside it.
-        replaces = known.has_rescue and not settings and not _differing(new.details, old.details)
-        is_same = old.output == new.output and (is_in_order or is_moved) and (asks_newest or replaces)
+        is_same = old.output == new.output and (is_in_order or is_moved) and asks_newest
         return Match(known=known, is_same=is_same, difference=settings or EDITED * is_edited)
     other = _other_than_ended(new, known) if known.has_ended else _other_than_interrupted(new, old)
     # At another size, a script may also scale its learning rate or its steps.
@@ -152,7 +157,7 @@ def _details(new: Identity, old: Identity) -> str:
     return f"it has other {listed(_differing(new.details, old.details))}"
 
 
-def _likeness(new: Identity, match: Match) -> tuple[bool, ...]:
+def _likeness(new: Identity, match: Match) -> tuple[int, ...]:
     assert match.known is not None
     old = match.known.identity
     return (
@@ -164,4 +169,5 @@ def _likeness(new: Identity, match: Match) -> tuple[bool, ...]:
         old.weights == new.weights,
         old.order == new.order,
         match.known.has_rescue,
+        match.known.written_ns,
     )

@@ -2,7 +2,7 @@
 
 identity     its fingerprints; see rdzv.rescue.identity.recognition
 owner        changes when another job takes the training over. A rescue has that of its writer
-launchers    of the last round, and `lineage`; see rdzv.rescue.job
+launchers    of the last round, `lineage` and `chain`; see rdzv.rescue.job
 origin       the checkpoint that its script first asked for
 checkpoints  its last regular ones, each with its stamp, and whether it is finite
 begun        the paths and steps of the last saves that it has begun
@@ -15,6 +15,7 @@ births, is_deleted  see rdzv.rescue.identity.deletion
 last_point   the step from which a loop that has ended is repeated
 saves        the steps at which a loop's script has saved, by the fingerprint of its weights
 taken        the items that it had taken from each of its iterators, by the step of a save
+resumed      the step from which the last try of an outage has resumed; the next one does not print it again
 has_ended, final_weights
 """
 

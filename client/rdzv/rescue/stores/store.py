@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -38,7 +39,7 @@ class StepStore(ABC):
     def __init__(self, folder: Folder, ranks: Exchange) -> None:
         self.guard, self.is_armed = StepGuard(), True
         self.last: FinishedStep | None = None  # None: the worker has nothing that its checkpoint lacks
-        self._folder, self._ranks, self._writing = folder, ranks, threading.Lock()
+        self._folder, self._ranks, self._writing = folder, ranks, threading.RLock()
         self._has_advanced = self._has_given_up = False
         self.compare_skipped: Callable[[], object] = bool  # see rdzv.rescue.check.stale_steps
         self.is_odd = False  # this rank's weights differ from those of the majority
@@ -115,6 +116,16 @@ class StepStore(ABC):
 
     def arrive(self) -> None:
         self.guard.arrive()
+
+    def must_outlive_error(self) -> bool:
+        """Return whether this worker must stay for the rescue, although its own exception has ended the script."""
+        return False
+
+    def close_with(self, error: Exception) -> None:
+        """Keep the last step for as long as this exception exists. A script that catches it can then free its model."""
+        self.arrive()
+        witness = vars(error)["rdzv_witness"] = set[None]()  # an exception itself has no weak references
+        weakref.finalize(witness, self.close).atexit = False
 
     def give_up(self, why: str) -> None:
         """Print why this training cannot be rescued, and follow it no further. All ranks do this at the same step."""

@@ -138,6 +138,7 @@ def test_the_end_of_a_job_reaches_the_trainings_of_other_nodes_and_no_other_file
     assert json.loads(rescues.describe()) == {
         "launcher": "n", "dir": "", "lineage": "", "continues": False, "trainings": [str(ours), str(foreign)],
         "adopted": [], "lacks_memory": False, "write_interval_s": None, "is_inexact": False, "budget": 1,
+        "chain": options("--rescue").chain, "takes_latest": False, "is_probe": False, "is_try": False,
     }  # fmt: skip
     assert asyncio.run(rescues.end(Exit(code=93, text="", is_outcome=True))) == []
     assert asyncio.run(rescues.end(Exit(code=1, text="", is_outcome=True, has_failed=True))) == ["training False"]

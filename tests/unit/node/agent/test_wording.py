@@ -12,7 +12,9 @@ from rdzv.node.agent.facts import DrainRequested, LeaveRequested, WorkerEnded
 from rdzv.node.agent.model import Cause, Ended, Failure, Removed, Waiting
 from rdzv.node.processes.facts import NotPreloaded, SlowImport
 from rendezvousd.common.model import Outcome, WaitReason
+from rendezvousd.common.verdicts import Resume, Verdict
 from rendezvousd.core.explain import explain_spare
+from rendezvousd.core.rules.resumes import SUSPECTED
 from tests.job_sim import JobSim
 from tests.unit.examples import SEAT, fits
 
@@ -122,6 +124,9 @@ LINES: dict[str, list[str]] = {
     "slots_in_the_way": [messages.slots_in_the_way(144 * 10**9)],
     "killed_beside_slots": [WARNINGS + messages.killed_beside_slots(10**9, has_trained=it) for it in (False, True)],
     "shards_not_written": [WARNINGS + messages.shards_not_written(messages.STALLED)],
+    "about_rescue": [messages.about_rescue(Verdict(resume=resume, why=SUSPECTED)) for resume in Resume],
+    "finished_before": [messages.finished_before("/run/.rdzv-1.finished")],
+    "changed": [WARNINGS + messages.changed("the installation of rendezvousd", 12)],
     "torn_save": [WARNINGS + messages.torn_save("out/last.pt")],
     "only_warns_of_hang": [WARNINGS + messages.only_warns_of_hang(63, 120)],
     "traced": [WARNINGS + messages.traced(63)],

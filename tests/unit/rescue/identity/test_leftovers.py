@@ -18,11 +18,15 @@ from rdzv.rescue.identity import deletion
 
 @pytest.fixture
 def left_by(tmp_path, monkeypatch):
-    def make(name, *, command="train", rate="0.1", has_left=True, days=0.0, ending=".pt"):
+    def make(name, *, command="train", rate="0.1", has_left=True, days=0.0, ending=".pt", step=None, script="a"):
         monkeypatch.setenv(worker.JOB_UID, name)
         monkeypatch.setenv(worker.ROUND_UID, "round")
-        (folder := Folder(tmp_path / ".out.rescue" / name)).write(identity={"settings": {"rate": rate}})
+        (folder := Folder(tmp_path / ".out.rescue" / name)).write(
+            identity={"settings": {"rate": rate}, "script": script}
+        )
         folder.file(ending).write_bytes(bytes(200_000))
+        if ending == ".pt":
+            folder.note_rescue(folder.file(ending), step=step or {"own": 20, "other": 10}[name])
         leftovers.renew(claim := leftovers.JobClaim(command=command, trainings=[str(folder.stem)], has_left=has_left))
         os.utime(folder.file(".job"), (time.time() - 86400 * days,) * 2)
         return folder, claim
@@ -37,15 +41,18 @@ def left_by(tmp_path, monkeypatch):
         ({"has_left": False}, True),
         ({"has_left": False, "days": 0.1}, False),
         ({"rate": "0.2"}, True),
+        ({"script": "edited"}, True),
+        ({"step": 20}, True),
+        ({"step": 61}, True),
         ({"command": "other", "days": 29}, True),
         ({"command": "other", "days": 31}, False),
         ({"ending": ".before", "days": 31}, True),
     ],
 )
-def test_a_job_removes_only_dead_rescues_that_it_replaces_or_that_have_expired(left_by, other, stays):
+def test_saved_steps_stay_until_they_are_passed_or_have_expired(left_by, other, stays):
     (folder, _), (own, claim) = left_by("other", **other), left_by("own")
     (line,) = leftovers.sweep(claim, has_succeeded=False)
-    assert ("has 0.2 MB of rescues of other jobs" if stays else "0.2 MB of replaced") in line
+    assert ("has 0.2 MB of rescues of other jobs" if stays else f"{folder.stem} (0.2 MB) is removed: ") in line
     assert (any(folder.stem.parent.glob("other*")), own.state_bytes()) == (stays, 200_000)
 
 

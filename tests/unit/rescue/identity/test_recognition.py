@@ -116,7 +116,7 @@ def test_a_repeated_run_does_not_get_the_rescue_of_the_next_one():
 
 def test_a_job_leaves_the_record_of_one_beside_it_alone():
     other = known(FIRST, is_of_this_job=False, has_rescue=False)
-    assert (found(FIRST, other), found(FIRST, replace(other, has_rescue=True))) == (None, "it")
+    assert (found(FIRST, other), found(FIRST, replace(other, has_rescue=True))) == (None, None)
 
 
 def test_texts_count_unless_they_name_a_place():

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader
 from rdzv import reporting
 from rdzv.compat import bytecode, frames, loader_private
 from rdzv.observer import Arguments, EpochTop, GraphPart, LeftOut, Variables, beginning, detached
-from rdzv.rescue import rehearsal
+from rdzv.rescue import launcher_link, rehearsal
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.budget import meter
 from rdzv.rescue.check.steps import INPUT
@@ -45,7 +45,6 @@ from rdzv.state.changes import is_audit
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange
 
-ADVICE = "--rescue-from would use it"
 OUTER, INNER = "^", "@"  # the ends of the names of objects that the variables of a training, and of a pass, reach
 ITERABLE = EpochTop.ITERABLE
 ARGUMENTS = "batches()"  # the beginning of the names of objects that only the iterable has
@@ -100,7 +99,7 @@ class ResumableLoop:
     def begin(self, iterable: object, *, has_epochs: bool) -> None:
         """All ranks call this, and then `leave`."""
         run, steps = self.run, self.steps
-        run.resume(None, asks_newest=False, advice=ADVICE)
+        run.resume(None, asks_newest=False, advice="")
         self.numbers, self._first = range_in(iterable), Variables([self.caller]).frames[-1]
         loaded = self._choose(self.numbers, has_epochs=has_epochs)
         run.begin()
@@ -146,6 +145,8 @@ class ResumableLoop:
         if has_run_out or bytecode.breaks(self.caller):
             rehearsal.note(rehearsal.END)
             self.run.check.note_pause()
+        else:
+            launcher_link.send("interrupted")
         if has_run_out:
             self._drop_resumer()
         self._stack.close()

@@ -147,6 +147,8 @@ class WholeCheckpoint:
         # these are one folder.
         chosen, *others = places.places_of(target.parent)
         is_usable = chosen is not None and len(set(paths)) == 1 and places.is_same_mount(chosen, target.parent)
+        if chosen is not None and not is_usable:
+            places.name_unusable(chosen, f"a rescue cannot be renamed from there to {target}")
         stems = [it and it / target.name for it in (chosen if is_usable else None, *others)]
         folder = places.agree(self._ranks, stems, takes_rank_0s=False) if len({it.name for it in paths}) == 1 else None
         if folder is not None:

@@ -26,7 +26,7 @@ from rdzv.rescue.stores.slots.label import HEAD, Label, Name
 from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.state.errors import Refused
 
-ENDING, ASIDE = ".shards", ".aside"
+ENDING = ".shards"
 CHUNK_BYTES = 4 << 20
 
 
@@ -151,10 +151,15 @@ class Files:
         return [it for it in found if it is not None and it.training == self.training]
 
     def remove_before(self, name: Name) -> None:
-        """Remove older snapshots. A newer one belongs to a later round, if this host has been frozen."""
+        """Remove older snapshots. A newer one belongs to a later round, if this host has been frozen.
+
+        One of an earlier round stays until its step is reached. This round may not have been able to load it.
+        """
         for path in self._glob("*-*-step-*"):
             with suppress(ValueError):
-                if tuple(map(int, path.name.split("-")[:2])) < (name.generation, name.number):
+                generation, number, *_, step = path.name.split("-")
+                is_ahead = int(generation) < name.generation and int(step) > name.step
+                if (int(generation), int(number)) < (name.generation, name.number) and not is_ahead:
                     shutil.rmtree(path, ignore_errors=True)
 
     def discard(self, name: Name) -> None:
@@ -172,17 +177,28 @@ class Files:
         Return the training that has them now, for `--rescue-from`. None: there were none. Other nodes may do the same.
         """
         generations.change(self.training, lambda it: it.after_drop(seen))
-        stem = Path(self.training + ASIDE, Path(self.training).name)
+        stem = Path(self.training + job.ASIDE, Path(self.training).name)
         aside, found = Files(str(stem)), self.labels()
         for it in found:
             aside.of(it).parent.mkdir(parents=True, exist_ok=True)
             with suppress(FileNotFoundError):
                 self.of(it).rename(aside.of(it))
-        if (newest := choice.newest_complete(aside.labels())) is not None:
-            aside.remove_before(newest.name)
-        with suppress(OSError):
-            shutil.copyfile(f"{self.training}.json", f"{stem}.json")
+        furthest = aside._keep_furthest()
+        if any(shard.name.step >= furthest for shard in found):
+            with suppress(OSError):
+                shutil.copyfile(f"{self.training}.json", f"{stem}.json")
         return stem if found else None
+
+    def _keep_furthest(self) -> int:
+        """Remove the snapshots whose step is before that of a complete one, and return that step. 0: none."""
+        labels = self.labels()
+        names = {shard.name for shard in labels}
+        complete = (name for name in names if choice.is_complete([shard for shard in labels if shard.name == name]))
+        furthest = max((name.step for name in complete), default=0)
+        for name in names:
+            if name.step < furthest:
+                self.discard(name)
+        return furthest
 
     def _label_in(self, path: Path) -> Label:
         """Raises Refused and OSError."""

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 
 from rdzv import worker
+from rdzv.compat import torch_private
 from rdzv.publishing import wait_for_gpu
 from rdzv.rescue import launcher_link
 from rdzv.rescue.files import writer
@@ -19,6 +21,7 @@ from rdzv.state.exchange import Exchange
 ALWAYS_S = 10.0  # a rescue that takes less is never skipped: it also keeps the random numbers
 BYTES_A_S = 500e6  # of a file system, until a save was timed
 WRITERS_MAX = 3
+RAISED = "rdzv/rescue/raised"  # counts the ranks whose own exception has ended their script
 
 
 class SurvivorStore(StepStore):
@@ -27,6 +30,8 @@ class SurvivorStore(StepStore):
     def __init__(self, folder: Folder, ranks: Exchange, state_bytes: int, gpu: Gpu) -> None:
         self._gpu, self._state_bytes = gpu, state_bytes
         self._undo: Callable[[], None] | None = None
+        # The script may destroy its process group on its way out.
+        self._round_store = torch_private.default_store() if exchange.size() > 1 else None
         super().__init__(folder, ranks)
 
     @property
@@ -57,6 +62,24 @@ class SurvivorStore(StepStore):
             if not has_failed or is_hopeless:
                 return not has_failed
         return False
+
+    def must_outlive_error(self) -> bool:
+        """An outage makes all ranks raise. The first one exits as usual, and is the root cause. The others stay.
+
+        A worker without peers writes its step now.
+        """
+        if self.last is None:
+            return False
+        if self._round_store is None:
+            self.arrive()
+            with suppress(Exception):  # the script's own exception matters, and the next round reports the lost steps
+                self._freeze()
+                self._write(is_quiet=False)
+            return False
+        try:
+            return bool(self._round_store.add(RAISED, 1) > 1)
+        except RuntimeError:  # the round has broken already
+            return True
 
     def answer(self, order: str) -> None:
         if order == "write":

@@ -1,4 +1,4 @@
-"""What failures after a resume cost (Set aside). `Job` plays the daemon and the workers of one node."""
+"""What failures after a resume cost at a daemon before 0.8. `Job` plays the daemon and the workers of one node."""
 
 import random
 

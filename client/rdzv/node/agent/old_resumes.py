@@ -1,4 +1,4 @@
-"""A failure after a resume may be the fault of the rescue, and must then cost the job nothing (Set aside).
+"""Decide about a rescue after which rounds fail, at a daemon before 0.8, which gives no verdict.
 
 All nodes count the same causes, so they come to the same decision. One node is enough to set a rescue aside.
 """
@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rdzv.node.agent import rescue
 from rdzv.node.agent.learned_imports import symptom_of
 from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG, Assignment, Cause, Failure
-from rdzv.node.agent.orders import DropRescue, LogLine, Order, Topic
+from rdzv.node.agent.orders import LogLine, Order, Topic
 from rdzv.node.agent.rescue_state import FailedAt, Resumes
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.resumes import may_follow_from_resume
@@ -39,11 +40,9 @@ def is_stuck(agent: Agent, step: int | None, failure: Failure | None = None) -> 
 def after_round(agent: Agent, seat: Assignment, cause: Cause | None) -> tuple[Agent, list[Order]]:
     """Count the end of the last round, before the workers of this seat start.
 
-    Rule "Set aside": If a worker fails by itself in a round that has resumed, no restart is used. The rescue is set
-    aside if it does not fit, if two such rounds fail without a new step, or if more fail than restarts are left. A
-    failure that then comes again without a resume is the script's own, and uses restarts as usual.
-    Why: A job that torchrun would finish must finish, and one failure must not cost the steps since the checkpoint.
-    Checked in tests/unit/node/agent/test_resumes.py.
+    If a worker fails by itself in a round that has resumed, no restart is used. The rescue is set aside if it does not
+    fit, if two such rounds fail without a new step, or if more fail than restarts are left. A failure that then comes
+    again without a resume is the script's own, and uses restarts as usual.
     """
     if (last := agent.worker_group) is None:
         return agent, []
@@ -64,12 +63,8 @@ def after_round(agent: Agent, seat: Assignment, cause: Cause | None) -> tuple[Ag
     is_too_many = old.failures >= max(1, seat.max_restarts - seat.restart_count)
     if not (why := agent.rescue.unfit or (STALLED if new.stalls >= STALLS else TOO_MANY if is_too_many else "")):
         return replace(agent, resumes=new), orders
-    trainings, trials = agent.rescue.resumed, agent.trials
-    trials = replace(trials, saved=trials.saved - trainings, dropped=trials.dropped | trainings)
-    rescue = replace(agent.rescue, set_aside=f"the rescue is set aside, because {why}")
-    orders.append(LogLine(Topic.WARN, f"{rescue.set_aside}; the job goes back to its last checkpoint"))
-    orders += [DropRescue(it, with_record=old.asides > 0) for it in sorted(trainings)]
-    return replace(agent, resumes=Resumes(failed=at, asides=old.asides + 1), trials=trials, rescue=rescue), orders
+    agent, dropping = rescue.set_aside(agent, why, with_record=old.asides > 0)
+    return replace(agent, resumes=Resumes(failed=at, asides=old.asides + 1)), [*orders, *dropping]
 
 
 def _is_on_trial(agent: Agent, failure: Failure | None) -> bool:

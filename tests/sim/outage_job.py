@@ -1,0 +1,248 @@
+"""A job through outages: the real cores of the daemon and the launchers, their real messages, and a model of a script.
+
+Each round is checked against these invariants:
+
+- Evidence: A rescue is set aside only if it does not fit, or after one error has ended two resumed rounds, a probe has
+  trained, and that error has come again. It has never come without a resume.
+- Saved steps stay: The furthest saved step is in use or set aside, and is in use when the job has failed.
+"""
+
+from dataclasses import dataclass, field
+
+from rdzv.node.agent import facts, orders
+from rdzv.node.agent import step as agents
+from rdzv.node.cli.node_options import NodeOptions
+from rdzv.node.connection import convert
+from rendezvousd.common.model import NO_RETRY, Outcome
+from rendezvousd.common.verdicts import Resume
+from rendezvousd.core import assignment, history, machine
+from rendezvousd.core.events import NodeReported, TimePassed
+from rendezvousd.core.explain import explain
+from rendezvousd.core.rules.admit import found
+from rendezvousd.core.settings import Limits, Timing
+from rendezvousd.rpc import replies
+from rendezvousd.rpc.convert import read_report
+from rendezvousd.rpc.spec import read_spec
+
+TRAINING = "/out/.rescue/training"
+SET_UP_S = 3.0
+KILL = "kill"
+UNFIT = "unfit"
+
+
+@dataclass
+class Round:
+    """What the script sees of a round, and what has come of it."""
+
+    nodes: list
+    began_at: float
+    first: int  # the step that it begins after
+    has_resumed: bool
+    is_probe: bool
+    step: int = 0  # the last finished one
+    now: float = 0.0
+    error: str = ""
+    culprit: str = ""  # the only node that fails; empty: all do
+
+
+@dataclass
+class Node:
+    name: str
+    identity: object
+    agent: object = None
+    lines: list = field(default_factory=list)
+
+
+class OutageJob:
+    def __init__(self, names="a", nnodes=None, *, restarts=3, steps=1000, step_s=10.0, rescue=True, **config):
+        self.steps = steps
+        self.step_s = step_s
+        self.rescue = rescue
+        self.reports_steps = True
+        self.is_stranded = False
+        self.now = 1000.0
+        self.job = None
+        self.term = 0
+        self.saved = self.aside = self.furthest = 0
+        self.rounds = []
+        self.activities = set()
+        self.between_rounds = lambda: None
+        least, most = nnodes or (len(names), len(names))
+        self.nodes = []
+        for name in names:
+            options = NodeOptions(min_nodes=least, max_nodes=most, max_restarts=restarts, node_name=name, run_id="run")
+            node = Node(name, convert.identity(options, name))
+            self.nodes.append(node)
+            settings = agents.Config(node_uid=name, endpoints="head", watches_work=True, rescue=rescue, **config)
+            node.agent, first_orders = agents.begin(settings, self.now)
+            self._execute(node, first_orders)
+
+    @property
+    def restarts(self):
+        return self.job.watermark.restarts_used
+
+    def starts(self):
+        return ["probe" if round_.is_probe else round_.first for round_ in self.rounds]
+
+    def run(self, fault):
+        """Return whether the job succeeds. `fault` gets the round before each step, and returns an error or None."""
+        while len(self.rounds) < 500:
+            self._exchange()
+            self.activities.add(history.activity(self.job))
+            if self.job.ending is not None:
+                return self._end()
+            if self.job.running is None:
+                self._wait()
+            else:
+                self._train(fault)
+                self._exchange()
+                self.between_rounds()
+        raise AssertionError("the job never ends")
+
+    def restart_daemon(self):
+        """Replace the daemon with one that has no memory."""
+        if self.job.ending is None:
+            self.job = None
+            self.term += 1
+            for node in self.nodes:
+                self._tell(node, facts.DaemonAway(text="refused"))
+
+    def _end(self):
+        verdict = self.nodes[0].agent.verdict
+        if verdict.has_aside or verdict.resume is Resume.TAKE_BACK:
+            self._take_back()
+        was_unfit = any(round_.error == UNFIT for round_ in self.rounds)
+        assert was_unfit or self.saved == self.furthest, "Saved steps stay"
+        return self.job.ending.outcome is Outcome.SUCCEEDED
+
+    def _wait(self):
+        instants = [machine.wakes_at(self.job), *(agents.wakes_at(node.agent) for node in self.nodes)]
+        self.now = max(self.now, min(at for at in instants if at is not None))
+        self.job = machine.step(self.job, TimePassed(), self.now)
+        for node in self.nodes:
+            self._tell(node, facts.TimePassed())
+
+    def _train(self, fault):
+        members = [node for node in self.nodes if node.name in self.job.running.index]
+        (is_probe,) = {node.agent.worker_group.is_probe for node in members}
+        first = 0 if is_probe else self.saved
+        round_ = Round([node.name for node in members], self.now, first, self.rescue and first > 0, is_probe)
+        round_.step = first
+        round_.now = self.now + SET_UP_S
+        self.rounds.append(round_)
+        while round_.step < (1 if is_probe else self.steps) and not round_.error:
+            round_.error = fault(round_) or ""
+            if not round_.error:
+                round_.step += 1
+                round_.now += self.step_s
+        self.now = round_.now
+        if not is_probe:
+            self.saved = round_.step
+            self.furthest = max(self.furthest, self.saved)
+        assert max(self.saved, self.aside) == self.furthest, "Saved steps stay"
+        for node in members:
+            self._end_worker(node, round_)
+
+    def _end_worker(self, node, round_):
+        uid = node.agent.worker_group.round_uid
+
+        def says(word, text=TRAINING):
+            self._tell(node, facts.RescueNews(round_uid=uid, local_rank=0, word=facts.RescueWord(word), text=text))
+
+        if self.rescue and not round_.is_probe:
+            self._tell(node, facts.TrainingUsed(TRAINING, is_read_next=True))
+            if round_.has_resumed:
+                says("resumes")
+            says("armed")
+            says("disarmed")
+        if round_.is_probe and not round_.error:
+            says("probed")
+        elif round_.culprit in ("", node.name):
+            if round_.error == UNFIT:
+                says("unfit", "it has another shape")
+            ended = facts.WorkerEnded(
+                round_uid=uid,
+                local_rank=0,
+                at=self.now,
+                step=self._last_step(),
+                exit_code=int(round_.error not in ("", KILL)),
+                signal=9 if round_.error == KILL else 0,
+                text=round_.error,
+                kind=NO_RETRY if round_.error == NO_RETRY else "",
+            )
+            self._tell(node, ended)
+
+    def _last_step(self):
+        round_ = self.rounds[-1]
+        return round_.step if self.reports_steps and round_.step > round_.first else None
+
+    def _tell(self, node, fact):
+        node.agent, given = agents.step(node.agent, fact, self.now)
+        self._execute(node, given)
+
+    def _execute(self, node, given):
+        for order in given:
+            match order:
+                case orders.OpenStore():
+                    self._tell(node, facts.StoreOpened(offer_id=order.offer_id, port=4000))
+                case orders.ReachMaster():
+                    self._tell(node, facts.MasterReached(round_uid=order.round_uid))
+                case orders.Spawn():
+                    self._tell(node, facts.WorkersStarted(round_uid=order.assignment.round_uid))
+                case orders.Stop():
+                    step = self._last_step()
+                    gone = facts.WorkersGone(
+                        round_uid=order.round_uid, step=step, reached=step, is_stranded=self.is_stranded
+                    )
+                    self._tell(node, gone)
+                case orders.DropRescue():
+                    self._check_evidence()
+                    self.aside = max(self.aside, self.saved)
+                    self.saved = 0
+                case orders.TakeBackRescue():
+                    self._take_back()
+                case orders.LogLine():
+                    node.lines.append(order)
+
+    def _take_back(self):
+        self.saved = max(self.saved, self.aside)
+
+    def _check_evidence(self):
+        *earlier, last = [round_ for round_ in self.rounds if round_.error != KILL]
+        if last.error == UNFIT:
+            return
+        assert not any(round_.error == last.error and not round_.has_resumed for round_ in earlier), "Evidence"
+        steps = [(round_.is_probe, round_.error) for round_ in earlier[-3:]]
+        assert steps == [(False, last.error), (False, last.error), (True, "")], "Evidence"
+
+    def _exchange(self):
+        """Deliver reports and desired states until the job is at rest."""
+        while True:
+            before = self.job, [node.agent for node in self.nodes]
+            for node in self.nodes:
+                self._report(node)
+            for node in self.nodes:
+                self._tell(node, facts.DesiredStateReceived(desired_state=self._desired_state(node)))
+            if before == (self.job, [node.agent for node in self.nodes]):
+                return
+
+    def _report(self, node):
+        message = convert.node_state(node.identity, agents.report(node.agent), address=node.name, age_ms=lambda _: 0)
+        report = read_report(message, read_spec(node.identity.spec, Timing(), Limits()), Limits())
+        job = self.job or found("run", report, uid="job", seed=str(self.term), now=self.now)
+        self.job = machine.step(job, NodeReported(report), self.now)
+
+    def _desired_state(self, node):
+        job = self.job
+        message = replies.status_pb(assignment.desired_state(job, node.name, self.now), job.spec.max_restarts, "")
+        message.term = message.daemon_id = str(self.term)
+        message.job_uid = job.uid
+        message.lease_ms = 5000
+        message.explain = explain(job, self.now)
+        message.active_round_uid = assignment.active_round_uid(job)
+        message.watermark.CopyFrom(replies.watermark_pb(job.watermark, job.uid))
+        if (cause := replies.last_cause_pb(job)) is not None:
+            message.break_cause.CopyFrom(cause)
+        replies.add_work(message, job)
+        replies.add_verdict(message, job)
+        return convert.desired_state(message, self.now)
