@@ -12,7 +12,16 @@ from pathlib import Path
 from rdzv.node.cli.command import Entry
 
 HERE = Path(__file__).parent
-COMMITS = {"0.1": "5330021", "0.2": "1c8a458", "0.3": "a6814b5", "0.4": "e3e1c90", "0.5": "11ecb4a1", "0.6": "2a3d104a"}
+COMMITS = {
+    "0.1": "5330021",
+    "0.2": "1c8a458",
+    "0.3": "a6814b5",
+    "0.4": "e3e1c90",
+    "0.5": "11ecb4a1",
+    "0.6": "2a3d104a",
+    "0.7": "a17ba9b4",
+}
+LAST = list(COMMITS)[-1]
 TRAININGS = HERE / "trainings.py"
 # Stands for the folder of the recording in the JSON files of a training.
 FOLDER = b"@FOLDER@"
