@@ -18,6 +18,7 @@ guards/           NaN, replicas that differ, slow devices, failed collectives
 stores/           a survivor's own tensors, or slots in the launcher's memory
 check/            compares a repeated step with its record
 capture/          reads the state of a step
+process/          names files and timers that go wrong in the next process, and flushes logs
 data/             lets the data go on where it was
 identity/         which earlier training this one continues
 files/            the hidden folder, and reading and writing there

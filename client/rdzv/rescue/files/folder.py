@@ -18,6 +18,7 @@ NAME.shards   the snapshots of a sharded model; see rdzv.rescue.stores.slots.fil
 NAME.generation-*  see rdzv.rescue.stores.slots.generations
 NAME.draws-*  see rdzv.rescue.data.draws, rdzv.observer.results and rdzv.integrations.lightning.reloads
 NAME.saving-* the file that a rank is saving; see rdzv.rescue.files.torn_saves
+NAME.named-*  a line that the job has printed; see rdzv.rescue.process.watch
 NAME.torn     such a file was removed, and the script has not saved since
 NAME.*.tmp    a rescue that is being written
 
@@ -229,7 +230,7 @@ class Folder:
         """Remove all files of this training, and the folder if no other one has files there."""
         self.remove_placeholder()
         self._remove_temporary()
-        kinds = "draws", "generation", "job", "saving"
+        kinds = "draws", "generation", "job", "named", "saving"
         numbered = (self.stem.parent.glob(f"{glob.escape(self.stem.name)}.{it}-*") for it in kinds)
         for path in chain(map(self.file, _ENDINGS), *numbered):
             remove(path)

@@ -39,7 +39,7 @@ class StepStore(ABC):
     def __init__(self, folder: Folder, ranks: Exchange) -> None:
         self.guard, self.is_armed = StepGuard(), True
         self.last: FinishedStep | None = None  # None: the worker has nothing that its checkpoint lacks
-        self._folder, self._ranks, self._writing = folder, ranks, threading.RLock()
+        self.folder, self._ranks, self._writing = folder, ranks, threading.RLock()
         self._has_advanced = self._has_given_up = False
         self.compare_skipped: Callable[[], object] = bool  # see rdzv.rescue.check.stale_steps
         self.is_odd = False  # this rank's weights differ from those of the majority

@@ -27,6 +27,7 @@ from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
 from rdzv.rescue.guards import last_weights, replicas, unseen_updates
 from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard
 from rdzv.rescue.guards.replicas import ReplicaVote
+from rdzv.rescue.process.watch import ProcessWatch
 from rdzv.rescue.stores.store import StepStore
 from rdzv.state import exchange, finite
 from rdzv.state.changes import is_audit
@@ -94,6 +95,7 @@ class PointDriver:
 
         self._stack.callback(register_optimizer_step_pre_hook(torch.compiler.disable(before_step)).remove)
         self._stack.callback(self._store.close)
+        self._process = ProcessWatch(self._store.folder)
         self._step = position.step or 0  # the last finished one
         guarded = Guarded(model=kind.replica, step=lambda: self._step + 1, store=lambda: self._store)
         sentinel = NonFiniteGuard(replace(guarded, writes=self._vote.writes))
@@ -105,8 +107,7 @@ class PointDriver:
         """Make the state of this moment the one that a rescue saves. Raises SystemExit in a drain."""
         store = self._store
         self._evaluations.next_iteration()
-        if store is not None and store.is_armed and unseen_updates.is_captured(self.kind.replica):
-            store.give_up(unseen_updates.CAPTURED)
+        self._give_up_if_captured()
         is_step = store is not None and store.is_armed and self.kind.has_updated
         if store is not None:
             self._step = self._step + 1 if position.step is None else position.step
@@ -114,6 +115,8 @@ class PointDriver:
         self._steps += is_step
         is_due = is_step and (is_audit(self._steps) or replicas.is_due(self._steps))
         vote = self._vote if is_due else None
+        if is_step:
+            self._process.before_saving(None, is_audit=is_due)
         try:
             if store is not None:
                 self.kind.offer(target, position, vote, stops=stops or bool(rehearsal.listeners))
@@ -138,6 +141,10 @@ class PointDriver:
 
     def close(self) -> None:
         self._stack.close()
+
+    def _give_up_if_captured(self) -> None:
+        if self._store is not None and self._store.is_armed and unseen_updates.is_captured(self.kind.replica):
+            self._store.give_up(unseen_updates.CAPTURED)
 
 
 _drivers: list[PointDriver] = []

@@ -99,7 +99,7 @@ class SurvivorStore(StepStore):
                 return None  # the launcher is about to read that
             try:
                 with self._gpu.beside_training(rescue.on_gpu):
-                    text = writer.write(self._folder, rescue.target, rescue)
+                    text = writer.write(self.folder, rescue.target, rescue)
             except Exception as error:  # noqa: BLE001  hooks of the script run too
                 text = f"{writer.who()} rescues nothing: {reason(error)}"
                 launcher_link.send("failed", int(isinstance(error, Hopeless)), text)

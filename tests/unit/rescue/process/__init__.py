@@ -1,0 +1,1 @@
+"""Compares a repeated step with its record."""
