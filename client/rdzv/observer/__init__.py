@@ -21,6 +21,10 @@ setups.py        what a process sets up when it first needs it; flags.py shows w
 nodes.py         notices changes of a container or an object; sections.py chooses the nodes that a step looks at
 growth.py        carries a growing container by its new tail
 tensor_watch.py  notices changes of tensors
+aliases.py       finds the tensor that owns the memory of another one, by the addresses of spans.py
+blocks.py        joins other tensors again that have overlapped
+equals.py        finds the objects that a restore need not replace
+loads.py         protects what an iterable has set when it loaded its own state
 memory.py        reads their elements in slices, and recognises mapped files
 contents.py      the content of buffers, queues and tables
 columns.py       the insides of the items of long containers; digests.py notices their changes
@@ -43,6 +47,7 @@ from rdzv.observer.codec import Uncarried, detached
 from rdzv.observer.data_state import DataState
 from rdzv.observer.decoding import attached, unpacked
 from rdzv.observer.graph import Restoring, spelled
+from rdzv.observer.loads import OwnLoad
 from rdzv.observer.reach import Members, Positioned
 from rdzv.observer.results import EpochTop
 from rdzv.observer.rows import digest_of, has_digest
@@ -53,5 +58,5 @@ from rdzv.observer.watch import LeftOut, Watch
 __all__ = [  # noqa: RUF022  by subject
     "Watch", "GraphPart", "Restoring", "LeftOut", "Members", "Positioned", "Uncarried", "spelled", "policy",
     "DataState", "EpochTop", "beginning", "SanityChanges", "attached", "detached", "unpacked", "digest_of",
-    "Variables", "Arguments", "outer_counters", "allowance", "has_digest",
+    "Variables", "Arguments", "outer_counters", "allowance", "has_digest", "OwnLoad",
 ]  # fmt: skip

@@ -11,6 +11,7 @@ from typing import Any
 
 from torch import Tensor
 
+from rdzv.observer.equals import is_same
 from rdzv.observer.graph import ObjectGraph
 from rdzv.observer.nodes import Node
 from rdzv.observer.policy import LONG
@@ -48,8 +49,9 @@ def put(graph: ObjectGraph, saved: Mapping[str, Any], spared: Container[int] = (
             now = {key: node.place.get(key, "") for key in found}
             node.place.update({key: it for key, it in found.items() if _is_number(now[key]) and now[key] != it})
         elif type(node.place) in (list, dict) and (found is None or type(found) is type(node.place)):
-            node.place.clear()
-            if found:
+            if not is_same(tuple(node.place), tuple(found or ())):
+                node.place.clear()
+            if found and not node.place:
                 node.place.extend(found)
         node.begin_anew()
     sums = saved.get("slices", {})

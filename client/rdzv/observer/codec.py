@@ -31,8 +31,9 @@ from torch.nn import Module, Parameter
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from rdzv.compat import bytecode, torch_private
-from rdzv.observer import policy, reach, tables
+from rdzv.compat import bytecode, fsdp, torch_private
+from rdzv.observer import policy, reach, spans, tables
+from rdzv.observer.aliases import Links, Owner, Owners
 from rdzv.observer.growth import Chunk, Logs
 from rdzv.observer.policy import CHUNK, INLINE_BYTES
 from rdzv.state import generators, shards, tensors
@@ -42,13 +43,14 @@ PROCESS_LOCAL = ("kept",)  # it belongs to the process, like a log file
 GUARD = "guard"  # the tag of a flag that may belong to the process; see setups.py
 PAIRS = "pairs"  # the tag of the `items` of a dictionary
 TOO_LARGE = "too many changes"
+SHARES_MEMORY = "it shares memory with another tensor, and a rescue cannot join them again"
 NEW = "*"  # in the key of a new object, which may stand where a named one was
 ADDRESS = 1 << 32  # a greater key may be the `id()` of an object
 _REDUCED = (complex, range, slice, bytearray, decimal.Decimal, fractions.Fraction, pathlib.PosixPath, torch.Size)
 _TIMES = (datetime.date, datetime.datetime, datetime.timedelta, datetime.timezone)
 VALUES = {it.__name__: it for it in (*_REDUCED, *_TIMES)}
 BASES = (OrderedDict, defaultdict, dict, list, deque, set)
-_SEALED = ("dict", "list", "object", "tensor", "array", "view", "kept")  # a chunk notices their changes
+_SEALED = ("dict", "list", "object", "tensor", "array", "view", "alias", "kept")  # a chunk notices their changes
 OVER_SEQUENCES: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))
 
 
@@ -70,6 +72,8 @@ class Encoded:
     modules: set[str] = field(default_factory=set)  # that the other process must have imported
     names: set[str] = field(default_factory=set)  # of the objects that it refers to
     chunk_bytes: int = 0
+    tensors: dict[str, Tensor] = field(default_factory=dict)  # the memory of those that carry their elements, by key
+    links: Links | None = None  # of its aliases
 
 
 class Encoder:
@@ -83,6 +87,7 @@ class Encoder:
         self.refused: Container[int] = ()  # the ids of objects that are too large
         self.others: dict[int, str] = {}  # the keys of objects that other results define
         self.earlier: Mapping[int, str] = {}  # more of those
+        self.owners: Owners | None = None  # None: it looks for no aliases
         self.logs: Logs | None = None  # the caller keeps them from step to step
         self.records: dict[str, Callable[[object], Any]] = {}  # by name: see `Columns.rows_with`
         self._meshes: dict[object, dict[object, str]] = {}  # a named DTensor of each form
@@ -92,6 +97,7 @@ class Encoder:
         """Return one whose results are independent of these."""
         (encoder := Encoder(self._named, self._names, self._is_large)).records = self.records
         encoder.refused = self.refused
+        encoder.owners = self.owners
         return encoder
 
     def take(self) -> Encoded:
@@ -310,9 +316,81 @@ class Encoder:
         kind = value.dtype.descr if value.dtype.names else value.dtype.str
         return "listed", kind, self.encode(value.tolist(), f"{key} elements")
 
+    def reference(self, owner: Owner) -> Any:
+        """Return data that stands for an owner, with the layout that it must have in the next process."""
+        if owner.is_moment:  # a restore may need its memory before the optimizer gets its state
+            encoder = Encoder(self._named, self._names, always)
+            encoder._meshes = self._meshes
+            target = "moment", owner.name, encoder._with_elements(owner.tensor, owner.name)
+        else:
+            target = self.encode(self._named[owner.name], owner.name)
+        return target, spans.layout_of(owner.local, owner.local.data_ptr())
+
+    def _owner_of(self, local: Tensor, key: str) -> Owner | None:
+        """Return the tensor of which a new one is an alias. Raises Uncarried if a copy would be wrong too."""
+        assert self.owners is not None
+        if self._is_large is always:  # a restore keeps the memory of a moment, so that owns what else is there
+            owner = self.owners.find_named(local)
+            return owner if owner is not None and owner.name in self.owners.weights else None
+        owner = self.owners.find(local)
+        if owner is None and self.owners.overlaps_state(local):
+            raise Uncarried(SHARES_MEMORY)
+        return owner
+
+    def _alias(self, value: Tensor, local: Tensor, key: str) -> Any:
+        """Return the definition of a tensor whose elements belong to an owner. None: it has no owner.
+
+        Rule "Shared memory": Tensors that share memory share it after a restore, however they were made. An alias is
+        saved as a place in its owner. A tensor that a restore cannot put in its place is left out and named.
+        Why: A copy passes every check of values, but later writes to it no longer reach the owner.
+        Checked in tests/unit/observer/test_aliases.py.
+        """
+        if self.owners is None:
+            return None
+        base = torch_private.base_of(value)
+        if reach.is_view_of_weight(value) and (fsdp.is_flat(base) or id(base) not in self._names):
+            return None
+        if (owner := self._owner_of(local, key)) is None:
+            return None
+        is_whole = spans.is_same_view(local, owner.local) and _mesh_form(value) == _mesh_form(owner.tensor)
+        if local.is_conj() or local.is_neg() or (shards.is_distributed(value) and not is_whole):
+            if reach.has_graph(value):  # each forward pass makes it again
+                return None
+            raise Uncarried(SHARES_MEMORY)
+        if self.result.links is None:
+            self.result.links = Links(self.owners)
+            self.result.places.append(self.result.links)
+        self.result.links.add(local, owner)
+        is_view = tensors.is_plain(base) and base is self._named.get(owner.name) and base.dtype == value.dtype
+        if is_view and reach.has_graph(value) == base.requires_grad == value.requires_grad:
+            return self._view(value, base, key)
+        if value is owner.tensor:
+            return self.reference(owner)[0]
+        layout = None if is_whole else spans.layout_of(local, owner.local.data_ptr())
+        learns = value.requires_grad and not reach.is_view_of_weight(value) and value.is_leaf
+        return "alias", self.reference(owner), layout, isinstance(value, Parameter), learns
+
+    def _view(self, value: Tensor, base: Tensor, key: str) -> Any:
+        at = value.storage_offset() - base.storage_offset()
+        return "view", self.encode(base, f"{key} base"), list(value.shape), list(value.stride()), at
+
     def _tensor(self, value: Any, key: str) -> Any:
+        local = _memory_of(value)
+        if local is not None and (alias := self._alias(value, local, key)) is not None:
+            return alias
+        base = torch_private.base_of(value)
         if reach.is_view_of_weight(value):
-            return PROCESS_LOCAL
+            if reach.is_of_forward_pass(value) or id(base) not in self._names:
+                return PROCESS_LOCAL
+            value = value.detach()  # its weight has got other memory
+        is_known = id(base) in self._names and self.owners is None
+        if local is not None and (is_known or self._is_large is always) and _is_plain_view(value, base):
+            return self._view(value, base, key)
+        if local is not None:
+            self.result.tensors[key] = local
+        return self._with_elements(value, key)
+
+    def _with_elements(self, value: Any, key: str) -> Any:
         if shards.is_distributed(value):
             self.result.large[key] = value
             return "shard", *self._like(value), str(value.dtype), isinstance(value, Parameter)
@@ -326,11 +404,7 @@ class Encoder:
             return "sparse", indices.clone(), elements.clone(), list(value.shape), value.device.type
         if not tensors.is_readable(plain := tensors.plain_alias(value)):
             return PROCESS_LOCAL
-        base, is_large = torch_private.base_of(value), self._is_large(value)
-        is_view = base is not None and base.dtype == value.dtype and not base.requires_grad and base.is_contiguous()
-        if is_view and (id(base) in self._names or self._is_large is always):
-            at = value.storage_offset() - base.storage_offset()
-            return "view", self.encode(base, f"{key} base"), list(value.shape), list(value.stride()), at
+        is_large = self._is_large(value)
         if is_large:
             self.result.large[key] = plain.detach() if plain.grad_fn is not None else plain
         self.result.is_volatile |= not is_large
@@ -350,6 +424,27 @@ class Encoder:
             raise Uncarried("a new DTensor")
         self.result.names.add(like := same or next(iter(forms.values())))
         return like, None if same else (list(value.shape), [getattr(it, "dim", None) for it in value.placements])
+
+
+def _memory_of(tensor: Tensor) -> Tensor | None:
+    """Return a plain tensor with this rank's elements. None: there are none, or they are in several tensors."""
+    if type(tensor) not in tensors.PLAIN:
+        tensor = shards.local_of(tensor)
+        if hasattr(tensor, "__tensor_flatten__") or tensor.layout is not torch.strided:
+            return None
+        tensor = tensors.plain_alias(tensor)
+    return tensor if spans.has_memory(tensor) else None
+
+
+def _mesh_form(tensor: Any) -> object:
+    return (tensor.shape, tensor.device_mesh, tensor.placements) if shards.is_distributed(tensor) else None
+
+
+def _is_plain_view(view: Tensor, base: Tensor | None) -> bool:
+    """A view still refers to its base after one of them has got other memory."""
+    if base is None or shards.is_distributed(view) or base.dtype != view.dtype or base.requires_grad:
+        return False
+    return base.is_contiguous() and spans.covers(base, view)
 
 
 def _without_hooks(table: dict[Any, Any]) -> list[tuple[Any, Any]]:

@@ -245,9 +245,10 @@ class DataState:
         if not (saved or self._first):
             return
         capture, elements = decoding.unpacked(saved or self._first)
+        self._graph.tensors.reshape(elements)
         left, watch = self._graph.restore_parts({_PART.value: capture}), self._graph.tensors
         for name, it in left.large.items():
-            tensors.writable(it).copy_(elements.pop(name))
+            tensors.put_elements(it, elements.pop(name))
         later = (watch.small.keys() | watch.large.keys()) - elements.keys()  # they had not changed by then
         lost = left.lost | dict.fromkeys(later - self._first_elements.keys(), "too large to undo its changes")
         self.left_out |= {name: LeftOut(why) for name, why in lost.items()}
@@ -279,10 +280,10 @@ class DataState:
         """Return the present state. What cannot be a part of it is left out from now on."""
         graph, section, has_collected = self._graph, self._graph.section(_PART), False
         for _ in range(DROPS_MAX):
-            capture = graph.capture_part(_PART, is_audit=is_audit)
+            capture = graph.capture_parts([_PART], is_audit=is_audit)[_PART.value]
             if [it for it in section.nodes.values() if it.entries and _accept_handles(it)]:
                 section.wake()
-                capture = graph.capture_part(_PART, is_audit=False)
+                capture = graph.capture_parts([_PART], is_audit=False)[_PART.value]
             graph.tensors.look(is_audit=is_audit)
             elements, (name, what) = graph.tensors.small | graph.large(), self._uncarried()
             if not name and (not self._first or sum(it.nbytes for it in elements.values()) <= self._bytes_max):

@@ -12,7 +12,7 @@ import sys
 import types
 import zlib
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from functools import partial
 from typing import Any
 
@@ -21,9 +21,9 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from rdzv.compat import torch_private
-from rdzv.observer import codec, policy, reach, tables
-from rdzv.observer.codec import BASES, PROCESS_LOCAL, VALUES, Uncarried, find, may_be_bound, name_of
-from rdzv.state import values
+from rdzv.observer import codec, policy, reach, spans, tables
+from rdzv.observer.codec import BASES, PROCESS_LOCAL, SHARES_MEMORY, VALUES, Uncarried, find, may_be_bound, name_of
+from rdzv.state import shards, tensors, values
 from rdzv.state.tensors import CONSTANT
 
 
@@ -31,19 +31,20 @@ class Decoder:
     """Turns the data of an `Encoder` into values again.
 
     Large tensors are made without their elements, and collected in `large`. It takes those of `reused` that fit.
-    `follow` returns a `Positioned` for an iterable.
+    It adds each moment that an alias needs to `reused`. `follow` returns a `Positioned` for an iterable.
     """
 
     def __init__(
         self,
         named: Mapping[str, Any],
         table: Mapping[str, Any],
-        reused: Mapping[str, Tensor],
+        reused: MutableMapping[str, Tensor],
         follow: Callable[[Any, str], reach.Positioned],
     ) -> None:
         self._named, self._table, self._reused, self._follow = named, table, reused, follow
         self._made: dict[str, Any] = {}
         self.large: dict[str, Tensor] = {}
+        self.placed: dict[str, Tensor] = {}  # the memory that new tensors must have, by key
 
     def decode(self, data: Any) -> Any:
         """Raises Uncarried."""
@@ -54,6 +55,9 @@ class Decoder:
                 if key not in self._made:
                     self._made[key] = self._define(key, self._table[key])
                 return self._made[key]
+            case "moment", key, definition:
+                self._reused[key] = Decoder(self._named, {}, self._reused, self._follow)._tensor(key, definition)
+                return self._reused[key]
             case codec.GUARD, flag:
                 return flag
             case "item", owner, mark, number:
@@ -65,6 +69,35 @@ class Decoder:
             case _:
                 return self._immutable(data)
 
+    def taken(self) -> set[str]:
+        """Return the keys whose objects or memory are already chosen."""
+        return {*self._made, *self.placed}
+
+    def keep(self, present: Mapping[str, Any]) -> None:
+        """Let these objects stand for their keys."""
+        self._made.update(present)
+
+    def memory_of(self, reference: Any) -> Tensor:
+        """Return this rank's elements of the owner that `Encoder.reference` has described. Raises Uncarried."""
+        target, layout = reference
+        local = tensors.plain_alias(shards.local_of(self._owner(target)))
+        if not spans.has_memory(local) or spans.layout_of(local, local.data_ptr()) != layout:
+            raise Uncarried(SHARES_MEMORY)
+        return local
+
+    def _owner(self, target: Any) -> Tensor:
+        if (owner := reach.as_tensor(self.decode(target), as_bytes=True)) is None:
+            raise Uncarried(SHARES_MEMORY)
+        return owner
+
+    def _alias(self, reference: Any, layout: list[Any] | None) -> Tensor:
+        if layout is None:  # this also fits an owner that is sharded for another size
+            return self._owner(reference[0]).data
+        try:
+            return spans.view_in(self.memory_of(reference), spans.Layout(*layout))
+        except ValueError:
+            raise Uncarried(SHARES_MEMORY) from None
+
     def knows(self, name: str) -> bool:
         return name in self._named
 
@@ -75,7 +108,7 @@ class Decoder:
         for it in found:
             if type(it) is tuple and it[0] == "chunk":
                 items, table = unpacked(zlib.decompress(it[1]))
-                made += Decoder(self._named, table, {}, self._follow).items(items)
+                made += Decoder(self._named, table, self._reused, self._follow).items(items)
             else:
                 made.append(self.decode(it))
         return made
@@ -133,6 +166,11 @@ class Decoder:
 
     def _array(self, key: str, data: tuple[Any, ...]) -> Any:
         match data:
+            case "moment", _, _:
+                return self.decode(data)
+            case "alias", reference, layout, is_parameter, learns:
+                alias = self._alias(reference, layout)
+                return Parameter(alias, learns) if is_parameter else alias.requires_grad_(learns)
             case "memmap", path, kind, offset, shape:
                 return _numpy().memmap(path, kind, "r", offset, tuple(shape))
             case "array", elements:
@@ -176,19 +214,24 @@ class Decoder:
     def _tensor(self, key: str, data: tuple[Any, ...]) -> Any:
         match data:
             case "tensor", kind, shape, strides, device, is_parameter, learns, content:
-                made = self._reused.get(key) if content is None else None
+                made = self.placed.get(key, self._reused.get(key) if content is None else None)
                 if made is None or (made.dtype, list(made.shape)) != (_dtype(kind), shape):
                     made = torch.empty_strided(shape, strides, dtype=_dtype(kind), device=device).zero_()
                 self.large |= {key: made} if content is None else {}
-                made = made if content is None else made.copy_(content)
+                if content is not None:
+                    tensors.put_elements(made, content)
                 return Parameter(made, learns) if is_parameter else made.requires_grad_(learns)
             case "shard", like, form, kind, is_parameter:
                 if (made := self._reused.get(key)) is None or made.dtype != _dtype(kind):
                     made = torch_private.distributed_like(self.decode(("named", like)), _dtype(kind), form)
+                if key in self.placed:
+                    _move(shards.local_of(made), self.placed[key])
                 self.large[key] = made
                 return Parameter(made) if is_parameter else made
             case "view", base, shape, strides, at:
-                return (whole := self.decode(base)).as_strided(shape, strides, whole.storage_offset() + at)
+                whole = self.decode(base)
+                with torch.enable_grad():  # a view of a weight passes its gradient on
+                    return whole.as_strided(shape, strides, whole.storage_offset() + at)
             case "wrapper", kind, parts, shape, strides:
                 return _class(kind).__tensor_unflatten__(*self.decode(parts), torch.Size(shape), tuple(strides))
             case "sparse", indexes, elements, shape, device:
@@ -213,6 +256,12 @@ def unpacked(data: bytes) -> Any:
 def attached(data: Any) -> Any:
     """Return the value of `detached`."""
     return Decoder({}, data[1], {}, lambda it, _: iter(it)).decode(data[0])
+
+
+def _move(tensor: Tensor, memory: Tensor) -> None:
+    if tensor.shape != memory.shape:
+        raise Uncarried(SHARES_MEMORY)
+    tensor.data = memory
 
 
 def _class(name: tuple[str, str]) -> Any:

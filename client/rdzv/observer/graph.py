@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections import deque
+from collections import ChainMap, deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -21,14 +21,25 @@ from torch import Tensor
 from torch.nn import Module, Parameter
 
 from rdzv.compat import fsdp, heap, torch_private
-from rdzv.observer import codec, contents, reach, statics, uses
+from rdzv.observer import blocks, codec, contents, equals, loads, reach, statics, uses
 from rdzv.observer.codec import Encoder, Uncarried, path_of
 from rdzv.observer.columns import Columns, columns_of
 from rdzv.observer.decoding import Decoder
 from rdzv.observer.nodes import ALL, Node
-from rdzv.observer.policy import DEPTH, FAMILY, LAYER_DEPTH, LONG, PARTS_MAX, REGISTRIES, SAMPLED, STATIC_DEPTH
+from rdzv.observer.policy import (
+    DEPTH,
+    FAMILY,
+    LAYER_DEPTH,
+    LONG,
+    NAMED_LAST,
+    PARTS_MAX,
+    REGISTRIES,
+    SAMPLED,
+    STATIC_DEPTH,
+)
 from rdzv.observer.sections import Section, entries_and_table
 from rdzv.observer.setups import loads_first
+from rdzv.observer.spans import SpanIndex
 from rdzv.observer.tensor_watch import Idle, TensorWatch
 from rdzv.observer.visits import (
     GraphPart,
@@ -58,10 +69,13 @@ class Restoring:
 
     def finish(self) -> None:
         for value, content in self.loads:
+            if loads.is_loaded(value):
+                continue
             if isinstance(value, torch.amp.GradScaler):
                 torch_private.load_scaler_state(value, content)
                 continue
             value.seek(content) if reach.is_input_file(value) else values.fill_content(value, content)
+        loads.repeat_pending()
 
 
 class ObjectGraph:
@@ -100,6 +114,11 @@ class ObjectGraph:
         self.refused: dict[int, object] = {}  # too large to be carried
         self._dropped: dict[str, str] = {}  # the names of those, and of states that cannot be read, with the reason
         self._unseen: set[str] = set()  # the names of objects with memory in an extension
+        self._unjoined: set[str] = set()  # the names of tensors that a restore would part from another one
+        self._in_states: dict[GraphPart, dict[str, Tensor]] = {}  # all tensors of the objects with their own state
+        self._early_moments: dict[str, Tensor] = {}  # made for their aliases, until the optimizers get them
+        self._put_off: list[Visit] = []  # by the present walk; see `NAMED_LAST`
+        self.tensors.owners.hide(self._hidden.values())
 
     def add(
         self,
@@ -119,6 +138,7 @@ class ObjectGraph:
         self._logs = {at for it in self._sections.values() for at in it.logs.containers()} if skips_logs else set()
         with heap.without_collections():
             self._walk(tag, with_globals=with_globals)
+        self.tensors.owners.refresh(is_audit=False)
         for kind, found in self._kinds.items():
             if new := {name: it for name in self._new if issubclass(type(it := self.named[name]), kind)}:
                 self._kinds[kind] = found | new
@@ -183,14 +203,67 @@ class ObjectGraph:
                 node.first[key] = new
         return True
 
+    def capture_parts(self, parts: Iterable[GraphPart], *, is_audit: bool) -> dict[str, Any]:
+        """Return the changes of these parts as data, with the memory that their tensors share."""
+        owners = self.tensors.owners
+        owners.refresh(is_audit=is_audit)
+        parts = list(parts)
+        if GraphPart.SETTINGS in parts and GraphPart.MOMENTS not in parts:
+            self._moments()
+        found: dict[str, Any] = dict.fromkeys(part.value for part in parts)
+        for part in sorted(parts, key=lambda part: part is not GraphPart.MOMENTS):  # others may have aliases of them
+            found[part.value] = self.capture_part(part, is_audit=is_audit)
+        if GraphPart.OBJECTS not in parts:
+            owners.note_update()
+        self.tensors.confirm_aliases()
+        if is_audit:
+            self._name_aliases_of_states()
+        if shared := self._find_blocks(parts):
+            found[parts[0].value]["blocks"] = shared
+        return found
+
+    def _find_blocks(self, parts: list[GraphPart]) -> list[list[Any]]:
+        owners = self.tensors.owners
+        new: dict[str, Tensor] = {}
+        for part in parts:
+            if part is GraphPart.MOMENTS:
+                new |= {key: owners.of_moments.tensors[key] for key in sorted(owners.entangled_moments)}
+            else:
+                new |= self._sections[part].new_tensors()
+        if not (new or owners.moved.tensors):
+            return []
+        found, undescribed = blocks.find(owners, new, self._encoder(GraphPart.OBJECTS))
+        self._unjoined.update(undescribed)
+        return found
+
+    def _name_aliases_of_states(self) -> None:
+        """A `load_state_dict()` decides by itself where its tensors are. A shared scalar is usually just a loss."""
+        loaded = SpanIndex({key: tensor for found in self._in_states.values() for key, tensor in found.items()})
+        new = self._sections[GraphPart.OBJECTS].new_tensors()
+        self._unjoined.update(key for key, tensor in new.items() if tensor.ndim and loaded.overlaps(tensor))
+
+    def _encoder(self, part: GraphPart) -> Encoder:
+        encoder = Encoder(self.named, self.names, codec.always if part is GraphPart.MOMENTS else codec.is_large)
+        encoder.records = self._sections[GraphPart.OBJECTS].records
+        encoder.refused = self.refused
+        encoder.owners = self.tensors.owners
+        return encoder
+
     def capture_part(self, part: GraphPart, *, is_audit: bool) -> dict[str, Any]:
         """Return the changes of one part as data."""
         section = self._sections[part]
-        encoder = Encoder(self.named, self.names, codec.always if part is GraphPart.MOMENTS else codec.is_large)
-        encoder.records, encoder.refused = self._sections[GraphPart.OBJECTS].records, self.refused
+        encoder = self._encoder(part)
         found = section.capture(encoder, self.names, is_audit=is_audit)
         if self._collects and section.with_garbage():
             self.collect()
+            if section.has_lost_owners(self.named):
+                encoder = self._encoder(part)
+                found = section.capture(encoder, self.names, is_audit=False)
+        if part is GraphPart.MOMENTS:
+            self._early_moments = {}
+            self.tensors.owners.note_moments(section.large)
+            found["named moments"] = self.tensors.owners.named_moments()
+        encoder.owners = None  # a load may copy its tensors before their owners are restored
         found["states"] = {}
         for name, it in self._stateful[part].items():
             try:
@@ -201,6 +274,7 @@ class ObjectGraph:
                 self._dropped[name] = str(error) if isinstance(error, Uncarried) else reason(error)
         found["table"] |= encoder.result.table
         self._of_stateful[part] = encoder.result.large
+        self._in_states[part] = encoder.result.tensors
         return found
 
     def new_large(self, part: GraphPart) -> dict[str, Tensor]:
@@ -255,29 +329,53 @@ class ObjectGraph:
         (entries, table), left = entries_and_table(captures.values()), Restoring()
         states = {name: state for it in captures.values() if spared is None for name, state in it["states"].items()}
         follow = self._follow if spared is None else _refuse
-        decoder = Decoder(self.named, table, self._moments() if GraphPart.MOMENTS.value in captures else {}, follow)
+        self.tensors.owners.refresh(is_audit=True)
+        decoder = Decoder(self.named, table, self.reusable_moments(captures.get(GraphPart.MOMENTS.value)), follow)
+        left.lost |= blocks.join(blocks.stored_in(captures.values()), self.tensors.owners, decoder)
         nodes = {name: it for part in captures for name, it in self._sections[GraphPart(part)].nodes.items()}
         self._open_files(nodes, entries)
+        _restore_states(states, decoder, left)  # iterators first, because they may change anything on their way
+        self.tensors.owners.refresh(is_audit=False)
+        members = (pair for name in entries if name in nodes for pair in nodes[name].counterparts(entries[name]))
+        decoder.keep(equals.present_equals(members, table, self._encoder(GraphPart.OBJECTS), decoder.taken()))
         decoded = {}
-        for name in (*states, *entries):  # iterators first, because they may change anything on their way
+        for name in entries:
             try:
-                owner = decoder.decode(("named", name))
-                if name in states and isinstance(owner, reach.Positioned):
-                    owner.load_state_dict(decoder.decode(states[name]))
-                elif name in states:
-                    left.loads.append((owner, decoder.decode(states[name])))
-                elif name in nodes:
+                decoder.decode(("named", name))
+                if name in nodes:
                     decoded[name] = nodes[name].decode(entries[name], decoder, left.lost)
             except Uncarried as why:
                 left.lost[name] = str(why)
         _take_guards(nodes, entries, decoded)
         for name, node in nodes.items():
             if name not in left.lost and (node.static is None or name in decoded or self._rewinds_globals):
-                node.put(decoded.get(name), () if spared is None else spared(node))
+                owned = loads.owned_keys(self.named[name], decoded.get(name))
+                node.put(decoded.get(name), owned if spared is None else owned.union(spared(node)))
         for section in self._sections.values():
             section.wake()
+        if GraphPart.MOMENTS.value in captures:
+            self._early_moments = {}
+        self._moments()
         left.large = decoder.large
         return left
+
+    def restore_sharing(self, capture: Mapping[str, Any]) -> None:
+        """Join and part the named tensors as in a capture. Call this if they get elements before its restore."""
+        if found := blocks.stored_in(capture["parts"].values()):
+            self.tensors.owners.refresh(is_audit=True)
+            blocks.join(found, self.tensors.owners, Decoder(self.named, {}, self.reusable_moments(), _refuse))
+
+    def reusable_moments(self, capture: Mapping[str, Any] | None = None) -> ChainMap[str, Tensor]:
+        """Return the `reused` of a `Decoder`. `capture`: that of the moments, if they are about to be restored.
+
+        An optimizer that has made its state keeps those tensors. They may be in special memory, or have aliases.
+        """
+        present = self._moments()
+        if capture is not None and "named moments" in capture:  # release 0.7 lacks that
+            for key in set(self.tensors.owners.named_moments()).difference(capture["named moments"]):
+                present.pop(key, None)
+                self._early_moments.pop(key, None)
+        return ChainMap(self._early_moments, present)
 
     def collect(self) -> None:
         """Let go of the objects that the training has replaced."""
@@ -301,10 +399,11 @@ class ObjectGraph:
             generators.put(states)
 
     def _moments(self) -> dict[str, Tensor]:
-        """An optimizer that has made its state keeps those tensors. They may be in special memory."""
+        """Read the state of the optimizers outside of a capture, and return its tensors."""
         section = self._sections[GraphPart.MOMENTS]
-        section.capture(Encoder(self.named, self.names, codec.always), self.names, is_audit=True)
-        return section.large
+        section.capture(self._encoder(GraphPart.MOMENTS), self.names, is_audit=True)
+        self.tensors.owners.note_moments(section.large | self._early_moments)
+        return dict(section.large)
 
     def _drop(self, names: set[str]) -> None:
         ids = {id(self.named.pop(it)) for it in names}
@@ -318,6 +417,7 @@ class ObjectGraph:
                 self._kinds[kind] = {name: it for name, it in found.items() if name not in names}
         if not names.isdisjoint(self.tensors.all):
             self.tensors.keep_only(self.named)
+            self.tensors.owners.refresh(is_audit=False)
         for part, section in self._sections.items():
             self._stateful[part] = {name: it for name, it in self._stateful[part].items() if name in self.named}
             section.remove(names)
@@ -378,6 +478,10 @@ class ObjectGraph:
                     depth = STATIC_DEPTH if issubclass(type(value), reach.CONTAINERS) else STATIC_DEPTH // 2
                     roots.append(Visit(name, value, GraphPart.OBJECTS, depth, static=value))
                 users = []
+            while root is roots[-1] and self._put_off:
+                if id((visit := self._put_off.pop(0)).value) not in seen:
+                    seen[id(visit.value)] = visit.value
+                    roots.append(visit)
 
     def _below(self, root: Visit, seen: dict[int, object], tag: str | None, layers: InnerLayers) -> Iterator[Visit]:
         """Visit all that a root reaches, the nearest first."""
@@ -385,7 +489,10 @@ class ObjectGraph:
         while queue:
             for it in (*self._visit(of := queue.popleft(), tag), *visits_beside(of)):
                 if type(it.value) not in CONSTANT and it.depth < DEPTH:
-                    if is_first := (at := id(it.value)) not in seen:
+                    is_first = (at := id(it.value)) not in seen and not it.is_named_last
+                    if it.is_named_last:
+                        self._put_off.append(it._replace(is_named_last=False, modules=0))
+                    if is_first:
                         seen[at] = it.value
                         queue.extend(() if at in self._skipped else (it,))
                     if (it.is_of_layer or of.is_of_layer) and (tag is not None or at in self.names):
@@ -467,13 +574,16 @@ class ObjectGraph:
             return [
                 it._replace(name=f"{it.name}.{at}", value=getattr(tensor, at)) for at in tensor.__tensor_flatten__()[0]
             ]
-        if is_new and not fsdp.is_borrowed(it.value) and not reach.is_view_of_weight(tensor):
+        if is_new and not fsdp.is_borrowed(it.value) and not reach.is_of_forward_pass(tensor):
+            is_shard = shards.is_distributed(tensor) or (isinstance(it.value, Tensor) and tensor is not it.value)
+            if reach.is_view_of_weight(tensor):
+                tensor = tensor.detach()
             own = tensor if shards.is_distributed(tensor) else tensors.plain_alias(tensor)
             is_weight = isinstance(it.value, Parameter) or (tensor.requires_grad and tensor.is_leaf)
             if own.layout is torch.strided:
                 own = own if own.grad_fn is None else own.detach()
                 idle = Idle() if is_weight else Idle(it.is_rarely_checked, it.family)
-                self.tensors.add(it.name, own, idle, is_weight=is_weight)
+                self.tensors.add(it.name, own, idle, is_weight=is_weight, is_shard=is_shard)
                 self.tensors.flat |= {it.name: it.value} if fsdp.is_flat(it.value) else {}
         return []
 
@@ -496,6 +606,7 @@ class ObjectGraph:
         stem, step = stem.rpartition(".")[0] if is_registry else stem, 1 + count // SAMPLED
         is_uniform = node.place is of.value and not is_registry and of.depth > 0
         handles, family = node.handles(), of.family or stem * (is_uniform and count > FAMILY)
+        has_attributes = node.place is not of.value and kind is not reach.Members and kind.__module__ != "rdzv.declared"
         inner, entries = self._skipped, self._layers.entries
         depth, found = 1 if issubclass(kind, Module) else of.depth + 1, columns
         for at, (key, value) in enumerate(list(node.first.items()) if is_new and node.is_mapping else node.pairs()):
@@ -512,7 +623,8 @@ class ObjectGraph:
                 part = GraphPart.MOMENTS
             is_rarely_checked = of.is_rarely_checked or (is_uniform and at % step > 0)
             modules = of.modules + issubclass(type(value), Module) * (LAYER_DEPTH if count > FAMILY else 1)
-            found.append(Visit(name, value, part, depth, is_rarely_checked, of.static, family, modules))
+            is_last = has_attributes and type(key) is str and key.startswith(NAMED_LAST)
+            found.append(Visit(name, value, part, depth, is_rarely_checked, of.static, family, modules, is_last))
         return found
 
     def _followed(self, value: Any, name: str) -> Any:
@@ -522,6 +634,19 @@ class ObjectGraph:
         if reach.is_iterator(value) and id(value) not in self.followers:
             self.followers[id(value)] = self._follow(value, name)
         return self.followers.get(id(value), value)
+
+
+def _restore_states(states: Mapping[str, Any], decoder: Decoder, left: Restoring) -> None:
+    """Bring the iterators to their positions, and leave the other states to `Restoring.finish`."""
+    for name, state in states.items():
+        try:
+            owner = decoder.decode(("named", name))
+            if isinstance(owner, reach.Positioned):
+                owner.load_state_dict(decoder.decode(state))
+            else:
+                left.loads.append((owner, decoder.decode(state)))
+        except Uncarried as why:
+            left.lost[name] = str(why)
 
 
 def _take_guards(nodes: Mapping[str, Node], entries: Mapping[str, Any], decoded: Mapping[str, Any]) -> None:

@@ -16,6 +16,7 @@ from rdzv.observer.codec import PAIRS, PROCESS_LOCAL, TOO_LARGE, Encoded, Encode
 from rdzv.observer.columns import Columns
 from rdzv.observer.decoding import Decoder
 from rdzv.observer.digests import is_of_script
+from rdzv.observer.equals import is_same
 from rdzv.observer.policy import (
     CHUNK,
     CHUNK_BYTES_A_S,
@@ -311,6 +312,8 @@ class Node:
         """Return whether the keys have another order than `put` gives them without an entry for that."""
         if not self.has_order:
             return False
+        if type(self.place) is OrderedDict and self.place and self.place.keys() <= self.dirty.keys():
+            return True  # without the entry, `_put_order` would take these for the list of release 0.6
         return [it for it in self.first | self.dirty if it in self.place] != list(self.place)
 
     def _read_counters(self) -> bool:
@@ -435,8 +438,24 @@ class Node:
         name = f"{self.name}.{key}"
         return data == ("named", name) and not decoder.knows(name) and type(self.first.get(key)) not in CONSTANT
 
+    def counterparts(self, entries: Any) -> Iterator[tuple[Any, object]]:
+        """Yield saved members, each with the present member in its place."""
+        if isinstance(self.place, contents.SweptContent) or self.is_mapping != (type(entries) is list):
+            return
+        if self.is_mapping:
+            yield from ((data, self.place.get(key)) for key, data in entries if type(key) in CONSTANT)
+        elif entries[0] == "items":
+            yield from zip(entries[1], self.place, strict=False)
+
     def put(self, saved: Any, spared: Iterable[Any] = ()) -> None:
-        """Set the members of `decode`, and undo all other changes. None: nothing had changed."""
+        """Set the members of `decode`, and undo all other changes. None: nothing had changed.
+
+        Rule "Equal stays": A restore writes nothing that is already equal: no member, no container, and no tensor in
+        host memory.
+        Why: A write can have effects. It ends the iteration over a deque, runs a `__setitem__`, or hits read-only
+        memory.
+        Checked in tests/unit/observer/test_equal_values.py.
+        """
         if saved is None and not (self.dirty or self.has_changed()):
             return
         self._open()
@@ -446,18 +465,32 @@ class Node:
             self.dirty = dict.fromkeys(self.first) if ALL in self.dirty else self.dirty
             self.dirty |= dict.fromkeys(saved or ())
             for key, it in (undone | (saved or {})).items():
-                if it is ABSENT and key not in spared:
-                    self.place.pop(key, None)
-                elif it is not PROCESS_LOCAL and key not in spared and key is not ORDER:
-                    self.place[key] = it
+                if it is not PROCESS_LOCAL and key not in spared and key is not ORDER:
+                    self._put_member(key, it)
             self.accepted = {key: it for key, it in self.accepted.items() if self.place.get(key) is it}
             if self.has_order and not spared:
                 self._put_order(saved or {})
         elif saved is not PROCESS_LOCAL and not spared and (saved is not None or self.changed()):
             self.dirty[None] = None
+            self._put_items(self.first if saved is None else saved)
+
+    def _put_member(self, key: Any, member: object) -> None:
+        is_current = not isinstance(self.place, contents.SweptContent)  # its members lag behind its data
+        if is_current and is_same(self.place.get(key, ABSENT), member):
+            return
+        if member is ABSENT:
+            self.place.pop(key, None)
+        else:
+            self.place[key] = member
+
+    def _put_items(self, items: list[Any]) -> None:
+        if isinstance(self.place, set):
+            if self.place != set(items):
+                self.place.clear()
+                self.place.update(items)
+        elif not is_same(tuple(self.place), tuple(items)):
             self.place.clear()
-            add = self.place.update if isinstance(self.place, set) else self.place.extend
-            add(self.first if saved is None else saved)
+            self.place.extend(items)
 
     def _put_order(self, saved: Mapping[Any, Any]) -> None:
         """Release 0.6 has listed all members of an OrderedDict in their order."""

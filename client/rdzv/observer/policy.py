@@ -59,8 +59,18 @@ STATE_OF = {
     "BatchSamplerShard": {"batch_sampler"},
     "SynchronizedBase": {"_obj"},  # of multiprocessing
 }
-# What frameworks put into the objects of others.
-ADDED = ("__", "ds_", "_external_params", "_optimizer_", "_hf_hook", "_flat_param", "_fsdp_", "_per_optimizer_states")
+# By class: a pattern for the attributes that frameworks put into the objects of others. Each begins as in NAMED_LAST.
+ADDED = {
+    "Module": (
+        r"_external_params|_hf_hook|_flat_param.*|_fsdp_.*|ds_(id|external_parameters|grads_remaining|autotp_parsed"
+        r"|inflight_param_registry|model_granularity|recompute_parameters)"
+    ),
+    "Optimizer": r"_optimizer_\w+_hooks|ds_opt_(adam|adagrad|lion)",
+    "GradScaler": r"_per_optimizer_states",
+}
+ADDED_TO_WEIGHTS = frozenset({"ds_tensor", "ds_secondary_tensor"})
+# Release 0.7 did not follow attributes that begin like this. Their objects keep the names that its rescues have.
+NAMED_LAST = ("ds_", "_external_params", "_optimizer_", "_hf_hook", "_flat_param", "_fsdp_", "_per_optimizer_states")
 # Calls that set a process up, and leave no handle in the script's objects.
 SETUPS = {"makedirs", "mkdir", "addHandler", "basicConfig", "dictConfig", "import_module"}
 TRACKERS = (("wandb", "init"), ("mlflow", "start_run"))
@@ -149,6 +159,11 @@ def is_foreign(module: str | None) -> bool:
     name = module or ""
     is_open = name.startswith(OPEN) and ".tokenization_" not in name
     return (name.partition(".")[0] in FOREIGN and not is_open and is_library(name)) or name.startswith(LOGGING_PARTS)
+
+
+def is_state_of_weight(attribute: str) -> bool:
+    """Return whether a tensor in this attribute of a parameter is the script's, and no gradient or shard."""
+    return not (attribute.startswith("_") or attribute in ADDED_TO_WEIGHTS or "grad" in attribute)
 
 
 def is_inert(module: str) -> bool:

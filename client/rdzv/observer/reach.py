@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import inspect
 import io
+import re
 import socket
 import sys
 import threading
@@ -188,10 +189,23 @@ def is_input_file(value: Any) -> bool:
 
 
 def is_view_of_weight(tensor: Tensor) -> bool:
-    """Return whether a forward pass has made this from a weight, as that of FSDP1 does."""
+    """Return whether torch knows this as a view of a weight."""
     return (base := torch_private.base_of(tensor)) is not None and (
         (base.is_leaf and base.requires_grad) or fsdp.is_flat(base)
     )
+
+
+def is_of_forward_pass(tensor: Tensor) -> bool:
+    """Return whether this is a view of a weight that autograd or FSDP1 has made, so that no copy can stand for it."""
+    return is_view_of_weight(tensor) and (has_graph(tensor) or fsdp.is_flat(torch_private.base_of(tensor)))
+
+
+def has_graph(tensor: Tensor) -> bool:
+    """Return whether a backward pass would go on from this tensor to others."""
+    try:
+        return tensor.grad_fn is not None
+    except RuntimeError:  # it is a view that was made without gradients, and its base has changed since
+        return False
 
 
 def as_tensor(value: Any, *, as_bytes: bool = False) -> Tensor | None:
@@ -246,10 +260,13 @@ def _rule_of(kind: type) -> tuple[tuple[str, ...], Callable[[str, object], bool]
     slots = tuple(name for it in own for name, slot in vars(it).items() if type(slot) is types.MemberDescriptorType)
     wanted = {name for it in kind.__mro__ for name in STATE_OF.get(it.__name__, ())}
     stock = frozenset() if is_closed else _HOOKS.union(*map(_assigned_by, bases))
-    hidden = "_" if kind.__module__ == "rdzv.declared" else ADDED
+    hidden = "_" if kind.__module__ == "rdzv.declared" else "__"
+    added = re.compile("|".join(ADDED[base.__name__] for base in kind.__mro__ if base.__name__ in ADDED))
 
     def counts(name: str, value: object) -> bool:
         if type(name) is not str or name.startswith(hidden):
+            return False
+        if name.startswith(policy.NAMED_LAST) and (is_closed or added.fullmatch(name)):
             return False
         return name in wanted or not (is_closed or name in stock) or issubclass(type(value), _FOLLOWED)
 

@@ -18,9 +18,10 @@ from typing import Any
 import torch
 
 from rdzv.compat import fsdp, heap, library_private
-from rdzv.observer import codec, decoding, policy, reach, tables
+from rdzv.observer import codec, decoding, policy, reach, spans, tables
 from rdzv.observer.codec import PROCESS_LOCAL, Uncarried
 from rdzv.observer.columns import Columns
+from rdzv.observer.equals import is_same
 from rdzv.observer.graph import ObjectGraph
 from rdzv.observer.nodes import Node
 from rdzv.observer.policy import LONG, RECORD_BYTES, ROW_DEPTH
@@ -201,15 +202,18 @@ class EpochTop:
         fits = (it for it in differing & self._new.keys() if codec.name_of(type(self._new[it])) == saved[it][0])
         unfit = differing - {it for it in fits if id(self._new[it]) not in of_older}
         made = {name: it for name, it in self._new.items() if name not in unfit}
-        arrays = TopDecoder(self._graph.named, table, dict(made), moved)
+        arrays = TopDecoder(self._graph, table, dict(made), moved)
         other, later = list[str](), list[str]()
-        for name in (it for it in entries if it in differing and it in made):
+        due = (name for name in entries if name in made and (name in differing or arrays.is_alias(name)))
+        for name in sorted(due, key=arrays.is_alias):  # their owners may get other memory first
             if self._node_of(made[name]) is not None:
                 later.append(name)
             elif _succeeds(self._put_cells, name, arrays, may_resize):
                 made[name] = self._graph.named[name]
+                arrays.keep({name: made[name]})
             elif may_resize:
                 del made[name]
+                differing.add(name)
             else:
                 other.append(name)
         if fresh := [
@@ -218,7 +222,7 @@ class EpochTop:
             later = [name for name, it in made.items() if name in entries and self._node_of(it) is not None]
         for name in entries.keys() - {*differing, *later}:
             made |= self._parts[name]
-        decoder = TopDecoder(self._graph.named, table, made, moved)
+        decoder = TopDecoder(self._graph, table, made, moved)
         other += [it for it in later if not _succeeds(self._put_members, it, table[it], decoder, may_resize)]
         return other, {it: made.get(it) for it in fresh}
 
@@ -260,7 +264,7 @@ class EpochTop:
             for key, it in node.pairs() if name not in self._keys and may_resize else ():
                 if key not in found and not self._is_handle(it):
                     del node.place[key]
-            node.place.update({key: it for key, it in found.items() if type(it) is not tuple or it != PROCESS_LOCAL})
+            _assign(node.place, found)
         return True
 
     def _put_cells(self, name: str, decoder: TopDecoder, may_resize: bool) -> bool:
@@ -273,12 +277,18 @@ class EpochTop:
         tensor, saved = shards.local_of(self._graph.tensors.all[name]), reach.as_tensor(new, as_bytes=True)
         if saved is None or new.dtype != value.dtype:
             return False
+        if decoder.is_alias(name):
+            if spans.is_same_view(saved, tensor):
+                return True
+            return (saved.shape == tensor.shape or may_resize) and self._graph.rebind(name, saved.detach())
         if tensors.same_bits(saved := saved.detach().to(tensor.device), tensor):
             return True
         fits = saved.shape == tensor.shape
         whole = tensor.untyped_storage().nbytes() if torch.is_tensor(value) else getattr(value.base, "nbytes", 0)
-        if fits and whole <= tensor.nbytes:  # otherwise it may be a slice of the data
-            tensors.writable(tensor).copy_(saved)
+        owner = self._graph.tensors.owners.find(tensor)
+        is_own = owner is None or owner.name in self._new
+        if fits and is_own and whole <= tensor.nbytes:  # otherwise it may be a slice of the data
+            tensors.put_elements(tensor, saved)
             return True
         return (fits or may_resize) and self._graph.rebind(name, saved)
 
@@ -290,6 +300,8 @@ def _name_of(name: str, key: Any) -> str:
 def _fill(value: Any, new: Any) -> None:
     """A subclass may refuse its container's methods, as the output of a model of Transformers does."""
     base: Any = next(it for it in codec.BASES if isinstance(value, it))
+    if not hasattr(value, "__dict__") and is_same(_items_of(value), _items_of(new)):
+        return
     base.clear(value)
     if isinstance(value, dict):
         for key, it in base.items(new):
@@ -297,6 +309,16 @@ def _fill(value: Any, new: Any) -> None:
         getattr(value, "__dict__", {}).update(getattr(new, "__dict__", {}))
     else:
         (base.update if base is set else base.extend)(value, new)
+
+
+def _assign(place: Any, members: Mapping[Any, object]) -> None:
+    for key, member in members.items():
+        if not (is_same(member, PROCESS_LOCAL) or is_same(member, place.get(key, PROCESS_LOCAL))):
+            place[key] = member
+
+
+def _items_of(container: Any) -> tuple[Any, ...]:
+    return tuple(container.items() if isinstance(container, dict) else container)
 
 
 def _succeeds(put: Callable[..., bool], *arguments: Any) -> bool:

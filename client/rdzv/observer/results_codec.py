@@ -8,14 +8,17 @@ from itertools import chain, islice
 from pathlib import PosixPath
 from typing import Any, NoReturn
 
-from rdzv.observer import memory, tables
-from rdzv.observer.codec import PROCESS_LOCAL, Encoded, Encoder, Uncarried
+from torch import Tensor
+
+from rdzv.observer import memory, reach, spans, tables
+from rdzv.observer.aliases import Owner
+from rdzv.observer.codec import NEW, PROCESS_LOCAL, Encoded, Encoder, Uncarried
 from rdzv.observer.columns import Columns
 from rdzv.observer.decoding import Decoder
 from rdzv.observer.graph import ObjectGraph
 from rdzv.observer.policy import KEPT_BYTES, KEPT_OBJECTS, PATHS
 from rdzv.observer.rows import Rows
-from rdzv.state import tensors
+from rdzv.state import shards, tensors
 from rdzv.state.tensors import CONSTANT
 
 
@@ -24,6 +27,7 @@ class TopEncoder(Encoder):
 
     def __init__(self, graph: ObjectGraph, older: Mapping[int, str]) -> None:
         super().__init__(graph.named, older, lambda _: False)
+        self.owners = graph.tensors.owners
         self.bytes_left, self._objects_left = KEPT_BYTES, KEPT_OBJECTS
         self.columns = {name: it for name in older.values() if type(it := graph.named[name]) is Columns}
         self._unread, self._files = dict(self.columns), memory.MappedFiles()
@@ -63,10 +67,25 @@ class TopEncoder(Encoder):
                 self.columns[owner].has_changed(at)
         return self.columns[owner].rows
 
+    def _owner_of(self, local: Tensor, key: str) -> Owner | None:
+        """A result has a name, so it may be its own owner."""
+        assert self.owners is not None
+        owner = self.owners.find(local)
+        if owner is None or owner.is_moment:
+            return owner
+        is_itself = key in (owner.name, f"{owner.name} elements{NEW}")
+        value = self._named[owner.name]
+        return owner if not is_itself and (id(value) in self._names or id(value) in self.others) else None
+
+    def _is_alias(self, value: Any, key: str) -> bool:
+        if (tensor := reach.as_tensor(value)) is None or not spans.has_memory(local := shards.local_of(tensor)):
+            return False
+        return self._owner_of(local, key) is not None
+
     def _mutable(self, value: Any, key: str) -> Any:
         self._objects_left -= 1
         is_mapped = type(value).__name__ != "memmap" and self._files.unchanged_place_of(value)
-        if self._objects_left < 0 or size_of(value) > self.bytes_left or is_mapped:
+        if self._objects_left < 0 or (size_of(value) > self.bytes_left and not self._is_alias(value, key)) or is_mapped:
             _refuse()
         return _refuse() if (found := super()._mutable(value, key)) is PROCESS_LOCAL else found
 
@@ -75,10 +94,18 @@ class TopDecoder(Decoder):
     """`made` has the present objects that stand for keys of the table. `moved`: see `moved_folders`."""
 
     def __init__(
-        self, named: Mapping[str, Any], table: Mapping[str, Any], made: dict[str, Any], moved: Mapping[str, str]
+        self, graph: ObjectGraph, table: Mapping[str, Any], made: dict[str, Any], moved: Mapping[str, str]
     ) -> None:
-        super().__init__(named, table, {}, _refuse)
+        super().__init__(graph.named, table, graph.reusable_moments(), _refuse)
         self._made, self._moved = made, moved
+
+    def is_alias(self, key: str) -> bool:
+        """Return whether the tensor or array with this key was saved as a place in another one."""
+        match self._table[key]:
+            case "array", ("new", elements):
+                return self.is_alias(elements)
+            case definition:
+                return definition[0] in ("alias", "view", "moment")
 
     def another(self, key: str) -> Any:
         """Return a new object, even if a present one stands for this key."""

@@ -13,6 +13,8 @@ from itertools import chain
 from operator import is_
 from typing import Any
 
+from torch import Tensor
+
 from rdzv.observer import contents, reach, setups
 from rdzv.observer.codec import Encoder
 from rdzv.observer.columns import Columns
@@ -120,6 +122,7 @@ class Section:
         self.records: dict[str, Callable[[object], Rows | None]] = {}  # for an `Encoder`
         self.guesses: set[str] = set()  # all results of `Node.guesses`
         self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
+        self._calm_tensors: dict[str, Tensor] = {}
         self.costs: dict[str, Cost] = {}  # of the last capture, by name
         self._layers, self._rows = _SweptNodes("layers"), _SweptNodes("rows")
         self._awake: dict[Node, None] = {}  # each step looks at these
@@ -209,6 +212,14 @@ class Section:
         self.large = self._large | large if large else self._large
         return {"calm": self._packed, **changing}
 
+    def new_tensors(self) -> dict[str, Tensor]:
+        """Return the memory of the new tensors whose elements the last capture carries, by key."""
+        return self._calm_tensors | _tensors_of(self._changing)
+
+    def has_lost_owners(self, names: Mapping[str, object]) -> bool:
+        """Return whether the last capture may have an alias of a tensor that is no longer among these names."""
+        return any(node.encoded.links and not node.encoded.names <= names.keys() for node in self._dirty)
+
     def uncarried(self) -> dict[str, tuple[str, object]]:
         return {name: it for node in self._changing for name, it in node.uncarried.items()}
 
@@ -295,6 +306,7 @@ class Section:
         entries = [it.entries for it in nodes]
         if not self._packed or len(entries) != len(self._joined) or not all(map(is_, entries, self._joined)):
             data, self._large = _joined(nodes)
+            self._calm_tensors = _tensors_of(nodes)
             self._joined, self._packed = list[object](entries), zlib.compress(values.encode(data), 1)
             self._keys = {at: key for it in nodes for at, key in it.encoded.keys.items()}
 
@@ -313,6 +325,10 @@ def entries_and_table(captures: Iterable[Mapping[str, Any]]) -> tuple[dict[str, 
         entries.update(unchanged["entries"] | it["entries"])
         table.update(unchanged["table"] | it["table"])
     return entries, table
+
+
+def _tensors_of(nodes: Iterable[Node]) -> dict[str, Tensor]:
+    return {key: tensor for node in nodes for key, tensor in node.encoded.tensors.items()}
 
 
 def _joined(nodes: Iterable[Node]) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -64,7 +64,7 @@ def of_weight(value: object) -> reach.Members | None:
     """Return the attributes of a parameter, such as its average. Frameworks keep gradients and shards there."""
 
     def counts(name: str, it: object) -> bool:
-        return type(it) is Tensor and not name.startswith(("_", "ds_")) and "grad" not in name
+        return type(it) is Tensor and policy.is_state_of_weight(name)
 
     return reach.Members(vars(value), counts) if type(value) is Parameter else None
 

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from rdzv.compat import torch_private
 from rdzv.observer import allowance, memory
+from rdzv.observer.aliases import Owners
 from rdzv.observer.policy import ALARMS, SAMPLED, SWEPT_BYTES, TENSOR_BYTES
 from rdzv.observer.sweep import Comparison, Readings, Sweep
 from rdzv.state import shards, tensors
@@ -51,7 +52,7 @@ class _Group:
 class TensorWatch:
     """Notices changes in place of the tensors and arrays that existed before the training.
 
-    `small` and `large` have the carried tensors, and `all` also the idle ones, by name.
+    `small` and `large` have the carried tensors, and `all` also the idle ones and the aliases, by name.
     """
 
     def __init__(self) -> None:
@@ -60,6 +61,9 @@ class TensorWatch:
         self.large: dict[str, Tensor] = {}
         self.flat: dict[str, Tensor] = {}  # the parameters of FSDP1 whose shards are among these
         self.changes = 0  # of the members of `large`
+        self.owners = Owners()
+        self._aliases: dict[str, Idle] = {}  # they have changed, and their owners are carried in their place
+        self._aliases_at = 0  # `Owners.changes` when these were last confirmed
         self._weights: set[str] = set()
         self._idle: dict[str, Idle] = {}
         self.sweep, self.sweep_of_weights, self._sweep_of_gpu = Sweep(SWEPT_BYTES), Sweep(0), Sweep(0)
@@ -71,29 +75,63 @@ class TensorWatch:
         self._groups: list[_Group] = []
         self._by_turns: set[str] = set()  # not each step samples these
 
-    def add(self, name: str, tensor: Tensor, idle: Idle, *, is_weight: bool) -> None:
+    def add(self, name: str, tensor: Tensor, idle: Idle, *, is_weight: bool, is_shard: bool) -> None:
         """Call `look` after the last one."""
         self.all[name], self._idle[name], self._has_new = tensor, idle, True
         self._weights |= {name} if is_weight or shards.is_distributed(tensor) else set()
+        self.owners.add(name, tensor, is_weight=is_weight, is_rarely_checked=idle.is_rarely_checked, is_shard=is_shard)
 
     def carry(self, names: Iterable[str], *, as_large: bool = False) -> None:
-        for name in (it for it in names if it in self._idle):
+        """Save these tensors in each step from now on. Without `as_large`, an owner may be saved for its alias."""
+        waiting = [name for name in names if name in self._idle]
+        if waiting:
+            self.owners.refresh(is_audit=False)
+        for name in (it for it in waiting if it in self._idle):
+            self.owners.carried.add(name)
+            if not as_large and (owner := self._owner_of(name)) is not None:
+                self._aliases[name] = self._idle.pop(name)
+                self._stamps = None
+                waiting.append(owner)
+                continue
             is_small = not as_large and name not in self._weights and tensors.is_small(self.all[name])
             (self.small if is_small else self.large)[name], self._stamps = self.all[name], None
             del self._idle[name]
             self.changes += 1
 
-    def put(self, saved: Mapping[str, Tensor]) -> None:
-        """Give tensors these elements, and carry them. Unknown names are left out."""
-        self.carry(saved)
+    def confirm_aliases(self) -> None:
+        """Carry the aliases that have lost their owners. Call this after `Owners.refresh`."""
+        if self._aliases_at != self.owners.changes:
+            self._aliases_at = self.owners.changes
+            for name in list(self._aliases):
+                if (owner := self._owner_of(name)) is None:
+                    self._idle[name] = self._aliases.pop(name)
+                self.carry([owner or name])
+
+    def _owner_of(self, name: str) -> str | None:
+        """Return the tensor that can be saved in the place of this one. Large data cannot, because it may be huge."""
+        if name not in self.owners.named or name in self.owners.weights:
+            return None
+        if (owner := self.owners.find(self._local(name))) is None or owner.name == name:
+            return None
+        is_saved_anyway = owner.is_moment or owner.name in self.owners.weights or tensors.is_small(owner.tensor)
+        return owner.name if is_saved_anyway else None
+
+    def reshape(self, saved: Mapping[str, Tensor]) -> None:
+        """Give new memory to the tensors that have another shape than these."""
         for name in saved.keys() & self.all.keys():
-            if self.all[name].shape == saved[name].shape:
-                tensors.writable(self.all[name]).copy_(saved[name])
-            else:
+            if self.all[name].shape != saved[name].shape:
                 self.all[name].data = saved[name].to(self.all[name].device)
 
+    def put(self, saved: Mapping[str, Tensor]) -> None:
+        """Give tensors these elements, and carry them. Unknown names are left out."""
+        self.reshape(saved)
+        self.carry(saved)
+        for name in saved.keys() & self.all.keys():
+            tensors.put_elements(self.all[name], saved[name])
+
     def keep_only(self, names: Container[str]) -> None:
-        for found in (self.all, self.small, self.large, self.flat, self._idle):
+        self.owners.remove({name for name in self.all if name not in names})
+        for found in (self.all, self.small, self.large, self.flat, self._idle, self._aliases):
             for name in [it for it in found if it not in names]:
                 del found[name]
                 self.changes += 1
@@ -105,6 +143,7 @@ class TensorWatch:
         for name, flat in self.flat.items():
             if (shard := shards.local_of(flat)).data_ptr() != self.all[name].data_ptr():
                 self.all[name], self._stamps, self.changes = shard, None, self.changes + 1
+                self.owners.add(name, shard, is_weight=True, is_rarely_checked=False, is_shard=True)
                 self.large |= {name: shard} if name in self.large else {}
 
     def constant_weights(self) -> dict[str, int | None]:

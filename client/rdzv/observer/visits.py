@@ -39,6 +39,7 @@ class Visit(NamedTuple):
     static: object = None
     family: str = ""  # the outermost container of many members that it is in
     modules: int = 0  # around it, and itself. One of many counts as a layer at once
+    is_named_last: bool = False  # see `policy.NAMED_LAST`
 
     @property
     def is_of_layer(self) -> bool:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
-from rdzv.observer import codec, contents, policy, reach, tables
+from rdzv.observer import codec, contents, loads, policy, reach, tables
 from rdzv.observer.graph import ObjectGraph, Restoring, spelled
 from rdzv.observer.policy import SLOW_OBJECTS
 from rdzv.observer.visits import GraphPart
@@ -48,7 +48,7 @@ class Watch(ObjectGraph):
             return found | {"tensors": tensors.pack(others), "buffers": tensors.pack(buffers)}
 
         self.tensors.follow_shards()
-        found = {"parts": {it.value: self.capture_part(it, is_audit=is_audit) for it in parts}}
+        found = {"parts": self.capture_parts(parts, is_audit=is_audit)}
         copy, count = with_tensors(), len(self.tensors.small)
         self.tensors.look(is_audit=is_audit, fetch=lambda samples: fetch((samples, copy)))
         return copy if count == len(self.tensors.small) else with_tensors()
@@ -59,14 +59,18 @@ class Watch(ObjectGraph):
 
     def restore(self, capture: Mapping[str, Any]) -> Restoring:
         """Make a capture of another process the present state."""
+        small = tensors.unpack([*capture["tensors"], *capture["buffers"]])
+        self.tensors.reshape(small)  # before their aliases are made
         left = self.restore_parts(capture["parts"])
-        self.tensors.put(tensors.unpack([*capture["tensors"], *capture["buffers"]]))
+        self.tensors.carry(small)
+        self.tensors.put({name: saved for name, saved in small.items() if not loads.is_loaded(self.named.get(name))})
         return left
 
     def left_out(self, parts: Collection[GraphPart] = (GraphPart.OBJECTS,)) -> dict[str, LeftOut]:
         """Return what the last capture lacks, by name, apart from `handles`."""
         found = dict.fromkeys(sorted(self._unseen), LeftOut(UNSEEN, has_changed=False))
         found |= {name: LeftOut(OF_SETUP, has_changed=False) for it in parts for name in self.section(it).guesses}
+        found |= dict.fromkeys(sorted(self._unjoined), LeftOut(codec.SHARES_MEMORY))
         found |= {name: LeftOut(what) for name, (what, _) in self.uncarried(parts).items()}
         return found | {name: LeftOut(what) for name, what in self._dropped.items()}
 

@@ -82,6 +82,7 @@ class Restore:
 
     def restore_weights(self) -> None:
         """Put back the large tensors that the script has made before its training."""
+        self._state.graph.restore_sharing(self._saved.row.small())
         self._fill(self._state.graph.tensors.all, (WEIGHT, OTHER))
 
     def restore_others(self) -> None:
@@ -205,4 +206,4 @@ def _overwrite(target: Tensor | None, content: Tensor, key: Key) -> None:
         target.materialize(content.shape)
     if target.shape != content.shape:
         raise Refused(f"its {key[0]} has another shape")
-    tensors.writable(target).copy_(content)
+    tensors.put_elements(target, content)

@@ -14,7 +14,7 @@ from rdzv.observer import unpacked
 from rdzv.rescue.tensor_keys import Key
 from rdzv.state import values
 
-VERSION = 4  # 1 and 2 are those of rdzv.rescue.formats. 3 has no chunks of dictionaries
+VERSION = 5  # 1 and 2 are those of rdzv.rescue.formats. 3 has no chunks of dictionaries, and 4 has no aliases
 
 Stored: TypeAlias = dict[str, Any]
 # The keys that are not the names of their fields.

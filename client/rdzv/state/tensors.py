@@ -61,6 +61,22 @@ def writable(tensor: Tensor) -> Tensor:
     return tensor.data if has_own_elements(tensor) else torch.empty_like(tensor)
 
 
+def put_elements(target: Tensor, content: Tensor) -> None:
+    """Give a tensor the elements of one with the same shape.
+
+    Host memory that has them already is not written. It may be read-only, or share its pages with a file or a parent.
+    """
+    content = content.detach()
+    if is_plain(target) and is_plain(content):
+        if not has_own_elements(target):
+            first = tuple(slice(None if stride else 1) for stride in target.stride())
+            target = target.detach()[first]
+            content = content[first]
+        if target.is_cpu and same_bits(target.detach().contiguous(), content.cpu().contiguous()):
+            return
+    writable(target).copy_(content)
+
+
 def dense_strides(tensor: Tensor) -> list[int]:
     """Return the strides of a copy."""
     return list((tensor if tensor.is_contiguous() else torch.empty_like(tensor, device="meta")).stride())
@@ -109,13 +125,14 @@ def spacing(elements: int, count: int) -> tuple[tuple[int], tuple[int]]:
 def sample(tensor: Tensor, count: int = SAMPLE) -> Tensor:
     """Return a view of about `count` evenly spaced elements. Of a tensor with gaps, these are in its last dimension."""
     tensor = dense(tensor).detach()
-    if tensor.is_contiguous() or _span(tensor) == tensor.numel():
+    if tensor.is_contiguous() or span(tensor) == tensor.numel():
         return tensor.as_strided(*spacing(tensor.numel(), count))
     shape, (step,) = spacing(tensor.shape[-1], count)
     return tensor.as_strided(shape, (step * tensor.stride(-1),))
 
 
-def _span(tensor: Tensor) -> int:
+def span(tensor: Tensor) -> int:
+    """Return the number of elements from the first to the last one, with the gaps."""
     return 1 + sum(int((size - 1) * stride) for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
 
 
@@ -162,9 +179,9 @@ def on_cpu(tensor: Tensor) -> Tensor:
     clock.wait_for_device(tensor.device)
     if tensor.layout is not torch.strided or tensor.is_contiguous():
         return tensor.cpu()
-    if tensor.ndim == 1 and len(tensor) <= 2 * SAMPLE and _span(tensor) > SMALL:
+    if tensor.ndim == 1 and len(tensor) <= 2 * SAMPLE and span(tensor) > SMALL:
         return torch.stack([it.cpu() for it in tensor.unbind()])
-    return tensor.as_strided((_span(tensor),), (1,)).cpu().as_strided(tensor.shape, tensor.stride())
+    return tensor.as_strided((span(tensor),), (1,)).cpu().as_strided(tensor.shape, tensor.stride())
 
 
 def bytes_of(tensor: Tensor) -> bytes:

@@ -180,7 +180,7 @@ class TrainingState:
                 it.requires_grad_(bool(learns))
 
     def parts(self, parts: Iterable[GraphPart], *, is_audit: bool) -> dict[str, Any]:
-        return {it.value: self.graph.capture_part(it, is_audit=is_audit) for it in parts}
+        return self.graph.capture_parts(parts, is_audit=is_audit)
 
     def _follow_weights(self, new: list[str]) -> None:
         """Most epochs have the same models and weights as the one before."""

@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from rdzv import reporting
 from rdzv.compat import frames, library_private, loader_private
-from rdzv.observer import DataState, Members, Positioned
+from rdzv.observer import DataState, Members, OwnLoad, Positioned
 from rdzv.rescue.budget import meter
 from rdzv.rescue.data import cursors, loader_restart, samplers
 from rdzv.rescue.data.batch_marks import LEAVES, sample_of
@@ -88,6 +88,7 @@ class Pass:
         is_plain = self._has_state or isinstance(iterable, range | list | tuple | itertools.count)
         self._draws = None if is_plain else draws
         self._batches: Iterator[Any] | None = None
+        self._load: OwnLoad | None = None  # until the next fetch
         self._inner: Any = None  # the iterator of its only loader, while that yields one batch for each of ours
         self._earlier = 0  # batches of the iterations before that one
         self._previous = self.began["random"]  # before the last fetch
@@ -131,6 +132,7 @@ class Pass:
 
     def fetch(self) -> Any:
         """Return the next batch, or END."""
+        self._load = None
         self._previous = generators.read() if self._is_wrapper or not self.index else {}
         if self._data is not None:
             self._read_data(self._data)
@@ -172,8 +174,9 @@ class Pass:
         samplers.put(self.iterable, began["own"])
         self.began = dict(began)
         if self._has_state and position["state"] is not None:
-            self.iterable.load_state_dict(values.mapped(position["state"], lambda it: it.clone()))
-            self.open()
+            if not hasattr(self.iterable, "__next__"):  # a loader applies the state to its next iterator
+                self._batches = None
+            self._load = OwnLoad(self.iterable, values.mapped(position["state"], Tensor.clone), self.open)
             self.index = first_at(self.length)
         elif isinstance(self.iterable, range | list | tuple):
             self.index = first_at(self.length)

@@ -176,7 +176,7 @@ def _parts_of_data(name: str, value: Any) -> Iterator[tuple[str, object]]:
 
 def _is_state(key: str, value: object) -> bool:
     """Return whether this attribute of a weight is the script's. Frameworks keep buffers there too."""
-    return type(value) is Tensor and not key.startswith(("_", "ds_")) and "grad" not in key
+    return type(value) is Tensor and policy.is_state_of_weight(key)
 
 
 def variables() -> list[tuple[str, object]]:

@@ -52,7 +52,7 @@ class ObservedState:
         graph.capture_part(GraphPart.OBJECTS, is_audit=False)
         for name, it in (graph.new_large(GraphPart.OBJECTS) | graph.tensors.all).items():
             if name in large and large[name].shape == it.shape:
-                tensors.writable(it).copy_(large[name])
+                tensors.put_elements(it, large[name])
 
     def name_left_out(self, found: Mapping[str, LeftOut]) -> None:
         self._run.left_out.note(found)

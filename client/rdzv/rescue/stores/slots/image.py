@@ -113,8 +113,8 @@ def fill(targets: Mapping[Key, Tensor], images: Iterable[Image]) -> None:
             if (entry.dtype, tuple(entry.whole)) != (place.dtype, place.whole):
                 raise Refused(f"its {key[0]} has another shape or type")
             if (region := shards.overlap(entry.region, place.region)) is not None and region not in filled[key]:
-                target = shards.cut(tensors.writable(local), place.region, region)
-                target.copy_(shards.cut(image.tensor(key), entry.region, region))
+                target = shards.cut(local.detach(), place.region, region)
+                tensors.put_elements(target, shards.cut(image.tensor(key), entry.region, region))
                 filled[key].add(region)
     for key, place in places.items():
         if sum(map(shards.volume, filled[key])) != math.prod(place.shape):
