@@ -2,6 +2,8 @@
 
 import re
 
+from tests.e2e.checks import assert_checked
+
 MORE_WAITS_MAX = 2  # in a step, beyond those of the script
 
 
@@ -15,4 +17,6 @@ def train(jobs, host, kind, *words, rescue):
     found = sorted(re.findall(r"rank (\d): (\w+) after (\d+) steps with (\d+) waits", node.text()))
     _, digests, _, waits = zip(*found, strict=True)
     resumed = re.search(r"resuming from the \w+ of step (\d+)", node.text())
+    if resumed:
+        assert_checked(node.text())
     return digests, resumed and int(resumed[1]), max(map(int, waits))

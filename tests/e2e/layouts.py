@@ -3,6 +3,7 @@
 import re
 from itertools import count, pairwise
 
+from tests.e2e.checks import unchecked
 from tests.e2e.harness import until
 
 
@@ -57,7 +58,8 @@ def differences(jobs, layouts, preloaded, faults="worker-4,node-8", **more):
     run(jobs, "plain", layouts, "", preload, **more)
     text = run(jobs, "faulty", layouts, faults, preload, "--rescue", **more)
     usual = "resuming from the snapshot|the ranks differ|a snapshot of|DeepSpeed's CPU Adam"
-    found = sorted(set(re.findall(rf"rdzv: (?!{usual}).*", text)))
+    found = sorted(set(re.findall(rf"rdzv: (?!{usual}).*|resume differs.*", text)))
+    found += [f"no resume of {name} was checked" for name in unchecked([text])]
     for name in layouts:
         plain, faulty = (jobs.directory / it / name.replace(":", "-") for it in ("plain", "faulty"))
         if (plain / "result").read_text() != (faulty / "result").read_text():

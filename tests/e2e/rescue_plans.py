@@ -19,6 +19,7 @@ from importlib.util import find_spec
 from itertools import count, groupby, pairwise
 from pathlib import Path
 
+from tests.e2e.checks import unchecked
 from tests.e2e.harness import JobHarness, until
 
 KINDS = ("trainer", "lightning", "trainer", "lightning", "loop")
@@ -29,6 +30,7 @@ PRELOADED |= {"sharded": "transformers.trainer", "titan": "torch._dynamo"}
 PRELOADED["sharded_lightning"] = "pytorch_lightning,torch._dynamo,torch.distributed.fsdp"
 SHAPES = ((2, 1), (3, 1), (2, 2))  # nodes, and workers on each
 PLACES = ("begin", "gradients", "update", "end", "evaluation", "save", "after")
+INSIDE_STEP = ("begin", "gradients", "update", "copy")
 FAULTS = (*["kill"] * 8, "raise", "node", "node", "drain")  # a new node takes long for its imports
 
 
@@ -142,6 +144,7 @@ def differences(jobs: JobHarness, plans: Sequence[dict], *options: str) -> list[
     """Return what the faults have changed, where more than one step was repeated, and all false alarms."""
     plain = run(jobs, [it | {"faults": []} for it in plans], "plain", "--max-restarts=0")
     faulty = run(jobs, plans, "faulty", "--rescue", "--drain-signals=SIGUSR1", *options)
+    never_checked = unchecked(log.read_text() for log in jobs.directory.glob("faulty-*.log"))
     found = []
     for plan in plans:
         seed, wanted, got = str(plan["seed"]), _result(plain, plan), _result(faulty, plan)
@@ -149,12 +152,21 @@ def differences(jobs: JobHarness, plans: Sequence[dict], *options: str) -> list[
         problems = [*_unequal(wanted, got), *_repeats(after, plan)]
         if not _evaluations(after) <= _evaluations(before):
             problems.append("other evaluations")
+        if seed in never_checked and _leaves_record(plan, faulty / seed):
+            problems.append("no resume was checked")
         found += [f"seed {seed}: {it}" for it in problems]
     lines = [line for log in jobs.directory.glob("faulty-*.log") for line in log.read_text().splitlines()]
     found += [it for it in lines if re.search("resume differs|rdzv: the (frozen|script does not|rescue does not)", it)]
     if not any(fault["kind"] == "nan" for plan in plans for fault in plan["faults"]):
         found += [it for it in lines if re.search("warning: .*(not finite|weights of|slow|no step has|still run)", it)]
     return found + [f"{it} is left" for it in faulty.rglob("*.rescue")]
+
+
+def _leaves_record(plan: dict, folder: Path) -> bool:
+    """Return whether a worker has failed inside a step that follows a saved one. `rescue_point()` has no check."""
+    faults = [fault for number, fault in enumerate(plan["faults"]) if (folder / f"fault-{number}").exists()]
+    inside = [fault for fault in faults if fault["place"] in INSIDE_STEP and fault["step"] > 2]
+    return plan["kind"] != "loop" and any(fault["kind"] in ("kill", "raise") for fault in inside)
 
 
 def harm(jobs: JobHarness, plans: Sequence[dict]) -> list[str]:

@@ -5,6 +5,8 @@ from itertools import pairwise
 
 import pytest
 
+from tests.e2e.checks import assert_checked
+
 SCRIPT = "tests.e2e.workers.sharded_user"
 SLOW = pytest.mark.slow
 WARM = ("--start-method=zygote", "--preload=torch._dynamo,torch.distributed.fsdp")
@@ -16,6 +18,8 @@ def run_loop(jobs, name, size, *words, options=("--rescue",), script="sharded_lo
     more = {"restarts": 9, "env": {"OMP_NUM_THREADS": "1"}, "run_id": name}
     node = jobs.launch(name, "1", nproc=size, options=(*WARM, *options), worker=worker, **more)
     assert node.ends() == 0
+    if any(word.startswith("update-") for word in words):
+        assert_checked(node.text())
     return [(jobs.directory / name / it).read_text().split() for it in ("result", "steps")]
 
 

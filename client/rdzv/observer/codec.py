@@ -368,7 +368,14 @@ class Encoder:
             return self.reference(owner)[0]
         layout = None if is_whole else spans.layout_of(local, owner.local.data_ptr())
         learns = value.requires_grad and not reach.is_view_of_weight(value) and value.is_leaf
-        return "alias", self.reference(owner), layout, isinstance(value, Parameter), learns
+        return (
+            "alias",
+            self.reference(owner),
+            layout,
+            isinstance(value, Parameter),
+            learns,
+            _counts_writes(local, owner),
+        )
 
     def _view(self, value: Tensor, base: Tensor, key: str) -> Any:
         at = value.storage_offset() - base.storage_offset()
@@ -434,6 +441,18 @@ def _memory_of(tensor: Tensor) -> Tensor | None:
             return None
         tensor = tensors.plain_alias(tensor)
     return tensor if spans.has_memory(tensor) else None
+
+
+def _counts_writes(alias: Tensor, owner: Owner) -> bool:
+    """Return whether writes to an alias should raise the version of its owner, as after `detach()` and unlike `.data`.
+
+    That shows the first change of an idle owner. Equal versions may be chance, and a wrongly counted write fails a
+    backward pass. So an owner that learns, and is carried anyway, is left out.
+    """
+    version = torch_private.version(alias)
+    if owner.is_moment or owner.tensor.requires_grad or version != torch_private.version(owner.local):
+        return False
+    return version > 0 or isinstance(owner.tensor, Parameter)
 
 
 def _mesh_form(tensor: Any) -> object:

@@ -90,13 +90,18 @@ class Decoder:
             raise Uncarried(SHARES_MEMORY)
         return owner
 
-    def _alias(self, reference: Any, layout: list[Any] | None) -> Tensor:
+    def _alias(self, reference: Any, layout: list[Any] | None, *, counts_writes: bool) -> Tensor:
         if layout is None:  # this also fits an owner that is sharded for another size
-            return self._owner(reference[0]).data
+            owner = self._owner(reference[0])
+            return owner.detach() if counts_writes else owner.data
+        memory = self.memory_of(reference)
         try:
-            return spans.view_in(self.memory_of(reference), spans.Layout(*layout))
+            view = spans.view_in(memory, spans.Layout(*layout))
         except ValueError:
             raise Uncarried(SHARES_MEMORY) from None
+        if counts_writes and view.dtype == memory.dtype:
+            return memory.detach().as_strided(view.shape, view.stride(), view.storage_offset())
+        return view
 
     def knows(self, name: str) -> bool:
         return name in self._named
@@ -168,8 +173,8 @@ class Decoder:
         match data:
             case "moment", _, _:
                 return self.decode(data)
-            case "alias", reference, layout, is_parameter, learns:
-                alias = self._alias(reference, layout)
+            case "alias", reference, layout, is_parameter, learns, counts_writes:
+                alias = self._alias(reference, layout, counts_writes=counts_writes)
                 return Parameter(alias, learns) if is_parameter else alias.requires_grad_(learns)
             case "memmap", path, kind, offset, shape:
                 return _numpy().memmap(path, kind, "r", offset, tuple(shape))

@@ -156,6 +156,8 @@ def _reached_by(iterable: object) -> dict[int, Any]:
 
 
 def _parts_of(value: object) -> Iterator[object]:
+    if reach.is_iterator(value):  # that of a loader leads to its sampler
+        value = getattr(value, "__dict__", None)
     if issubclass(type(value), Tensor) or (members := reach.members_of(value)) is None:
         return
     if members.counts is None and len(members.place) > SAMPLED:

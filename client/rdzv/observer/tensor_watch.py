@@ -75,7 +75,7 @@ class TensorWatch:
         self._groups: list[_Group] = []
         self._by_turns: set[str] = set()  # not each step samples these
 
-    def add(self, name: str, tensor: Tensor, idle: Idle, *, is_weight: bool, is_shard: bool) -> None:
+    def add(self, name: str, tensor: Tensor, idle: Idle, *, is_weight: bool, is_shard: bool = False) -> None:
         """Call `look` after the last one."""
         self.all[name], self._idle[name], self._has_new = tensor, idle, True
         self._weights |= {name} if is_weight or shards.is_distributed(tensor) else set()

@@ -25,6 +25,7 @@ from rdzv.rescue.budget import meter
 from rdzv.rescue.budget.costly_values import CostlyValues
 from rdzv.rescue.capture.training_state import TrainingState
 from rdzv.rescue.check import left_out, records
+from rdzv.rescue.check.differences import Difference
 from rdzv.rescue.check.stale_steps import LAST_LOOK_S, PossiblyStaleSteps
 from rdzv.rescue.check.steps import StepCheck
 from rdzv.rescue.data.processes import ProcessStates
@@ -344,11 +345,12 @@ class Run:
         for kind in sorted(kinds - {"cpu", "meta"} - generators.read().keys()):
             self.left_out.note({f"the random state of {kind}": LeftOut("torch cannot read it", has_changed=False)})
 
-    def _on_difference(self, difference: str) -> None:
+    def _on_difference(self, difference: Difference) -> None:
         """Never returns if the job goes back to its last checkpoint."""
         self.left_out.note(self._processes.left_out())
-        text = f"the resume differs: {difference}. {self.left_out.as_cause()}"
-        if self.left_out.has_changed and self._may_be_set_aside and not self._job.is_inexact:
+        text = difference.text(self.left_out.names(), has_changed=self.left_out.has_changed)
+        is_explained = self.left_out.has_changed and not difference.may_be_rounding
+        if is_explained and self._may_be_set_aside and not self._job.is_inexact:
             launcher_link.send("unfit", text="its resume differs")
             launcher_link.end_worker(f"{text}. The job goes back to its checkpoint; --rescue-inexact would train on")
         launcher_link.send("differs", text=text)

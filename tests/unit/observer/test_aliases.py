@@ -153,6 +153,16 @@ def test_an_alias_whose_owner_has_another_layout_in_the_next_process_is_named():
     assert second.row is None
 
 
+@pytest.mark.parametrize(("way", "count"), [("detach", 1), ("head", 1), ("data", 0), ("tail", 0)])
+def test_torch_counts_a_write_to_a_restored_alias_as_before(way, count):
+    first, second = (SimpleNamespace(table=torch.zeros(4)) for _ in range(2))
+    watch = watching(first)
+    first.alias = WAYS[way](first.table).add_(1)
+    watching(second).restore(watch.capture(is_audit=True))
+    second.alias.add_(1)
+    assert second.table._version == first.table._version == count
+
+
 def test_a_view_of_a_weight_still_passes_its_gradient_on():
     first, second = (SimpleNamespace(weight=torch.nn.Parameter(torch.ones(2, 3))) for _ in range(2))
     watch = watching(first)

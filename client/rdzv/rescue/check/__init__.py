@@ -1,6 +1,8 @@
 """Check each resume: a repeated step must be the one that had run before.
 
 steps.py        records the inputs, the loss and the gradients of each step, and compares those of a repeated step
+carried.py      records which other tensors a step changes, such as an average, with the readings of samples.py
+differences.py  the parts of a step that can differ, and the causes that fit each; pure
 records.py      keeps these numbers in memory that the launcher holds. It needs no torch
 sketches.py     when two results count as equal, and the tolerance for rounding, also in a rehearsal; pure
 left_out.py     prints the values that the training changes and no rescue has

@@ -61,9 +61,7 @@ class LeftOutValues:
             verb, they, them = ("are", "they are", "them") if new[1:] else ("is", "it is", "it")
             launcher_link.log.warning(LINE, names, verb, f" on rank {rank}" * bool(rank), they, them)
 
-    def as_cause(self) -> str:
-        """Return the likely causes of a difference, for people."""
-        found = sorted((self._elsewhere | self._found).items(), key=lambda it: not it[1].has_changed)
-        if found:
-            return f"The likely cause is {listed([name for name, _ in found], SHOWN)}, which no rescue has"
-        return "The likely cause is a set-up that each process repeats, a thread, a file, the clock, or unseeded data"
+    def names(self) -> str:
+        """Return those of all ranks for people, first the ones that have changed. Empty: there are none."""
+        found = self._elsewhere | self._found
+        return listed(sorted(found, key=lambda name: not found[name].has_changed), SHOWN) if found else ""

@@ -13,6 +13,7 @@ from rdzv.bare.wire import RESCUE_RECORDS
 from rdzv.state.link import inherited
 
 TRAININGS, STEPS, RECORD_BYTES = 251, 4, 4096  # only the pages that are written take memory
+CHANGES_BYTES = 32 << 10  # the `changes` follow all records, because a step writes them only once
 
 
 @dataclass(kw_only=True)
@@ -27,6 +28,8 @@ class StepRecord:
     has_updated: bool = False
     paused_in: int = 0  # the last step that has also saved, evaluated or ended an epoch
     values: dict[str, list[Any]] = field(default_factory=dict)  # sketches by name, in the order of the step
+    batches: dict[str, str] = field(default_factory=dict)  # where some earlier batches were, by their checksums
+    changes: dict[str, Any] = field(default_factory=dict)  # see rdzv.rescue.check.carried
 
 
 def of_this_worker() -> int | None:
@@ -38,8 +41,13 @@ def of_this_worker() -> int | None:
 
 def write(fd: int, record: StepRecord) -> None:
     """One call replaces the record, so a kill cannot tear it."""
-    if len(text := json.dumps(vars(record)).encode()) < RECORD_BYTES:
+    if len(text := json.dumps(vars(record) | {"changes": {}}).encode()) < RECORD_BYTES:
         os.pwrite(fd, text + b"\0", _offset(record.training, record.step))
+
+
+def write_changes(fd: int, record: StepRecord) -> None:
+    if len(text := json.dumps([_identity(record), record.changes]).encode()) < CHANGES_BYTES:
+        os.pwrite(fd, text + b"\0", _offset_of_changes(record))
 
 
 def read(training: str) -> list[StepRecord]:
@@ -50,8 +58,19 @@ def read(training: str) -> list[StepRecord]:
     for at in range(STEPS):
         with suppress(OSError, ValueError, TypeError):
             text = os.pread(fd, RECORD_BYTES, _offset(training, at)).partition(b"\0")[0]
-            found.append(StepRecord(**json.loads(text)))
+            found.append(record := StepRecord(**json.loads(text)))
+            identity, changes = json.loads(os.pread(fd, CHANGES_BYTES, _offset_of_changes(record)).partition(b"\0")[0])
+            if identity == _identity(record):
+                record.changes = changes
     return [it for it in found if it.training == training]
+
+
+def _identity(record: StepRecord) -> list[object]:
+    return [record.training, record.rounds, record.step]
+
+
+def _offset_of_changes(record: StepRecord) -> int:
+    return TRAININGS * STEPS * RECORD_BYTES + _offset(record.training, record.step) // RECORD_BYTES * CHANGES_BYTES
 
 
 def _offset(training: str, step: int) -> int:

@@ -26,15 +26,22 @@ from torch import Tensor
 
 from rdzv import worker
 from rdzv.compat.loaded_torch import infers_shapes
+from rdzv.observer import spelled
 from rdzv.rescue import launcher_link
 from rdzv.rescue.check import records
+from rdzv.rescue.check.carried import Changes
+from rdzv.rescue.check.differences import Difference, Part
 from rdzv.rescue.check.records import StepRecord
 from rdzv.rescue.check.sketches import Kernels, Sketch, is_same, rounding_gap
 from rdzv.rescue.data import batch_marks
 from rdzv.rescue.torch_hooks import TorchHooks
-from rdzv.state import clock, exchange, finite, shards, tensors
+from rdzv.state import accelerators, clock, exchange, finite, shards, tensors
+from rendezvousd.common.text import listed
 
 BATCH, INPUT, LOSS, SETTINGS, GRADIENTS = "batch", "input", "loss", "settings", "gradients"
+TENSORS = "carried tensors"
+FIRST_BATCH = "the first batch of its epoch"
+RECENT_BATCHES = 4  # that a record has, to recognise data that has gone back
 EACH_MAX = 4  # of a kind in one step, such as the losses of its micro-batches
 NUMBERS = 8  # of a sketch
 LEAST_LOSS = 0.01  # rounding is measured against this, because the loss of a policy may be 0
@@ -42,8 +49,14 @@ _SIGNS = random.Random(0).choices((-1, 1), k=251)  # a prime, so that they match
 
 
 def kernels() -> Kernels:
-    is_exact = torch.are_deterministic_algorithms_enabled()
-    return "deterministic" if is_exact else "gpu" if torch.cuda.is_initialized() else "cpu"
+    """Return which rounding to expect. With `warn_only`, torch still runs its nondeterministic kernels."""
+    if torch.are_deterministic_algorithms_enabled() and not torch.is_deterministic_algorithms_warn_only_enabled():
+        return "deterministic"
+    return "gpu" if _uses_gpu() else "cpu"
+
+
+def _uses_gpu() -> bool:
+    return bool(torch.cuda.is_initialized() or accelerators.in_use())
 
 
 class StepCheck:
@@ -52,22 +65,31 @@ class StepCheck:
     Follows one training of one rank. It makes no collective. Any thread may call `flush`.
     """
 
-    def __init__(self, on_difference: Callable[[str], None]) -> None:
-        """`on_difference` gets the first one, for people."""
+    def __init__(self, on_difference: Callable[[Difference], None]) -> None:
+        """`on_difference` gets the first one."""
         self._on_difference, self._stack, self._lock = on_difference, ExitStack(), threading.RLock()
         self._fd = records.of_this_worker()
         self._record: StepRecord | None = None  # of the present step
-        self._first = StepRecord(training="", rounds=[], rank=exchange.rank(), size=exchange.size(), step=0)
+        self._first = StepRecord(training="", rounds=[], rank=0, size=0, step=0)  # until `begin`
         self._counts = Counter[str]()
-        self._pending: deque[tuple[StepRecord, str, Any, Callable[[], Sketch]]] = deque()  # with a GPU's event
+        self._pending: deque[tuple[int, Any, Callable[[], None]]] = deque()  # with the step and a GPU's event
         self._earlier: dict[int, dict[str, Sketch]] = {}  # by step: what is left to compare
         self._compared: dict[int, list[str]] = {}
         self._is_rounded = False
+        self._earlier_changes: dict[int, dict[str, Any]] = {}  # by step
+        self._earlier_batches: dict[str, str] = {}  # see `StepRecord.batches`
+        self._recent_batches: deque[tuple[str, str]] = deque(maxlen=RECENT_BATCHES)
+        self._first_batch: dict[str, str] = {}
 
     def begin(self, training: str, earlier: Sequence[StepRecord], resumed_from: str, *, is_retry: bool) -> None:
         """`earlier`: the records of the steps that this round repeats. `resumed_from`: the uid of a round.
         `is_retry`: an update was refused, so a loss or gradients that were not finite are not compared."""
-        self._first = replace(self._first, training=training, rounds=[os.environ[worker.ROUND_UID], resumed_from])
+        rounds = [os.environ[worker.ROUND_UID], resumed_from]
+        # Lightning makes its process group only after this object.
+        self._first = replace(self._first, training=training, rounds=rounds, rank=exchange.rank(), size=exchange.size())
+        self._earlier_changes = {record.step: record.changes for record in earlier}
+        self._earlier_batches = {check: place for record in earlier for check, place in record.batches.items()}
+        self._first_batch = {check: place for check, place in self._earlier_batches.items() if place == FIRST_BATCH}
         self._earlier = {it.step: found for it in earlier if (found := _expected(it, is_retry=is_retry))}
         hooks = TorchHooks(self._stack)
         hooks.before(torch.autograd, "backward", self._before_backward)
@@ -89,6 +111,43 @@ class StepCheck:
             found = list(islice(batch_marks.tensors_in(batch), tensors.SPREAD))
             self._note_tensors(kind, found, _of_elements)
         return batch
+
+    def note_position(self, batch: Any, index: int) -> None:
+        """Record the first batch of a pass, so that a later round can see that its data begins again."""
+        if index:
+            return
+        found = list(islice(batch_marks.tensors_in(batch), tensors.SPREAD))
+        is_at_hand = found and all(tensor.is_cpu for tensor in found)
+        self._first_batch = {_of_elements(found).check: FIRST_BATCH} if is_at_hand else {}
+
+    def note_first_step(self) -> None:
+        """The same for a trainer, which knows only after its fetch that the present step begins an epoch."""
+        if self._record is not None and (found := self._record.values.get(f"{BATCH}#1")):
+            self._first_batch = {Sketch(*found).check: FIRST_BATCH}
+
+    def note_early_end(self) -> None:
+        """Call this if the data has ended where the resumed step had a batch."""
+        if self._earlier:
+            self._reject(min(self._earlier), Part.POSITION, "has got no batch, because its epoch has ended")
+
+    def note_changes(self, changes: Changes | None, *, is_replay: bool = False, is_exact: bool = True) -> None:
+        """Record what the step has changed in the carried tensors.
+
+        A trainer calls this after the hooks of an update, which belong to the record of its next step.
+        `is_replay`: those hooks have run on their own results. `is_exact`: a repeated update has the same bits.
+        """
+        if changes is None or (record := self._record) is None:
+            return
+
+        def deliver() -> None:
+            assert self._fd is not None
+            record.changes = changes.stored()
+            records.write_changes(self._fd, record)
+            if self._earlier.get(record.step, {}).pop(TENSORS, None) is not None:
+                self._compare_changes(record.step, changes, is_replay=is_replay, is_exact=is_exact)
+
+        self._pending.append((record.step, changes.record_event(), deliver))
+        self.flush()
 
     def note_update(self, optimizers: Iterable[Any]) -> None:
         if self._record is not None and not self._record.has_updated:
@@ -114,16 +173,14 @@ class StepCheck:
         """Write and compare the values that a GPU has delivered."""
         with self._lock:
             while self._pending and self._fd is not None:
-                record, name, event, read = self._pending[0]
+                step, event, deliver = self._pending[0]
                 if event is not None and not event.query():
-                    if record.step not in self._earlier:
+                    if step not in self._earlier:
                         return
                     with clock.waiting():
                         event.synchronize()
                 self._pending.popleft()
-                record.values[name] = list(found := read())
-                records.write(self._fd, record)
-                self._compare(record.step, name, found)
+                deliver()
 
     def forget(self) -> None:
         """No step is repeated after all."""
@@ -154,8 +211,19 @@ class StepCheck:
     def _note(self, kind: str, event: Any, read: Callable[[], Sketch]) -> None:
         assert self._record is not None
         self._counts[kind] += 1
-        self._pending.append((self._record, f"{kind}#{self._counts[kind]}", event, read))
+        deliver = partial(self._deliver, self._record, f"{kind}#{self._counts[kind]}", read)
+        self._pending.append((self._record.step, event, deliver))
         self.flush()
+
+    def _deliver(self, record: StepRecord, name: str, read: Callable[[], Sketch]) -> None:
+        assert self._fd is not None
+        found = read()
+        record.values[name] = list(found)
+        if name.startswith(BATCH):
+            self._recent_batches.append((found.check, f"a batch of step {record.step}"))
+            record.batches = dict(self._recent_batches) | self._first_batch
+        records.write(self._fd, record)
+        self._compare(record.step, name, found)
 
     def _compare(self, step: int, name: str, now: Sketch) -> None:
         if (then := self._earlier.get(step, {}).pop(name, None)) is None:
@@ -165,11 +233,35 @@ class StepCheck:
             is_later = self._is_rounded and step > min(self._compared)
             if is_later or rounding_gap({name: then}, {name: now}, kernels()) is not None:
                 self._is_rounded, now = True, then
-        if not is_same(then, now):
-            self._earlier, self._compared = {}, {}
-            launcher_link.send("checked", -1)
-            self._on_difference(f"step {step} on rank {exchange.rank()} {_difference(kind, int(number), then, now)}")
-            return
+        if is_same(then, now):
+            self._accept(step, kind)
+        elif kind == BATCH and now.check in self._earlier_batches:
+            self._reject(step, Part.POSITION, f"has got {self._earlier_batches[now.check]}")
+        else:
+            # A loop that loads its data in its body has no batch, and the model's input stands for that.
+            is_of_data = kind == BATCH or (kind == INPUT and BATCH not in self._compared.get(step, ()))
+            is_small = kind != BATCH and _uses_gpu() and rounding_gap({name: then}, {name: now}, "gpu") is not None
+            part = Part.BATCH if is_of_data else Part.COMPUTATION
+            self._reject(step, part, _difference(kind, int(number), then, now), may_be_rounding=is_small)
+
+    def _compare_changes(self, step: int, changes: Changes, *, is_replay: bool, is_exact: bool) -> None:
+        earlier = self._earlier_changes[step]
+        has_same_inputs = not (is_replay or self._is_rounded)
+        is_exact = is_exact and has_same_inputs and not _uses_gpu()
+        if names := changes.frozen(earlier, is_exact=is_exact, is_replay=is_replay):
+            self._reject(step - 1 if is_replay else step, Part.STATE, f"no longer changes {_some_of(names)}")
+        elif has_same_inputs and (names := changes.with_other_values(earlier, "cpu" if is_exact else "gpu")):
+            self._reject(step, Part.STATE, f"leaves other values in {_some_of(names)}")
+        else:
+            self._accept(step, TENSORS)
+
+    def _reject(self, step: int, part: Part, finding: str, *, may_be_rounding: bool = False) -> None:
+        self._earlier = {}
+        self._compared = {}
+        launcher_link.send("checked", -1)
+        self._on_difference(Difference(part, f"step {step} on rank {exchange.rank()} {finding}", may_be_rounding))
+
+    def _accept(self, step: int, kind: str) -> None:
         self._compared.setdefault(step, []).append(kind)
         if not self._earlier[max(self._earlier)]:
             self._conclude()
@@ -190,9 +282,17 @@ class StepCheck:
 
 def _expected(record: StepRecord, *, is_retry: bool) -> dict[str, Sketch]:
     found = {name: Sketch(*it) for name, it in record.values.items()}
+    if record.changes:
+        found[TENSORS] = Sketch("other", "")  # `note_changes` compares them
     results = [name for name in found if is_retry and name.startswith((LOSS, GRADIENTS))]
     faulty = [name for name in results if not all(map(math.isfinite, found[name].numbers))]
+    if faulty:
+        found.pop(TENSORS, None)
     return {name: it for name, it in found.items() if name not in faulty}
+
+
+def _some_of(names: list[str]) -> str:
+    return listed(list(map(spelled, names)), 3)
 
 
 def _floats_in(value: Any) -> list[float]:

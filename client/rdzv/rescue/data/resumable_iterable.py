@@ -46,6 +46,14 @@ def _has_state(iterable: Any) -> bool:
     return is_whole and values.has_state_dict(iterable) and getattr(iterable, "use_stateful_dataloader", True)
 
 
+def _has_only_sampler_state(loader: Any) -> bool:
+    """Return whether this is a loader of torchdata whose position is that of a sampler with `state_dict()`."""
+    if not isinstance(loader, DataLoader) or "next_iter_state" not in vars(loader):
+        return False
+    has_stateful_data = isinstance(loader.dataset, IterableDataset) or values.has_state_dict(loader.dataset)
+    return not has_stateful_data and any(map(values.has_state_dict, (loader.sampler, loader.batch_sampler)))
+
+
 def _stream_in(iterable: Any) -> Any:
     return iterable.dataset if isinstance(iterable, DataLoader) else iterable
 
@@ -174,9 +182,7 @@ class Pass:
         samplers.put(self.iterable, began["own"])
         self.began = dict(began)
         if self._has_state and position["state"] is not None:
-            if not hasattr(self.iterable, "__next__"):  # a loader applies the state to its next iterator
-                self._batches = None
-            self._load = OwnLoad(self.iterable, values.mapped(position["state"], Tensor.clone), self.open)
+            self._load_state(values.mapped(position["state"], Tensor.clone), has_begun=first_at(self.length) > 0)
             self.index = first_at(self.length)
         elif isinstance(self.iterable, range | list | tuple):
             self.index = first_at(self.length)
@@ -267,6 +273,22 @@ class Pass:
             sampler.skip_now()
             loader_private.pass_over(batches, count)
         return batches
+
+    def _load_state(self, state: Any, *, has_begun: bool) -> None:
+        """Load a state and make the iterator.
+
+        A sampler may reset its count only in the first fetch. Before that, its state has the position of the last
+        epoch, and only the capture describes it.
+        """
+        if not hasattr(self.iterable, "__next__"):  # a loader applies the state to its next iterator
+            self._batches = None
+        if has_begun:
+            self._load = OwnLoad(self.iterable, state, self.open)
+        elif _has_only_sampler_state(self.iterable):
+            self.iterable.next_iter_state = None  # that of the script's own checkpoint
+        else:
+            self.iterable.load_state_dict(state)
+        self.open()
 
     def _jump(self, index: int) -> None:
         if index:  # otherwise the first fetch begins the iteration, as it did

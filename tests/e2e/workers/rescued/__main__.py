@@ -19,6 +19,7 @@ dist.init_process_group("gloo")
 for plan in plans:
     case = Case(folder / str(plan["seed"]), plan)
     if not case.result.exists():
+        print(f"training {plan['seed']}", flush=True)
         case.guard()
         if case["no_memory"]:  # for this plan and all later ones
             pace.room_for_slots = lambda *_, **__: 0

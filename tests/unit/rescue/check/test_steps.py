@@ -75,7 +75,7 @@ def test_an_alert_names_the_first_difference_and_the_training_goes_on(job, part,
     job.fail(run, Script(("backward", 4)))
     run(second := Script())
     [alert] = job.said("differs")
-    assert alert.startswith(f"the resume differs: step 4 on rank 0 {text}")
+    assert alert.startswith(f"the resume differs in the computation: step 4 on rank 0 {text}")
     assert "The likely cause is" in alert
     assert second.state.step == 6
     assert not job.said("checked", "unfit")

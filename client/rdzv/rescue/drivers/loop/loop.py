@@ -285,6 +285,7 @@ class ResumableLoop:
         steps.begin_body()
         if is_boundary:
             self._position["batch"] = batch_marks.sample_of(batch)
+        run.check.note_position(batch, present.index - 1)
         if self._steps_before != steps.count:  # otherwise this pass may be an evaluation of one rank
             run.check.note_batch(batch)
             if is_boundary:
@@ -465,6 +466,8 @@ class ResumableLoop:
             is_cut = type(present.iterable) in (zip, islice, enumerate)
             if batch is END or (is_cut and not batch_marks.is_sample_of(before, batch)):
                 self.run.reject(SKIPS_TWICE)
+        if before is not None and batch is END:
+            self.run.check.note_early_end()
 
     # ------------------------------------------------------------------------------------- stand-ins for torch's
 

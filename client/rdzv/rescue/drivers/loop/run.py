@@ -36,6 +36,7 @@ from rdzv.rescue import launcher_link, resuming, run
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.capture.large_state import UPDATED
+from rdzv.rescue.check.carried import CarriedTensors
 from rdzv.rescue.drivers.loop.backlog import PATIENCE_S, Backlog
 from rdzv.rescue.drivers.loop.channel import SideChannel, open_channel
 from rdzv.rescue.guards import replicas
@@ -117,19 +118,26 @@ class LoopRun(run.Run):
         self._processes.mark()
         self._has_skipped = step % self._interval > 0 and not (is_audit or self.must_compare_all or self._has_put_off)
         self._skipped = self._skipped + 1 if self._has_skipped else 0
+        boundary.is_awaited = self._backlog.catch_up()  # otherwise the ranks are far apart, and states must not pile up
+        boundary.has_frequent_timeouts = self._backlog.has_frequent_timeouts
+        if self._has_skipped or not boundary.is_awaited:
+            self._carried.skip()
+        else:
+            self._read_boundary(boundary, remade)
+        # DeepSpeed's CPU Adam rounds differently in a new process.
+        self.check.note_changes(self._carried.take(), is_exact=self.state.objects.masters is None)
         if self._skipped < CHECKED_STEPS:
             self.check.begin_step(step + 1)
         else:  # its record would replace those of the steps after the last boundary
             self.check.note_pause(ends_step=True)
-        boundary.is_awaited = self._backlog.catch_up()  # otherwise the ranks are far apart, and states must not pile up
-        boundary.has_frequent_timeouts = self._backlog.has_frequent_timeouts
-        if self._has_skipped or not boundary.is_awaited:
-            return
+
+    def _read_boundary(self, boundary: Boundary, remade: Container[str]) -> None:
         with self.disabling_on_error():
-            small = self._read_step(step, PARTS, is_audit=is_audit, remade=remade)
+            small = self._read_step(boundary.step, PARTS, is_audit=boundary.is_audit, remade=remade)
+            self._carried.look(self.state.large.trained, counts=True)
             boundary.large, boundary.probe = self.state.large.settled(keeps_addresses=self.is_copied)
             boundary.small = small
-            if is_audit or self._needs_comparison(boundary.large):
+            if boundary.is_audit or self._needs_comparison(boundary.large):
                 self.state.large.watch_until_update()
 
     def watch_loaders(self) -> None:
@@ -140,6 +148,7 @@ class LoopRun(run.Run):
     def at_top(self) -> None:
         """A pass begins."""
         self._processes.is_at_top = True
+        self._carried.skip()
 
     def after_fetch(self, *, is_boundary: bool) -> None:
         """The loop has the batch of an iteration."""
@@ -196,6 +205,8 @@ class LoopRun(run.Run):
         self.iterators.resumes = False
         self.left_out.note(self.state.lost)
         self.check.begin_step(self._stored + 1)
+        with self.disabling_on_error():
+            self._carried.look(self.state.large.trained, counts=False)
         self.make_room()
 
     def reject(self, why: str) -> None:
@@ -231,7 +242,7 @@ class LoopRun(run.Run):
         """The script may free its model."""
         assert self.store is not None
         self.store.last, self._submitted, self._copied.found = None, None, {}
-        del self.state, self._adapter, self.model, self._common
+        del self.state, self._adapter, self.model, self._common, self._carried
         if isinstance(self.store, SlotStore):
             self.store.keeper.let_go()
 
@@ -259,6 +270,7 @@ class LoopRun(run.Run):
     def _arm(self) -> None:
         self._channel: SideChannel = open_channel(self._ranks)
         self._ranks = self._channel
+        self._carried = CarriedTensors(self.state.graph, only_averages=False)
         run.before_next.append(self._finish)
         try:
             self._copy_each_step()

@@ -33,6 +33,7 @@ from rdzv.rescue import launcher_link, rehearsal
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.capture.large_state import UPDATED
+from rdzv.rescue.check.carried import CarriedTensors
 from rdzv.rescue.drivers.trainer.extensions import Hooks, Reloading, SharedReader
 from rdzv.rescue.drivers.trainer.files import TrainerFiles
 from rdzv.rescue.drivers.trainer.interface import AgreedStop
@@ -99,6 +100,7 @@ class TrainerRun(Run):
         self._shared: SharedReader = _nothing_shared
         self._rows: RankStates | None = None  # of the present update, with `_own`
         self._own = RankRow()
+        self._carried: CarriedTensors | None = None
         self._update: _LastUpdate | None = None
         self._large: dict[Key, Tensor] = {}
         self._steps = self._refreshes = 0  # of this round; groups of hooks since the last update
@@ -131,6 +133,8 @@ class TrainerRun(Run):
     def begin(self, make_loaders: Callable[[], object] = bool, reloads: Reloading | None = None) -> None:
         self._reloads = reloads
         super().begin()
+        if self.is_armed:
+            self._carried = CarriedTensors(self.state.graph, only_averages=True)
         self._guard = self.guard_updates(lambda: None if self.is_replaying else self._step, lambda: self._batch)
         self._guards.callback(self._guard.close)
         if (saved := self.resumed) is not None:
@@ -170,6 +174,8 @@ class TrainerRun(Run):
             return
         if self.is_armed:
             self.check.note_update(self.state.optimizers)
+            if self._batch.startswith("batch 0 "):
+                self.check.note_first_step()
             if self.state.objects.masters is None:  # otherwise the update is over
                 self._guard.look_ahead()
             self.state.large.before_update()
@@ -213,6 +219,8 @@ class TrainerRun(Run):
             self._refreshes += 1
             if self.resumed is not None:
                 self._restore_large(is_last=self._refreshes >= self.resumed.refreshes)
+            elif self._refreshes == 1:
+                self._look_at_carried(counts=False)
             self._offer(is_first=self._refreshes == 1)
 
     @meter.metered
@@ -221,6 +229,7 @@ class TrainerRun(Run):
             self._restore_large(is_last=True)
         if self._stage is _Stage.REFRESHING:
             self._stage = _Stage.STEPPING
+            self._check_hooks()
             self._settle()
 
     def between_steps(self, step: int, stop: AgreedStop | None = None) -> None:
@@ -288,6 +297,7 @@ class TrainerRun(Run):
         self._guards.close()
         self._require_replay()
         self.loaders.close()
+        self._carried = None
         super().close()
         self._update, self._restore, self._large = None, None, {}
 
@@ -299,11 +309,28 @@ class TrainerRun(Run):
         if self.resumed is not None and self.is_replaying:
             raise RuntimeError(f"rdzv: the training ends before the step of its rescue: remove {self.resumed.path}")
 
+    def _look_at_carried(self, *, counts: bool) -> None:
+        if self._carried is not None and self.is_armed:
+            with self.disabling_on_error():
+                self._carried.look(self.state.large.trained, counts=counts)
+
+    def _check_hooks(self) -> None:
+        """Record which averages the hooks after the update have changed. A replayed step compares that."""
+        self._look_at_carried(counts=True)
+        if self._carried is None or (changes := self._carried.take()) is None or self._update is None:
+            return
+        if self._update.is_saved:
+            with self.disabling_on_error():
+                changes.ignored |= self._carried.copies_of_weights()
+        self.check.note_changes(changes, is_replay=self._update.is_saved)
+
     def _restore_large(self, *, is_last: bool) -> None:
         assert self._restore is not None
         assert self.resumed is not None
+        self._look_at_carried(counts=True)
         with self.restoring():
             self._restore.restore_large(is_last=is_last)
+        self._look_at_carried(counts=False)
         if is_last:
             self._restore_shared(self.resumed.shared)
             self.left_out.note(self.state.lost)

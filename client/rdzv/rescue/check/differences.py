@@ -1,0 +1,40 @@
+"""How a repeated step differs from its record, and which causes fit that. Pure, and without torch."""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import NamedTuple
+
+
+class Part(Enum):
+    """The first part of a step that differs."""
+
+    POSITION = "the data's position"
+    BATCH = "the batch"
+    COMPUTATION = "the computation"
+    STATE = "state that feeds no step"
+
+
+CAUSES = {
+    Part.POSITION: "a loader or sampler whose state lacks its position, or a script that skips batches by itself",
+    Part.BATCH: "a shuffle or an augmentation without a fixed seed, or data that has changed",
+    Part.COMPUTATION: "a set-up that each process repeats, a thread, a file, the clock, or unseeded random numbers",
+    Part.STATE: "an update that depends on a value outside the training's objects, or on the clock",
+}
+
+
+class Difference(NamedTuple):
+    """The first difference that a rank has found."""
+
+    part: Part
+    detail: str  # a sentence without its full stop
+    may_be_rounding: bool = False  # on a GPU whose kernels claim to be deterministic
+
+    def text(self, left_out: str, *, has_changed: bool) -> str:
+        """Return the line for people. `left_out` lists the values that no rescue has, of which one `has_changed`."""
+        cause = "a kernel that is not deterministic" if self.may_be_rounding else CAUSES[self.part]
+        if has_changed and not self.may_be_rounding:
+            cause = f"{left_out}, which no rescue has"
+        elif left_out:
+            cause = f"{cause}. It may also be {left_out}, which no rescue has"
+        return f"the resume differs in {self.part.value}: {self.detail}. The likely cause is {cause}"
