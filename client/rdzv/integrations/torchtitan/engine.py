@@ -26,7 +26,6 @@ def load_checkpoint(stock: Callable[[Any], bool], engine: Any) -> bool:
     if why := _obstacle(trainer):
         launcher_link.name_obstacle(why)
         return stock(engine)
-    adapter.name_untested(trainer, engine.parallelism_context, engine.config)
     return EngineAdapter(trainer).begin()
 
 
@@ -54,6 +53,7 @@ class EngineAdapter(adapter.TitanAdapter):
     def begin(self) -> bool:
         """Resume, and follow the steps. Return whether anything was loaded."""
         engine = self._engine
+        adapter.name_untested(self._trainer, engine.parallelism_context, engine.config)
         if self._manager is None:
             has_loaded = self._resume(lambda _: False, -1, ADVICE)
         else:

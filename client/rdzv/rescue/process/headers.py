@@ -57,6 +57,8 @@ def _always_run(body: Iterable[ast.stmt], line: int) -> Iterator[ast.AST]:
                 yield from _always_run(statement.body, line)
             case ast.Expr(value=ast.Call()) | ast.Assign(value=ast.Call()):
                 yield statement
+            case _:
+                pass
 
 
 def _opened(code: ast.AST, wanted: str) -> Iterator[ast.expr]:
@@ -72,6 +74,8 @@ def _opened(code: ast.AST, wanted: str) -> Iterator[ast.expr]:
                 modes = [*rest[:1], *(keyword.value for keyword in node.keywords if keyword.arg == "mode")]
                 if any(isinstance(mode, ast.Constant) and str(mode.value).startswith(wanted) for mode in modes):
                     yield path
+            case _:
+                pass
 
 
 def _evaluate(path: ast.expr, frame: FrameType) -> list[str]:

@@ -33,4 +33,5 @@ def last_name(node: ast.AST) -> str:
     match node:
         case ast.Name(id=name) | ast.Attribute(attr=name) | ast.Subscript(slice=ast.Constant(value=str(name))):
             return name
-    return ""
+        case _:
+            return ""

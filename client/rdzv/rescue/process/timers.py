@@ -97,6 +97,8 @@ class _Flow:
                 case ast.stmt() | ast.ExceptHandler():
                     self._read_assignments(node, fresh)
                     self.read(ast.iter_child_nodes(node), function, fresh)
+                case _:
+                    pass
 
     def _read_if(self, node: ast.If, function: str, fresh: set[str]) -> None:
         self._read_assignments(node.test, fresh)
@@ -131,7 +133,8 @@ class _Flow:
                 return self._is_reading(value.left) or self._is_reading(value.right)
             case ast.Call(func=ast.Name(id="int" | "float"), args=[inner]) | ast.Call(func=inner):
                 return self._is_reading(inner)
-        return sources.last_name(value) in self.readings
+            case _:
+                return sources.last_name(value) in self.readings
 
 
 def _qualify_locals(function: ast.FunctionDef) -> None:
@@ -161,6 +164,8 @@ def _assignments(node: ast.AST) -> list[tuple[str, ast.expr]]:
                 return [(keyword.arg, keyword.value) for keyword in node.value.keywords if keyword.arg]
         case ast.AugAssign() | ast.AnnAssign() | ast.NamedExpr() if node.value is not None:
             pairs = [(node.target, node.value)]
+        case _:
+            pass
     return [(name, value) for target, value in pairs if (name := sources.last_name(target))]
 
 
@@ -173,6 +178,8 @@ def _names_in(value: ast.AST) -> set[str]:
             return _names_in(tensor)
         case ast.Call() if sources.last_name(value.func) not in _CONVERSIONS:
             return _names_in(value.func)
+        case _:
+            pass
     if name := sources.last_name(value):
         return {name}
     return {name for child in ast.iter_child_nodes(value) for name in _names_in(child)}
@@ -187,4 +194,5 @@ def _acts(node: ast.AST) -> bool:
             return not _REPORTS.search(sources.last_name(function))
         case ast.Assign(targets=[ast.Attribute(attr=name)]):  # a trainer reads `should_save` and its like
             return name.startswith("should_")
-    return False
+        case _:
+            return False

@@ -6,6 +6,7 @@ import os
 import re
 import time
 import zlib
+from collections.abc import Container
 from contextlib import suppress
 
 from rdzv import worker
@@ -18,7 +19,7 @@ from rdzv.rescue.process.open_files import OpenFiles
 from rdzv.state.clock import work_time
 
 REST = 300  # times the cost of a look, until the next one
-REST_MAX_S = 5.0  # a single costly look, with a search of the heap, must not delay the next for longer
+REST_MAX_S = 2.5  # a single costly look, with a search of the heap, must not delay the next for longer
 EMPTIED = (
     'steps write to {}, which the script opens with "w". A restart that opens it again loses the earlier rows. '
     'Open it with "a"'
@@ -47,26 +48,27 @@ class ProcessWatch:
 
         `graph` has the carried values. It is None if the script saves its own checkpoint.
         """
+        followed = () if graph is None else graph.names
         if not (is_audit or time.monotonic() >= self._due_at or self._files.has_lost_one()):
-            self._files.flush()
+            self._files.flush(followed)
             return
         began = work_time()
         try:
-            self._files.search()
-            self._files.flush()
-            self._name_files(graph)
+            self._files.search(is_audit=is_audit)
+            self._files.flush(followed)
+            self._name_files(followed)
             if graph is not None:
                 self._name_timers(graph)
         except Exception:  # noqa: BLE001  a script may have any kind of object, and its rescue does not need these lines
             launcher_link.log.debug("rdzv: cannot look at the script's files and timers", exc_info=True)
         self._due_at = time.monotonic() + min(REST * (work_time() - began), REST_MAX_S)
 
-    def _name_files(self, graph: Watch | None) -> None:
+    def _name_files(self, followed: Container[int]) -> None:
         if self._headers is None:
             self._headers = []
             for frame in sources.running():
                 self._headers += headers.emptied_by(frame)
-        paths = {*self._headers, *self._files.emptied(() if graph is None else graph.names)}
+        paths = {*self._headers, *self._files.emptied(followed)}
         for path in sorted(paths - self._settled):
             with suppress(OSError):
                 size = os.stat(path).st_size

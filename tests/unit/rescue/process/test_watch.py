@@ -1,5 +1,6 @@
 """Files, timers and parameters that belong to a process are named once, and usual scripts get no line."""
 
+import gc
 import gzip
 import itertools
 import runpy
@@ -10,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from rdzv.rescue.process import watch
+from rdzv.rescue.process.open_files import OpenFiles
 from tests.unit.rescue.loop_job import Script
 
 pytestmark = pytest.mark.xdist_group("optimizers")
@@ -131,3 +133,18 @@ def test_a_replaced_parameter_is_named_when_that_happens(job, loop, caplog):
     job.fail(loop("", replaces), Script(("backward", 4)))
     (line,) = lines_of(caplog)
     assert "`state.model.0.weight` (a new parameter;" in line
+
+
+def test_an_old_log_is_found_between_audits_and_a_checkpoint_is_left_alone(tmp_path):
+    files = OpenFiles()
+    with (tmp_path / "rows").open("a") as rows, (tmp_path / "weights").open("wb") as weights:
+        rows.write("x")
+        weights.write(b"x")
+        gc.collect()
+        for _ in range(2):
+            files.search(is_audit=False)
+        files.flush(())
+        assert (tmp_path / "rows").read_text() == "x"
+        assert (tmp_path / "weights").read_text() == ""
+        assert not files.has_lost_one()
+    assert files.has_lost_one()
