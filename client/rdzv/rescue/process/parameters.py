@@ -1,18 +1,34 @@
-"""Find the parameters that a step has made and given to an optimizer."""
+"""Find the parameters that the training has made and given to an optimizer."""
 
 from __future__ import annotations
 
 from torch.nn import Parameter
+from torch.optim import Optimizer
 
 from rdzv.observer import GraphPart, LeftOut, Watch
 
+OF_PASS = "@"  # a loop ends the names of all objects that a pass finds with this
 REPLACED = LeftOut("a new parameter; make it at its full size before the training")
 
 
 def replaced(graph: Watch) -> dict[str, LeftOut]:
-    """Return them by their names in the model. A restore would give the model and the optimizer separate objects."""
-    settings = graph.new_large(GraphPart.SETTINGS).values()
-    optimized = {id(tensor) for tensor in settings if isinstance(tensor, Parameter)}
-    if not optimized:
+    """Return them by their names in the model."""
+    return _by_steps(graph) | _between_passes(graph)
+
+
+def _between_passes(graph: Watch) -> dict[str, LeftOut]:
+    """The next round would run the top of the epoch again, before the optimizer has its state."""
+    older = (node for node in graph.section(GraphPart.SETTINGS).dirty() if not node.name.endswith(OF_PASS))
+    names = (name for node in older for name in node.encoded.names if name.endswith(OF_PASS))
+    return {name: REPLACED for name in names if isinstance(graph.named.get(name), Parameter)}
+
+
+def _by_steps(graph: Watch) -> dict[str, LeftOut]:
+    """A restore would give the model and the optimizer separate objects."""
+    new = {address for node in graph.section(GraphPart.SETTINGS).dirty() for address in node.encoded.keys}
+    if not new:
         return {}
-    return {name: REPLACED for name, tensor in graph.new_large(GraphPart.OBJECTS).items() if id(tensor) in optimized}
+    groups = (group for found in graph.of_kind(Optimizer).values() for group in vars(found).get("param_groups", ()))
+    new.intersection_update(id(weight) for group in groups for weight in group["params"])
+    nodes = graph.section(GraphPart.OBJECTS).dirty() if new else ()
+    return {node.encoded.keys[address]: REPLACED for node in nodes for address in new & node.encoded.keys.keys()}

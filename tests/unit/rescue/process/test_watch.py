@@ -124,13 +124,14 @@ def test_a_rescue_point_flushes_them_too_but_no_compressed_file(worker, tmp_path
         assert compressed.buffer.size == 0
 
 
-def test_a_replaced_parameter_is_named_when_that_happens(job, loop, caplog):
-    replaces = """if script.state.step == 3:
+@pytest.mark.parametrize("is_at_top", [False, True])
+def test_a_replaced_parameter_is_named_when_that_happens(job, loop, caplog, is_at_top):
+    replaces = f"""if script.state.step == {6 if is_at_top else 7}:
     layer = script.model[0]
     moments = script.optimizer.state.pop(layer.weight)
     layer.weight = script.optimizer.param_groups[0]["params"][0] = torch.nn.Parameter(2 * layer.weight.detach())
     script.optimizer.state[layer.weight] = moments"""
-    job.fail(loop("", replaces), Script(("backward", 4)))
+    job.fail(loop("", "", replaces) if is_at_top else loop("", replaces), Script(("backward", 8)))
     (line,) = lines_of(caplog)
     assert "`state.model.0.weight` (a new parameter;" in line
 
