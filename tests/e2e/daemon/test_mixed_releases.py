@@ -171,6 +171,8 @@ def test_the_self_test_passes_at_an_earlier_daemon(jobs, old):
 @pytest.mark.parametrize("version", [it if it == "0.4" else slow(it) for it in COMMITS])
 def test_an_earlier_daemon_serves_all_options_that_it_has_served_to_any_release(jobs, old, version):
     options = [it for first, some in SERVED_SINCE.items() if not is_before(version, first) for it in some]
+    if "--late-seats" in options:
+        options.remove("--rescue")  # they exclude each other; `test_a_kill_is_rescued_at_an_earlier_daemon` has it
     endpoint = serve(jobs, *DAEMON, env=old)
     nodes = [launch(jobs, name, endpoint, *options, *STAND_IN) for name in "ab"]
     jobs.world(2)

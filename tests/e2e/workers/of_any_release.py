@@ -40,7 +40,7 @@ def with_trainer(folder):
 
 
 def with_lightning(folder):
-    import lightning
+    import pytorch_lightning as lightning
 
     class Module(lightning.LightningModule):
         def __init__(self):
