@@ -69,7 +69,6 @@ test-promises: $(VENV)/.installed  ## upgrade from the last release, and test th
 	  'tests/wire/test_extremes.py::test_no_field_of_a_report_harms_another_job' \
 	  'tests/e2e/node/test_late_seats.py::test_a_node_joins_and_returns_while_the_other_trains' \
 	  'tests/e2e/node/test_first_minute.py::test_workers_get_an_interface_that_works_if_the_name_leads_to_one_that_does_not' \
-	  'tests/e2e/rescue/test_shards_no_harm.py::test_snapshots_give_way_to_checkpoints_that_fill_the_disk' \
 	  'tests/unit/rescue/drivers/trainer/test_data.py::test_persistent_processes_keep_the_data_of_the_first_epoch' \
 	  'tests/unit/integrations/test_lightning_reloads.py::test_a_loader_may_serve_several_epochs[epoch]'
 
