@@ -3,7 +3,6 @@
 import re
 import signal
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -56,13 +55,41 @@ def test_an_error_that_is_planted_after_a_resume_costs_no_restart(jobs, kind, se
 
 
 @pytest.mark.slow
-def test_a_snapshot_that_was_set_aside_serves_a_later_job(jobs):
-    fault = "assert step < (5 if os.environ['RENDEZVOUSD_ROUND'] < '4' else 0)"
-    first = start(jobs, "a", "--standalone", "--rescue", "--max-restarts=1", "loop.py", "it", FAULT=fault)
-    assert first.ends() == 1
-    [record] = Path(re.search(r"the snapshots are now in (\S+),", first.text())[1]).glob("*.json")
-    second = start(jobs, "b", "--standalone", "--rescue", f"--rescue-from={record.with_suffix('')}", "loop.py", "it")
+def test_a_failed_job_names_the_snapshot_that_was_set_aside_and_its_requeue_finds_it(jobs):
+    fault = (
+        "number = int(os.environ['RENDEZVOUSD_ROUND']); number == 1 and step == 5 and os.kill(os.getpid(), 9); "
+        "assert step < 5; number > 5 and step == 2 and sys.exit(7)"
+    )
+    line = ("--standalone", "--rescue", "--max-restarts=1", "--no-learn-imports", "loop.py", "it")
+    first = start(jobs, "a", *line, FAULT=fault, RENDEZVOUSD_LINEAGE="job")
+    assert first.ends() == 7
+    assert ".aside/" in re.findall(r"--rescue-from=\S+", first.text())[-1]
+    second = start(jobs, "b", *line, RENDEZVOUSD_LINEAGE="job")
     assert (second.ends(), steps_of(second, "it")[0] >= 3) == (0, True)
+    assert [it.name for it in (jobs.directory / "run").rglob("*")] == ["work", "loop.py"]
+
+
+@pytest.mark.slow
+def test_a_chain_continues_its_most_recent_run_and_does_not_train_again(jobs):
+    line = ("--standalone", "--rescue", "loop.py", "it")
+    assert start(jobs, "a", *line, FAULT="assert step < 7").ends() == 1
+    fresh = start(jobs, "b", *line, FAULT="assert step < 4")
+    assert (fresh.ends(), steps_of(fresh, "it")[0]) == (1, 0)
+    assert re.search(r"rescue of step [67] is not used; .* ago, .* --rescue-from=", fresh.text())
+    chained = start(jobs, "c", "--rescue-from=latest", *line)
+    assert (chained.ends(), steps_of(chained, "it")[0] in (3, 4)) == (0, True)
+    late = start(jobs, "d", "--rescue-from=latest", *line)
+    assert (late.ends(), steps_of(late, "it")) == (0, [])
+    assert "has already succeeded" in late.text()
+
+
+def test_a_trainer_whose_ranks_all_raise_keeps_its_step_through_an_outage(jobs):
+    line = ("--standalone", "--nproc-per-node=2", "--max-restarts=1", "--outage-timeout=3600", "--rescue")
+    node = start(jobs, "a", *line, str(ROOT / "tests/e2e/workers/outage.py"), PET_PRELOAD="transformers.trainer")
+    assert node.ends() == 0
+    assert re.findall(r"finished step (\d)", node.text()) == list("12344567")
+    assert node.text().count("outage: next try") == 2
+    assert "Stale file handle" not in node.text().partition("round 2:")[2]
 
 
 @pytest.mark.slow

@@ -294,6 +294,9 @@ class TrainerRun(Run):
             if self.store is not None and is_secondary(error):
                 self.store.arrive()
                 return
+            if self.store is not None and not self.is_copied and isinstance(error, Exception):
+                self.store.close_with(error)
+                self.store = None
         self._guards.close()
         self._require_replay()
         self.loaders.close()
