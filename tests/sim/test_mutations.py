@@ -158,7 +158,7 @@ BY_STORIES: dict[str, Mutation] = {
     "success is not noticed": (ending.succeed, "round_.done < len(round_.seats)", "True"),
     "the join timeout runs while the root cause is open": (ending.too_few_due_at, " or job.cause_open", ""),
     "half of all nodes fail and sit out": (
-        suspects._to_blame,
+        suspects.to_blame,
         "len(few) == 1 or 2 * len(few) < len(round_.seats)",
         "True",
     ),
