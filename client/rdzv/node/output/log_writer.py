@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from rdzv.node.processes.scribe_process import ScribeProcess
+from rdzv.node.processes.scribe_process import Reply, ScribeProcess
 
 PENDING_MAX = 64 << 20  # bytes in the queue, of all files
 WRITE_MAX = 1 << 20  # bytes of one write
@@ -140,10 +140,14 @@ class LogWriter:
             data = bytes(file.pending[:WRITE_MAX])
             closes = file.is_closed and len(data) == len(file.pending)
         request = {"path": file.path, "private": file.private, "replaces": file.replaces, "closes": closes}
-        reply = self._scribe.write(request, data)
+        self._settle(file, data, self._scribe.write(request, data))
+        return True
+
+    def _settle(self, file: LogFile, data: bytes, reply: Reply) -> None:
+        """Remove a piece from the queue after its write."""
         with self._changed:
             if self._is_closed:
-                return False
+                return  # `close` has counted it
             if reply.written:
                 file.has_cut_line = False
             if reply.error:
@@ -155,4 +159,3 @@ class LogWriter:
             self._current = None
             self._moved_at = time.monotonic()
             self._changed.notify_all()
-        return True
