@@ -16,7 +16,7 @@ import tempfile
 from collections.abc import Sequence
 from contextlib import ExitStack, redirect_stdout
 from importlib.util import find_spec
-from itertools import count, groupby, pairwise
+from itertools import count, groupby, pairwise, takewhile
 from pathlib import Path
 
 from tests.e2e.checks import unchecked
@@ -165,7 +165,8 @@ def differences(jobs: JobHarness, plans: Sequence[dict], *options: str) -> list[
 def _leaves_record(plan: dict, folder: Path) -> bool:
     """Return whether a worker has failed inside a step that follows a saved one. `rescue_point()` has no check."""
     faults = [fault for number, fault in enumerate(plan["faults"]) if (folder / f"fault-{number}").exists()]
-    inside = [fault for fault in faults if fault["place"] in INSIDE_STEP and fault["step"] > 2]
+    on_time = takewhile(lambda fault: fault["place"] in (*INSIDE_STEP, "end"), faults)  # another one delays the next
+    inside = [fault for fault in on_time if fault["place"] in INSIDE_STEP and fault["step"] > 2]
     return plan["kind"] != "loop" and any(fault["kind"] in ("kill", "raise") for fault in inside)
 
 

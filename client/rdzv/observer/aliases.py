@@ -16,6 +16,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from rdzv.observer import spans
+from rdzv.observer.policy import ITEMS_MAX
 from rdzv.observer.spans import SpanIndex
 from rdzv.state import shards, tensors
 
@@ -30,6 +31,15 @@ class Owner(NamedTuple):
     @property
     def local(self) -> Tensor:
         return shards.local_of(self.tensor)
+
+
+class KnownAlias(NamedTuple):
+    """The definition of an alias, for the steps in which something else in its object has changed."""
+
+    alias: weakref.ref[Tensor]
+    place: object  # its address, shape and strides
+    owner: Owner
+    definition: object
 
 
 class _Addresses:
@@ -66,6 +76,7 @@ class Owners:
         self.entangled_moments: set[str] = set()  # these overlap each other, so none of them is an owner
         self.changes = 0  # of any index
         self.links = weakref.WeakSet[Links]()
+        self._known: dict[int, KnownAlias] = {}  # by id, until an index changes
         self._usual = _Addresses()
         self._rare = _Addresses()  # only audits look at these
         self._shards: dict[str, Tensor] = {}  # their framework may move them, and does so in each process
@@ -123,6 +134,7 @@ class Owners:
         else:
             self.moved = SpanIndex(self.moved.tensors)
         self._is_stale = False
+        self._known = {}
         self.changes += 1
 
     def note_moments(self, moments: Mapping[str, Tensor]) -> None:
@@ -134,6 +146,7 @@ class Owners:
         self.of_moments = _index(moments)
         self.entangled_moments = set[str]().union(*self.of_moments.groups)
         self._named_moments = None
+        self._known = {}
         self.changes += 1
 
     def note_update(self) -> None:
@@ -165,6 +178,18 @@ class Owners:
         if name is None or name in self._unsteady:
             return None
         return Owner(name, self.named[name], is_moment=False)
+
+    def remember(self, alias: Tensor, owner: Owner, definition: object) -> None:
+        if len(self._known) >= ITEMS_MAX:
+            self._known = {}
+        self._known[id(alias)] = KnownAlias(weakref.ref(alias), _place_of(alias), owner, definition)
+
+    def recall(self, alias: Tensor) -> KnownAlias | None:
+        """Return what `remember` has got for a plain tensor, if that still holds."""
+        known = self._known.get(id(alias))
+        if known is None or known.alias() is not alias or known.owner.name in self._unsteady:
+            return None
+        return known if known.place == _place_of(alias) else None
 
     def is_unsteady(self, name: str) -> bool:
         """See `note_update`."""
@@ -210,6 +235,10 @@ class Links:
 
     def __iter__(self) -> Iterator[bool]:
         yield not self.broken()
+
+
+def _place_of(tensor: Tensor) -> object:
+    return tensor.data_ptr(), tensor.shape, tensor.stride()
 
 
 def _index(found: Mapping[str, Tensor]) -> SpanIndex[str]:

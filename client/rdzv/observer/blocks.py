@@ -7,6 +7,7 @@ only has their places in one piece of memory.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from itertools import product
 from typing import Any, NamedTuple
 
 import torch
@@ -32,6 +33,8 @@ class Block(NamedTuple):
 
 def find(owners: Owners, new: Mapping[str, Tensor], encoder: Encoder) -> tuple[list[list[Any]], list[str]]:
     """Return the blocks of the moved tensors and these new ones, and the names of those that no block can describe."""
+    if _are_all_apart(owners, SpanIndex(new)):
+        return [], []
     moved = {name: tensor for name, tensor in owners.moved.tensors.items() if not owners.is_unsteady(name)}
     loose = {**moved, **new}
     found: list[Block] = []
@@ -61,6 +64,14 @@ def find(owners: Owners, new: Mapping[str, Tensor], encoder: Encoder) -> tuple[l
         alignment = max(loose[name].element_size() for name in group)
         add(None, start - start % alignment, {name: loose[name] for name in group})
     return list(map(list, found)), undescribed
+
+
+def _are_all_apart(owners: Owners, new: SpanIndex[str]) -> bool:
+    """Return quickly whether there is no block, as in most steps."""
+    if new.groups or owners.moved.groups or not owners.once_shared.isdisjoint(owners.moved.tensors):
+        return False
+    pairs = product((new, owners.moved), (owners.fixed, owners.of_moments))
+    return not (new.meets(owners.moved) or any(loose.meets(fixed) for loose, fixed in pairs))
 
 
 def stored_in(captures: Iterable[Mapping[str, Any]]) -> list[Block]:

@@ -93,6 +93,11 @@ class Encoder:
         self._meshes: dict[object, dict[object, str]] = {}  # a named DTensor of each form
         self.result = Encoded()
 
+    @property
+    def _recalls_aliases(self) -> bool:
+        """Moments and the results of an epoch's top have other rules for their owners."""
+        return self._is_large is is_large
+
     def another(self) -> Encoder:
         """Return one whose results are independent of these."""
         (encoder := Encoder(self._named, self._names, self._is_large)).records = self.records
@@ -357,11 +362,27 @@ class Encoder:
             if reach.has_graph(value):  # each forward pass makes it again
                 return None
             raise Uncarried(SHARES_MEMORY)
+        self._link(local, owner)
+        definition = self._place_in(owner, value, local, key, is_whole=is_whole)
+        if self._recalls_aliases and value is local:
+            self.owners.remember(value, owner, definition)
+        return definition
+
+    def _link(self, local: Tensor, owner: Owner) -> None:
+        """Let the result expire when an alias loses its owner."""
+        assert self.owners is not None
         if self.result.links is None:
             self.result.links = Links(self.owners)
             self.result.places.append(self.result.links)
         self.result.links.add(local, owner)
-        is_view = tensors.is_plain(base) and base is self._named.get(owner.name) and base.dtype == value.dtype
+        if not owner.is_moment:
+            self.result.names.add(owner.name)
+
+    def _place_in(self, owner: Owner, value: Tensor, local: Tensor, key: str, *, is_whole: bool) -> Any:
+        base = torch_private.base_of(value)
+        is_view = (
+            base is owner.tensor and id(base) in self._names and tensors.is_plain(base) and base.dtype == value.dtype
+        )
         if is_view and reach.has_graph(value) == base.requires_grad == value.requires_grad:
             return self._view(value, base, key)
         if value is owner.tensor:
@@ -382,6 +403,9 @@ class Encoder:
         return "view", self.encode(base, f"{key} base"), list(value.shape), list(value.stride()), at
 
     def _tensor(self, value: Any, key: str) -> Any:
+        if self._recalls_aliases and self.owners is not None and (known := self.owners.recall(value)) is not None:
+            self._link(value, known.owner)
+            return known.definition
         local = _memory_of(value)
         if local is not None and (alias := self._alias(value, local, key)) is not None:
             return alias

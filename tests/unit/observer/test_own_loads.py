@@ -8,6 +8,7 @@ import torch
 import rdzv
 from rdzv.observer import OwnLoad
 from tests.unit.observer.twins import SEEDS, Process, survey, watching
+from tests.unit.rescue import trainer_script
 
 
 class Source:
@@ -94,3 +95,19 @@ def test_a_sampler_keeps_its_loaded_position_until_the_next_fetch(job, kind, is_
 
     later = [("backward", step) for step in (5, 6, 9, 11)]
     assert job.resume(run, ("backward", 3), later=later).state.step == 18
+
+
+@pytest.mark.deep
+@pytest.mark.xdist_group("optimizers")
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("framework", ["lightning"], indirect=True)
+def test_the_same_under_lightning(job, monkeypatch, caplog, framework):
+    torchdata = pytest.importorskip("torchdata.stateful_dataloader")
+
+    def make_loader(script):
+        rows = torch.arange(48.0).view(12, 4) / 48
+        sampler = torchdata.sampler.StatefulDistributedSampler(rows, 1, 0)
+        return torchdata.StatefulDataLoader(rows, 2, sampler=sampler, collate_fn=script.collator)
+
+    monkeypatch.setattr(trainer_script.Script, "for_lightning", make_loader)
+    trainer_script.resumes_exactly(job, monkeypatch, caplog, framework, "plain", 0, steps=(3, 7))

@@ -114,6 +114,27 @@ def resumes_itself(loader: Any) -> bool:
     return any(hasattr(part, "load_state_dict") for part in (loader, *(getattr(loader, it, None) for it in names)))
 
 
+def correct_unread_states(found: list[Any], states: list[Any]) -> None:
+    """Correct the states of the stateful ones among these loaders, which were read before an epoch's first batch.
+
+    torchdata's distributed sampler resets its count only in the first fetch. Its state would skip the new epoch.
+    """
+    stateful = [loader for loader in found if hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")]
+    for at, loader in enumerate(stateful[: len(states)]):
+        if any(
+            kind.__name__ == "StatefulDistributedSampler" for kind in type(getattr(loader, "sampler", None)).__mro__
+        ):
+            states[at] = _without_old_count(states[at])
+
+
+def _without_old_count(state: Any) -> Any:
+    if type(state) is not dict:
+        return state
+    if state.get("samples_yielded") == 0 and "sampler_state" in state:
+        return state | {"sampler_state": state["sampler_state"] | {"yielded": 0}}
+    return {key: _without_old_count(part) for key, part in state.items()}
+
+
 def unsaved_parts(loader: Any) -> tuple[str, ...]:
     """Return the attributes of a loader that have nothing to do with its position."""
     return ("dataset", "collate_fn") if is_mapped(loader) else ("collate_fn",)

@@ -523,6 +523,9 @@ class LightningAdapter:
             if self.run.is_armed:
                 data = trainer.datamodule.state_dict() if trainer.datamodule is not None else {}
                 self._position = {"loop": trainer.fit_loop.state_dict(), "data": snapshot(data)}
+                if not self._epoch.batch_progress.current.ready:
+                    states = self._position["loop"]["state_dict"].get("combined_loader", [])
+                    loaders.correct_unread_states(trainer.fit_loop._combined_loader.flattened, states)
         stock(*more)
 
     def _update(self, stock: Callable[..., Any], optimizer: Any, closure: Any, *more: Any, **named: Any) -> Any:

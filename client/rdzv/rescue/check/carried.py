@@ -11,8 +11,8 @@ import functools
 import re
 import weakref
 import zlib
-from collections.abc import Collection, Mapping
-from itertools import islice
+from collections.abc import Collection, Container, Iterable, Mapping
+from itertools import chain, islice, zip_longest
 from typing import Any
 
 import torch
@@ -23,10 +23,11 @@ from rdzv.rescue.check.samples import Sampler, Samples
 from rdzv.rescue.check.sketches import Kernels, Sketch, is_same, rounding_gap
 from rdzv.state import shards, tensors
 
-NAMED_MAX = 2048  # tensors that existed before the step's epoch
-NEW_MAX = 16  # others, whose views each step makes again
+NAMED_MAX = 64  # tensors that existed before the step's epoch. Each object gets an equal share
+NEW_MAX = 8  # others, whose views each step makes again
 CHANGED = 1  # a sampled element is another
 WRITTEN = 2  # torch has counted a write, or the tensor has moved
+_BELOW_OBJECT = re.compile(r"(\.\d.*|\[\d+\][^.]*|\.[^.]*)$")
 
 
 class Changes:
@@ -93,8 +94,7 @@ class Changes:
         return found
 
     def _object_of(self, name: str) -> tuple[str, bool]:
-        """Return a name without the index of a layer or an item, and without all that follows."""
-        return re.sub(r"(\.\d.*|\[\d+\][^.]*|\.[^.]*)$", "", name, count=1), name in self.averages
+        return _stem(name), name in self.averages
 
 
 class CarriedTensors:
@@ -157,8 +157,8 @@ class CarriedTensors:
             else:
                 others[name] = local
         self._averages = {name: tensor.dtype for name, tensor in others.items() if self._is_average(tensor)}
-        names = sorted(self._averages if self._only_averages else others)
-        self._sampler = Sampler({name: others[name] for name in names[:: 1 + len(names) // (NAMED_MAX + 1)]})
+        names = _some_of_each(self._averages if self._only_averages else others, self._averages)
+        self._sampler = Sampler({name: others[name] for name in names})
 
     def _new_tensors(self) -> dict[str, Tensor]:
         found = islice(self._graph.section(GraphPart.OBJECTS).new_tensors().items(), NAMED_MAX)
@@ -170,7 +170,20 @@ class CarriedTensors:
         return is_like_weight and tensor.is_floating_point()
 
 
-@functools.lru_cache(maxsize=2 * NAMED_MAX)
+def _stem(name: str) -> str:
+    """Return a name without the index of a layer or an item, and without all that follows."""
+    return _BELOW_OBJECT.sub("", name, count=1)
+
+
+def _some_of_each(names: Iterable[str], averages: Container[str]) -> list[str]:
+    """Choose from all objects by turns. A process that carries a few more tensors makes almost the same choice."""
+    objects: dict[tuple[str, bool], list[str]] = {}
+    for name in sorted(names, key=_short):
+        objects.setdefault((_stem(name), name in averages), []).append(name)
+    by_turns = chain.from_iterable(zip_longest(*objects.values()))
+    return list(islice(filter(None, by_turns), NAMED_MAX))
+
+
 def _short(name: str) -> str:
     return f"{zlib.crc32(name.encode(errors='replace')):x}"
 

@@ -13,7 +13,7 @@ from rdzv.bare.wire import RESCUE_RECORDS
 from rdzv.state.link import inherited
 
 TRAININGS, STEPS, RECORD_BYTES = 251, 4, 4096  # only the pages that are written take memory
-CHANGES_BYTES = 32 << 10  # the `changes` follow all records, because a step writes them only once
+CHANGES_BYTES = 4096  # the `changes` follow all records, which keep the places that release 0.7 has given them
 
 
 @dataclass(kw_only=True)
