@@ -46,8 +46,10 @@ def put(graph: ObjectGraph, saved: Mapping[str, Any], spared: Container[int] = (
         if (found := saved["members"].get(name, {})) == {} or id(node.place) in spared:
             continue
         if type(found) is dict and node.is_mapping:
-            now = {key: node.place.get(key, "") for key in found}
-            node.place.update({key: it for key, it in found.items() if _is_number(now[key]) and now[key] != it})
+            for key, number in found.items():  # a frozen configuration refuses even an empty `update`
+                present = node.place.get(key, "")
+                if _is_number(present) and present != number:
+                    node.place[key] = number
         elif type(node.place) in (list, dict) and (found is None or type(found) is type(node.place)):
             if not is_same(tuple(node.place), tuple(found or ())):
                 node.place.clear()

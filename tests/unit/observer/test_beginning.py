@@ -1,0 +1,25 @@
+"""The numbers of a training's beginning, in a process that has loaded a later checkpoint."""
+
+from collections import OrderedDict
+
+from rdzv.observer import GraphPart, Watch, beginning
+
+
+class Frozen(OrderedDict):
+    """As the configuration of a model of diffusers."""
+
+    def update(self, *_):
+        raise TypeError("it is frozen")
+
+
+def watch_of(variables):
+    watch = Watch(lambda iterator, _: iterator)
+    watch.add([("variables", variables, GraphPart.OBJECTS)])
+    return watch
+
+
+def test_a_frozen_configuration_beside_a_loaded_counter_is_left_alone():
+    saved = beginning.read(watch_of({"step": 0, "config": Frozen(width=8)}))
+    loaded = {"step": 8, "config": Frozen(width=8)}
+    beginning.put(watch_of(loaded), saved)
+    assert loaded == {"step": 0, "config": {"width": 8}}
