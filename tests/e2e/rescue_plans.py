@@ -30,7 +30,6 @@ PRELOADED |= {"sharded": "transformers.trainer", "titan": "torch._dynamo"}
 PRELOADED["sharded_lightning"] = "pytorch_lightning,torch._dynamo,torch.distributed.fsdp"
 SHAPES = ((2, 1), (3, 1), (2, 2))  # nodes, and workers on each
 PLACES = ("begin", "gradients", "update", "end", "evaluation", "save", "after")
-INSIDE_STEP = ("begin", "gradients", "update", "copy")
 FAULTS = (*["kill"] * 8, "raise", "node", "node", "drain")  # a new node takes long for its imports
 
 
@@ -165,8 +164,10 @@ def differences(jobs: JobHarness, plans: Sequence[dict], *options: str) -> list[
 def _leaves_record(plan: dict, folder: Path) -> bool:
     """Return whether a worker has failed inside a step that follows a saved one. `rescue_point()` has no check."""
     faults = [fault for number, fault in enumerate(plan["faults"]) if (folder / f"fault-{number}").exists()]
-    on_time = takewhile(lambda fault: fault["place"] in (*INSIDE_STEP, "end"), faults)  # another one delays the next
-    inside = [fault for fault in on_time if fault["place"] in INSIDE_STEP and fault["step"] > 2]
+    on_time = takewhile(lambda fault: fault["place"] != "after", faults)  # later ones wait for the training's end
+    # After a fault at another place, a survivor or a replica may finish the step and never begin the next one.
+    places = ("begin", "gradients") if plan.get("sharding") == "hsdp" else ("begin", "gradients", "copy")
+    inside = [fault for fault in on_time if fault["place"] in places and fault["step"] > 2]
     return plan["kind"] != "loop" and any(fault["kind"] in ("kill", "raise") for fault in inside)
 
 

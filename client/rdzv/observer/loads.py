@@ -30,16 +30,16 @@ _Members = dict[int, dict[Any, Any]]  # by the id of their object. The key None 
 
 
 class OwnLoad:
-    """Loads a state into an iterable. Restores respect the result for as long as this object lives.
-
-    Rule "Own load": An object that has loaded its own state owns all that it has set. No restore writes to those
-    members until the next fetch.
-    Why: A capture describes a running iterator, and a loaded one may keep its position elsewhere.
-    Checked in tests/unit/observer/test_own_loads.py.
-    """
+    """Loads a state into an iterable. Restores respect the result for as long as this object lives."""
 
     def __init__(self, iterable: Any, state: Any, begin: Callable[[], object]) -> None:
-        """`begin` makes the iterator. torchdata passes the state to its sampler and data set only then."""
+        """`begin` makes the iterator. torchdata passes the state to its sampler and data set only then.
+
+        Rule "Own load": An object that has loaded its own state owns all that it has set. No restore writes to those
+        members until the next fetch.
+        Why: A capture describes a running iterator, and a loaded one may keep its position elsewhere.
+        Checked in tests/unit/observer/test_own_loads.py.
+        """
         self._objects = _reached_by(iterable)
         self._owned: dict[int, set[Any]] = {}
         self._calls: dict[int, tuple[Any, dict[Any, Any]]] = {}  # by id: the state, and the members after its load
