@@ -44,6 +44,20 @@ groups:
             It fails after the join timeout, 600 s by default. `rdzvctl jobs` shows it, and `rdzvctl why JOB` what it
             waits for.
 
+      - alert: RendezvousdJobFailed
+        expr: sum(increase(rendezvousd_jobs_ended_total{outcome="failed"}[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A job has failed
+          description: '`rdzvctl events` names the job and its root cause.'
+
+      - alert: RendezvousdBadHost
+        expr: max(rendezvousd_bad_hosts) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value }} hosts are bad'
+          description: '`rdzvctl events` names them, with the reason.'
+
       - alert: RendezvousdRoundsBreak
         expr: sum by (cause) (increase(rendezvousd_round_breaks_total{cause!~"growth|operator|restart requested"}[1h])) > 10
         labels: {severity: warning}

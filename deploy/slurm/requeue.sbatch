@@ -19,10 +19,30 @@
 
 min_nodes=1      # the training waits while it has fewer nodes than this
 max_requeues=100 # then something else is wrong
+bad_hosts=$PWD/bad-hosts # the next attempt excludes them: docs/bad-hosts.md
 
 # Any node can host the rendezvous. All nodes must share this folder, which also keeps other users out.
 folder=$PWD/.rendezvous
 head_node=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
+
+# Slurm lets a user change the excluded nodes only while the job is pending, and replaces the whole list.
+requeue() {
+  local added=slurm-$SLURM_JOB_ID.excluded own usable bad
+  [ -s "$added" ] || grep -qs '^[^#]' "$bad_hosts" || { scontrol requeue "$SLURM_JOB_ID"; return; }
+  touch "$added"
+  own=$(squeue --noheader --jobs="$SLURM_JOB_ID" --format=%x)
+  [ -z "$own" ] || own=$(scontrol show hostnames "$own" | grep -vxFf "$added")
+  usable=$(sinfo --noheader --Node --partition="$SLURM_JOB_PARTITION" --format=%N | grep -vxF "$own")
+  bad=$(grep -ixFf <(tr -d '\r' <"$bad_hosts" | awk '{print $1}') <<<"$usable")
+  if (($(wc -w <<<"$usable") - $(wc -w <<<"$bad") < SLURM_NNODES)); then
+    echo "the hosts in $bad_hosts are not excluded, because too few others are left"
+    bad=
+  fi
+  echo "$bad" >"$added"
+  trap '' TERM # the requeue ends this script
+  scontrol requeue "$SLURM_JOB_ID" &&
+    scontrol update JobId="$SLURM_JOB_ID" ExcNodeList="$(xargs <<<"$own $bad" | tr ' ' ,)"
+}
 
 stopped=
 trap 'stopped=yes; kill -USR1 "$srun"' USR1 # srun passes it on to rdzvrun on every node
@@ -48,7 +68,7 @@ srun --overlap --gres=none --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
   --output=slurm-%j-%N.out --open-mode=append \
   rdzvrun --rescue --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
-  --rdzv-endpoint="file://$folder" --outcome-file="$outcome" \
+  --rdzv-endpoint="file://$folder" --outcome-file="$outcome" --bad-hosts-file="$bad_hosts" \
   --drain-signals=USR1,TERM --drain-grace=240 \
   train.py &
 srun=$!
@@ -67,6 +87,6 @@ fi
 # scancel sends TERM too, and a cancelled job must not come back.
 [ "$(squeue --noheader --jobs="$SLURM_JOB_ID" --format=%T)" != COMPLETING ] || exit "$code"
 case $code in
-  91 | 93) [ "${SLURM_RESTART_COUNT:-0}" -ge "$max_requeues" ] || scontrol requeue "$SLURM_JOB_ID" ;;
+  91 | 93) [ "${SLURM_RESTART_COUNT:-0}" -ge "$max_requeues" ] || requeue ;;
 esac
 exit "$code"

@@ -22,7 +22,7 @@ NAVIGATION = {
     "Start": "tutorial head-host torchrun wrap",
     "Your script": "rescue integrations/trainers loops shards rehearsal checkpoints worker-api elastic in-process",
     "Your cluster": "hosting daemon security daemon-loss gpu slurm kubernetes integrations/README",
-    "Trouble": "start operations outages rescue-messages alerts zygote",
+    "Trouble": "start operations outages bad-hosts rescue-messages alerts zygote",
     "Reference": "limits versions rdzvrun rdzvctl cli api metrics benchmarks upgrading ../CHANGELOG ../SECURITY",
     "Project": "design glossary ../CONTRIBUTING adapters transcripts/README ../tests/README",
 }

@@ -14,13 +14,13 @@ def read_text(path: str) -> str:
     """Return the text of a file in UTF-8, or in UTF-16 with a byte order mark. The mark is removed, and lines end with
     a newline. Raises OSError and UnicodeDecodeError."""
     with open(path, "rb") as file:
-        return _decode(file.read(), "strict")
+        return decode(file.read(), "strict")
 
 
 def read_ascii(path: str) -> str:
     """Like `read_text`, for a file that has other characters than ASCII only in comments. Raises OSError."""
     with open(path, "rb") as file:
-        return _decode(file.read(), "replace")
+        return decode(file.read(), "replace")
 
 
 @contextlib.contextmanager
@@ -34,7 +34,8 @@ def plain_pem(path: str) -> Iterator[str]:
         yield f"/proc/self/fd/{copy.fileno()}"
 
 
-def _decode(data: bytes, errors: str) -> str:
+def decode(data: bytes, errors: str) -> str:
+    """Return the text of a file's bytes, as `read_text` does. `errors`: as for `bytes.decode`."""
     encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     text = data.decode(encoding, errors).replace("\r\n", "\n").replace("\r", "\n")
     return text.replace("\n\ufeff", "\n")  # files that were joined have further marks

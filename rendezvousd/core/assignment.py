@@ -98,6 +98,7 @@ def urgent(job: Job) -> object:
         job.work.change is not None,
         job.work.rescue,
         job.work.retry_at,
+        job.work.decisions.number,
         failure is not None and failure.likely_secondary,  # nodes delay their stop until a better cause is known
         job.ending,
         None if job.running is None or job.running.stop is None else job.running.stop.call,

@@ -24,7 +24,9 @@ from rendezvousd.core.events import (
 from rendezvousd.core.model import Cause, CauseKind, Departure, Ending, Job, NodeReport
 from rendezvousd.core.rules import (
     agreed_stop,
+    bad_hosts,
     bad_numbers,
+    decisions,
     ending,
     growth,
     hangs,
@@ -32,6 +34,7 @@ from rendezvousd.core.rules import (
     late_seats,
     lost,
     node_loss,
+    notifier,
     peers,
     recover,
     report,
@@ -61,9 +64,7 @@ def step(job: Job, event: Event, now: float, limits: Limits = DEFAULT_LIMITS) ->
         case NodeLost():
             job = node_loss.lose(job, event, limits, now)
         case NodeRemoved():
-            code = DRAINED if event.drained else DO_NOT_RUN_AGAIN
-            gone = Departure(by=event.by, reason=event.reason, exit_code=code, removed=True)
-            job = agreed_stop.drain(job, event.uid, gone, event.grace_s, limits, now)
+            job = _remove(job, event, limits, now)
         case RestartRequested():
             job = _restart(job, event, now)
         case CloseRequested():
@@ -105,11 +106,13 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = health.blame(job)
     job = bad_numbers.settle(job)
     job = peers.settle(job, now)
+    job = notifier.settle(job)  # a job that ends keeps its notifier
     job = root_cause.fix_root_cause(job, now)
     job = suspects.take_back(job, now)
     job = ending.succeed(job, now)
     job = ending.note_short(job, now)
     job = ending.fail_if_hopeless(job, now)
+    job = notifier.settle(bad_hosts.settle(job, now))
     job = growth.note_waiting(job, now)
     job = resize.settle(job, now)
     job = worker_lease.drop_expired(job, now)
@@ -131,6 +134,7 @@ def wakes_at(job: Job) -> float | None:
         sealing.seal_due_at(job),
         worker_lease.due_at(job),
         hangs.due_at(job),
+        bad_hosts.due_at(job),
         job.hold_until_at,
         job.work.retry_at,
         job.peer_check.due_at,
@@ -142,6 +146,8 @@ def wakes_at(job: Job) -> float | None:
 
 def _reported(job: Job, reported: NodeReport, limits: Limits, now: float) -> Job:
     job = report.apply(job, reported, limits, now)
+    job = decisions.adopt(job, reported, limits)
+    job = notifier.note(bad_hosts.note(job, reported.uid, now), reported.uid)
     if reported.work is not None and reported.work.late_seat is not None:
         job = late_seats.charge(job, reported.uid, limits, now)
     if reported.drain is None:
@@ -149,6 +155,14 @@ def _reported(job: Job, reported: NodeReport, limits: Limits, now: float) -> Job
     gone = Departure(by=reported.name, reason=reported.drain.reason, exit_code=DRAINED)
     job = agreed_stop.drain(job, reported.uid, gone, reported.drain.grace_s, limits, now)
     return agreed_stop.break_if_held(job, reported.uid, now)
+
+
+def _remove(job: Job, event: NodeRemoved, limits: Limits, now: float) -> Job:
+    if not event.drained and event.uid in job.nodes:
+        job = decisions.note_removal(job, job.nodes[event.uid], event.by, event.reason)
+    code = DRAINED if event.drained else DO_NOT_RUN_AGAIN
+    gone = Departure(by=event.by, reason=event.reason, exit_code=code, removed=True)
+    return agreed_stop.drain(job, event.uid, gone, event.grace_s, limits, now)
 
 
 def _restart(job: Job, event: RestartRequested, now: float) -> Job:

@@ -31,6 +31,7 @@ from rendezvousd.common.model import (
 from rendezvousd.common.vitals import Description
 from rendezvousd.core.command import Command
 from rendezvousd.core.excuses import Seen
+from rendezvousd.core.host_record import Case, HostRecord, key_of
 from rendezvousd.core.ring import Ring
 from rendezvousd.core.settings import Timing
 from rendezvousd.core.vitals import JobVitals
@@ -103,6 +104,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     pid: int = 0  # for people
     ended_unix_ms: int = 0  # for people; by the clock of its node
     preceding: str = ""  # the lines of its stderr before the traceback, for the page
+    at_start: bool = False  # its node has trained before, and it has not got that far
 
 
 class Assignment(Struct, frozen=True, kw_only=True, gc=False):
@@ -169,6 +171,7 @@ class NodeReport(Struct, frozen=True, kw_only=True, gc=False):
     release: str = ""  # empty: unknown
     rescue_wire: int = 0  # see Spec in rendezvous.proto
     host: str = ""  # the address that it connects from; empty: unknown
+    machine: str = ""  # the name of its host for a scheduler; empty: unknown
     resumed: bool = False  # a daemon served it before
     uptime_s: float = 0.0  # how long its launcher has been running
     lease_s: float = 0.0  # the last lease that it received; 0: none
@@ -254,6 +257,7 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     entry: str = ""
     command: Command | None = None
     host: str = ""
+    machine: str = ""
     release: str = ""  # as in NodeReport; not stored
     rescue_wire: int = 0  # the same
     hosts_daemon: bool = False  # not stored either: such a daemon stores nothing
@@ -285,6 +289,16 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
         return self.leaving is None and not self.overdue and self.cooling_until_at is None and not self.unfit
 
     @property
+    def key(self) -> int:
+        """The number by which the job remembers this node's host."""
+        return key_of(self.name, self.machine or self.name)
+
+    @property
+    def is_stranded(self) -> bool:
+        """Whether it has a saved step that it cannot hand over."""
+        return self.work is not None and self.work.recap is not None and self.work.recap.is_stranded
+
+    @property
     def late_seat(self) -> LateSeat | None:
         return None if self.work is None else self.work.late_seat
 
@@ -297,6 +311,14 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     def domain(self) -> str:
         """The name of the nodes that are well connected with it; empty: unknown."""
         return (self.health is not None and self.health.domain) or self.spec.topology
+
+
+class Loss(Struct, frozen=True):
+    """A node whose lease has expired."""
+
+    node: Node
+    why: str
+    at: float
 
 
 class Seat(Struct, frozen=True, kw_only=True, gc=False):
@@ -543,6 +565,7 @@ class Job(Struct, frozen=True, kw_only=True):
     notice: str = ""  # a warning for the next round. Not stored
     peer_check: PeerCheck = PeerCheck()  # not stored: the next broken round is checked again
     work: JobWork = JobWork()
+    losses: tuple[Loss, ...] = ()  # the latest ones. Not stored
     vitals: JobVitals = JobVitals()  # not stored
     counts: NodeCounts = NodeCounts()
     domains: Domains = Domains()
@@ -556,6 +579,14 @@ class Job(Struct, frozen=True, kw_only=True):
     lost_at: float | None = None  # no node is left, and members of the last round were lost
     hold_until_at: float | None = None  # until then, other nodes wait for the lost ones
     scan_at: float | None = None  # the earliest `due_at` or end of a pause of any node, or earlier
+
+    @property
+    def hosts(self) -> HostRecord:
+        return self.work.streak.hosts
+
+    def case_of(self, node: Node) -> Case | None:
+        """Return the verdict against the host of this node. None: there is none."""
+        return self.hosts.case_of(node.key) if self.hosts.cases else None
 
     @property
     def agreed(self) -> JobSpec:

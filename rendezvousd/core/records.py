@@ -31,7 +31,7 @@ from rendezvousd.core.model import (
     SitOut,
 )
 
-MAJOR, MINOR = 1, 3
+MAJOR, MINOR = 1, 4
 
 
 class RecordError(Exception):

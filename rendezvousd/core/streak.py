@@ -6,22 +6,17 @@ without memory. Times are seconds of the job's age, which is the sum of its roun
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from rendezvousd.common.verdicts import Resume
+from rendezvousd.core.host_record import Count, Digest, HostRecord, Seconds
 
-MEMO_BYTES = 4096
+MEMO_BYTES = 32768  # a usual one has a few hundred
 ERRORS_MAX = 16  # different errors that are remembered
 WHY_MAX = 500  # characters
 # A round that has run this long is past its set-up, and past what a resume could break at once.
 LONG_ROUND_S = 300.0
-
-Seconds = Annotated[float, Meta(ge=0, le=1e12)]
-Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
-Digest = Annotated[int, Meta(ge=0, lt=2**32)]
 
 
 class Position(Struct, frozen=True):
@@ -79,6 +74,7 @@ class Streak(Struct, frozen=True, kw_only=True, omit_defaults=True):
     was_free: bool = False  # the same
     outage: Outage | None = None
     trial: Trial = Trial()
+    hosts: HostRecord = HostRecord()
 
 
 class RoundEnd(Struct, frozen=True, kw_only=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from immutables import Map
 from msgspec import Struct
 
+from rendezvousd.common.decisions import Decisions
 from rendezvousd.common.model import LateSeat, Rescue, Rescued, RescuePlan, RescueState
 from rendezvousd.common.verdicts import Recap
 from rendezvousd.common.vitals import Alert, Vitals
@@ -44,6 +45,9 @@ class Work(Struct, frozen=True, kw_only=True):
     late_seat: LateSeat | None = None
     recap: Recap | None = None  # None: its workers run, or it reports none
     streak: Streak | None = None  # as an earlier daemon has sent it
+    begun_round: int = 0  # in which its workers have come to their steps; reported only while a host may be bad
+    duties: int = 0  # see rendezvousd.common.hosts
+    decisions: Decisions = Decisions()  # as an earlier daemon has sent them
 
     @property
     def rescues(self) -> bool:
@@ -87,3 +91,8 @@ class JobWork(Struct, frozen=True, kw_only=True):
     streak_at: float | None = None  # when this daemon has made it; None: an earlier one has
     retry_at: float | None = None  # the end of the pause before the next try of an outage
     replaced: str = ""  # uid of the member in whose place the next round tries a spare
+    unfit_due_at: Map[str, float] = Map()  # by node uid: when an unfit node is judged next
+    notifier: str = ""  # its uid; see rules.notifier
+    notifier_flaws: tuple[int, ...] = ()  # when it was chosen; empty: it is gone
+    decisions: Decisions = Decisions()  # see rules.decisions
+    has_learned_options: bool = False  # a node has returned those of an operator

@@ -62,7 +62,7 @@ from rendezvousd.rpc.bounds import (
 )
 from rendezvousd.rpc.spec import Specs
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1.values import PHASES
+from rendezvousd.v1.values import PHASES, read_decisions
 
 S = TypeVar("S", bound=Struct)
 
@@ -121,6 +121,7 @@ def read_report(state: pb.NodeReport, specs: Specs, limits: Limits, host: str = 
         release=specs.release,
         rescue_wire=specs.rescue_wire,
         host=host,
+        machine=specs.machine,
         resumed=state.resumed,
         uptime_s=state.uptime_ms / 1000,
         lease_s=state.lease_ms / 1000,
@@ -278,6 +279,7 @@ def _failure(failure: pb.Failure, limits: Limits) -> Failure:
         likely_secondary=failure.likely_secondary,
         kind=cut(failure.kind, limits.name_bytes),
         preceding=cut(failure.preceding, PRECEDING_BYTES),
+        at_start=failure.at_start,
         pid=failure.pid,
         ended_unix_ms=failure.ended_unix_ms,
     )
@@ -422,6 +424,9 @@ def _work(it: pb.Work) -> Work:
         has_resumed=it.has_resumed,
         recap=_recap(it.recap) if it.HasField("recap") else None,
         streak=from_memo(it.memo),
+        begun_round=min(it.begun_round, NUMBER_MAX),
+        duties=it.duties,
+        decisions=read_decisions(it.decisions) if it.HasField("decisions") else _IDLE.decisions,
         ended_round=min(it.ended_round, NUMBER_MAX),
         alerts=tuple(_bounded(Alert, alert) for alert in it.alerts[:ALERTS_MAX]),
         vitals=_vitals(it.vitals) if it.HasField("vitals") else _IDLE.vitals,

@@ -163,7 +163,8 @@ class JoinStream:
             state.HasField("startup") or state.HasField("progress")
         )
         self._last = data[: -SEQ_BYTES - len(SEQ_TAG)] if ends_with_seq else None
-        if not self.was_served and (why := engine.cordons.refuse(self.run_id, self._specs.host, engine.now())):
+        host = self._specs.machine if self._specs.machine in engine.cordons.hosts else self._specs.host
+        if not self.was_served and (why := engine.cordons.refuse(self.run_id, host, engine.now())):
             log.info("node %s is refused: %s", report.name, why, extra={"run_id": self.run_id})
             self.refuse(why, RUN_AGAIN)
             return

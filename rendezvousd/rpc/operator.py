@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from rendezvousd.core.errors import BadRequest, LimitExceeded, NoSuchNode, NotLeader, NotRunning
 from rendezvousd.core.events import CloseRequested, NodeRemoved, OptionsChanged, RestartRequested
 from rendezvousd.core.model import Job, NodeUid
+from rendezvousd.core.rules import decisions
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import STOPPED, LeaderGate
 from rendezvousd.rpc.bounds import DURATION_MAX_S, cut
@@ -122,7 +123,8 @@ class OperatorService:
                 raise BadRequest(f"target_nodes={changed.target_nodes}: expected {least} to {most}, as in --nnodes")
             check_shape(replace(spec, min_nodes=least, max_nodes=most, target_nodes=changed.target_nodes))
             await engine.apply(request.run_id, changed)
-            return pb.SetOptionsReply()
+            is_kept = engine.shared is not None or decisions.are_kept(engine.job_entry(request.run_id).job)
+            return pb.SetOptionsReply(ends_with_daemon=not is_kept)
 
     async def cordon(self, request: pb.CordonRequest, context: Context) -> pb.CordonReply:
         async with refusals(context):

@@ -24,6 +24,7 @@ from rendezvousd.engine.waiting import Waiter
 from rendezvousd.rpc.replies import (
     add_alerts,
     add_check,
+    add_hosts,
     add_verdict,
     add_work,
     last_cause_pb,
@@ -149,6 +150,7 @@ class Renderer:
             message.successors.extend(self.engine.successors.of(job))
         add_work(message, job)
         add_verdict(message, job)
+        add_hosts(message, job, now)
         add_alerts(message, job)
         message.watermark.CopyFrom(watermark_pb(job.watermark, job.uid))
         if job.running is not None and job.running.stop is not None:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from msgspec import to_builtins
 from msgspec.structs import asdict
 
+from rendezvousd.common.hosts import Hosts
 from rendezvousd.common.model import JobWatermark
 from rendezvousd.core import model
 from rendezvousd.core.assignment import Assigned, DesiredState, Waiting
 from rendezvousd.core.explain import getting_ready
 from rendezvousd.core.model import CauseKind, Departure, Ending, Failure
-from rendezvousd.core.rules import alerts, peers, verdicts
+from rendezvousd.core.rules import alerts, notifier, peers, verdicts
 from rendezvousd.core.rules.work import went_back
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1.values import OUTCOME_NUMBERS, WAIT_NUMBERS, alerts_pb
+from rendezvousd.v1.values import OUTCOME_NUMBERS, WAIT_NUMBERS, alerts_pb, decisions_pb
 
 CAUSES = {kind: pb.CauseKind.Value(kind.name) for kind in CauseKind}
 
@@ -48,6 +50,7 @@ def _failure_pb(failure: Failure) -> pb.Failure:
         age_ms=int(failure.age_s * 1000),
         likely_secondary=failure.likely_secondary,
         kind=failure.kind,
+        at_start=failure.at_start,
         pid=failure.pid,
         ended_unix_ms=failure.ended_unix_ms,
     )
@@ -132,8 +135,16 @@ def add_work(message: pb.DesiredState, job: model.Job) -> None:
 
 
 def add_verdict(message: pb.DesiredState, job: model.Job) -> None:
+    """Add what nodes keep for the next daemon."""
+    if job.work.decisions.number:
+        message.work.decisions.CopyFrom(decisions_pb(job.work.decisions))
     if job.work.streak.round:
         message.work.verdict.CopyFrom(pb.Verdict(**asdict(verdicts.for_nodes(job.work.streak))))
+
+
+def add_hosts(message: pb.DesiredState, job: model.Job, now: float) -> None:
+    if (hosts := notifier.for_nodes(job, now)) != Hosts():
+        message.work.hosts.CopyFrom(pb.Hosts(**to_builtins(hosts)))
 
 
 def add_alerts(message: pb.DesiredState, job: model.Job) -> None:

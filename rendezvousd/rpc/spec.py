@@ -26,7 +26,7 @@ DIGEST_BYTES = 64
 ENTRY_BYTES = 8  # bytes of a digest that are kept, enough to distinguish scripts
 COMMAND_MAX = 512  # characters of each field of a command
 # Fields of a Spec that differ between most nodes of a job, and those that may differ or have no bounded size.
-_OF_EACH_NODE: Final = ("node_rank", "topology", "host", "command")
+_OF_EACH_NODE: Final = ("node_rank", "topology", "host", "machine", "command")
 _OF_NODE: Final = ("slots", "role", "entry_digest", "version", "options", "rescue_wire")
 SHARED_BYTES = 1024  # a longer Spec is not cached
 
@@ -42,6 +42,7 @@ class Specs(Struct, frozen=True):
     command: Command | None = None
     release: str = ""
     rescue_wire: int = 0
+    machine: str = ""  # the host's name for a scheduler
 
 
 def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float = 0.0) -> Specs:
@@ -60,11 +61,12 @@ def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float =
     node, host, topology = specs.node, spec.host, spec.topology
     node_rank = spec.node_rank if spec.HasField("node_rank") else None
     check_name("spec.host", host, limits.name_bytes)
+    check_name("spec.machine", spec.machine, limits.name_bytes)
     if topology or node_rank is not None:
         check_number("spec.node_rank", node_rank or 0, COUNT_MAX)
         check_name("spec.topology", topology, limits.name_bytes)
         node = replace(node, node_rank=node_rank, topology=topology)
-    return replace(specs, node=node, host=host, command=_command(spec))
+    return replace(specs, node=node, host=host, machine=spec.machine or host, command=_command(spec))
 
 
 @functools.lru_cache(maxsize=64)

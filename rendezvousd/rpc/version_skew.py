@@ -21,6 +21,8 @@ KNOWN_OPTIONS = frozenset(
         "--late-seats",
         "--node-multiple",
         "--outage-timeout",
+        "--on-event",
+        "--bad-hosts-file",
         "--segment-size",
         "--rescue",  # only launchers of 0.5 name it
     }

@@ -1050,6 +1050,9 @@ class Work(google.protobuf.message.Message):
     HAS_RESUMED_FIELD_NUMBER: builtins.int
     RECAP_FIELD_NUMBER: builtins.int
     MEMO_FIELD_NUMBER: builtins.int
+    BEGUN_ROUND_FIELD_NUMBER: builtins.int
+    DUTIES_FIELD_NUMBER: builtins.int
+    DECISIONS_FIELD_NUMBER: builtins.int
     ALERTS_FIELD_NUMBER: builtins.int
     VITALS_FIELD_NUMBER: builtins.int
     LATE_SEAT_FIELD_NUMBER: builtins.int
@@ -1079,6 +1082,10 @@ class Work(google.protobuf.message.Message):
     """
     memo: builtins.bytes
     """that of the newest Verdict, unless this daemon has sent it"""
+    begun_round: builtins.int
+    """in which they have come to their steps; sent only while `Hosts.bad` has a host"""
+    duties: builtins.int
+    """the sum of 1, if its launcher has --bad-hosts-file, and 2, if it has --on-event"""
     @property
     def reached(self) -> global___Reached:
         """in the node's last round that has made steps"""
@@ -1106,6 +1113,10 @@ class Work(google.protobuf.message.Message):
     @property
     def recap(self) -> global___Recap:
         """of the workers of `worker_group`, once they have ended. Unset: the job gets no Verdict"""
+
+    @property
+    def decisions(self) -> global___Decisions:
+        """the newest ones, unless this daemon has sent them"""
 
     @property
     def alerts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Alert]:
@@ -1140,12 +1151,15 @@ class Work(google.protobuf.message.Message):
         has_resumed: builtins.bool = ...,
         recap: global___Recap | None = ...,
         memo: builtins.bytes = ...,
+        begun_round: builtins.int = ...,
+        duties: builtins.int = ...,
+        decisions: global___Decisions | None = ...,
         alerts: collections.abc.Iterable[global___Alert] | None = ...,
         vitals: global___Vitals | None = ...,
         late_seat: global___LateSeat | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["late_seat", b"late_seat", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "busy", b"busy", "continues", b"continues", "ended_round", b"ended_round", "has_resumed", b"has_resumed", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "saves", b"saves", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "late_seat", b"late_seat", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "has_resumed", b"has_resumed", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "saves", b"saves", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
 
@@ -1765,6 +1779,7 @@ class Spec(google.protobuf.message.Message):
     TIMEOUTS_FIELD_NUMBER: builtins.int
     ENTRY_DIGEST_FIELD_NUMBER: builtins.int
     HOST_FIELD_NUMBER: builtins.int
+    MACHINE_FIELD_NUMBER: builtins.int
     VERSION_FIELD_NUMBER: builtins.int
     OPTIONS_FIELD_NUMBER: builtins.int
     COMMAND_FIELD_NUMBER: builtins.int
@@ -1796,6 +1811,8 @@ class Spec(google.protobuf.message.Message):
     """digest of the script and its arguments; users get a warning if it differs"""
     host: builtins.str
     """the host's own name, by which operators cordon it; may differ"""
+    machine: builtins.str
+    """the name of the host for its scheduler, also in a pod; empty: the same as `host`"""
     version: builtins.str
     """of rendezvousd on this node; may differ"""
     rescue_wire: builtins.int
@@ -1838,6 +1855,7 @@ class Spec(google.protobuf.message.Message):
         timeouts: global___Timeouts | None = ...,
         entry_digest: builtins.bytes = ...,
         host: builtins.str = ...,
+        machine: builtins.str = ...,
         version: builtins.str = ...,
         options: collections.abc.Iterable[builtins.str] | None = ...,
         command: global___Command | None = ...,
@@ -1847,7 +1865,7 @@ class Spec(google.protobuf.message.Message):
         segment_size: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "node_rank", b"node_rank", "timeouts", b"timeouts"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "entry_digest", b"entry_digest", "grow", b"grow", "host", b"host", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "may_host", b"may_host", "min_nodes", b"min_nodes", "node_multiple", b"node_multiple", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "rescue_wire", b"rescue_wire", "role", b"role", "segment_size", b"segment_size", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "entry_digest", b"entry_digest", "grow", b"grow", "host", b"host", "machine", b"machine", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "may_host", b"may_host", "min_nodes", b"min_nodes", "node_multiple", b"node_multiple", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "rescue_wire", b"rescue_wire", "role", b"role", "segment_size", b"segment_size", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_node_rank", b"_node_rank"]) -> typing.Literal["node_rank"] | None: ...
 
 global___Spec = Spec
@@ -2137,6 +2155,7 @@ class Failure(google.protobuf.message.Message):
     PID_FIELD_NUMBER: builtins.int
     ENDED_UNIX_MS_FIELD_NUMBER: builtins.int
     PRECEDING_FIELD_NUMBER: builtins.int
+    AT_START_FIELD_NUMBER: builtins.int
     rank: builtins.int
     """global rank"""
     local_rank: builtins.int
@@ -2166,6 +2185,8 @@ class Failure(google.protobuf.message.Message):
     """when it ended, by the clock of its node; for people, who compare it with that node's logs"""
     preceding: builtins.str
     """The lines of its stderr before the traceback, cut to 1 KB. They are for the daemon's page, and are not sent back."""
+    at_start: builtins.bool
+    """Its node has trained before, and it has not got that far. Other nodes give their workers time to fail alike."""
     def __init__(
         self,
         *,
@@ -2180,8 +2201,9 @@ class Failure(google.protobuf.message.Message):
         pid: builtins.int = ...,
         ended_unix_ms: builtins.int = ...,
         preceding: builtins.str = ...,
+        at_start: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "ended_unix_ms", b"ended_unix_ms", "exit_code", b"exit_code", "kind", b"kind", "likely_secondary", b"likely_secondary", "local_rank", b"local_rank", "pid", b"pid", "preceding", b"preceding", "rank", b"rank", "signal", b"signal", "text", b"text"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "at_start", b"at_start", "ended_unix_ms", b"ended_unix_ms", "exit_code", b"exit_code", "kind", b"kind", "likely_secondary", b"likely_secondary", "local_rank", b"local_rank", "pid", b"pid", "preceding", b"preceding", "rank", b"rank", "signal", b"signal", "text", b"text"]) -> None: ...
 
 global___Failure = Failure
 
@@ -2390,6 +2412,8 @@ class JobWork(google.protobuf.message.Message):
     HAS_FINISHED_NODE_FIELD_NUMBER: builtins.int
     GETTING_READY_FIELD_NUMBER: builtins.int
     VERDICT_FIELD_NUMBER: builtins.int
+    HOSTS_FIELD_NUMBER: builtins.int
+    DECISIONS_FIELD_NUMBER: builtins.int
     asks: builtins.bool
     """the active round is about to change its size: keep `Work.busy` up to date, and set `Work.answers`"""
     state_is_held: builtins.bool
@@ -2426,6 +2450,10 @@ class JobWork(google.protobuf.message.Message):
     def verdict(self) -> global___Verdict:
         """about the last round whose root cause is known"""
 
+    @property
+    def hosts(self) -> global___Hosts: ...
+    @property
+    def decisions(self) -> global___Decisions: ...
     def __init__(
         self,
         *,
@@ -2442,11 +2470,192 @@ class JobWork(google.protobuf.message.Message):
         has_finished_node: builtins.bool = ...,
         getting_ready: builtins.str = ...,
         verdict: global___Verdict | None = ...,
+        hosts: global___Hosts | None = ...,
+        decisions: global___Decisions | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "can_rescue", b"can_rescue", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "hangs", b"hangs", "has_finished_node", b"has_finished_node", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "hosts", b"hosts", "reached", b"reached", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "can_rescue", b"can_rescue", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "hangs", b"hangs", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
+
+@typing.final
+class Decisions(google.protobuf.message.Message):
+    """What operators have decided about a job. Keep the newest, and return it in `Work.decisions`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: builtins.int
+    STEERED_FIELD_NUMBER: builtins.int
+    REMOVALS_FIELD_NUMBER: builtins.int
+    CLOSED_FIELD_NUMBER: builtins.int
+    number: builtins.int
+    """it grows with each decision"""
+    closed: builtins.str
+    """who has closed the job before this one and why, for people"""
+    @property
+    def steered(self) -> global___Steered: ...
+    @property
+    def removals(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Removal]:
+        """the last 16. A new launcher with one of these names says so"""
+
+    def __init__(
+        self,
+        *,
+        number: builtins.int = ...,
+        steered: global___Steered | None = ...,
+        removals: collections.abc.Iterable[global___Removal] | None = ...,
+        closed: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["steered", b"steered"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["closed", b"closed", "number", b"number", "removals", b"removals", "steered", b"steered"]) -> None: ...
+
+global___Decisions = Decisions
+
+@typing.final
+class Steered(google.protobuf.message.Message):
+    """As in SetOptionsRequest."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MIN_NODES_FIELD_NUMBER: builtins.int
+    MAX_NODES_FIELD_NUMBER: builtins.int
+    MAX_RESTARTS_FIELD_NUMBER: builtins.int
+    TARGET_NODES_FIELD_NUMBER: builtins.int
+    GRACE_MS_FIELD_NUMBER: builtins.int
+    min_nodes: builtins.int
+    max_nodes: builtins.int
+    max_restarts: builtins.int
+    target_nodes: builtins.int
+    grace_ms: builtins.int
+    def __init__(
+        self,
+        *,
+        min_nodes: builtins.int = ...,
+        max_nodes: builtins.int = ...,
+        max_restarts: builtins.int = ...,
+        target_nodes: builtins.int = ...,
+        grace_ms: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["grace_ms", b"grace_ms", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "target_nodes", b"target_nodes"]) -> None: ...
+
+global___Steered = Steered
+
+@typing.final
+class Removal(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_NAME_FIELD_NUMBER: builtins.int
+    TEXT_FIELD_NUMBER: builtins.int
+    node_name: builtins.str
+    text: builtins.str
+    """who has removed it and why, for people"""
+    def __init__(
+        self,
+        *,
+        node_name: builtins.str = ...,
+        text: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["node_name", b"node_name", "text", b"text"]) -> None: ...
+
+global___Removal = Removal
+
+@typing.final
+class Hosts(google.protobuf.message.Message):
+    """What the daemon knows of the hosts of a job."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    BAD_FIELD_NUMBER: builtins.int
+    CLEARED_FIELD_NUMBER: builtins.int
+    NOTIFIER_UID_FIELD_NUMBER: builtins.int
+    HAS_OTHERS_FIELD_NUMBER: builtins.int
+    LOST_FIELD_NUMBER: builtins.int
+    OUTAGE_FIELD_NUMBER: builtins.int
+    notifier_uid: builtins.str
+    """of the node that acts on the job's events. The following fields are for that node"""
+    has_others: builtins.bool
+    """the job has further nodes that do not leave"""
+    outage: builtins.str
+    """for people, while the job pauses in an outage"""
+    @property
+    def bad(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___BadHost]: ...
+    @property
+    def cleared(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """machines whose confirmed verdict was taken back"""
+
+    @property
+    def lost(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LostHost]:
+        """those of the last minute"""
+
+    def __init__(
+        self,
+        *,
+        bad: collections.abc.Iterable[global___BadHost] | None = ...,
+        cleared: collections.abc.Iterable[builtins.str] | None = ...,
+        notifier_uid: builtins.str = ...,
+        has_others: builtins.bool = ...,
+        lost: collections.abc.Iterable[global___LostHost] | None = ...,
+        outage: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bad", b"bad", "cleared", b"cleared", "has_others", b"has_others", "lost", b"lost", "notifier_uid", b"notifier_uid", "outage", b"outage"]) -> None: ...
+
+global___Hosts = Hosts
+
+@typing.final
+class BadHost(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_NAME_FIELD_NUMBER: builtins.int
+    MACHINE_FIELD_NUMBER: builtins.int
+    EVIDENCE_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    IS_CONFIRMED_FIELD_NUMBER: builtins.int
+    MAY_EXIT_FIELD_NUMBER: builtins.int
+    node_name: builtins.str
+    machine: builtins.str
+    evidence: builtins.str
+    """"unfit", "slow", "breaks" or "no-start" """
+    reason: builtins.str
+    """for people"""
+    is_confirmed: builtins.bool
+    """otherwise the script may be at fault"""
+    may_exit: builtins.bool
+    """its launcher exits, if the user has asked for replacement"""
+    def __init__(
+        self,
+        *,
+        node_name: builtins.str = ...,
+        machine: builtins.str = ...,
+        evidence: builtins.str = ...,
+        reason: builtins.str = ...,
+        is_confirmed: builtins.bool = ...,
+        may_exit: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["evidence", b"evidence", "is_confirmed", b"is_confirmed", "machine", b"machine", "may_exit", b"may_exit", "node_name", b"node_name", "reason", b"reason"]) -> None: ...
+
+global___BadHost = BadHost
+
+@typing.final
+class LostHost(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_UID_FIELD_NUMBER: builtins.int
+    MACHINE_FIELD_NUMBER: builtins.int
+    TEXT_FIELD_NUMBER: builtins.int
+    node_uid: builtins.str
+    machine: builtins.str
+    text: builtins.str
+    """for people"""
+    def __init__(
+        self,
+        *,
+        node_uid: builtins.str = ...,
+        machine: builtins.str = ...,
+        text: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["machine", b"machine", "node_uid", b"node_uid", "text", b"text"]) -> None: ...
+
+global___LostHost = LostHost
 
 @typing.final
 class Verdict(google.protobuf.message.Message):
@@ -2506,7 +2715,7 @@ class Verdict(google.protobuf.message.Message):
     has_aside: builtins.bool
     """a rescue that was set aside is further than the training"""
     memo: builtins.bytes
-    """the daemon's own state, at most 4,096 bytes. Keep the newest one, and return it in `Work.memo`"""
+    """the daemon's own state, at most 32 KiB. Keep the newest one, and return it in `Work.memo`"""
     def __init__(
         self,
         *,
@@ -3082,9 +3291,15 @@ global___SetOptionsRequest = SetOptionsRequest
 class SetOptionsReply(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    ENDS_WITH_DAEMON_FIELD_NUMBER: builtins.int
+    ends_with_daemon: builtins.bool
+    """neither a backend nor a node keeps the options for the next daemon"""
     def __init__(
         self,
+        *,
+        ends_with_daemon: builtins.bool = ...,
     ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ends_with_daemon", b"ends_with_daemon"]) -> None: ...
 
 global___SetOptionsReply = SetOptionsReply
 

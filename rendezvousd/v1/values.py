@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from msgspec import to_builtins
 from msgspec.structs import asdict
 
+from rendezvousd.common.decisions import REMOVALS_KEPT, Decisions, Removal, Steered
 from rendezvousd.common.model import (
     Grow,
     OnDaemonLoss,
@@ -21,6 +23,7 @@ from rendezvousd.common.model import (
     WorkerGroupPhase,
 )
 from rendezvousd.common.paths import Paths
+from rendezvousd.common.text import one_line
 from rendezvousd.common.vitals import Alert, Description, Vitals
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
@@ -37,6 +40,8 @@ OUTCOMES: dict[int, Outcome] = {number: it for it, number in OUTCOME_NUMBERS.ite
 GROWS: dict[int, Grow] = {number: it for it, number in GROW_NUMBERS.items()}
 DAEMON_LOSSES: dict[int, OnDaemonLoss] = {number: it for it, number in DAEMON_LOSS_NUMBERS.items()}
 OUTCOME_NAMES = {number: it.value for number, it in OUTCOMES.items()}  # as rdzvctl and the page show them
+DECISION_TEXT_MAX = 400  # characters
+DECISIONS_MAX = 2**62
 
 
 def progress_pb(it: Progress, age_s: float = 0.0) -> pb.Progress:
@@ -114,4 +119,24 @@ def vitals_pb(vitals: Vitals) -> pb.Vitals:
         speeds=[pb.RankSpeed(**asdict(it)) for it in vitals.speeds],
         refused=[pb.RefusedUpdate(**asdict(it)) for it in vitals.refused],
         sums=[pb.ReplicaSum(**asdict(it)) for it in vitals.sums],
+    )
+
+
+def decisions_pb(decisions: Decisions) -> pb.Decisions:
+    return pb.Decisions(**to_builtins(decisions))
+
+
+def read_decisions(message: pb.Decisions) -> Decisions:
+    """Return the values of a message, within their limits."""
+
+    def bounded(text: str) -> str:
+        return one_line(text[:DECISION_TEXT_MAX])[:DECISION_TEXT_MAX]
+
+    steered = Steered(**{name: getattr(message.steered, name) for name in Steered.__struct_fields__})
+    removals = message.removals[:REMOVALS_KEPT]
+    return Decisions(
+        number=min(message.number, DECISIONS_MAX),
+        steered=steered if message.HasField("steered") else None,
+        removals=tuple(Removal(node_name=bounded(gone.node_name), text=bounded(gone.text)) for gone in removals),
+        closed=bounded(message.closed),
     )

@@ -102,6 +102,7 @@ class Pod:
         return {
             "metadata.name": self.host.name,
             "metadata.namespace": self.namespace,
+            "spec.nodeName": f"machine-of-{self.host.name}",
             "status.podIP": self.host.address,
         }[path]
 

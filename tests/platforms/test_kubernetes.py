@@ -1,4 +1,4 @@
-"""The manifests of deploy/kubernetes on a real API server and Job controller.
+"""The manifests of deploy/kubernetes on a real API server, Job controller and scheduler.
 
 There is no kubelet, so the tests write the statuses of pods. JobSet and Kubeflow Trainer have no controller here: their
 templates are submitted as Jobs.
@@ -7,13 +7,17 @@ templates are submitted as Jobs.
 from __future__ import annotations
 
 import json
+import os
 import secrets
 import shutil
+import subprocess
+import sys
 import time
 from dataclasses import replace
 
 import pytest
 
+from rdzv.node.launcher.events import hosts_file
 from tests.e2e.harness import WORKERS, until
 from tests.e2e.named_hosts import named_hosts
 from tests.e2e.pods import MANIFESTS, Pod, manifest, pod_spec
@@ -53,7 +57,8 @@ def kubectl(tmp_path_factory):
             host, "kube-apiserver", "--etcd-servers=http://127.0.0.1:2379", f"--advertise-address={host.address}",
             f"--cert-dir={here}", f"--token-auth-file={here}/users", "--service-account-issuer=test",
             f"--service-account-key-file={here}/key", f"--service-account-signing-key-file={here}/key",
-            "--disable-admission-plugins=ServiceAccount", "--service-cluster-ip-range=10.96.0.0/24",
+            "--disable-admission-plugins=ServiceAccount,TaintNodesByCondition", "--authorization-mode=RBAC",
+            "--service-cluster-ip-range=10.96.0.0/24",
         )  # fmt: skip
 
         def run(*arguments, **more):
@@ -62,6 +67,9 @@ def kubectl(tmp_path_factory):
         poll(lambda: run("get", "--raw=/readyz", check=False) == "ok", "the API server is ready")
         options = ("--controllers=job", "--leader-elect=false", "--secure-port=0")
         servers.start(host, "kube-controller-manager", f"--kubeconfig={here}/config", *options)
+        servers.start(host, "kube-scheduler", f"--kubeconfig={here}/config", *options[1:])
+        run.host = host
+        run.certificate = here / "apiserver.crt"
         yield run
 
 
@@ -72,13 +80,13 @@ def poll(condition, what):
 class Job:
     """The Job `train` in a new namespace."""
 
-    def __init__(self, kubectl, kind, nodes):
+    def __init__(self, kubectl, kind, nodes, folder=None):
         self.namespace, self.nodes = f"team-{secrets.token_hex(4)}", nodes
         self.run = lambda *arguments, **more: kubectl(f"--namespace={self.namespace}", *arguments, **more)
         spec = JOBS[kind] | {"completions": nodes, "parallelism": nodes}
         job = {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "train"}, "spec": spec}
         self.run("create", "namespace", self.namespace)
-        self.run("create", "--filename=-", text=json.dumps(job))
+        self.run("create", "--filename=-" if folder is None else f"--kustomize={folder}", text=json.dumps(job))
 
     def new_pods(self):
         """Return the pods that have not ended, once each node has one."""
@@ -152,3 +160,47 @@ def test_jobs_of_one_name_in_two_namespaces_train_side_by_side(kubectl, jobs, tm
             pod.start(jobs, PET_NNODES="1", PET_NPROC_PER_NODE="1")
             jobs.world(1, run=f"{job.namespace}/train")
         assert daemon.passes("readinessProbe", jobs)
+
+
+def add_machine(kubectl, name, taints):
+    room = {"cpu": "64", "memory": "64Gi", "pods": "500"}
+    metadata = {"name": name, "labels": {"kubernetes.io/hostname": name}}
+    node = {"metadata": metadata, "spec": {"taints": taints}, "status": {"capacity": room, "allocatable": room}}
+    kubectl("apply", "--filename=-", text=json.dumps({"apiVersion": "v1", "kind": "Node", **node}))
+
+
+def stop_sidecar(kubectl, job, pod, folder):
+    """Run the pod's sidecar with its service account, and stop it as a kubelet does after the launcher's exit."""
+    (folder / "token").write_text(job.run("create", "token", pod["spec"]["serviceAccountName"]))
+    shutil.copy(kubectl.certificate, folder / "ca.crt")
+    env = {"NODE_NAME": pod["spec"]["nodeName"], "POD_NAMESPACE": job.namespace}
+    env |= {"KUBERNETES_SERVICE_HOST": kubectl.host.address, "KUBERNETES_SERVICE_PORT": "6443"}
+    command = [*kubectl.host.inside, sys.executable, MANIFESTS / "job/bad-hosts/mark_host.py", folder / "hosts", folder]
+    with subprocess.Popen(command, env=os.environ | env, stderr=subprocess.PIPE, text=True) as sidecar:
+        assert "waiting" in sidecar.stderr.readline()
+        sidecar.terminate()
+        assert sidecar.wait() == 0, sidecar.stderr.read()
+
+
+@pytest.mark.parametrize(("bad", "next_host"), [("gpu9", "gpu1"), ("gpu1", "gpu2")])
+def test_the_next_pod_avoids_a_bad_host_that_the_scheduler_prefers(kubectl, tmp_path, bad, next_host):
+    add_machine(kubectl, "gpu1", [])
+    add_machine(kubectl, "gpu2", [{"key": "far", "effect": "PreferNoSchedule"}])
+    folder = shutil.copytree(MANIFESTS / "job", tmp_path / "job")
+    (folder / "tokens").write_text(TOKENS)
+    kustomization = folder / "kustomization.yaml"
+    kustomization.write_text(kustomization.read_text().replace("# components", "components"))
+    job = Job(kubectl, "job", 2, folder)
+
+    def placed():
+        selectors = ("--field-selector=status.phase=Pending", "--selector=batch.kubernetes.io/job-completion-index=0")
+        pods = json.loads(job.run("get", "pods", *selectors, "-ojson"))["items"]
+        return next((pod for pod in pods if "nodeName" in pod["spec"]), None)
+
+    pod = poll(placed, "the pod has a host")
+    assert pod["spec"]["nodeName"] == "gpu1"
+    assert pod["spec"]["initContainers"][0]["image"] == pod["spec"]["containers"][0]["image"] != "training"
+    hosts_file.update(tmp_path / "hosts", {bad: "it stays unfit"}, (), time.time())
+    stop_sidecar(kubectl, job, pod, tmp_path)
+    job.end([pod], 91)
+    assert poll(placed, "the next pod has a host")["spec"]["nodeName"] == next_host

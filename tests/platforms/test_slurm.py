@@ -1,10 +1,13 @@
-"""The batch scripts of deploy/slurm on a real Slurm, with a controller and two nodes."""
+"""The batch scripts of deploy/slurm on a real Slurm, with a controller and two or four nodes."""
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
+import tempfile
 import time
+from pathlib import Path
 
 import pytest
 
@@ -23,7 +26,7 @@ CONFIGURATION = """
 ClusterName=trial
 SlurmctldHost=head-1
 SlurmUser=root
-AuthInfo=socket={0}/munge.socket
+AuthInfo=socket={0}/munge.socket,cred_expire=10
 StateSaveLocation={0}
 SlurmctldPidFile={0}/controller.pid
 SlurmdSpoolDir={0}/%n
@@ -36,9 +39,16 @@ SelectTypeParameters=CR_CPU
 SchedulerParameters=batch_sched_delay=0,sched_interval=1
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
-NodeName=n[1-2] CPUs=1
+NodeName=n[1-{1}] CPUs=1
 PartitionName=usual Nodes=ALL Default=YES PriorityTier=1 GraceTime=60
 PartitionName=urgent Nodes=ALL PriorityTier=2 PreemptMode=OFF
+"""
+BREAKS_N2 = """
+import os
+HOST = os.environ["SLURMD_NODENAME"]
+if HOST == "n2" and os.path.exists("n2-has-run"):
+    raise RuntimeError("No CUDA GPUs are available")
+open(f"{HOST}-has-run", "w").close()
 """
 TRAINING = """
 import os, signal, sys, time, torch, rdzv
@@ -65,20 +75,28 @@ class Slurm:
 
     def __init__(self, jobs, servers, head, nodes):
         self.jobs, self.servers, self.head = jobs, servers, head
+        self.as_user = ()
         here = jobs.directory
-        (here / "slurm.conf").write_text(CONFIGURATION.format(here))
+        (here / "slurm.conf").write_text(CONFIGURATION.format(here, len(nodes)))
         (here / "munge.key").write_bytes(os.urandom(1024))
         files = (f"--{name}-file={here}/munge.{name}" for name in ("key", "pid", "seed", "log"))
         servers.start(head, "munged", "--foreground", "--force", f"--socket={here}/munge.socket", *files)
         until((here / "munge.socket").exists, "munged runs")
         servers.start(head, "slurmctld", "-D", "-i")
         self.nodes = {node.name: servers.start(node, "slurmd", "-D") for node in nodes}
-        until(lambda: servers.ask(head, "sinfo", "-h", "-pusual", "-o%D %t", check=False) == "2 idle", "nodes are idle")
+        idle = f"{len(nodes)} idle"
+        until(lambda: servers.ask(head, "sinfo", "-h", "-pusual", "-o%D %t", check=False) == idle, "nodes are idle")
 
     def run(self, *command):
         env = {"PATH": f"{RDZVRUN.parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT), "PET_START_METHOD": "exec"}
         env["HOME"] = str(self.jobs.directory)
-        return self.servers.ask(self.head, *command, env=self.jobs.environment("slurm", env))
+        return self.servers.ask(self.head, *self.as_user, *command, env=self.jobs.environment("slurm", env))
+
+    def drop_rights(self):
+        """Submit as an ordinary user, who must be able to read the checkout and its environment."""
+        self.as_user = ("setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups")
+        shutil.chown(self.jobs.directory, "nobody")
+        shutil.chown(self.jobs.directory / "progress.jsonl", "nobody")
 
     def start_daemon(self):
         (self.jobs.directory / ".rendezvousd-token").write_text("0123456789abcdef")
@@ -88,8 +106,8 @@ class Slurm:
         """Submit a script, and return when both nodes train."""
         text = (ROOT / "deploy/slurm" / name).read_text()
         for old, new in (CHANGES | (changes or {})).items():
-            assert old in text
-            text = text.replace(old, new)
+            assert (old in text) == (new is not None)
+            text = text.replace(old, new or "")
         (self.jobs.directory / name).write_text(text.replace(",head-2:29400", ""))
         script = script or (WORKERS / "saver.py").read_text().replace("0.002", "0.05")
         (self.jobs.directory / "train.py").write_text(script)
@@ -119,9 +137,17 @@ class Slurm:
 
 
 @pytest.fixture
-def slurm(jobs, tmp_path):
+def tmp_path():
+    """Other users cannot enter the folders of pytest."""
+    with tempfile.TemporaryDirectory(prefix="slurm-") as folder:
+        yield Path(folder)
+
+
+@pytest.fixture
+def slurm(jobs, tmp_path, request):
+    names = getattr(request, "param", "n1 n2").split()
     env = {"SLURM_CONF": str(tmp_path / "slurm.conf")}
-    with named_hosts(tmp_path, ("head-1", "n1", "n2")) as (head, *nodes), Servers(tmp_path, env) as servers:
+    with named_hosts(tmp_path, ("head-1", *names)) as (head, *nodes), Servers(tmp_path, env) as servers:
         cluster = Slurm(jobs, servers, head, nodes)
         yield cluster
         print(cluster.output())
@@ -141,6 +167,29 @@ def test_the_job_trains_through_a_kill(slurm, jobs, program):
     steps = [event["step"] for event in jobs.progress(event="step", rank=1, round=2, world=2)]
     assert steps[0] in ((0,) if program == "train.sh" else (19, 20, 21))
     assert steps == list(range(steps[0], 40))
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("slurm", ["n1 n2 n3 n4"], indirect=True)
+@pytest.mark.parametrize("name", ["requeue.sbatch", "spare.sbatch"])
+def test_an_ordinary_user_finishes_on_sound_hosts(slurm, jobs, name):
+    """The worker on n2 dies in step 20, and none starts there after that. The user has excluded n3."""
+    script = BREAKS_N2 + TRAINING.format(arguments=[]).replace('os.environ["RANK"]', "HOST").replace('"1"', '"n2"')
+    script = script.replace("step=step", "step=step, host=HOST, user=os.getuid()")
+    changes = {"min_nodes=1": "min_nodes=2", "trust_folder=1": "trust_folder=1,join_timeout=40"}
+    if name == "spare.sbatch":
+        changes = {"--nproc-per-node=auto": "--nproc-per-node=1", "=3600": "=3600,trust_folder=1", "sleep 60": None}
+    slurm.drop_rights()
+    slurm.submit(name, "--exclude=n3", changes=changes, script=script)
+    until(lambda: "no longer start" in slurm.output(), "n2 is suspected")
+    if name == "requeue.sbatch":
+        assert slurm.next_state() == "PENDING"
+        assert slurm.run("squeue", "--noheader", "--format=%x") in ("n3,n2", "n[2-3]")
+    until(lambda: jobs.progress(event="step", host="n4"), "n4 trains")
+    assert slurm.next_state() == "COMPLETED"
+    steps = jobs.progress(event="step", host="n4")
+    assert (steps[0]["step"] in (19, 20, 21), steps[-1]["step"], steps[0]["user"] > 0) == (True, 39, True)
+    assert re.findall(r"^n\d", (jobs.directory / "bad-hosts").read_text(), re.MULTILINE) == ["n2"]
 
 
 def test_the_job_is_complete_although_its_second_node_dies(slurm, jobs):

@@ -9,14 +9,14 @@ Each round is checked against these invariants:
 
 from dataclasses import dataclass, field
 
-from rdzv.node.agent import facts, orders
+from rdzv.node.agent import events, facts, orders
 from rdzv.node.agent import step as agents
 from rdzv.node.cli.node_options import NodeOptions
 from rdzv.node.connection import convert
 from rendezvousd.common.model import NO_RETRY, Outcome
 from rendezvousd.common.verdicts import Resume
 from rendezvousd.core import assignment, history, machine
-from rendezvousd.core.events import NodeReported, TimePassed
+from rendezvousd.core.events import NodeLost, NodeReported, TimePassed
 from rendezvousd.core.explain import explain
 from rendezvousd.core.rules.admit import found
 from rendezvousd.core.settings import Limits, Timing
@@ -51,6 +51,9 @@ class Node:
     identity: object
     agent: object = None
     lines: list = field(default_factory=list)
+    exit: object = None
+    seen: events.Seen = field(default_factory=events.Seen)
+    notified: list = field(default_factory=list)
 
 
 class OutageJob:
@@ -68,14 +71,33 @@ class OutageJob:
         self.activities = set()
         self.between_rounds = lambda: None
         least, most = nnodes or (len(names), len(names))
+        self.options = {"min_nodes": least, "max_nodes": most, "max_restarts": restarts, "run_id": "run"}
+        self.config = {"endpoints": "head", "watches_work": True, "rescue": rescue, **config}
+        self.unfit = set()  # names of the nodes that fail their health command
         self.nodes = []
         for name in names:
-            options = NodeOptions(min_nodes=least, max_nodes=most, max_restarts=restarts, node_name=name, run_id="run")
-            node = Node(name, convert.identity(options, name))
-            self.nodes.append(node)
-            settings = agents.Config(node_uid=name, endpoints="head", watches_work=True, rescue=rescue, **config)
-            node.agent, first_orders = agents.begin(settings, self.now)
-            self._execute(node, first_orders)
+            self.add(name)
+
+    def add(self, name, **config):
+        names = {"node_name": name, "machine": f"gpu-{name}", "nproc_per_node": config.pop("nproc_per_node", 1)}
+        node = Node(name, convert.identity(NodeOptions(**self.options, **names), name))
+        self.nodes.append(node)
+        settings = agents.Config(node_uid=name, **names, **self.config, **config)
+        node.agent, first_orders = agents.begin(settings, self.now)
+        self._execute(node, first_orders)
+
+    def lose(self, name):
+        self.nodes = [node for node in self.nodes if node.name != name]
+        self.job = machine.step(self.job, NodeLost(uid=name, why="no heartbeat", silent_s=5.0), self.now)
+        self._exchange()
+
+    def pass_time(self, seconds):
+        """Let the time pass without a step or a failure."""
+        until = self.now + seconds
+        self._exchange()
+        while self.now < until:
+            self._wait(until)
+            self._exchange()
 
     @property
     def restarts(self):
@@ -115,8 +137,9 @@ class OutageJob:
         assert was_unfit or self.saved == self.furthest, "Saved steps stay"
         return self.job.ending.outcome is Outcome.SUCCEEDED
 
-    def _wait(self):
-        instants = [machine.wakes_at(self.job), *(agents.wakes_at(node.agent) for node in self.nodes)]
+    def _wait(self, until=None):
+        awake = (agents.wakes_at(node.agent) for node in self.nodes if node.exit is None)
+        instants = [until, machine.wakes_at(self.job), *awake]
         self.now = max(self.now, min(at for at in instants if at is not None))
         self.job = machine.step(self.job, TimePassed(), self.now)
         for node in self.nodes:
@@ -126,7 +149,9 @@ class OutageJob:
         members = [node for node in self.nodes if node.name in self.job.running.index]
         (is_probe,) = {node.agent.worker_group.is_probe for node in members}
         first = 0 if is_probe else self.saved
-        round_ = Round([node.name for node in members], self.now, first, self.rescue and first > 0, is_probe)
+        round_ = Round(
+            [seat.name for seat in self.job.running.seats], self.now, first, self.rescue and first > 0, is_probe
+        )
         round_.step = first
         round_.now = self.now + SET_UP_S
         self.rounds.append(round_)
@@ -135,7 +160,14 @@ class OutageJob:
             if not round_.error:
                 round_.step += 1
                 round_.now += self.step_s
+        if round_.step > first and self.reports_steps and self.job.hosts.cases:
+            for node in members:
+                self._tell(node, facts.WorkersBegan(round_uid=self.job.running.uid, after_step=first, local_rank=0))
+            self._exchange()
         self.now = round_.now
+        self.job = machine.step(self.job, TimePassed(), self.now)
+        if self.job.hosts.cases:
+            self._exchange()
         if not is_probe:
             self.saved = round_.step
             self.furthest = max(self.furthest, self.saved)
@@ -173,14 +205,19 @@ class OutageJob:
             self._tell(node, ended)
 
     def _last_step(self):
+        if not self.rounds:
+            return None
         round_ = self.rounds[-1]
         return round_.step if self.reports_steps and round_.step > round_.first else None
 
     def _tell(self, node, fact):
         node.agent, given = agents.step(node.agent, fact, self.now)
+        node.seen, found = events.find(node.seen, node.agent)
+        if node.agent.hosts.notifier_uid == node.name:
+            node.notified += found
         self._execute(node, given)
 
-    def _execute(self, node, given):
+    def _execute(self, node, given):  # noqa: C901  one case for each order
         for order in given:
             match order:
                 case orders.OpenStore():
@@ -201,6 +238,12 @@ class OutageJob:
                     self.saved = 0
                 case orders.TakeBackRescue():
                     self._take_back()
+                case orders.RunHealthCommand():
+                    failure = "no fan" if node.name in self.unfit else ""
+                    self._tell(node, facts.CommandChecked(number=order.number, failure=failure))
+                case orders.Exit():
+                    node.exit = order
+                    node.notified += filter(None, [events.of_exit(node.agent, order)])
                 case orders.LogLine():
                     node.lines.append(order)
 
@@ -245,4 +288,6 @@ class OutageJob:
             message.break_cause.CopyFrom(cause)
         replies.add_work(message, job)
         replies.add_verdict(message, job)
+        replies.add_hosts(message, job, self.now)
+        replies.add_alerts(message, job)
         return convert.desired_state(message, self.now)

@@ -22,6 +22,7 @@ Messages from the launcher have a field `do`:
                                `prepare` is sent to the zygote. The other fields are those of ZygotePlan
     read_source {}             learn the imports from the script's source, if no worker has run
     fall_back {is_on}          do without learned imports, or use them again
+    reopen {directory}         enter the working directory again, and start a new zygote
     start {id, kind: worker|helper, fork, argv, env, cpus, hooks} + descriptors, which become 0, 1, 2, ... of
                                the new process. For `hooks` see hooks.py
     withdraw {}                cancel workers that still wait for the zygote
@@ -51,7 +52,7 @@ from .kill_tree import SWEEP_S, TICK_S, clear, dead_child, send
 from .signal_state import IGNORING, Given
 from .starting import Order, start
 from .warm.zygotes import Zygotes
-from .wire import Channel, Gone
+from .wire import Channel, Gone, to_bytes
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
@@ -184,6 +185,8 @@ class Spawner:
                 self._zygotes.read_source()
             case "fall_back":
                 self._zygotes.fall_back(is_on=body["is_on"])
+            case "reopen":
+                self._reopen(body["directory"])
             case "skip_grace":
                 if self._stop is not None:
                     self._stop.kill_at = 0.0
@@ -195,6 +198,13 @@ class Spawner:
                 self._zygotes.start(Order({**body, "id": 0, "kind": "helper"}, fds))
             case unknown:
                 raise ValueError(f"unknown request from the launcher: {unknown!r}")
+
+    def _reopen(self, directory: str) -> None:
+        try:
+            os.chdir(to_bytes(directory))
+        except OSError:
+            return  # the workers will report it
+        self._zygotes.renew()
 
     def _start(self, order: Order) -> None:
         if order.body["fork"]:

@@ -72,18 +72,25 @@ def scale(client: Client, options: Namespace, printer: Printer) -> None:
         target_nodes=target or 0,
         grace_ms=_grace_ms(options),
     )
-    client.call("SetOptions", request, pb.SetOptionsReply)
+    reply = client.call("SetOptions", request, pb.SetOptionsReply)
     printer.text(f"{job.id} runs on {nodes} nodes from now on.")
     if target and target > job.node_count:
         printer.text(f"It has {job.node_count}, and trains on with them until the others have arrived.")
+    _say_if_lost(reply, printer)
 
 
 def set_option(client: Client, options: Namespace, printer: Printer) -> None:
     job, count = get_job(client, options.job), options.setting
     _confirm(options, f"let {job.id} survive {count} worker failures in all")
     request = pb.SetOptionsRequest(run_id=job.id, reason=_reason(options), max_restarts=count)
-    client.call("SetOptions", request, pb.SetOptionsReply)
+    reply = client.call("SetOptions", request, pb.SetOptionsReply)
     printer.text(f"{job.id} survives {count} worker failures in all from now on.")
+    _say_if_lost(reply, printer)
+
+
+def _say_if_lost(reply: pb.SetOptionsReply, printer: Printer) -> None:
+    if reply.ends_with_daemon:
+        printer.text("A restart of the daemon undoes this, because no node of the job has rdzvrun 0.8 or later.")
 
 
 def cordon(client: Client, options: Namespace, printer: Printer) -> None:

@@ -38,6 +38,8 @@ spec:
             - {name: PET_NPROC_PER_NODE, value: auto}  # one worker for each GPU
             - {name: PET_MAX_RESTARTS, value: "3"}
             - {name: PET_DRAIN_GRACE, value: "300"}  # seconds; see terminationGracePeriodSeconds
+            - name: NODE_NAME  # the machine, for cordons and bad hosts
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - {name: PET_RDZV_ENDPOINT, value: "rendezvousd.rendezvousd:29400"}
             - name: POD_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}

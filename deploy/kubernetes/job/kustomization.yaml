@@ -3,6 +3,7 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - job.yaml
+# components: [bad-hosts]  # keeps the next pod off a bad host: docs/bad-hosts.md
 images:
   - name: training
     newName: registry.example.com/training

@@ -46,6 +46,8 @@ spec:
                     - {name: PET_NPROC_PER_NODE, value: auto}  # one worker for each GPU
                     - {name: PET_MAX_RESTARTS, value: "3"}
                     - {name: PET_DRAIN_GRACE, value: "300"}  # seconds; see terminationGracePeriodSeconds
+                    - name: NODE_NAME  # the machine, for cordons and bad hosts
+                      valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
                     - name: PET_MASTER_ADDR
                       valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/coordinator']"}}
                     - name: PET_NODE_RANK

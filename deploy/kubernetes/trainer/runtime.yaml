@@ -47,6 +47,8 @@ spec:
                       env:
                         - {name: PET_MAX_RESTARTS, value: "3"}
                         - {name: PET_DRAIN_GRACE, value: "300"}  # seconds; see terminationGracePeriodSeconds
+                        - name: NODE_NAME  # the machine, for cordons and bad hosts
+                          valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
                         - name: RENDEZVOUSD_TOKEN  # the same on all nodes, and other jobs do not have it
                           valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
                         - name: RENDEZVOUSD_LINEAGE  # new pods of this JobSet resume from its rescue

@@ -12,7 +12,7 @@ from rendezvousd.common.model import JobUid, JobWatermark
 from rendezvousd.core.command import continues, is_same, or_entry
 from rendezvousd.core.counts import drop_node, recompute
 from rendezvousd.core.model import Departure, Job, JobSpec, Node, NodeReport, NodeUid
-from rendezvousd.core.rules import lost, restored, trainings, worker_lease
+from rendezvousd.core.rules import decisions, lost, restored, trainings, worker_lease
 from rendezvousd.core.rules.recover import begin, is_sole_member
 from rendezvousd.core.settings import Limits
 from rendezvousd.core.streak import Streak
@@ -217,6 +217,7 @@ def superseding(old: Job, report: NodeReport, *, uid: JobUid, seed: str, now: fl
     job = replace(found(old.run_id, report, uid=uid, seed=seed, now=now), trainings=trainings.inherited(old, report))
     if restored.is_outdated(old, report):
         return job  # it has replaced `old` before, and its round may run
+    job = decisions.inherit(job, old)
     old = worker_lease.wait_for_all(old, now if old.ending is None else old.ending.at)
     job = replace(
         job, gone=old.gone, departures=old.departures, recovering=None, unreachable_waits=old.unreachable_waits

@@ -51,13 +51,13 @@ def without_degraded(job: Job, able: list[Node], size: int) -> list[Node]:
     """
     if len(able) <= size:
         return able
-    degraded = [it for it in able if (it.health is not None and it.health.is_degraded) or it.name in job.vitals.avoided]
-    degraded += [node for node in able if node.uid == job.work.replaced and node not in degraded]
-    degraded = [it for it in degraded if not (it.member and it.work is not None and it.work.holds_state)]
+    ranks = job.round.index if job.round is not None else Map()
+    flaws = _flaws(job, able)
+    degraded = [node for node in able if any(flaws[node.uid])]
     if not degraded:
         return able
-    ranks = job.round.index if job.round is not None else Map()
-    degraded.sort(key=lambda it: (it.member, -ranks.get(it.uid, 0), -it.arrival))
+    degraded.sort(key=lambda node: (flaws[node.uid], not node.member, ranks.get(node.uid, 0), node.arrival))
+    degraded.reverse()
     unit = job.spec.segment_size or 1
     domains = Counter(it.domain for it in able)
     seats, out = sum(count - count % unit for count in domains.values()), set()
@@ -68,6 +68,36 @@ def without_degraded(job: Job, able: list[Node], size: int) -> list[Node]:
             domains[node.domain] -= 1
             out.add(node.uid)
     return [it for it in able if it.uid not in out]
+
+
+def _flaws(job: Job, able: list[Node]) -> dict[str, tuple[bool, bool, bool]]:
+    """Return for each node whether it has another size, is degraded, or has another description. The worst is first.
+
+    Rule "Like spares": A spare with the workers, the role and the description of the members gets a seat before others.
+    Why: A script may need its number of ranks.
+    Checked in tests/sim/test_bad_hosts.py.
+    """
+    degraded = {node.uid for node in able if _is_degraded(job, node)}
+    staying = {node.uid for node in able if node.member} - degraded
+    seats = job.round.seats if job.round is not None else ()
+    free = [seat for seat in seats if seat.uid not in staying] or seats
+    sizes = {(seat.slots, seat.role) for seat in free}
+    descriptions = {node.description for node in able if node.member and node.description}
+    flaws: dict[str, tuple[bool, bool, bool]] = {}
+    for node in able:
+        has_other_size = bool(sizes) and not node.member and (node.spec.slots, node.spec.role) not in sizes
+        differs = bool(descriptions and node.description) and node.description not in descriptions
+        flaws[node.uid] = (has_other_size, node.uid in degraded, differs)
+    return flaws
+
+
+def _is_degraded(job: Job, node: Node) -> bool:
+    if node.member and node.work is not None and node.work.holds_state:
+        return False
+    if job.case_of(node) is not None and not (node.member and node.is_stranded):
+        return True
+    has_finding = node.health is not None and node.health.is_degraded
+    return has_finding or node.name in job.vitals.avoided or node.uid == job.work.replaced
 
 
 def avoid(job: Job, name: str) -> Job:

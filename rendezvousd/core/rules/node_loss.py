@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from rendezvousd.core.counts import drop_node, offer_state, sooner, update_node
 from rendezvousd.core.events import NodeLost, StreamBroke
 from rendezvousd.core.model import LONG_AGO_S, Cause, CauseKind, Job, MembershipEnd, Node, NodeUid, OfferState
-from rendezvousd.core.rules import agreed_stop, report, work, worker_lease
+from rendezvousd.core.rules import agreed_stop, notifier, report, work, worker_lease
 from rendezvousd.core.rules.root_cause import add_cause, end_membership, give_up_seat, is_missed
 from rendezvousd.core.settings import Limits
 from rendezvousd.core.work import Reached
@@ -45,6 +45,8 @@ def lose(job: Job, event: NodeLost, limits: Limits, now: float) -> Job:
         job = work.note_reached(job, Reached(node.worker_group.round, is_exact=False, step=event.step))
     if node.leaving is not None and node.drain is None:  # it does not return
         return report.depart(job, event.uid, MembershipEnd.LOST, limits)
+    if job.ending is None and is_missed(job, node.uid):
+        job = notifier.note_loss(job, node, event.why, now)
     text = f"node {node.name} was lost: {event.why}"
     at = _lost_at(job, node, now - event.silent_s)
     cause = Cause(kind=CauseKind.NODE_LOST, at=at, text=text, uid=event.uid, name=node.name)

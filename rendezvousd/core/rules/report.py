@@ -75,6 +75,7 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
         description=report.description or node.description,
         paths=report.paths or node.paths,
         host=report.host,
+        machine=report.machine,
         hosts_daemon=report.hosts_daemon,
         inherited=False,
         promise=_promise(job, report),

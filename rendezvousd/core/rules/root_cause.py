@@ -16,7 +16,7 @@ from rendezvousd.core.counts import recompute, update_node
 from rendezvousd.core.exit_text import timeout_in
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.model import Cause, CauseKind, Ending, Job, MembershipEnd, Node, NodeUid, PeerCheck, Round, SitOut
-from rendezvousd.core.rules import verdicts
+from rendezvousd.core.rules import flaky_hosts, verdicts
 from rendezvousd.core.rules.growth import backoff_after
 from rendezvousd.core.rules.suspects import CAUSES_MAX, hopeless, weigh
 
@@ -112,10 +112,19 @@ def fix_root_cause(job: Job, now: float) -> Job:
     apart_at = _apart_at(job, round_)
     short_rounds = job.backoff.short_rounds
     job = replace(job, round=replace(round_, final=True), backoff=backoff_after(job, round_), apart_at=apart_at)
-    job = verdicts.decide(job, round_, now)
+    hosts = flaky_hosts.judge(verdicts.decide(job, round_, now), round_, now)
+    job = verdicts.excuse(hosts.job) if hosts.pauses else hosts.job
     is_free = verdicts.is_free(job, round_)
     if is_free:
         job = replace(job, backoff=replace(job.backoff, short_rounds=min(short_rounds, job.backoff.short_rounds)))
+    if hosts.pauses:
+        return _wait_for_starts(job, round_.cause, hosts, now)
+    return _after_root_cause(job, round_, now, is_free=is_free, is_replaced=hosts.is_replaced)
+
+
+def _after_root_cause(job: Job, round_: Round, now: float, *, is_free: bool, is_replaced: bool) -> Job:
+    """Let the nodes sit out that must, or else use a restart. `is_replaced`: a spare takes the seat of the cause."""
+    assert round_.cause is not None
     if verdicts.has_own_rule(job, round_, round_.cause):
         return job
     if is_free and round_.cause.kind.is_failure and not verdicts.may_shrink(job, round_):
@@ -123,12 +132,24 @@ def fix_root_cause(job: Job, now: float) -> Job:
     job, out = weigh(job, round_, now)
     if out:
         job = _suspend(job, out, now)
-    is_excused = is_free or round_.cause.uid in out or _follows_resume(job, round_, round_.cause)
+    is_excused = is_free or is_replaced or round_.cause.uid in out or _follows_resume(job, round_, round_.cause)
     if round_.cause.kind.is_failure and not is_excused:
         return _charge(job, round_, round_.cause, now)
     if round_.cause.kind is CauseKind.NETWORK:  # members that cannot reach a lost host do not sit out
         return _cool_down(job, round_, now)
     return job
+
+
+def _wait_for_starts(job: Job, cause: Cause, hosts: flaky_hosts.Outcome, now: float) -> Job:
+    """Let the nodes sit out whose workers no longer start, or end the job that has tried them for long enough."""
+    if hosts.is_in_vain:
+        text = f"the workers of {cause.name} have not started for {job.spec.timing.join_s:g} s (join timeout)"
+        return end_failed(job, Cause(kind=CauseKind.JOIN_TIMEOUT, at=now, text=f"{text}; {cause.text}"), now)
+    notes = []
+    for node, seconds in hosts.pauses:
+        notes.append(f"node {node.name} sits out for {seconds:g} s: {SitOut.SPAWN.text}")
+        job = sit_out(job, node, now + seconds, SitOut.SPAWN, now)
+    return verdicts.with_note(job, "; ".join(notes[:NAMES_MAX]))
 
 
 def _follows_resume(job: Job, round_: Round, cause: Cause) -> bool:

@@ -8,11 +8,12 @@ from statistics import median_low
 
 from immutables import Map
 
+from rendezvousd.common.hosts import SLOW
 from rendezvousd.common.model import RescueState
 from rendezvousd.common.vitals import BAD_NODE, SLOW_RANK, RankSpeed
 from rendezvousd.core.model import Job, Node, NodeUid, Round
 from rendezvousd.core.progress import EXCESS
-from rendezvousd.core.rules import alerts, health
+from rendezvousd.core.rules import alerts, bad_hosts, health
 from rendezvousd.core.vitals import Repair
 
 PROBE_RATIO = 4 / 3  # sound GPUs of one model differ by about a tenth
@@ -20,7 +21,7 @@ CPU_PROBE_RATIO = 2.5  # a busy neighbour on the same core can halve the speed
 NAMED_AFTER, SWAPPED_AFTER = 2, 3  # windows in a row
 
 
-def note(job: Job, round_: Round, node: Node, speeds: tuple[RankSpeed, ...]) -> Job:
+def note(job: Job, round_: Round, node: Node, speeds: tuple[RankSpeed, ...], now: float) -> Job:
     """Return the job after this member has measured another window.
 
     Rule "Slow rank": A worker is named if, in two windows in a row, it works or waits for data a quarter of the time
@@ -29,13 +30,13 @@ def note(job: Job, round_: Round, node: Node, speeds: tuple[RankSpeed, ...]) -> 
     Checked in tests/unit/daemon/core/rules/test_vitals.py.
     """
     if node.uid in alerts.of_round(job).speeds:  # another node measures nothing
-        job = _compare(job, round_)
+        job = _compare(job, round_, now)
     found = alerts.of_round(job).speeds.set(node.uid, speeds)
     job = alerts.measured(job, speeds=found)
-    return _compare(job, round_) if len(found) == len(round_.seats) else job
+    return _compare(job, round_, now) if len(found) == len(round_.seats) else job
 
 
-def _compare(job: Job, round_: Round) -> Job:
+def _compare(job: Job, round_: Round, now: float) -> Job:
     known = alerts.of_round(job)
     speeds = sorted((it for of_node in known.speeds.values() for it in of_node), key=lambda it: it.rank)
     own, data, probes = median_low(it.own for it in speeds), median_low(it.data for it in speeds), _slow_probes(speeds)
@@ -57,7 +58,7 @@ def _compare(job: Job, round_: Round) -> Job:
         more = f"; also slow: {alerts.named(round_, others)}" if others else ""
         job = alerts.add(job, SLOW_RANK, f"{alerts.named(round_, [worst.rank])} is slow: {why}{more}")
     due = [rank for rank, count in devices.items() if count >= SWAPPED_AFTER]
-    return _swap(job, alerts.seat_of(round_, max(sorted(due), key=probes.__getitem__)).uid) if due else job
+    return _swap(job, alerts.seat_of(round_, max(sorted(due), key=probes.__getitem__)).uid, now) if due else job
 
 
 def _in_a_row(before: Map[int, int], ranks: Iterable[int]) -> Map[int, int]:
@@ -74,7 +75,7 @@ def _slow_probes(speeds: Sequence[RankSpeed]) -> dict[int, float]:
     return {it.rank: ratio for it, ratio in ratios if ratio >= (PROBE_RATIO if it.on_gpu else CPU_PROBE_RATIO)}
 
 
-def _swap(job: Job, uid: NodeUid) -> Job:
+def _swap(job: Job, uid: NodeUid, now: float) -> Job:
     """Return the job that wants to replace this slow member, if it can.
 
     Rule "Swap": If a node's probe is slow in three windows in a row, its training can be rescued, and a spare is ready,
@@ -83,7 +84,10 @@ def _swap(job: Job, uid: NodeUid) -> Job:
     Checked in tests/unit/daemon/core/rules/test_vitals.py.
     """
     node = job.nodes.get(uid)
-    if node is None or node.work is None or node.work.rescue.state is not RescueState.ARMED:
+    if node is None:
+        return job
+    job = bad_hosts.give(job, node, SLOW, "it stays slow in a fixed probe", now)
+    if node.work is None or node.work.rescue.state is not RescueState.ARMED:
         return job
     if not health.has_spare_for(job, node):
         return job

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from rendezvousd.core.events import OptionsChanged
 from rendezvousd.core.model import Cause, CauseKind, GrowthBackoff, Job
+from rendezvousd.core.rules import decisions
 from rendezvousd.core.rules.admit import nnodes
 from rendezvousd.core.rules.agreed_stop import want
 from rendezvousd.core.rules.resize import has_surplus
@@ -34,7 +35,7 @@ def change_options(job: Job, event: OptionsChanged, now: float) -> Job:
     if event.target_nodes not in (0, job.spec.target_nodes):  # the operator wants this now
         waiting_at = None if job.waiting_at is None else now
         job = replace(job, backoff=GrowthBackoff(short_rounds=job.backoff.short_rounds), waiting_at=waiting_at)
-    job = replace(job, spec=spec, submitted=submitted)
+    job = decisions.note_options(replace(job, spec=spec, submitted=submitted))
     if job.running is None or not has_surplus(job):
         return give_up_surplus(job, now)
     if job.running.stop is not None and spec.scale_grace_s > 0:  # this grace may end sooner

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.common.hosts import NO_START
 from rendezvousd.common.model import SPAWN
 from rendezvousd.core import shape
 from rendezvousd.core.counts import update_node
@@ -89,11 +90,15 @@ def inherit(job: Job, node: Node, now: float) -> Node:
 
 
 def take_back(job: Job, now: float) -> Job:
-    """Return the job without pauses for failed workers, if it has too few nodes otherwise."""
+    """Return the job without pauses for failed workers, if it has too few nodes otherwise. Workers that no longer
+    start keep their pause, because their tries are free."""
     if not job.gathering or job.cause_open or not job.counts.suspended or shape.usable(job) >= job.spec.min_nodes:
         return job
     for node in list(job.nodes.values()):
-        if node.cooling_until_at is not None and node.sits_out in (SitOut.FAILING, SitOut.SPAWN):
+        if node.cooling_until_at is None or node.sits_out is SitOut.UNREACHABLE:
+            continue
+        case = job.case_of(node)
+        if case is None or case.verdict.evidence != NO_START:
             job = update_node(job, replace(node, cooling_until_at=None), now)
     return job
 

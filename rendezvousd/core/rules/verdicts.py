@@ -49,7 +49,7 @@ def may_shrink(job: Job, round_: Round) -> bool:
 def decide(job: Job, round_: Round, now: float) -> Job:
     """Return the job with the verdict about its broken round. Looks at every member, once in a round."""
     before = job.work.streak
-    recaps = {seat.uid: recap for seat in round_.seats if (recap := _recap(job, round_, seat.uid)) is not None}
+    recaps = {seat.uid: recap for seat in round_.seats if (recap := recap_of(job, round_, seat.uid)) is not None}
     if before.round >= round_.number or not (recaps or before.round):
         return job
     end = _round_end(job, round_, list(recaps.values()), now)
@@ -79,7 +79,14 @@ def decide(job: Job, round_: Round, now: float) -> Job:
         retry_at=now + waiting.pause_s if waiting.pause_s else None,
         replaced=round_.causes[0].uid if tries_spare else "",
     )
-    return _with_note(replace(job, work=work), _note(streak, end, waiting, tries_spare=tries_spare))
+    return with_note(replace(job, work=work), _note(streak, end, waiting, tries_spare=tries_spare))
+
+
+def excuse(job: Job) -> Job:
+    """Return the job whose last failure is the fault of a host. So it is free, and is shown as no outage."""
+    outage = job.work.streak.outage
+    streak = replace(job.work.streak, was_free=True, outage=outage and replace(outage, tries=0))
+    return replace(job, work=replace(job.work, streak=streak, retry_at=None))
 
 
 def end_pause(job: Job, now: float) -> Job:
@@ -132,7 +139,7 @@ def for_nodes(streak: Streak) -> Verdict:
     )
 
 
-def _recap(job: Job, round_: Round, uid: NodeUid) -> Recap | None:
+def recap_of(job: Job, round_: Round, uid: NodeUid) -> Recap | None:
     node = job.nodes.get(uid)
     if node is None or node.work is None or node.worker_group is None or node.worker_group.round_uid != round_.uid:
         return None
@@ -155,7 +162,7 @@ def _round_end(job: Job, round_: Round, recaps: list[Recap], now: float) -> Roun
         reached=reached,
         is_new=is_long_without_steps if reached is None else reached.is_after(streak.furthest),
         is_failure=is_failure,
-        error=_error(cause) if is_failure and recaps else 0,
+        error=error_in(cause) if is_failure and recaps else 0,
         has_resumed=any(recap.has_resumed for recap in recaps),
         has_probed=cause.failure is not None and cause.failure.kind == PROBED,
         unfit="" if suspects.hopeless(cause) else unfit[:WHY_MAX],
@@ -165,7 +172,7 @@ def _round_end(job: Job, round_: Round, recaps: list[Recap], now: float) -> Roun
     )
 
 
-def _error(cause: Cause) -> int:
+def error_in(cause: Cause) -> int:
     """Return the error of a failure. 0: the worker was killed from outside."""
     failure = cause.failure
     if failure is None or cause.kind is CauseKind.WORKER_HUNG:
@@ -184,7 +191,7 @@ def _has_spare(job: Job, round_: Round) -> bool:
 
 
 def _is_stranded(job: Job, round_: Round, uid: NodeUid) -> bool:
-    recap = _recap(job, round_, uid)
+    recap = recap_of(job, round_, uid)
     return recap is not None and recap.is_stranded
 
 
@@ -212,7 +219,8 @@ def _note(streak: Streak, end: RoundEnd, waiting: outages.Decision, *, tries_spa
     return "; ".join(notes)
 
 
-def _with_note(job: Job, note: str) -> Job:
+def with_note(job: Job, note: str) -> Job:
+    """Return the job whose root cause names this consequence."""
     if not note or job.round is None:
         return job
     cause, *others = job.round.causes

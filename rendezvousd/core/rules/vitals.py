@@ -22,7 +22,7 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
         job = quiet.note(job, node, new.quiet)
         job = hangs.request(job, now) if alerts.of_round(job).wants_places else job
     if new.speeds and new.speeds != old.speeds:
-        job = slow_ranks.note(job, round_, node, new.speeds)
+        job = slow_ranks.note(job, round_, node, new.speeds, now)
     if new.sums and new.sums != old.sums:
         job = bad_numbers.note_sums(job, round_, node, new.sums)
     return job

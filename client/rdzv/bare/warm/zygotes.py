@@ -112,6 +112,13 @@ class Zygotes:
         self._warming.change_zygote()
         self._reserves.renew(self._learned_reserves if self._learned is not None and not is_on else 0)
 
+    def renew(self) -> None:
+        """Replace all zygotes with a new one."""
+        if self._zygote is not None:
+            self._drop_learned(has_changed=True)
+            self._restarts = 0
+            self._replace_changed(self._zygote)
+
     def begin_stop(self, keep: set[int], *, next_round: bool) -> None:
         self._warming.workers.announce_stop(keep)
         self._warming.pause()

@@ -2,9 +2,14 @@
 
 A worker that raises an exception often closes its connections, and then flushes its logs. Its peers exit before it. A
 stop would end it before it has printed its exception, and one of the victims would be the root cause.
+
+A node also waits if the workers of another one have failed at their start. Only then does the daemon see whether that
+host is at fault, or was merely the quickest.
 """
 
 from __future__ import annotations
+
+import math
 
 from msgspec.structs import replace
 
@@ -13,27 +18,50 @@ from rdzv.node.agent.orders import Order
 from rdzv.node.agent.state import Agent
 
 WAIT_S = 2.0  # it is a part of the grace, and at most a quarter of it
+START_SHARE = 0.5  # of the time that the workers have run: by so much, one node may be slower than another
 
 
 def note(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
     """Record when the wait begins, and forget it after the order to stop."""
     group = agent.worker_group
     if agent.victims_since is None:
-        return (replace(agent, victims_since=now) if _only_victims(agent) else agent), []
+        return (replace(agent, victims_since=now) if _waits(agent) else agent), []
     is_over = group is None or group.stop_at is not None or group.terminated
     return (replace(agent, victims_since=None) if is_over else agent), []
 
 
 def due_at(agent: Agent) -> float | None:
     """Return until when the stop waits. None: it does not."""
-    if agent.victims_since is None or not _only_victims(agent):
+    if agent.victims_since is None or not _waits(agent):
         return None
-    return agent.victims_since + min(WAIT_S, agent.config.stop_grace_s / 4)
+    group = agent.worker_group
+    wait_s = WAIT_S
+    if group is not None and _is_witness(agent):
+        wait_s = math.inf if group.started_at is None else wait_s + _lag_s(group.started_at, agent.victims_since)
+    return agent.victims_since + min(wait_s, agent.config.stop_grace_s / 4)
 
 
 def waited_s(agent: Agent, now: float) -> float:
     """Return how much of the grace the wait has used."""
-    return 0.0 if agent.victims_since is None else min(WAIT_S, now - agent.victims_since)
+    return 0.0 if agent.victims_since is None else min(agent.config.stop_grace_s / 4, now - agent.victims_since)
+
+
+def _lag_s(started_at: float, broke_at: float) -> float:
+    return max(START_SHARE * (broke_at - started_at), started_at - broke_at)
+
+
+def _waits(agent: Agent) -> bool:
+    return _only_victims(agent) or _is_witness(agent)
+
+
+def _is_witness(agent: Agent) -> bool:
+    """Return whether the workers of another node have failed at their start, and those of this one have not yet."""
+    group = agent.worker_group
+    cause = agent.desired_state.cause if agent.desired_state is not None and agent.break_kind else None
+    if group is None or cause is None or cause.failure is None or not cause.failure.at_start or agent.leaving_for_good:
+        return False
+    runs = group.spawned and group.stop_at is None and len(group.ended) < group.assignment.slots
+    return agent.config.waits_for_first_failure and runs and not group.cannot_continue
 
 
 def _only_victims(agent: Agent) -> bool:

@@ -45,7 +45,8 @@ def check(agent: Agent, now: float) -> Step:
         return (agent if gate is agent.gate else replace(agent, gate=gate)), []
     gate = replace(gate, number=gate.number + 1, pending=(), pending_warnings=())
     if config.reads_hardware:
-        return replace(agent, gate=replace(gate, is_running=True)), [ReadHardware(gate.number)]
+        is_afresh = group is not None and group.failed_at_start
+        return replace(agent, gate=replace(gate, is_running=True)), [ReadHardware(gate.number, is_afresh)]
     return _run_command(agent, gate)
 
 

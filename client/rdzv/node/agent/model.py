@@ -12,6 +12,8 @@ from typing import TypeAlias
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from rendezvousd.common.decisions import Decisions
+from rendezvousd.common.hosts import Hosts
 from rendezvousd.common.model import (
     Hang,
     Health,
@@ -89,6 +91,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     pid: int = 0  # on its node; 0: unknown
     ended_unix_s: float = 0.0  # by the clock of its node; 0: unknown
     preceding: str = ""  # the lines of its stderr before the traceback
+    at_start: bool = False  # see rdzv.node.agent.starts
 
 
 class Cause(Struct, frozen=True, kw_only=True):
@@ -155,6 +158,8 @@ class JobWork(Struct, frozen=True, kw_only=True):
     has_finished_node: bool = False  # in the active round
     getting_ready: str = ""  # to print
     verdict: Verdict = Verdict()
+    hosts: Hosts = Hosts()
+    decisions: Decisions = Decisions()
 
 
 class DesiredState(Struct, frozen=True, kw_only=True):
@@ -232,6 +237,9 @@ class Work(Struct, frozen=True, kw_only=True):
     late_seat: LateSeat | None = None
     recap: Recap | None = None
     memo: bytes = b""
+    begun_round: int = 0
+    duties: int = 0
+    decisions: Decisions = Decisions()
 
 
 class WorkerGroup(Struct, frozen=True, kw_only=True):
@@ -268,6 +276,11 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
     sums: tuple[ReplicaSum, ...] = ()  # the last one of each worker
     verdict: Verdict = Verdict()  # about the round before
     is_stranded: bool = False  # as in Recap
+    has_begun: bool = False  # a worker has come to its steps; known only if the job has made some before
+
+    @property
+    def failed_at_start(self) -> bool:
+        return any(failure.at_start for failure in self.failures)
 
     @property
     def is_probe(self) -> bool:

@@ -6,7 +6,7 @@ import signal
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import agreed_stop, first_failure, messages, rescue, survivors, verdicts, vitals, work
+from rdzv.node.agent import agreed_stop, bad_host, first_failure, messages, rescue, survivors, verdicts, vitals, work
 from rdzv.node.agent.facts import (
     CollectiveFailed,
     EvidenceCollected,
@@ -92,7 +92,7 @@ def apply(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, now: float) 
             )
             return replace(agent, worker_group=worker_group), []
         case SpawnFailed():
-            return replace(agent, worker_group=_spawn_failed(worker_group, fact, now)), []
+            return replace(agent, worker_group=_spawn_failed(agent, worker_group, fact, now)), []
         case WorkerEnded():
             return _after_worker(rescue.forget(agent, fact.local_rank), worker_group, fact)
         case RescueNews():
@@ -217,9 +217,8 @@ def _no_worker_left(agent: Agent, worker_group: WorkerGroup, fact: WorkersGone |
 def _after_instant_failure(agent: Agent, worker_group: WorkerGroup, now: float) -> Step:
     """Pause before the next offer if workers failed at once, from the second time in a row on. The script will probably
     fail again. In an outage, the daemon makes the pauses."""
-    if worker_group.verdict.is_try or not any(
-        _failed_at_once(worker_group, failure) for failure in worker_group.failures
-    ):
+    has_other_pause = worker_group.verdict.is_try or bad_host.cannot_start(agent)
+    if has_other_pause or not any(_failed_at_once(worker_group, failure) for failure in worker_group.failures):
         return replace(agent, instant_failures=0), []
     agent = replace(agent, instant_failures=agent.instant_failures + 1)
     seat = worker_group.assignment
@@ -242,10 +241,11 @@ def _failed_at_once(worker_group: WorkerGroup, failure: Failure) -> bool:
     )
 
 
-def _spawn_failed(worker_group: WorkerGroup, fact: SpawnFailed, now: float) -> WorkerGroup:
+def _spawn_failed(agent: Agent, worker_group: WorkerGroup, fact: SpawnFailed, now: float) -> WorkerGroup:
     if worker_group.stop_at is not None:
         return worker_group  # the stop was ordered before
-    return _failed(worker_group, worker_group.failure(fact.local_rank, cut(fact.text, TEXT_MAX), now, SPAWN))
+    failure = worker_group.failure(fact.local_rank, cut(fact.text, TEXT_MAX), now, SPAWN)
+    return _failed(worker_group, replace(failure, at_start=agent.starts.is_at_start(worker_group, failure)))
 
 
 def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) -> WorkerGroup:
@@ -278,6 +278,8 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
         ended_unix_s=fact.unix_s,
         preceding=fact.preceding,
     )
+    if not agent.rescue.resumed and agent.starts.is_at_start(worker_group, failure):
+        failure = replace(failure, at_start=True)
     # The failure of a victim shows nothing about progress, and must not become the root cause.
     is_stuck = not (fact.victim or kind) and verdicts.is_stuck(
         replace(agent, worker_group=worker_group), fact.step, failure

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import (
     agreed_stop,
+    bad_host,
     first_failure,
     gate,
     late_seats,
@@ -70,6 +71,7 @@ def settle(agent: Agent, now: float) -> Step:
         collect_evidence,
         agreed_stop.take_part,
         _warm_up,
+        bad_host.follow,
         gate.check,
         _keep_offer,
         peers.check,

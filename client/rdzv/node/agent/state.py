@@ -18,6 +18,9 @@ from rdzv.node.agent.no_progress import Steps
 from rdzv.node.agent.orders import Stop
 from rdzv.node.agent.rescue_state import Resumes, RoundRescue, Trials
 from rdzv.node.agent.set_up_state import SetUp
+from rdzv.node.agent.starts import Starts
+from rendezvousd.common.decisions import Decisions
+from rendezvousd.common.hosts import RUNS_COMMAND, WRITES_FILE, Hosts
 from rendezvousd.common.model import Health, JobWatermark, LateSeat, WorkerGroupPhase
 from rendezvousd.common.verdicts import Recap, Verdict
 from rendezvousd.common.vitals import Alert
@@ -29,6 +32,10 @@ class Config(Struct, frozen=True, kw_only=True):
     node_uid: str
     endpoints: str  # to print
     node_name: str = ""
+    machine: str = ""
+    on_event: str = ""
+    bad_hosts_file: str = ""
+    listing: str = ""  # why that file lists this machine; empty: it does not
     run_id: str = ""  # empty: a daemon that serves only one job knows it
     daemon_moves: bool = False  # another node takes over if the hosting node is lost
     host_hint: str = ""  # who hosts the daemon, if none answers; to print
@@ -112,6 +119,8 @@ class Agent(Struct, frozen=True, kw_only=True):
     trials: Trials = Trials()
     resumes: Resumes = Resumes()
     verdict: Verdict = Verdict()  # the newest one of the job
+    decisions: Decisions = Decisions()
+    starts: Starts = Starts()
     mixed_jobs: str = ""  # the last warning that nodes of different jobs may have shared a round
     trainings: tuple[str, ...] = ()  # of the job; see rdzv.node.agent.trainings
     hangs: int = 0  # verdicts of the job, as far as this node knows; each doubles the default limit of --rescue
@@ -204,6 +213,10 @@ class Agent(Struct, frozen=True, kw_only=True):
         return is_here or (desired is not None and desired.work.has_finished_node)
 
     @property
+    def hosts(self) -> Hosts:
+        return Hosts() if self.desired_state is None else self.desired_state.work.hosts
+
+    @property
     def has_checks(self) -> bool:
         return self.config.reads_hardware or self.config.has_health_command
 
@@ -234,7 +247,7 @@ def report(agent: Agent) -> NodeReport:
         worker_group=agent.worker_group,
         offer=offer if offer is not None and offer.port is not None and not offer.unconfirmed else None,
         leaving=agent.leaving.reason if agent.leaving is not None else None,
-        health=_health(agent) if agent.has_checks or agent.gate.unreaped else None,
+        health=_health(agent) if agent.has_checks or agent.gate.unreaped or agent.config.listing else None,
         outcome_seen=desired_state.job_uid if ended and desired_state is not None else "",
         drain=None if agent.drain is None else (agent.drain.reason, agent.drain.grace_s),
         description=agent.survey.description,
@@ -248,9 +261,14 @@ def _work(agent: Agent) -> Work:
     # The next daemon may have no memory, and may form a round as soon as it has this report.
     stored = desired.work.trainings if desired is not None and agent.away is None else ()
     trainings = tuple(it for it in agent.trainings if it not in stored)
-    of_job = Work(trainings=trainings, lineage=config.lineage, continues=config.continues, alerts=agent.alerts)
+    duties = RUNS_COMMAND * bool(config.on_event) + WRITES_FILE * bool(config.bad_hosts_file)
+    of_job = Work(
+        duties=duties, trainings=trainings, lineage=config.lineage, continues=config.continues, alerts=agent.alerts
+    )
     if agent.away is not None or desired is None or desired.work.verdict.round < agent.verdict.round:
         of_job = replace(of_job, memo=agent.verdict.memo)
+    if agent.away is not None or desired is None or desired.work.decisions.number < agent.decisions.number:
+        of_job = replace(of_job, decisions=agent.decisions)
     if config.late_seats and agent.no_processes and not agent.is_current:
         of_job = replace(of_job, late_seat=_late_seat(agent))
     if group is None:
@@ -274,6 +292,7 @@ def _work(agent: Agent) -> Work:
         has_resumed=agent.rescue.is_on_trial,
         ended_round=agent.ended_round,
         vitals=group.vitals,
+        begun_round=group.assignment.round if group.has_begun and agent.hosts.bad else 0,
         recap=_recap(agent, group) if group.terminated else None,
     )
 
@@ -303,13 +322,13 @@ def _health(agent: Agent) -> Health:
     gate = agent.gate
     return Health(
         findings=(*gate.findings, *([unreaped(gate.unreaped)] if gate.unreaped else [])),
-        warning="; ".join(gate.warnings),
+        warning="; ".join(filter(None, (*gate.warnings, agent.config.listing))),
         is_checking=agent.is_checking,
         limit_s=agent.config.check_limit_s,
         event=gate.event,
         is_fault=gate.is_fault and GPU in agent.config.enforced_checks,
         domain=gate.domain if agent.config.reports_domain else "",
-        is_degraded=bool(gate.doubts) and GPU in agent.config.enforced_checks,
+        is_degraded=bool(agent.config.listing) or (bool(gate.doubts) and GPU in agent.config.enforced_checks),
     )
 
 

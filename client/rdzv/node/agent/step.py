@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import (
     agreed_stop,
+    decisions,
     gate,
     late_seats,
     left_out,
@@ -202,6 +203,8 @@ def _desired_state_received(agent: Agent, desired_state: DesiredState, now: floa
             agent = replace(agent, offer=None)
     if old is not None and old.term == desired_state.term and desired_state.revision < old.revision:
         return agent, logged
+    agent, warnings = decisions.received(agent, desired_state)
+    logged += warnings
     earlier_term = agent.earlier_term or (old is not None and old.term != desired_state.term)
     spare = isinstance(desired_state.status, Waiting) and desired_state.status.reason is WaitReason.SPARE
     agent = replace(agent, spare_since=(now if agent.spare_since is None else agent.spare_since) if spare else None)

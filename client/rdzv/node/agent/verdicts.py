@@ -33,6 +33,8 @@ def begin_round(agent: Agent, seat: Assignment, cause: Cause | None) -> tuple[Ag
     verdict = before(agent, seat)
     if not verdict.round:
         return old_resumes.after_round(agent, seat, cause)
+    if agent.worker_group is not None:
+        agent = replace(agent, starts=agent.starts.after(agent.worker_group, verdict))
     if (last := agent.worker_group) is not None and not last.is_probe:
         counts = last.assignment.round == verdict.round and not verdict.was_free
         last = replace(last, step=_step_of(agent, last.step))

@@ -36,6 +36,7 @@ def seen(worker_group: WorkerGroup, fact: WorkersSeen) -> WorkerGroup:
 
 def began(agent: Agent, worker_group: WorkerGroup, fact: WorkersBegan, now: float) -> WorkerGroup:
     """Return the worker group whose first step is known."""
+    worker_group = replace(worker_group, has_begun=True)
     before = worker_group.after_step
     repeated = REPEATED_STEPS + agent.trials.has_shards  # the copy of the last step may not have ended
     if before is None or worker_group.went_back is not None or fact.after_step >= before - repeated:

@@ -19,7 +19,7 @@ from rdzv.node.agent.limits import Limits
 from rdzv.node.cli.arguments import UsageError
 from rdzv.node.cli.command import Command, Entry, describe, scheduler_step, working_directory
 from rdzv.node.cli.rdzv_conf import TORCH_STORE, RdzvConf
-from rdzv.node.cli.scheduler import scheduler_job, scheduler_place, scheduler_submission
+from rdzv.node.cli.scheduler import scheduler_host, scheduler_job, scheduler_place, scheduler_submission
 
 SHUTDOWN_TIMEOUT_S = 30.0  # torchrun's
 
@@ -56,6 +56,8 @@ class NodeOptions:
     drain_signals: tuple[str, ...] = ()
     hang_limits: Limits = field(default_factory=Limits)  # how long workers may make no progress
     health_command: str = ""  # the site's own check, for `sh -c`; empty: none
+    on_event: str = ""  # for `sh -c`; empty: none
+    bad_hosts_file: str = ""
     late_seats: bool = False  # new workers set up while the others train
     outage_timeout_s: float | None = None  # None: auto
     rescue: bool = False  # a survivor of a broken round saves the last finished step
@@ -63,6 +65,7 @@ class NodeOptions:
     # `complete` sets these.
     run_id_given: bool = False  # otherwise the scheduler's job id, or a random id if standalone
     submission: str = ""  # shared by the nodes of one submission; "" if there is none
+    machine: str = ""  # the name of this host for its scheduler
     topology: str = ""  # the user's label, or the scheduler's
     command: Command | None = None  # None: unknown, because the workers run a function
     entry_digest: bytes = b""
@@ -121,6 +124,7 @@ def complete(given: Described, entry: Entry | None, environ: Mapping[str, str]) 
         submission=conf.submission or scheduler_submission(environ),
         # Slurm's label differs between all nodes, so it cannot name the domain of a segment.
         topology=conf.topology or ("" if given.segment_size else scheduler_place(environ)),
+        machine=scheduler_host(environ),
         command=None if entry is None else _command(given, entry, environ),
         entry_digest=b"" if entry is None else entry.digest(),
         warnings=tuple(warnings),

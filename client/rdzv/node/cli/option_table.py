@@ -412,6 +412,20 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             ours=True,
         ),
         Argument(
+            "bad-hosts-file",
+            "PATH",
+            "keep bad hosts in this file for a day; a launcher whose host cannot train exits with 91, to be replaced",
+            as_text,
+            ours=True,
+        ),
+        Argument(
+            "on-event",
+            "COMMAND",
+            "run this shell command on one node for a bad or lost host, an alert, an outage and the job's end",
+            as_text,
+            ours=True,
+        ),
+        Argument(
             "self-test",
             None,
             "run no script; check the nodes, their network and the recovery from three kills, and print a table",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping
 
@@ -38,6 +39,16 @@ def scheduler_place(environ: Mapping[str, str]) -> str:
     """Return the label that sorts the nodes of a first round as the scheduler does, or "". Slurm numbers neighbours in
     its network one after the other."""
     return environ.get("SLURM_NODEID", "")
+
+
+def scheduler_host(environ: Mapping[str, str]) -> str:
+    """Return the name by which the scheduler knows this machine. A pod has it only from its manifest.
+
+    Slurm comes first, because its nodes may be pods.
+    """
+    of_pod = environ.get("NODE_NAME", "") if "KUBERNETES_SERVICE_HOST" in environ else ""
+    name = environ.get("SLURMD_NODENAME", "") or of_pod
+    return name if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}", name) else os.uname().nodename
 
 
 def first_host(environ: Mapping[str, str]) -> str:

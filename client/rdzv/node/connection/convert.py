@@ -32,6 +32,7 @@ from rdzv.node.agent.model import (
     WorkerGroup,
 )
 from rdzv.node.cli.node_options import NodeOptions
+from rendezvousd.common.hosts import BadHost, Hosts, LostHost
 from rendezvousd.common.model import (
     Grow,
     Hang,
@@ -57,9 +58,11 @@ from rendezvousd.v1.values import (
     PHASE_NUMBERS,
     WAITS,
     alerts_pb,
+    decisions_pb,
     description_pb,
     evidence_pb,
     paths_pb,
+    read_decisions,
     vitals_pb,
 )
 
@@ -83,6 +86,8 @@ _assignment_fields = _shared(Assignment, pb.Assigned)
 _returned_fields = _shared(Assignment, pb.Assigned, without=("notice", "oldest_node"))  # no daemon needs these
 _watermark_fields = _shared(JobWatermark, pb.JobWatermark)
 _failure_fields = _shared(Failure, pb.Failure)
+_bad_host_fields = _shared(BadHost, pb.BadHost)
+_lost_host_fields = _shared(LostHost, pb.LostHost)
 _recap_fields = _shared(Recap, pb.Recap)
 _verdict_fields = _shared(Verdict, pb.Verdict, without=("resume",))
 
@@ -118,6 +123,7 @@ def identity(options: NodeOptions, node_uid: str) -> Identity:
         timeouts=pb.Timeouts(**conf.timeouts()),
         entry_digest=options.entry_digest,
         host=os.uname().nodename,
+        machine="" if options.machine == os.uname().nodename else options.machine,
         version=rdzv.__version__,
         rescue_wire=RESCUE_WIRE if options.rescue else 0,
         options=_needs_daemon(options),
@@ -152,6 +158,8 @@ def _needs_daemon(options: NodeOptions) -> list[str]:
         "--health-command": bool(options.health_command),
         "--late-seats": options.late_seats,
         "--node-multiple": options.node_multiple > 1,
+        "--on-event": bool(options.on_event),
+        "--bad-hosts-file": bool(options.bad_hosts_file),
         "--outage-timeout": bool(options.outage_timeout_s),
         "--segment-size": options.segment_size > 0,
         "--on-daemon-loss=stop": options.on_daemon_loss == "stop",
@@ -260,6 +268,9 @@ def _work_pb(work: Work) -> pb.Work:
         has_resumed=work.has_resumed,
         recap=None if work.recap is None else _recap_pb(work.recap),
         memo=work.memo,
+        begun_round=work.begun_round,
+        duties=work.duties,
+        decisions=decisions_pb(work.decisions) if work.decisions.number else None,
         alerts=alerts_pb(work.alerts),
         vitals=None if work.vitals == Vitals() else vitals_pb(work.vitals),
         ended_round=work.ended_round,
@@ -276,6 +287,17 @@ def _verdict(verdict: pb.Verdict) -> Verdict:
     return Verdict(**_verdict_fields(verdict), resume=resume)
 
 
+def _hosts(hosts: pb.Hosts) -> Hosts:
+    return Hosts(
+        bad=tuple(BadHost(**_bad_host_fields(host)) for host in hosts.bad),
+        cleared=tuple(hosts.cleared),
+        notifier_uid=hosts.notifier_uid,
+        has_others=hosts.has_others,
+        lost=tuple(LostHost(**_lost_host_fields(host)) for host in hosts.lost),
+        outage=hosts.outage,
+    )
+
+
 def _job_work(work: pb.JobWork) -> JobWork:
     reached = (work.reached.round, work.reached.step) if work.HasField("reached") else None
     it = work.rescue
@@ -289,6 +311,8 @@ def _job_work(work: pb.JobWork) -> JobWork:
         can_rescue=work.can_rescue,
         hangs=work.hangs,
         verdict=_verdict(work.verdict),
+        hosts=_hosts(work.hosts),
+        decisions=read_decisions(work.decisions),
         alerts=tuple(Alert(alert.kind, alert.text, alert.round) for alert in work.alerts),
         has_finished_node=work.has_finished_node,
         getting_ready=work.getting_ready,

@@ -25,7 +25,7 @@ from rdzv.net.arbiters import format_place
 from rdzv.net.channels import RESOLVER
 from rdzv.net.endpoints import Endpoint, is_loopback
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import facts, messages, model, orders
+from rdzv.node.agent import bad_host, facts, messages, model, orders
 from rdzv.node.agent import step as agents
 from rdzv.node.cli.chaos import run_chaos
 from rdzv.node.cli.job_size import size_warning
@@ -41,10 +41,12 @@ from rdzv.node.hosting.moving import Meeting, watch_leader
 from rdzv.node.hosting.own_daemon import Command, NotServing, OwnDaemon, alone
 from rdzv.node.launcher import draining, file_timer
 from rdzv.node.launcher.cpu_wait import CpuWait
+from rdzv.node.launcher.events.notifier import Notifier
 from rdzv.node.launcher.health.checks import HealthChecks
 from rdzv.node.launcher.health_check import serve_health_check
 from rdzv.node.launcher.own_address import given_address, take_master_port
 from rdzv.node.launcher.startup import StartupWatch
+from rdzv.node.launcher.surroundings import Surroundings
 from rdzv.node.launcher.survey import Survey
 from rdzv.node.launcher.train_job import report_progress
 from rdzv.node.launcher.watch.collector import EvidenceCollector
@@ -128,6 +130,7 @@ class Launcher(NodeDriver):
         self._startup = StartupWatch(self._apply_soon, self._warn)
         self._survey = Survey(options, self._environ, self._tasks, self._apply_soon, self._warn)
         self._cpu_wait = CpuWait()
+        self._surroundings = Surroundings()
         self._reading: set[asyncio.Task[None]] = set()  # tasks that read error files, one per ended worker
         self._is_urgent = False  # the grace of the present stop is over
         self._log_dir_printed = ""
@@ -146,6 +149,7 @@ class Launcher(NodeDriver):
             has_worker_lease=self._options.on_daemon_loss == "stop",
         )
         self._health = HealthChecks(self._options, self._environ, self._supervisor, self._tasks, self._apply)
+        self._notifier = Notifier(self._options, self._environ, self._supervisor, self._tasks, self._warn)
         try:
             async with self._tasks:
                 await self._prepare()
@@ -153,6 +157,7 @@ class Launcher(NodeDriver):
                 await self._end_survivors()
                 notes = await self._end_rescues()
                 self._console.end_wait()
+                await self._notifier.end(self._agent, self._exit.result())
                 if self._host is not None:
                     await self._host.end()
                 raise _Finished  # it is how a task group's tasks are all cancelled
@@ -185,7 +190,7 @@ class Launcher(NodeDriver):
             self._warn(messages.FOREIGN_PROC)
         if (port := options.health_check_port) is not None:
             failed = partial(messages.no_health_check, port)
-            self._tasks.create_task(serve_health_check(port, lambda why: self._warn(failed(why))))
+            self._tasks.create_task(serve_health_check(port, lambda why: self._warn(failed(why)), self._is_ready))
         self._tasks.create_task(file_timer.watch(self._timers))
         for note in interpreter.notes(options, self._environ):
             self._warn(note)
@@ -233,6 +238,7 @@ class Launcher(NodeDriver):
             retry_max_s=options.rdzv_conf.retry_max_s,
         )
         config = replace(self._agent_config(), earlier_trainings=await rescues.of_earlier_jobs())
+        config = replace(config, listing=await self._notifier.start())
         if options.rescue:
             self._tasks.create_task(rescues.keep_claim())
         self._begin(config, connect, partial(store_address, local_addr, self._endpoints))
@@ -248,6 +254,9 @@ class Launcher(NodeDriver):
         early, self._early = self._early or [], None
         for fact in early:
             self._apply(fact)
+
+    def _is_ready(self) -> bool:
+        return self._early is not None or bad_host.is_ready(self._agent)
 
     def _agent_config(self) -> agents.Config:
         """Return the settings of a node, with what only a launcher that has its own workers can do."""
@@ -370,6 +379,7 @@ class Launcher(NodeDriver):
     def _after_step(self) -> None:
         self._startup.follow(self._agent, self._supervisor)
         self._watcher.follow()
+        self._notifier.follow(self._agent)
         self._survey.follow(lambda: self._agent)
         if self._workers is not None and self._workers.rescues.follow(self._agent):
             self._tasks.create_task(self._workers.rescues.record())
@@ -406,6 +416,7 @@ class Launcher(NodeDriver):
         if self._exit.done():
             if self._workers is not None and number in SIGNALS:
                 self._workers.rescues.slots.hurry()
+                self._notifier.hurry()
             if self._host is not None and number in SIGNALS:
                 self._host.hurry()  # the node has left, and only the daemon still runs
         elif path is not None and number == signal.SIGTERM and self._early is None:
@@ -437,6 +448,8 @@ class Launcher(NodeDriver):
             self._drain(reason)
 
     def _process_fact(self, fact: process_facts.ProcessFact) -> None:
+        if isinstance(fact, process_facts.HelperEnded):
+            self._notifier.helper_ended(fact)
         if self._exit.done():
             return  # the launcher is shutting down
         match fact:
@@ -566,6 +579,8 @@ class Launcher(NodeDriver):
         assert self._workers is not None
         async with self._processing:
             try:
+                if self._agent.verdict.error:
+                    await self._surroundings.reopen(self._supervisor, with_zygote=bad_host.cannot_start(self._agent))
                 known = await self._session.with_oldest_node(seat)
                 if self._options.rescue:
                     self._workers.rescues.served_by(release := await self._session.daemon_release())

@@ -220,6 +220,10 @@ class Supervisor:
             self._zygote_plan = replace(self._zygote_plan, falls_back=is_on)
         self._post({"do": "fall_back", "is_on": is_on})
 
+    def reopen(self, directory: str) -> None:
+        """Start further processes in this directory, and from a new zygote."""
+        self._post({"do": "reopen", "directory": to_text(directory)})
+
     def alive(self) -> int:
         """Return how many workers were ordered and have not ended."""
         return sum(isinstance(child, WorkerProcess) for child in self._children.values())

@@ -86,6 +86,7 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "frozenset[str]": st.just(frozenset()),
     "Work | None": st.none(),
     "JobVitals": st.just(JobVitals()),
+    "tuple[Loss, ...]": st.just(()),
     "Description": st.just(frozenset()),
     "bytes": st.just(b""),
     "Ring": st.just(Ring()),
@@ -272,6 +273,7 @@ def as_stored(job: Job) -> Job:
             command=None,
             host="",
             hosts_daemon=False,
+            machine="",
             inherited=True,
             state_at=NOW,
         )

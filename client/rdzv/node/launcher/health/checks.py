@@ -16,10 +16,10 @@ from rdzv.node.agent.gate import MEMORY_WAIT_S
 from rdzv.node.agent.hardware import Reading
 from rdzv.node.cli.devices import has_amd_driver, has_nvidia_driver
 from rdzv.node.cli.options import Options
-from rdzv.node.launcher.health.command import END_S, HealthCommand
 from rdzv.node.launcher.health.gpus import QUERY_S, START_S, Gpus
 from rdzv.node.launcher.health.infiniband import ROOT, Ports
 from rdzv.node.launcher.health.script_choice import VISIBLE, ScriptChoice, script_choice
+from rdzv.node.launcher.shell_command import END_S, ShellCommand
 from rdzv.node.processes.facts import HelperEnded
 from rdzv.node.processes.supervisor import Supervisor
 from rendezvousd.common import aio
@@ -48,7 +48,7 @@ class HealthChecks:
         ports = Ports({**environ, **chosen}) if has_ports else None
         self._ports = ports if ports is not None and ports.exist else None
         self._command = (
-            HealthCommand(options.health_command, options.health_timeout_s, environ, supervisor)
+            ShellCommand("--health-command", options.health_command, options.health_timeout_s, environ, supervisor)
             if options.health_command
             else None
         )
@@ -64,7 +64,7 @@ class HealthChecks:
     def execute(self, order: orders.HealthOrder) -> None:
         match order:
             case orders.ReadHardware():
-                self._tasks.create_task(self._read(order.number))
+                self._tasks.create_task(self._read(order))
             case orders.RunHealthCommand():
                 self._running_command = self._tasks.create_task(self._run_command(order.number, self._running_command))
             case orders.EndChecks():
@@ -98,13 +98,15 @@ class HealthChecks:
         if self._command is not None:
             self._command.ended(fact)
 
-    async def _read(self, number: int) -> None:
-        reading = Reading(unknown=self._unchecked) if self._gpus is None else await self._gpus.read()
+    async def _read(self, order: orders.ReadHardware) -> None:
+        reading = Reading(unknown=self._unchecked)
+        if self._gpus is not None:
+            reading = await (self._gpus.read_afresh() if order.is_afresh else self._gpus.read())
         if self._ports is not None:
             with contextlib.suppress(TimeoutError):
                 reading = replace(reading, ports=await run_blocking(self._ports.read, within_s=QUERY_S))
         self._last = reading
-        self._apply(facts.HardwareRead(number=number, reading=reading))
+        self._apply(facts.HardwareRead(number=order.number, reading=reading))
 
     async def _run_command(self, number: int, earlier: asyncio.Task[None] | None) -> None:
         assert self._command is not None

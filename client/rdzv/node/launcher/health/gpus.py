@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from rdzv.node.agent.hardware import GpuReading, Reading
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.node.processes.supervisor import Supervisor
@@ -44,6 +46,7 @@ class Gpus:
         self._ending: asyncio.Task[None] | None = None  # of the last probe
         self._asking = asyncio.Lock()
         self._has_no_driver = False  # then no restart waits for another probe
+        self._error = ""  # that NVML itself has returned in the last reading
         self.driver = ""  # its version
 
     async def listen(self) -> None:
@@ -57,6 +60,18 @@ class Gpus:
         """Record no more Xids. A GPU cannot be reset while a process uses NVML."""
         async with self._asking:
             self._end_probe()
+
+    async def read_afresh(self) -> Reading:
+        """Return the reading of a new process, after workers have failed at their start. An error of NVML then proves
+        that the GPUs which it has known are gone."""
+        xids = (await self.read()).xids if self._probe is not None else ()
+        await self.release()
+        reading = await self.read()
+        if self._error:
+            trouble = f"can no longer be opened: {self._error}"
+            gpus = {at: GpuReading(name=name, trouble=trouble) for at, name in self._names.items()}
+            reading = Reading(gpus=gpus) if gpus else reading
+        return replace(reading, xids=(*xids, *reading.xids))
 
     async def read(self) -> Reading:
         """Return the state of the GPUs, and their Xids since the last call."""
@@ -77,6 +92,7 @@ class Gpus:
                 reply = {"error": f"NVML does not answer within {limit_s:g} s"}
             except (OSError, ValueError, SpawnError):
                 reply = {"error": "the process that queries NVML has failed; is nvidia-ml-py installed?"}
+            self._error = reply["error"] if "code" in reply else ""
             if "error" in reply:
                 self._end_probe()
                 self._has_no_driver = reply.get("code") in _NO_DRIVER and not self._names

@@ -68,6 +68,8 @@ def for_rehearsal(options: Options) -> Options:
         on_step_loss="warn",
         chaos=None,
         outcome_file=None,
+        on_event="",
+        bad_hosts_file="",
     )
 
 

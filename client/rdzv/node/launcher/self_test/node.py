@@ -54,6 +54,8 @@ def for_self_test(options: Options) -> Options:
         isolate="",  # the workers open files of the launcher through /proc
         chaos=None,
         outcome_file=None,
+        on_event="",
+        bad_hosts_file="",
     )
 
 

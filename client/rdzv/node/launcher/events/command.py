@@ -1,0 +1,80 @@
+"""Run the command of `--on-event`, beside all other work of the launcher."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import re
+from collections.abc import Callable, Mapping
+
+from rdzv.node.agent.events import END, Event, Queue
+from rdzv.node.launcher.shell_command import ShellCommand
+from rdzv.node.processes.supervisor import Supervisor
+from rendezvousd.common import aio
+from rendezvousd.common.text import cut, one_line
+
+LIMIT_S = 30.0
+TEXT_BYTES = 1800
+# A chat takes these for mentions and links, and the text may quote a worker's output.
+_MARKUP = re.compile(r"<(?=[!@#]|\w+:)|@(?=(?:all|channel|everyone|here)\b)")
+_ZERO_WIDTH_SPACE = "\u200b"
+
+
+class EventCommand:
+    """Runs one command at a time. All calls belong to the event loop of the launcher."""
+
+    def __init__(
+        self, command: str, environ: Mapping[str, str], supervisor: Supervisor, warn: Callable[[str], None]
+    ) -> None:
+        self.shell = ShellCommand("--on-event", command, LIMIT_S, environ, supervisor)
+        self.run_id = ""
+        self._warn = warn
+        self._queue = Queue()
+        self._changed = asyncio.Event()
+        self._ends_at: float | None = None  # after that, only the end of the job is still sent
+        self._now = asyncio.get_running_loop().time
+
+    def put(self, event: Event) -> None:
+        self._queue = self._queue.put(event)
+        self._changed.set()
+
+    def close(self) -> None:
+        """Let `run` return, after it has sent the waiting events without pauses."""
+        self._ends_at = self._now() + LIMIT_S / 2
+        self._changed.set()
+
+    async def run(self) -> None:
+        while self._queue.waiting or self._ends_at is None:
+            self._changed.clear()
+            due_at = self._queue.due_at()
+            if due_at is not None and (self._ends_at is not None or self._now() >= due_at):
+                self._queue, event = self._queue.take(self._now())
+                await self._send(event)
+                continue
+            with contextlib.suppress(TimeoutError):
+                await aio.wait_for(self._changed.wait(), None if due_at is None else due_at - self._now())
+
+    async def _send(self, event: Event) -> None:
+        if event.kind != END and self._ends_at is not None and self._now() >= self._ends_at:
+            self._warn(f"--on-event is too slow, so the event {event.kind} is dropped")
+        elif failure := await self.shell.run(*message(event, self.run_id)):
+            self._warn(f"{failure} (event {event.kind})")
+
+
+def message(event: Event, run_id: str) -> tuple[dict[str, str], bytes]:
+    """Return the variables and the standard input of the command."""
+    text = cut(one_line(f"{run_id}: {event.text}".replace("\n", " ")), TEXT_BYTES).replace("\n", " ")
+    fields = {
+        "kind": event.kind,
+        "job": one_line(run_id),
+        "host": one_line(",".join(event.hosts)),
+        "count": event.count,
+        "exit_code": event.exit_code,
+        "text": text,
+    }
+    variables = {
+        f"RENDEZVOUSD_EVENT_{name.upper()}": "" if value is None else str(value) for name, value in fields.items()
+    }
+    fields["text"] = _MARKUP.sub(rf"\g<0>{_ZERO_WIDTH_SPACE}", text)
+    return variables, json.dumps(fields).encode() + b"\n"

@@ -1,0 +1,57 @@
+"""What the daemon reports to all nodes about the hosts of their job.
+
+The protocol has a message with the name of each class. rendezvousd.core.rules.bad_hosts has the decisions.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+DAY_S = 86400.0  # how long a host counts as bad
+IS_BAD = "is bad:"  # in the alert about a confirmed verdict
+
+# The evidence against a host, as the protocol spells it.
+UNFIT = "unfit"
+SLOW = "slow"
+BREAKS = "breaks"
+NO_START = "no-start"
+
+# What a launcher can do for its job. The one with the greatest sum is chosen.
+WRITES_FILE = 1
+RUNS_COMMAND = 2
+
+
+class BadHost(Struct, frozen=True, kw_only=True):
+    """The verdict about the host of a node."""
+
+    node_name: str
+    machine: str
+    evidence: str
+    reason: str  # for people
+    is_confirmed: bool = False  # otherwise the script may be at fault
+    may_exit: bool = False  # the launcher exits, if its user has asked for replacement
+
+    @property
+    def text(self) -> str:
+        certainty = IS_BAD if self.is_confirmed else "may be bad:"
+        return f"{host_of(self.node_name, self.machine)} {certainty} {self.reason}"
+
+
+class LostHost(Struct, frozen=True, kw_only=True):
+    node_uid: str
+    machine: str
+    text: str  # for people
+
+
+class Hosts(Struct, frozen=True, kw_only=True):
+    bad: tuple[BadHost, ...] = ()
+    cleared: tuple[str, ...] = ()  # machines whose confirmed verdict was taken back
+    notifier_uid: str = ""  # of the node that acts on the job's events; empty: none can
+    has_others: bool = False  # the job has further nodes that do not leave
+    lost: tuple[LostHost, ...] = ()  # the latest ones, only for that node
+    outage: str = ""  # the same: its state, for people; empty: there is none
+
+
+def host_of(node_name: str, machine: str) -> str:
+    """Return the name of a host for people."""
+    return f"host {machine}" if node_name == machine else f"host {machine} (node {node_name})"

@@ -1,0 +1,73 @@
+"""Choose the launcher that acts on the events of a job, and collect what it must know (Notifier)."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rendezvousd.common.hosts import Hosts, LostHost, host_of
+from rendezvousd.core.model import Job, Loss, Node, NodeUid
+from rendezvousd.core.rules import verdicts
+
+LOSSES_KEPT = 32
+LOSS_SHOWN_S = 60.0  # far longer than a heartbeat
+
+
+def note(job: Job, uid: NodeUid) -> Job:
+    """Return the job in which this node is the notifier, if it is fitter for that than the present one.
+
+    Rule "Notifier": One launcher runs the command of `--on-event`. It keeps that task until it is lost, or a sounder
+    one is there.
+    Why: A person wants one message, and a bad host may be unable to send it.
+    Checked in tests/sim/test_bad_hosts.py.
+    """
+    node = job.nodes.get(uid)
+    if node is None or node.work is None or not node.work.duties or job.ending is not None:
+        return job
+    is_better = not job.work.notifier_flaws or _flaws(job, node) < job.work.notifier_flaws
+    return _choose(job, node) if is_better else job
+
+
+def settle(job: Job) -> Job:
+    """Return the job with another notifier, if that is gone or has got a flaw. Only then it looks at every node."""
+    if not job.work.notifier_flaws or job.ending is not None:
+        return job
+    node = job.nodes.get(NodeUid(job.work.notifier))
+    if node is not None and _flaws(job, node) <= job.work.notifier_flaws:
+        return job
+    able = (other for other in job.nodes.values() if other.work is not None and other.work.duties)
+    best = min(able, key=lambda other: (_flaws(job, other), other is not node, other.arrival), default=None)
+    return _choose(job, best)
+
+
+def note_loss(job: Job, node: Node, why: str, now: float) -> Job:
+    lean = Node(uid=node.uid, name=node.name, arrival=node.arrival, spec=node.spec, machine=node.machine)
+    return replace(job, losses=(*job.losses, Loss(lean, why, now))[-LOSSES_KEPT:])
+
+
+def for_nodes(job: Job, now: float) -> Hosts:
+    hosts = Hosts(bad=tuple(case.verdict for case in job.hosts.cases), cleared=job.hosts.cleared)
+    if not job.work.notifier:
+        return hosts
+    lost = tuple(_lost_host(loss) for loss in job.losses if now - loss.at < LOSS_SHOWN_S)
+    outage = verdicts.describe_outage(job, now) if job.work.retry_at is not None else ""
+    has_others = any(node.uid != job.work.notifier and node.leaving is None for node in job.nodes.values())
+    return replace(hosts, notifier_uid=job.work.notifier, has_others=has_others, lost=lost, outage=outage)
+
+
+def _lost_host(loss: Loss) -> LostHost:
+    machine = loss.node.machine or loss.node.name
+    text = f"{host_of(loss.node.name, machine)} was lost: {loss.why}"
+    return LostHost(node_uid=loss.node.uid, machine=machine, text=text)
+
+
+def _flaws(job: Job, node: Node) -> tuple[int, ...]:
+    """Return a sort key. If the host of the daemon dies, another node must be left to report that."""
+    duties = 0 if node.work is None else node.work.duties
+    is_unsound = bool(node.unfit) or job.case_of(node) is not None
+    return -duties, node.leaving is not None or node.drain is not None, is_unsound, node.hosts_daemon
+
+
+def _choose(job: Job, node: Node | None) -> Job:
+    if node is None:  # the last one may still have to read that it reports the end
+        return replace(job, work=replace(job.work, notifier_flaws=()))
+    return replace(job, work=replace(job.work, notifier=node.uid, notifier_flaws=_flaws(job, node)))
