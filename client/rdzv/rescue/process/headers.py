@@ -7,11 +7,14 @@ No descriptor shows these, so the source is read. A line counts only if each rou
 from __future__ import annotations
 
 import ast
+import operator
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from types import FrameType
+from typing import Any
 
 from rdzv.compat import frames
 from rdzv.rescue.process import sources
@@ -79,14 +82,32 @@ def _opened(code: ast.AST, wanted: str) -> Iterator[ast.expr]:
 
 
 def _evaluate(path: ast.expr, frame: FrameType) -> list[str]:
-    """Return the value of a path, or nothing if that would call a function of the script."""
-    called = {sources.last_name(node.func) for node in ast.walk(path) if isinstance(node, ast.Call)}
+    """Return the value of a path, or nothing if it is not known. Only rank 0 may have its variables."""
     found = []
-    if called <= _PATH_FUNCTIONS:
-        variables = frames.locals_of(frame)
-        with suppress(NameError, AttributeError, LookupError, TypeError):  # only rank 0 may have its variables
-            value = eval(ast.unparse(path), frames.globals_of(frame), variables)
-            found.append(os.path.realpath(value))
-        if frames.is_function(frame):
-            frames.release_locals(variables)
+    variables = frames.locals_of(frame)
+    with suppress(AttributeError, LookupError, TypeError):
+        found.append(os.path.realpath(_value_of(path, {**frames.globals_of(frame), **variables})))
+    if frames.is_function(frame):
+        frames.release_locals(variables)
     return found
+
+
+def _value_of(node: ast.expr, variables: Mapping[str, Any]) -> Any:
+    """Compute the usual forms of a path, without calling a function of the script. Raises LookupError for others."""
+    value_of = partial(_value_of, variables=variables)
+    match node:
+        case ast.Constant() | ast.Name():
+            return variables[node.id] if isinstance(node, ast.Name) else node.value
+        case ast.Attribute():
+            return getattr(value_of(node.value), node.attr)
+        case ast.JoinedStr():
+            return "".join(map(value_of, node.values))
+        case ast.FormattedValue(format_spec=None):
+            return str(value_of(node.value))
+        case ast.BinOp(op=ast.Add() | ast.Div()):
+            join: Callable[[Any, Any], Any] = operator.add if isinstance(node.op, ast.Add) else os.path.join
+            return join(value_of(node.left), value_of(node.right))
+        case ast.Call() if sources.last_name(node.func) in _PATH_FUNCTIONS:
+            return os.path.join(*map(value_of, node.args))
+        case _:
+            raise LookupError(ast.unparse(node))

@@ -54,6 +54,7 @@ def lines_of(caplog):
 
 
 APPENDS = "with open(path, 'a') as file: file.write('row')"
+JOINED = "(Path(os.path.join('.', '.')) / (f'rows-{script.start}' + '.csv'))"
 TIMER = """class Timer:
     def __init__(self): self.due_at = tick() + 600
     def is_due(self): return tick() > self.due_at
@@ -63,6 +64,7 @@ NAMED = {
     "a CSV writer": ("rows.csv", "rows = csv.writer(keep(Path('rows.csv').open('w+')))", "rows.writerow([i])"),
     "a binary file": ("rows.bin", "rows = keep(open('rows.bin', 'wb'))", "rows.write(b'row')"),
     "a header": ("rows.csv", "rank = 0\npath = 'rows.csv'\nif rank == 0:\n with open(path, 'w'): pass", APPENDS),
+    "a joined header": ("rows-0.csv", f"{JOINED}.write_text('header')", APPENDS.replace("path", JOINED)),
     "a timed save": ("`last`", "last = time.monotonic()", "now = tick()\nif now - last > 600:\n save()\n last = now"),
     "an interval": ("`last`", "last = tick()", "if tick() - last > 600:\n print(i)\n last = tick()"),
     "an argument": ("`last`", "last = tick()\ndef is_due(at): return tick() > at + 600", "if is_due(last): save()"),
