@@ -92,6 +92,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     retry_at: float | None = None  # the end of the pause before the next try of an outage
     replaced: str = ""  # uid of the member in whose place the next round tries a spare
     unfit_due_at: Map[str, float] = Map()  # by node uid: when an unfit node is judged next
+    unfit_basis: tuple[bool, ...] = ()  # what those judgements depend on
     notifier: str = ""  # its uid; see rules.notifier
     notifier_flaws: tuple[int, ...] = ()  # when it was chosen; empty: it is gone
     decisions: Decisions = Decisions()  # see rules.decisions

@@ -11,20 +11,24 @@ rules.flaky_hosts finds the last two in a broken round. A verdict ends after a d
 
 from __future__ import annotations
 
+import math
+
+from immutables import Map
 from msgspec.structs import replace
 
-from rendezvousd.common.hosts import DAY_S, NO_START, UNFIT, BadHost, host_of
+from rendezvousd.common.hosts import NO_START, UNFIT, BadHost, host_of
 from rendezvousd.common.model import Outcome
 from rendezvousd.common.text import cut
 from rendezvousd.common.vitals import BAD_NODE
 from rendezvousd.core.health import BUILT_IN
-from rendezvousd.core.host_record import Case, Fault, HostRecord
+from rendezvousd.core.host_record import MOST_NODES, Case, Fault, HostRecord
 from rendezvousd.core.model import CauseKind, Job, Node, NodeUid, Round
 from rendezvousd.core.rules import alerts
 from rendezvousd.core.streak import LONG_ROUND_S
 
 UNFIT_S = 60.0  # a GPU can be reset within this time
 UNFIT_TIMED = 64  # nodes at a time
+JUDGED = math.inf  # in place of the time for that
 REASON_BYTES = 200
 # A round is past a fault after this many times the length of the rounds that the fault broke, and after SETTLE_S more.
 LONGER = 3
@@ -90,9 +94,6 @@ def note(job: Job, uid: NodeUid, now: float) -> Job:
 
 def settle(job: Job, now: float) -> Job:
     """Return the job after all that the passing of time proves about its hosts."""
-    for uid, at in sorted(job.work.unfit_due_at.items()):
-        if now >= at:
-            job = _judge_unfit(job, NodeUid(uid), now)
     if job.hosts.cases and (record := job.hosts.without_old(age_s(job, now))) != job.hosts:
         job = with_record(job, record)
     for case in job.hosts.cases:
@@ -100,15 +101,14 @@ def settle(job: Job, now: float) -> Job:
             job = _conclude(job, job.round, case)
         elif case.verdict.evidence == NO_START and _has_waited_in_vain(job):
             job = _confirm(job, case, may_exit=case.verdict.may_exit)
-    return job
+    return _settle_unfit(job, now) if job.work.unfit_due_at else job
 
 
 def due_at(job: Job) -> float | None:
     """Return when `settle` has something to do. None: only after a report."""
-    instants = list(job.work.unfit_due_at.values())
+    instants = [at for at in job.work.unfit_due_at.values() if at != JUDGED]
     if job.running is not None:
         instants += [_past_fault_at(job, job.running, case) for case in job.hosts.cases if _is_tested(job, case)]
-    instants += [case.at_s + DAY_S + SETTLE_S - age_s(job, 0.0) for case in job.hosts.cases]
     return min(instants, default=None)
 
 
@@ -121,14 +121,35 @@ def _with_timer(job: Job, uid: NodeUid, at: float | None) -> Job:
     return replace(job, work=replace(job.work, unfit_due_at=timers.delete(uid) if at is None else timers.set(uid, at)))
 
 
+def _settle_unfit(job: Job, now: float) -> Job:
+    job = _time_again(job, now)
+    for uid, at in sorted(job.work.unfit_due_at.items()):
+        if now >= at or uid not in job.nodes:
+            job = _judge_unfit(job, NodeUid(uid), now)
+    return _time_again(job, now)
+
+
+def _time_again(job: Job, now: float) -> Job:
+    """Give all unfit nodes a new minute if the answer may have changed. After a fault of all, they pass one by one."""
+    basis = (_are_most_unfit(job), bool(job.distrusted), job.hosts.has_room(MOST_NODES, job.spec.wanted_nodes))
+    if basis == job.work.unfit_basis:
+        return job
+    timers = Map(dict.fromkeys(job.work.unfit_due_at, now + _unfit_s(job)))
+    return replace(job, work=replace(job.work, unfit_due_at=timers, unfit_basis=basis))
+
+
+def _are_most_unfit(job: Job) -> bool:
+    return 2 * job.counts.unfit > len(job.nodes)
+
+
 def _judge_unfit(job: Job, uid: NodeUid, now: float) -> Job:
     node = job.nodes.get(uid)
     if node is None or node.health is None or job.ending is not None:
         return _with_timer(job, uid, None)
-    job = _with_timer(job, uid, now + UNFIT_S)
+    job = _with_timer(job, uid, JUDGED)
     # A site's command may be wrong, so it counts only if other nodes pass it. Built-in checks have the rule Distrust.
     is_built_in = any(finding.check in BUILT_IN - job.distrusted for finding in node.health.findings)
-    if node.unfit and (is_built_in or 2 * job.counts.unfit <= len(job.nodes)):
+    if node.unfit and (is_built_in or not _are_most_unfit(job)):
         return give(job, node, UNFIT, f"it stays unfit: {node.unfit}", now)
     case = job.case_of(node)
     if case is not None and case.verdict.evidence == UNFIT and (job.counts.unfit > 1 or not node.unfit):

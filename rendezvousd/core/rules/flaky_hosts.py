@@ -1,4 +1,4 @@
-"""Find what a broken round shows about its hosts (Flaky host, No start). rules.bad_hosts has the verdicts."""
+"""Find what a broken round shows about its hosts (Flaky host, No start)."""
 
 from __future__ import annotations
 

@@ -154,7 +154,7 @@ class ReadHardware(Struct, frozen=True):
     """Read the state of the GPUs and ports. The answer is HardwareRead."""
 
     number: int
-    is_afresh: bool = False  # open NVML anew, because a process that has it open keeps GPUs that new ones do not get
+    is_afresh: bool = False  # open NVML again, because a process that has it open keeps GPUs that new ones do not get
 
 
 class RunHealthCommand(Struct, frozen=True):

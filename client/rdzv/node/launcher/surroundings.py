@@ -17,7 +17,7 @@ class Surroundings:
         self._directory = working_directory()
 
     async def reopen(self, supervisor: Supervisor, *, with_zygote: bool) -> None:
-        """Enter the working directory again if it was mounted anew. Start a new zygote then, or if that is wanted."""
+        """Enter the working directory again if it was remounted. Start a new zygote then, or if that is wanted."""
         with contextlib.suppress(OSError, TimeoutError):
             has_moved = await run_blocking(self._enter_again, within_s=LOOK_S)
             if has_moved or with_zygote:
