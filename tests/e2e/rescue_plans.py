@@ -166,7 +166,7 @@ def _leaves_record(plan: dict, folder: Path) -> bool:
     faults = [fault for number, fault in enumerate(plan["faults"]) if (folder / f"fault-{number}").exists()]
     on_time = takewhile(lambda fault: fault["place"] != "after", faults)  # later ones wait for the training's end
     # After a fault at another place, a survivor or a replica may finish the step and never begin the next one.
-    places = ("begin", "gradients") if plan.get("sharding") == "hsdp" else ("begin", "gradients", "copy")
+    places = ("begin", "gradients") if plan.get("sharding") in ("hsdp", "zero0") else ("begin", "gradients", "copy")
     inside = [fault for fault in on_time if fault["place"] in places and fault["step"] > 2]
     return plan["kind"] != "loop" and any(fault["kind"] in ("kill", "raise") for fault in inside)
 
