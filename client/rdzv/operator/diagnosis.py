@@ -27,6 +27,7 @@ STALLED_STEPS, STALLED_S = 10, 10.0
 FIRST_STEP_S = 120.0  # the same, while the time of a step is unknown
 TOGETHER_S = 120.0  # a launcher that was refused this long before a job began may belong to it
 TRACEBACK_LINES = 4
+_AFTER_TRY = "; outage: "  # in the cause of a round that was a try
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -145,7 +146,7 @@ def _outage(facts: Facts) -> Diagnosis | None:
     if not job.outage or job.last_break is None or job.waits_for == "nodes":
         return None
     now = f"The next try is in {duration(job.left_s)}." if job.left_s else f"Round {job.round} tries again."
-    cause = job.last_break.text.partition("; outage: ")[0]
+    cause = job.last_break.text.partition(_AFTER_TRY)[0]
     text = f"{job.id} waits out an outage: {job.outage}. {now} Tries use no restart. In the last one, {cause}."
     todo = remedy(Topic.OUTAGE, job=job.id)
     return Diagnosis(topic=Topic.OUTAGE, text=text, todo=todo, details=_tail(job.last_break.traceback))
@@ -158,6 +159,9 @@ def _fails_again(facts: Facts) -> Diagnosis | None:
     trains_on = job.state == "running" and any(node.state == "getting ready" for node in facts.nodes)
     if cause is None or cause.kind != "worker-failed" or not again or recovered or trains_on:
         return None
+    has_steps = any(node.progress is not None and node.progress.step is not None for node in facts.nodes)
+    if job.state == "running" and has_steps and _AFTER_TRY in cause.text:
+        return None  # the outage is over
     text = f"Workers of {job.id} fail on every start: {cause.text}{again}. "
     text += f"{job.restarts_used} of {job.max_restarts} restarts are used."
     todo = remedy(Topic.WORKER, job=job.id, node=cause.node)
@@ -308,7 +312,7 @@ def _running(facts: Facts) -> Diagnosis:
         if state in states:
             return Diagnosis(topic=topic, text=text, todo=remedy(topic, job=job.id))
     if job.last_break is not None:
-        text += f" The previous round broke because {job.last_break.text}."
+        text += f" The previous round broke because {job.last_break.text.partition(_AFTER_TRY)[0]}."
     return Diagnosis(topic=Topic.RUNNING, text=text, todo=remedy(Topic.RUNNING, job=job.id))
 
 

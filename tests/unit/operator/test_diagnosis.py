@@ -182,3 +182,16 @@ def test_the_details_have_the_place_and_the_type_of_a_long_exception():
         state="failed", last_break=msgspec.structs.replace(cause("worker-failed"), traceback=f"Traceback\n{text}")
     )
     assert why_job(failed).details.startswith(text[:60])
+
+
+def test_a_job_that_trains_after_an_outage_does_not_fail_on_every_start():
+    progress = Progress(workers=1, step=7, idle_s=0, step_s=1, phase="", facts={})
+    trains = facts(
+        state="running",
+        round_age_s=15,
+        last_break=cause("worker-failed", "rank 1 on b exited with code 1; outage: next try in 4 s"),
+        nodes=[msgspec.structs.replace(node("b", "running"), progress=progress)],
+    )
+    found = why_job(replace(trains, events=[event("round-broke", number, "worker-failed") for number in (1, 2)]))
+    assert found.topic == Topic.RUNNING
+    assert "next try" not in found.text
