@@ -94,12 +94,13 @@ def test_a_full_log_directory_fails_no_write_and_hides_no_error(jobs: JobHarness
     small = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs -o size=64k small "$0" && exec "$@"', str(logs))
     if subprocess.run([*small, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this system permits no mount namespace")
-    fails = ("--no-python", "sh", "-ec", "yes | head -c 100k; echo why > $TORCHELASTIC_ERROR_FILE; exit 3")
+    script = "yes | head -c 100k; test $RENDEZVOUSD_ROUND = 1 || echo why > $TORCHELASTIC_ERROR_FILE; exit 3"
+    fails = ("--no-python", "sh", "-ec", script)
     launcher = jobs.run("host", f"--log-dir={logs}", "--max-restarts=1", streams, *fails, before=small)
     assert launcher.ends() == 3
     assert launcher.summary()[-1].strip() == "why"
     assert launcher.text().count("No space left on device") == 1
-    launcher.prints(f"^warning: {(2 * 100 - 64) * 512 + 2} lines were dropped from the log files")
+    launcher.prints(f"^warning: {(2 * 100 - 64) * 512 + 1} lines were dropped from the log files")
     assert launcher.text().splitlines().count("y") == (2 * 100 * 512 if streams == "--tee=3" else 0)
 
 
@@ -119,7 +120,7 @@ def test_a_job_restarts_and_ends_while_the_server_of_its_logs_hangs(jobs: JobHar
                 until grep -qr begins {served}; do sleep 0.1; done
                 kill -STOP {server.pid}
                 echo trains
-                echo why > $TORCHELASTIC_ERROR_FILE
+                test $RENDEZVOUSD_ROUND = 1 || echo why > $TORCHELASTIC_ERROR_FILE
                 test $RENDEZVOUSD_ROUND = 3
             """
             options = (
@@ -135,4 +136,4 @@ def test_a_job_restarts_and_ends_while_the_server_of_its_logs_hangs(jobs: JobHar
             server.kill()
             subprocess.run(["umount", "--lazy", "--no-canonicalize", logs], check=False)
     assert launcher.text().count("trains\n") == 3
-    launcher.prints("^warning: [89] lines were dropped")  # the reply to the first write may be late too
+    launcher.prints("^warning: [78] lines were dropped")  # the reply to the first write may be late too

@@ -68,3 +68,11 @@ def test_the_error_file_of_each_round_is_in_the_log_directory(jobs: JobHarness) 
     fails = ("--no-python", "sh", "-c", "echo $RENDEZVOUSD_ROUND > $TORCHELASTIC_ERROR_FILE; exit 3")
     assert jobs.run("host", f"--log-dir={logs}", "--rdzv-id=job", "--max-restarts=1", *fails).ends() == 3
     assert tree(logs) == {"attempt_0/0/error.json": b"1\n", "attempt_1/0/error.json": b"2\n"}
+
+
+@pytest.mark.torch(False)
+def test_a_script_finds_its_log_directory_by_its_error_file(jobs: JobHarness) -> None:
+    logs = jobs.directory / "logs"
+    writes = ("--no-python", "sh", "-c", "echo kept > $(dirname $TORCHELASTIC_ERROR_FILE)/profile")
+    assert jobs.run("host", f"--log-dir={logs}", "--rdzv-id=job", *writes).ends() == 0
+    assert tree(logs) == {"attempt_0/0/profile": b"kept\n"}

@@ -277,7 +277,8 @@ class Workers:
                 text, victim, kind, preceding = await run_blocking(lambda: self._read_failure(fact), within_s=FILES_S)
             except TimeoutError:
                 path = self._error_files[fact.local_rank]
-                self._warn(f"cannot find out why local rank {fact.local_rank} failed: reading {path} takes too long")
+                self._warn(f"reading {path} takes too long, so the worker's error is taken from its output")
+                text, victim = self._text(fact, "")
                 kind = self._kind_of_exit(fact)
             self._explain(fact.local_rank, text)
             if fact.signal == signal.SIGKILL and (kind == OOM or not self.torch_events.stopping):
@@ -356,13 +357,12 @@ class Workers:
 
     def _read_failure(self, fact: WorkerExited) -> tuple[str, bool, str, str]:
         """Return the text of a failure, whether it is secondary, its kind, and the lines before it. Blocks."""
-        text, victim = self._text(fact)
+        text, victim = self._text(fact, self._error_files[fact.local_rank])
         return text, victim, self._kind(fact), preceding_output(self._stdio.last_bytes(fact.local_rank))
 
-    def _text(self, fact: WorkerExited) -> tuple[str, bool]:
+    def _text(self, fact: WorkerExited, path: str) -> tuple[str, bool]:
         """Return the error report of a failed worker, or the end of its stderr, and whether the failure is secondary.
-        Blocks."""
-        path = self._error_files[fact.local_rank]
+        Blocks, unless the `path` of its error file is empty."""
         report = read_error_file(path) if path else None
         if report is not None and report.traceback:
             return report.traceback, report.is_secondary

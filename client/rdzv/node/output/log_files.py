@@ -20,7 +20,7 @@ from rdzv.node.output.log_writer import PENDING_MAX, LogFile, LogWriter
 
 OUT, ERR = 1, 2  # torchrun's numbers of the streams; 3 is both
 NAMES = {OUT: "stdout", ERR: "stderr"}
-CREATE_S = 1.0  # how long a round waits for its folders to exist
+CREATE_S = 5.0  # how long a round waits for its folders to exist
 READ_S = 5.0  # to read the error files of a round
 
 
@@ -62,9 +62,10 @@ class LogDir:
         file.write(b"")
         return file
 
-    async def created(self) -> None:
-        """Return when all that `create` was called for exists, or after CREATE_S."""
-        await run_blocking(lambda: self._writer.flush(CREATE_S), within_s=None)
+    async def check(self) -> bool:
+        """Wait up to CREATE_S for all that `create` was called for. Return whether the directory has worked since the
+        last call."""
+        return await run_blocking(lambda: self._writer.check(CREATE_S), within_s=None)
 
     def expect_error_files(self, places: Mapping[str, str]) -> None:
         """Note where the error files of a round belong. Its workers write them to the paths that are the keys."""

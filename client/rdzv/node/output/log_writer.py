@@ -52,6 +52,7 @@ class LogWriter:
         self.dropped = 0  # lines
         self._on_problem = on_problem
         self._reasons: set[str] = set()
+        self._has_failed = False  # since the last `check`
         self._changed = threading.Condition()
         self._due: dict[LogFile, None] = {}  # in the order of their turns
         self._pending = 0  # bytes
@@ -88,6 +89,14 @@ class LogWriter:
         with self._changed:
             self._changed.wait_for(self._is_idle, self._moved_at + within_s - time.monotonic())
 
+    def check(self, within_s: float) -> bool:
+        """Flush, and return whether all is written, and no write has failed since the last call."""
+        with self._changed:
+            self.flush(within_s)
+            is_working = self._is_idle() and not self._has_failed
+            self._has_failed = False
+            return is_working
+
     def close(self) -> None:
         """Return when all is written, or when one write has taken HUNG_S. `dropped` is then final. Idempotent."""
         with self._changed:
@@ -112,6 +121,7 @@ class LogWriter:
             self._changed.wait(left_s)
 
     def _drop(self, file: LogFile, data: bytes | bytearray, reason: str) -> None:
+        self._has_failed = True
         if data:
             is_cut = not data.endswith(b"\n")
             # A line that is dropped in pieces counts once.

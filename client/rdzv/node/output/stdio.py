@@ -9,8 +9,8 @@
 The end of stderr is always kept. For a worker without an error file it is the only error text. If a single worker has
 the same file as stdout and stderr (a terminal, or 2>&1), it writes both through one pipe, so that their order is kept.
 
-Workers do not touch the log directory, which may be full or hang. They write their error files to the launcher's
-temporary directory, and those are copied when the round is over.
+A worker's error file is in its log directory, because scripts find that directory by this path. If the directory is
+full or hangs, the next workers get error files in the launcher's temporary directory, which are copied after the round.
 """
 
 from __future__ import annotations
@@ -96,27 +96,30 @@ class Stdio:
         self._kept: frozenset[int] = frozenset()  # local ranks whose workers go on after the last round
         logging = any(routing.logged for routing in routings(options, 0).values())
         self._has_folders = options.log_dir not in (None, os.devnull) or logging
+        self._has_moved_error_files = False
         self._plugin = LogsPlugin(options) if options.logs_specs is not None else None
         self.log_dir = LogDir(options.log_dir, options.run_id or "job", warn)
 
     # ------------------------------------------------------------------------------------------------ a round begins
 
     async def prepare(self, seat: Assignment, scratch: str, envs: Mapping[int, dict[str, str]]) -> Files:
-        """Choose the files of a round. `scratch`: the directory for error files; if it is empty, workers write them to
-        the log directory. `envs`: torchrun's variables by local rank, for a plug-in. Raises ValueError for a plug-in
-        that fails."""
+        """Choose the files of a round. `scratch`: the directory for error files if no log directory works; empty:
+        there is none. `envs`: torchrun's variables by local rank, for a plug-in. Raises ValueError for a plug-in that
+        fails."""
         own = "" if seat.is_seat else f"_{seat.round_uid}"  # several set-ups may run beside one round
         if seat.is_seat:
             await self._mark_round(seat)
         self._folders = []
         files = await self._of_plugin(envs) or self._as_torchrun(seat, f"{seat.round - 1}{own}", scratch)
-        if scratch:
-            places = files.error_files
+        places = files.error_files
+        is_usable = all(places) and await self.log_dir.check()
+        if scratch and not is_usable:
+            if all(places) and not self._has_moved_error_files:
+                self._has_moved_error_files = True
+                self._warn("TORCHELASTIC_ERROR_FILE is in a temporary folder until the log folder works again")
             files.error_files = [f"{scratch}/{seat.round}{own}-{rank}-error.json" for rank in range(seat.slots)]
             pairs = zip(files.error_files, places, strict=True)
             self.log_dir.expect_error_files({source: place for source, place in pairs if place})
-        if self._folders:
-            await self.log_dir.created()  # a script may look for its folder
         return files
 
     def _as_torchrun(self, seat: Assignment, attempt: str, scratch: str) -> Files:
