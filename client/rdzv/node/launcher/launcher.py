@@ -580,7 +580,7 @@ class Launcher(NodeDriver):
         async with self._processing:
             try:
                 if self._agent.verdict.error:
-                    await self._surroundings.reopen(self._supervisor, with_zygote=bad_host.cannot_start(self._agent))
+                    await self._surroundings.reopen(self._supervisor, cannot_start=bad_host.cannot_start(self._agent))
                 known = await self._session.with_oldest_node(seat)
                 if self._options.rescue:
                     self._workers.rescues.served_by(release := await self._session.daemon_release())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from functools import partial
 
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.cli.command import working_directory
@@ -16,17 +17,20 @@ class Surroundings:
     def __init__(self) -> None:
         self._directory = working_directory()
 
-    async def reopen(self, supervisor: Supervisor, *, with_zygote: bool) -> None:
-        """Enter the working directory again if it was remounted. Start a new zygote then, or if that is wanted."""
+    async def reopen(self, supervisor: Supervisor, *, cannot_start: bool) -> None:
+        """Enter the working directory again if it was removed or remounted, and start a new zygote then.
+
+        `cannot_start`: the workers fail at their start, so do both in any case.
+        """
         with contextlib.suppress(OSError, TimeoutError):
-            has_moved = await run_blocking(self._enter_again, within_s=LOOK_S)
-            if has_moved or with_zygote:
+            if await run_blocking(partial(self._enter_again, is_forced=cannot_start), within_s=LOOK_S):
                 supervisor.reopen(self._directory)
 
-    def _enter_again(self) -> bool:
-        """Return whether the process was in another directory than its path names now. Raises OSError."""
+    def _enter_again(self, *, is_forced: bool) -> bool:
+        """Return whether the directory was entered again. Raises OSError."""
         with contextlib.suppress(OSError):
-            if os.path.samefile(self._directory, ".") and os.getcwd() == self._directory:
+            # A job stays in a renamed directory, as under torchrun. The old path may now hold another experiment.
+            if not is_forced and os.path.samefile(os.getcwd(), "."):
                 return False
         os.chdir(self._directory)
         return True
