@@ -182,6 +182,7 @@ def _read_node(job: Job, stored: StoredNode, now: float) -> Node:
         unreachables=stored.unreachables,
         state_at=now,
         overdue=stored.overdue,
+        machine=stored.machine,
         inherited=True,
     )
     # the offer state of an overdue node is the one in which it is overdue; all others are derived when the job is

@@ -260,6 +260,7 @@ def _nodes_part(job: Job, source: Sequence[Any]) -> list[StoredNode]:
             sits_out=node.sits_out,
             unreachables=node.unreachables,
             overdue=node.overdue,
+            machine=node.machine,
         )
         for node in nodes
     ]

@@ -140,6 +140,7 @@ class StoredNode(Stored, frozen=True, kw_only=True):
     sits_out: SitOut = SitOut.UNREACHABLE
     unreachables: int = 0
     overdue: bool = False
+    machine: str = ""
 
 
 class StoredGone(Stored, frozen=True, kw_only=True):

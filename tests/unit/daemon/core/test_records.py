@@ -273,7 +273,6 @@ def as_stored(job: Job) -> Job:
             command=None,
             host="",
             hosts_daemon=False,
-            machine="",
             inherited=True,
             state_at=NOW,
         )
