@@ -39,9 +39,9 @@ class Checked:
         self._gpus, self.baseline = Gpus(environ, visible, count, self._supervisor, self._tasks), Baseline()
         return self.check()
 
-    def check(self, how=CRASHED):
+    def check(self, how=CRASHED, *, afresh=False):
         """Return the texts of the findings."""
-        self.reading = self._run(self._gpus.read())
+        self.reading = self._run(self._gpus.read_afresh() if afresh else self._gpus.read())
         self.event = hardware.events(self.baseline, self.reading, (), how)
         self.warnings = list(hardware.warnings(self.reading))
         found, self.doubts = hardware.findings(self.reading), hardware.doubts(self.baseline, self.reading)
@@ -89,6 +89,25 @@ def test_each_fault_makes_a_node_unfit_until_it_is_gone(node):
         assert node.check() == []
     node.host.set(3, links_down=2)
     assert (node.check(), node.doubts) == ([], (f"{node.name(3)} has lost NVLink 0, 1",))
+
+
+@needs_nvml
+def test_a_new_probe_finds_that_known_gpus_can_no_longer_be_opened(node):
+    assert node.start(count=1) == []
+    node.host.set(nvml_error=NvmlError.UNKNOWN)
+    assert node.check() == []
+    node.host.xid(0, 48)
+    (finding,) = node.check(afresh=True)
+    assert finding.startswith(f"{node.name(0)} can no longer be opened: ")
+    assert node.reading.xids == ((node.name(0), 48),)
+    node.host.set(nvml_error=0)
+    assert node.check(afresh=True) == []
+
+
+@needs_nvml
+def test_a_new_probe_proves_nothing_if_nvml_has_never_worked(node):
+    node.host.set(nvml_error=NvmlError.UNKNOWN)
+    assert node.start() == node.check(afresh=True) == []
 
 
 @needs_nvml

@@ -223,6 +223,17 @@ def test_slow_rank_is_named_and_a_swap_needs_a_slow_device(slow, why, roster):
     assert (sim.roster(), sim.job.watermark.restarts_used) == (list(roster), 0)
 
 
+@pytest.mark.parametrize(("probe_ns", "expected"), [(200, [("b", "slow", True, False)]), (100, [])])
+def test_bad_host_is_one_whose_probe_stays_slow_also_without_a_spare(probe_ns, expected):
+    sim = running()
+    for _ in range(3):
+        assert not sim.job.hosts.cases
+        window(sim, own=1.0, on_gpu=True, probe_ns=probe_ns)
+    found = [case.verdict for case in sim.job.hosts.cases]
+    assert [(host.machine, host.evidence, host.is_confirmed, host.may_exit) for host in found] == expected
+    assert (sim.roster(), sim.job.work.change) == (list("abc"), None)
+
+
 def test_swap_needs_a_sound_spare():
     sim = running()
     for joins, roster, number in ((), "abc", 1), ("s", "asc", 2), ((), "asc", 2):
