@@ -19,6 +19,7 @@ NO_START = "no-start"
 # What a launcher can do for its job. The one with the greatest sum is chosen.
 WRITES_FILE = 1
 RUNS_COMMAND = 2
+REPORTS_END = 4  # all nodes leave, and this one knows that it is the notifier
 
 
 class BadHost(Struct, frozen=True, kw_only=True):
@@ -47,7 +48,7 @@ class Hosts(Struct, frozen=True, kw_only=True):
     bad: tuple[BadHost, ...] = ()
     cleared: tuple[str, ...] = ()  # machines whose confirmed verdict was taken back
     notifier_uid: str = ""  # of the node that acts on the job's events; empty: none can
-    has_others: bool = False  # the job has further nodes that do not leave
+    has_others: bool = False  # the job has further nodes that do not leave, or another one reports its end
     lost: tuple[LostHost, ...] = ()  # the latest ones, only for that node
     outage: str = ""  # the same: its state, for people; empty: there is none
 

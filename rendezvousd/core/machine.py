@@ -147,6 +147,7 @@ def wakes_at(job: Job) -> float | None:
 def _reported(job: Job, reported: NodeReport, limits: Limits, now: float) -> Job:
     job = report.apply(job, reported, limits, now)
     job = decisions.adopt(job, reported, limits)
+    job = notifier.note_end(job, reported)
     job = notifier.note(bad_hosts.note(job, reported.uid, now), reported.uid)
     if reported.work is not None and reported.work.late_seat is not None:
         job = late_seats.charge(job, reported.uid, limits, now)

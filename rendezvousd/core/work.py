@@ -95,5 +95,6 @@ class JobWork(Struct, frozen=True, kw_only=True):
     unfit_basis: tuple[bool, ...] = ()  # what those judgements depend on
     notifier: str = ""  # its uid; see rules.notifier
     notifier_flaws: tuple[int, ...] = ()  # when it was chosen; empty: it is gone
+    end_reporter: str = ""  # uid of the notifier that reports that all nodes leave
     decisions: Decisions = Decisions()  # see rules.decisions
     has_learned_options: bool = False  # a node has returned those of an operator

@@ -1085,7 +1085,7 @@ class Work(google.protobuf.message.Message):
     begun_round: builtins.int
     """in which they have come to their steps; sent only while `Hosts.bad` has a host"""
     duties: builtins.int
-    """the sum of 1, if its launcher has --bad-hosts-file, and 2, if it has --on-event"""
+    """the sum of 1 for --bad-hosts-file, 2 for --on-event, and 4 if it reports that all nodes leave"""
     @property
     def reached(self) -> global___Reached:
         """in the node's last round that has made steps"""
@@ -2574,7 +2574,7 @@ class Hosts(google.protobuf.message.Message):
     notifier_uid: builtins.str
     """of the node that acts on the job's events. The following fields are for that node"""
     has_others: builtins.bool
-    """the job has further nodes that do not leave"""
+    """the job has further nodes that do not leave, or another one reports its end"""
     outage: builtins.str
     """for people, while the job pauses in an outage"""
     @property

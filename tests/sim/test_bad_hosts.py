@@ -5,6 +5,7 @@ import random
 import pytest
 
 from rdzv.node.agent import bad_host, facts
+from rdzv.node.agent import step as agents
 from tests.sim.outage_job import KILL, OutageJob
 from tests.sim.test_outages import SEEDS, any_of, away
 
@@ -201,6 +202,20 @@ def test_notifier_is_not_the_bad_host():
     job = cluster("abc")
     assert job.run(on("a", from_step(100), NO_GPU))
     assert (notified(job, "bad-host"), notified(job, "end")) == ([("b", "gpu-a")], [("b",)])
+
+
+@pytest.mark.parametrize("order", ["abc", "cba", "bca"])
+def test_notifier_reports_one_end_if_all_nodes_leave_one_after_the_other(order):
+    job = cluster("abc", (3, 3))
+    job.pass_time(1)
+    stops = {}
+    for node in job.nodes:
+        node.agent, stops[node.name] = agents.step(node.agent, facts.LeaveRequested(signal=15, reason="TERM"), job.now)
+    for node in sorted(job.nodes, key=lambda node: order.index(node.name)):
+        job.pass_time(1)
+        job._execute(node, stops[node.name])
+    assert replaced(job) == dict.fromkeys("abc", 143)
+    assert len(notified(job, "end")) == 1
 
 
 def faults_of_a_script(rng):

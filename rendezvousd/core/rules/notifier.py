@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rendezvousd.common.hosts import Hosts, LostHost, host_of
-from rendezvousd.core.model import Job, Loss, Node, NodeUid
+from rendezvousd.common.hosts import REPORTS_END, Hosts, LostHost, host_of
+from rendezvousd.core.model import Job, Loss, Node, NodeReport, NodeUid
 from rendezvousd.core.rules import verdicts
 
 LOSSES_KEPT = 32
@@ -25,6 +25,15 @@ def note(job: Job, uid: NodeUid) -> Job:
         return job
     is_better = not job.work.notifier_flaws or _flaws(job, node) < job.work.notifier_flaws
     return _choose(job, node) if is_better else job
+
+
+def note_end(job: Job, report: NodeReport) -> Job:
+    """Return the job that knows which launcher reports its end, so that the ones that leave later do not repeat it."""
+    if report.work is not None and report.work.duties & REPORTS_END and not job.work.end_reporter:
+        return replace(job, work=replace(job.work, end_reporter=report.uid))
+    if job.work.end_reporter and report.leaving is None:
+        return replace(job, work=replace(job.work, end_reporter=""))
+    return job
 
 
 def settle(job: Job) -> Job:
@@ -51,6 +60,7 @@ def for_nodes(job: Job, now: float) -> Hosts:
     lost = tuple(_lost_host(loss) for loss in job.losses if now - loss.at < LOSS_SHOWN_S)
     outage = verdicts.describe_outage(job, now) if job.work.retry_at is not None else ""
     has_others = any(node.uid != job.work.notifier and node.leaving is None for node in job.nodes.values())
+    has_others = has_others or job.work.end_reporter not in ("", job.work.notifier)
     return replace(hosts, notifier_uid=job.work.notifier, has_others=has_others, lost=lost, outage=outage)
 
 

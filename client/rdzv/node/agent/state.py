@@ -20,7 +20,7 @@ from rdzv.node.agent.rescue_state import Resumes, RoundRescue, Trials
 from rdzv.node.agent.set_up_state import SetUp
 from rdzv.node.agent.starts import Starts
 from rendezvousd.common.decisions import Decisions
-from rendezvousd.common.hosts import RUNS_COMMAND, WRITES_FILE, Hosts
+from rendezvousd.common.hosts import REPORTS_END, RUNS_COMMAND, WRITES_FILE, Hosts
 from rendezvousd.common.model import Health, JobWatermark, LateSeat, WorkerGroupPhase
 from rendezvousd.common.verdicts import Recap, Verdict
 from rendezvousd.common.vitals import Alert
@@ -262,6 +262,8 @@ def _work(agent: Agent) -> Work:
     stored = desired.work.trainings if desired is not None and agent.away is None else ()
     trainings = tuple(it for it in agent.trainings if it not in stored)
     duties = RUNS_COMMAND * bool(config.on_event) + WRITES_FILE * bool(config.bad_hosts_file)
+    if agent.leaving is not None and agent.hosts.notifier_uid == config.node_uid and not agent.hosts.has_others:
+        duties |= REPORTS_END
     of_job = Work(
         duties=duties, trainings=trainings, lineage=config.lineage, continues=config.continues, alerts=agent.alerts
     )
