@@ -21,8 +21,8 @@ from rdzv.state.clock import work_time
 REST = 300  # times the cost of a look, until the next one
 REST_MAX_S = 2.5  # a single costly look, with a search of the heap, must not delay the next for longer
 EMPTIED = (
-    'steps write to {}, which the script opens with "w". A restart that opens it again loses the earlier rows. '
-    'Open it with "a"'
+    'steps write to {}, which the script opens with "w" or deletes. A restart that does so again loses the earlier '
+    'rows. Keep the file, and open it with "a"'
 )
 CLOCK = (
     "{} is a reading of a monotonic clock, and a rescue can carry it. On another host it is wrong by the difference of "
@@ -68,6 +68,7 @@ class ProcessWatch:
             self._headers = []
             for frame in sources.running():
                 self._headers += headers.emptied_by(frame)
+            self._sizes |= {path: 0 for path in self._headers if not os.path.exists(path)}
         paths = {*self._headers, *self._files.emptied(followed)}
         for path in sorted(paths - self._settled):
             with suppress(OSError):
