@@ -22,6 +22,7 @@ nodes.py         notices changes of a container or an object; sections.py choose
 growth.py        carries a growing container by its new tail
 tensor_watch.py  notices changes of tensors
 aliases.py       finds the tensor that owns the memory of another one, by the addresses of spans.py
+array_views.py   the memory of read-only and reversed arrays
 blocks.py        joins other tensors again that have overlapped
 equals.py        finds the objects that a restore need not replace
 loads.py         protects what an iterable has set when it loaded its own state

@@ -32,7 +32,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from rdzv.compat import bytecode, fsdp, torch_private
-from rdzv.observer import policy, reach, spans, tables
+from rdzv.observer import array_views, policy, reach, spans, tables
 from rdzv.observer.aliases import Links, Owner, Owners
 from rdzv.observer.growth import Chunk, Logs
 from rdzv.observer.policy import CHUNK, INLINE_BYTES
@@ -183,7 +183,7 @@ class Encoder:
             or any(it[0] not in _SEALED for it in result.table.values())
         ):
             return None
-        return Chunk(found, (data, result.table), result.alive, result.places, result.names)
+        return Chunk(found, (data, result.table), result.alive, result.places, result.names, memory=result.tensors)
 
     def _content(self, table: dict[Any, Any], key: str) -> Any:
         if self.logs is not None and len(table) > 2 * CHUNK and dict in self.logs.kinds:
@@ -316,10 +316,22 @@ class Encoder:
     def _array(self, value: Any, key: str) -> Any:
         if (tensor := reach.as_tensor(value)) is not None:
             return "array", self.encode(tensor, f"{key} elements")
+        if (memory := array_views.memory_of(value)) is not None and self._may_be_shared(value, memory):
+            elements = self.encode(memory, f"{key} elements")
+            return "array", elements, array_views.reversed_axes(value), bool(value.flags.writeable)
         if value.dtype.kind == "O":
             return "cells", list(value.shape), self.items(value.flat, key)
         kind = value.dtype.descr if value.dtype.names else value.dtype.str
         return "listed", kind, self.encode(value.tolist(), f"{key} elements")
+
+    def _may_be_shared(self, view: Any, memory: Tensor) -> bool:
+        """Return whether a read-only or reversed array has an owner, or is small and can be a part of a block."""
+        if self.owners is None or self._is_large is always:
+            return False
+        if self.owners.find(memory) is not None:
+            return True
+        is_writable = reach.as_tensor(view.base) is not None
+        return self._recalls_aliases and is_writable and memory.is_contiguous() and not is_large(memory)
 
     def reference(self, owner: Owner) -> Any:
         """Return data that stands for an owner, with the layout that it must have in the next process."""

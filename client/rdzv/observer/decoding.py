@@ -180,6 +180,10 @@ class Decoder:
                 return _numpy().memmap(path, kind, "r", offset, tuple(shape))
             case "array", elements:
                 return self.decode(elements).numpy()
+            case "array", elements, reversed_axes, is_writable:
+                view = _numpy().flip(self.decode(elements).numpy(), reversed_axes)
+                view.flags.writeable = is_writable
+                return view
             case "listed", kind, elements:
                 return _numpy().array(self.decode(elements), kind)
             case "packed", kind, content:

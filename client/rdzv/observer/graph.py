@@ -94,6 +94,7 @@ class ObjectGraph:
         self.named: dict[str, Any] = {}
         self.names: dict[int, str] = {}
         self.tensors = TensorWatch()
+        self.has_names_of_0_7 = False  # no walk passes an attribute of `NAMED_LAST`. Set it before the first `add`
         self._follow, self._hidden = follow, {id(it): it for it in (*hidden, *statics.of_main() * hides_main)}
         with_dicts = (GraphPart.OBJECTS, GraphPart.OUTER) if self._seals_dicts else ()
         self._sections = {it: Section(seals_dicts=it in with_dicts) for it in GraphPart}
@@ -218,6 +219,8 @@ class ObjectGraph:
         self.tensors.confirm_aliases()
         if is_audit:
             self._name_aliases_of_states()
+            objects = self._sections[GraphPart.OBJECTS]
+            self._unjoined.update(objects.logs.parted(objects.new_tensors()))
         if shared := self._find_blocks(parts):
             found[parts[0].value]["blocks"] = shared
         return found
@@ -490,7 +493,7 @@ class ObjectGraph:
             for it in (*self._visit(of := queue.popleft(), tag), *visits_beside(of)):
                 if type(it.value) not in CONSTANT and it.depth < DEPTH:
                     is_first = (at := id(it.value)) not in seen and not it.is_named_last
-                    if it.is_named_last:
+                    if it.is_named_last and not self.has_names_of_0_7:
                         self._put_off.append(it._replace(is_named_last=False, modules=0))
                     if is_first:
                         seen[at] = it.value

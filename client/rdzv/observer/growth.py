@@ -19,6 +19,7 @@ from torch import Tensor
 from rdzv.compat import torch_private
 from rdzv.observer import reach
 from rdzv.observer.policy import CALL_WORK, CHUNK, CONSTANTS_CHUNK, SEALED, SWEPT
+from rdzv.observer.spans import SpanIndex
 from rdzv.observer.sweep import Comparison, Sweep
 from rdzv.state import values
 from rdzv.state.tensors import CONSTANT
@@ -31,9 +32,18 @@ class Chunk:
     """Some consecutive items as data, and what shows a change inside them."""
 
     def __init__(
-        self, items: list[Any], data: object, made: Collection[object], places: list[Any], names: set[str]
+        self,
+        items: list[Any],
+        data: object,
+        made: Collection[object],
+        places: list[Any],
+        names: set[str],
+        *,
+        memory: dict[str, Tensor],
     ) -> None:
-        """`made`: the new objects in the items, with their containers in `places`. `names`: the named ones."""
+        """`made`: the new objects in the items, with their containers in `places`. `names`: the named ones.
+        `memory`: the tensors whose elements are in the data."""
+        self.memory = SpanIndex({key: tensor for key, tensor in memory.items() if tensor.ndim})
         self.items, self.data, self.names, self.objects = items, _packed(data), names, len(made)
         self._identities = reach.IdentityCheck(places)
         self._tensors = [it for it in made if isinstance(it, Tensor)]
@@ -201,6 +211,17 @@ class Logs:
     def containers(self) -> set[int]:
         """Return the ids of those that have chunks."""
         return {id(it.container) for it in self._logs.values() if it.chunks}
+
+    def parted(self, new: dict[str, Tensor]) -> Iterator[str]:
+        """Yield the keys of the tensors outside the logs that have a part of an old item. A restore makes copies."""
+        if not self._logs:
+            return
+        stems = tuple(f"{name}{end}" for name in self._logs for end in ".[")
+        outside = SpanIndex({key: tensor for key, tensor in new.items() if tensor.ndim and not key.startswith(stems)})
+        for log in self._logs.values() if outside.tensors else ():
+            for chunk in log.chunks:
+                for item in chunk.memory.tensors.values() if chunk.memory.meets(outside) else ():
+                    yield from (key for key in outside.overlapping(item) if new[key].nbytes < item.nbytes)
 
     def begin_capture(self, *, is_audit: bool) -> None:
         """Let go of the containers that the last capture has not met, and compare some chunks of the others."""

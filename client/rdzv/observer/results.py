@@ -204,6 +204,7 @@ class EpochTop:
         made = {name: it for name, it in self._new.items() if name not in unfit}
         arrays = TopDecoder(self._graph, table, dict(made), moved)
         other, later = list[str](), list[str]()
+        overlapping = self._overlapping([name for name in entries if name in made and not arrays.is_alias(name)])
         due = (name for name in entries if name in made and (name in differing or arrays.is_alias(name)))
         for name in sorted(due, key=arrays.is_alias):  # their owners may get other memory first
             if self._node_of(made[name]) is not None:
@@ -216,6 +217,7 @@ class EpochTop:
                 differing.add(name)
             else:
                 other.append(name)
+        other += [name for name, address in overlapping.items() if self._graph.tensors.all[name].data_ptr() != address]
         if fresh := [
             it for it in differing if it not in made and table[it] != PROCESS_LOCAL
         ]:  # any object may refer to these
@@ -225,6 +227,13 @@ class EpochTop:
         decoder = TopDecoder(self._graph, table, made, moved)
         other += [it for it in later if not _succeeds(self._put_members, it, table[it], decoder, may_resize)]
         return other, {it: made.get(it) for it in fresh}
+
+    def _overlapping(self, names: list[str]) -> dict[str, int]:
+        """Return the addresses of those results that have elements in common. New memory would part them."""
+        known = self._graph.tensors.all
+        plain = (name for name in names if name in known and tensors.is_plain(known[name]))
+        dense = {name: known[name] for name in plain if known[name].is_contiguous()}
+        return {name: dense[name].data_ptr() for group in spans.SpanIndex(dense).groups for name in group}
 
     def _differing(self, entries: dict[str, bytes], saved: dict[str, Any]) -> set[str]:
         """An entry with the same bytes counts too if it refers to an unnamed part of one that differs."""
@@ -270,10 +279,7 @@ class EpochTop:
     def _put_cells(self, name: str, decoder: TopDecoder, may_resize: bool) -> bool:
         value, new = self._new[name], decoder.another(name)
         if name not in self._graph.tensors.all:
-            fits = (value.shape, getattr(value, "dtype", 0)) == (new.shape, getattr(new, "dtype", 0))
-            if can := tables.is_table(value) and (fits or (may_resize and tables.is_of_pandas(new))):
-                tables.overwrite(value, new)
-            return can
+            return _put_table(value, new, is_alias=decoder.is_alias(name), may_resize=may_resize)
         tensor, saved = shards.local_of(self._graph.tensors.all[name]), reach.as_tensor(new, as_bytes=True)
         if saved is None or new.dtype != value.dtype:
             return False
@@ -295,6 +301,19 @@ class EpochTop:
 
 def _name_of(name: str, key: Any) -> str:
     return name if key is None else f"{name}.{key}"
+
+
+def _put_table(value: Any, new: Any, *, is_alias: bool, may_resize: bool) -> bool:
+    """Give a table, or an array that is no tensor, the cells of another. Return False if it must be replaced."""
+    if type(value).__name__ == "ndarray":  # it may be read-only or reversed
+        if is_alias:
+            return bool(value.__array_interface__ == new.__array_interface__)
+        if (value.shape, value.dtype, value.tobytes()) == (new.shape, new.dtype, new.tobytes()):
+            return True
+    fits = (value.shape, getattr(value, "dtype", 0)) == (new.shape, getattr(new, "dtype", 0))
+    if can := tables.is_table(value) and (fits or (may_resize and tables.is_of_pandas(new))):
+        tables.overwrite(value, new)
+    return can
 
 
 def _fill(value: Any, new: Any) -> None:

@@ -102,7 +102,7 @@ class TopDecoder(Decoder):
     def is_alias(self, key: str) -> bool:
         """Return whether the tensor or array with this key was saved as a place in another one."""
         match self._table[key]:
-            case "array", ("new", elements):
+            case "array", ("new", elements), *_:
                 return self.is_alias(elements)
             case definition:
                 return definition[0] in ("alias", "view", "moment")

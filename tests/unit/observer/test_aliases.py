@@ -209,3 +209,62 @@ def test_an_average_that_caches_its_tensors_goes_on_after_resumes(job, caplog, f
     job.resume(run, ("backward", 3), later=[("backward", 6), ("backward", 9), ("backward", 14)])
     assert ends[0] == ends[-1]
     assert "not carried" not in caplog.text
+
+
+def read_only(array):
+    view = array[:]
+    view.flags.writeable = False
+    return view
+
+
+@pytest.mark.parametrize("is_new", [False, True], ids=["named", "new"])
+@pytest.mark.parametrize("make_view", [read_only, np.flip])
+def test_a_view_that_torch_cannot_express_still_follows_its_array(make_view, is_new):
+    first, second = (SimpleNamespace(table=np.arange(4.0)) for _ in range(2))
+    watch = watching(first)
+    if is_new:
+        first.table = np.arange(5.0)
+    first.view = make_view(first.table[1:])
+    watching(second).restore(watch.capture(is_audit=True))
+    for root in (first, second):
+        root.table += 1
+    assert second.view.tolist() == first.view.tolist()
+    assert second.view.flags.writeable == first.view.flags.writeable
+
+
+@pytest.mark.parametrize("make_view", [read_only, np.flip])
+def test_such_a_view_from_the_top_of_an_epoch_still_follows_its_weight(job, make_view):
+    def run(script):
+        for _ in rdzv.epochs(script.state, range(2)):
+            view = make_view(script.model[0].weight.detach().numpy())
+            for _, batch in rdzv.batches(script.state, script.loader):
+                script.learn(batch * float(view[0, 0]))
+
+    job.resume(run, ("backward", 8))
+
+
+def test_an_alias_of_an_old_item_of_a_growing_list_is_named():
+    root = SimpleNamespace(history=[])
+    watch = watching(root)
+    for _ in range(4):
+        root.history.extend(torch.zeros(40, 3))
+        root.best = root.history[0]
+        watch.capture(is_audit=True)
+    assert not watch.left_out()
+    root.part = root.history[1][1:]
+    watch.capture(is_audit=True)
+    assert list(watch.left_out()) == ["root.part*"]
+
+
+def test_overlapping_slices_from_the_top_of_an_epoch_are_named_if_a_restore_parts_them(job, caplog):
+    def slices_of(whole):
+        return whole[:3], whole[1:]
+
+    def run(script):
+        for _ in rdzv.epochs(script.state, range(2)):
+            head, tail = slices_of(script.model[0].weight.detach().sum(0))
+            for _, batch in rdzv.batches(script.state, script.loader):
+                script.learn(batch * head.dot(tail))
+
+    job.resume(run, ("backward", 8))
+    assert "`head` (the top of its epoch has made another)" in caplog.text
