@@ -25,7 +25,7 @@ from rdzv.rescue.budget import meter
 from rdzv.rescue.budget.costly_values import CostlyValues
 from rdzv.rescue.capture.training_state import TrainingState
 from rdzv.rescue.check import left_out, records
-from rdzv.rescue.check.differences import Difference
+from rdzv.rescue.check.differences import Difference, Part
 from rdzv.rescue.check.stale_steps import LAST_LOOK_S, PossiblyStaleSteps
 from rdzv.rescue.check.steps import StepCheck
 from rdzv.rescue.data.processes import ProcessStates
@@ -185,7 +185,8 @@ class Run:
             objects = self._adapter.objects()
             if self._chosen.folder is None:
                 raise Refused(NO_PLACE)
-            self.state = TrainingState(objects, self.iterators.follow)
+            is_old_loop = objects.declared is not None and self.resumed is not None and self.resumed.has_names_of_0_7
+            self.state = TrainingState(objects, self.iterators.follow, has_names_of_0_7=is_old_loop)
             self._process = ProcessWatch(self.folder, is_loop=objects.declared is not None)
             self._stale_steps = PossiblyStaleSteps(self.folder, self.state.graph)
             self._copied.found = self.state.large.found()
@@ -344,6 +345,12 @@ class Run:
         kinds = {weight.device.type for weight in self.model.parameters()}
         for kind in sorted(kinds - {"cpu", "meta"} - generators.read().keys()):
             self.left_out.note({f"the random state of {kind}": LeftOut("torch cannot read it", has_changed=False)})
+
+    def _note_losses(self) -> None:
+        """Call this after a restore. A repeated step would not show a split parameter, which only misses updates."""
+        self.left_out.note(self.state.lost)
+        if parameters.REPLACED in (self.left_out.stored() or {}).values() and parameters.is_split(self.state.graph):
+            self._on_difference(Difference(Part.COMPUTATION, "an optimizer has lost a parameter of the model"))
 
     def _on_difference(self, difference: Difference) -> None:
         """Never returns if the job goes back to its last checkpoint."""

@@ -52,8 +52,10 @@ class _ExtraStates:
 class TrainingState:
     """Follows the objects of one training from its beginning. Only the training thread calls it."""
 
-    def __init__(self, objects: Objects, follow: Callable[[Any, str], Positioned]) -> None:
-        """`follow`: see `Watch`. Raises Refused."""
+    def __init__(
+        self, objects: Objects, follow: Callable[[Any, str], Positioned], *, has_names_of_0_7: bool = False
+    ) -> None:
+        """`follow` and `has_names_of_0_7`: see `Watch`. Raises Refused."""
         self.objects, models = objects, objects.models.values()
         for model in models:
             reshard(model)
@@ -61,6 +63,7 @@ class TrainingState:
         self._stateful = [*objects.stateful, *([_ExtraStates(extra)] if extra else [])]
         derived = [it for model in models for it in model.parameters() if it.requires_grad and objects.masters]
         self.graph = Watch(follow, hidden=derived, hides_main=objects.declared is not None)
+        self.graph.has_names_of_0_7 = has_names_of_0_7
         self.lost: dict[str, LeftOut] = {}  # by a restore
         self._masters = [] if objects.masters is None else objects.masters.tensors()
         self.large = LargeState(self.graph, objects.masters)
@@ -157,6 +160,8 @@ class TrainingState:
         found = self.graph.capture(parts, is_audit=is_audit, apart=self._buffers, fetch=fetch)
         resized = {} if self.objects.declared is None else per_rank_of(self.objects.declared)
         found["resized"] = {it: detached(values.read_content(self._declared()[it])) for it in resized if resized[it]}
+        if self.graph.has_names_of_0_7:
+            found["names of 0.7"] = True
         return found | {"random": generators.read(), "learning": bytes(map(_LEARNS, self._parameters.values()))}
 
     def of_step(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from torch.nn import Parameter
+from torch.nn import Module, Parameter
 from torch.optim import Optimizer
 
 from rdzv.observer import GraphPart, LeftOut, Watch
@@ -14,6 +14,17 @@ REPLACED = LeftOut("a new parameter; make it at its full size before the trainin
 def replaced(graph: Watch) -> dict[str, LeftOut]:
     """Return them by their names in the model."""
     return _by_steps(graph) | _between_passes(graph)
+
+
+def is_split(graph: Watch) -> bool:
+    """Return whether a restore has given an optimizer a new parameter that no model has."""
+    of_models = {id(weight) for model in graph.of_kind(Module).values() for weight in model.parameters()}
+    return bool(_optimized(graph) - of_models - graph.names.keys())
+
+
+def _optimized(graph: Watch) -> set[int]:
+    groups = (group for found in graph.of_kind(Optimizer).values() for group in vars(found).get("param_groups", ()))
+    return {id(weight) for group in groups for weight in group["params"]}
 
 
 def _between_passes(graph: Watch) -> dict[str, LeftOut]:
@@ -28,7 +39,6 @@ def _by_steps(graph: Watch) -> dict[str, LeftOut]:
     new = {address for node in graph.section(GraphPart.SETTINGS).dirty() for address in node.encoded.keys}
     if not new:
         return {}
-    groups = (group for found in graph.of_kind(Optimizer).values() for group in vars(found).get("param_groups", ()))
-    new.intersection_update(id(weight) for group in groups for weight in group["params"])
+    new &= _optimized(graph)
     nodes = graph.section(GraphPart.OBJECTS).dirty() if new else ()
     return {node.encoded.keys[address]: REPLACED for node in nodes for address in new & node.encoded.keys.keys()}

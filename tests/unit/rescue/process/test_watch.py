@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+import rdzv
 from rdzv.rescue.process import watch
 from rdzv.rescue.process.open_files import OpenFiles
 from tests.unit.rescue.loop_job import Script
@@ -65,6 +66,7 @@ NAMED = {
     "a binary file": ("rows.bin", "rows = keep(open('rows.bin', 'wb'))", "rows.write(b'row')"),
     "a header": ("rows.csv", "rank = 0\npath = 'rows.csv'\nif rank == 0:\n with open(path, 'w'): pass", APPENDS),
     "a joined header": ("rows-0.csv", f"{JOINED}.write_text('header')", APPENDS.replace("path", JOINED)),
+    "a deleted file": ("rows.csv", "path = 'rows.csv'\nif os.path.exists(path): os.remove(path)", APPENDS),
     "a timed save": ("`last`", "last = time.monotonic()", "now = tick()\nif now - last > 600:\n save()\n last = now"),
     "an interval": ("`last`", "last = tick()", "if tick() - last > 600:\n print(i)\n last = tick()"),
     "an argument": ("`last`", "last = tick()\ndef is_due(at): return tick() > at + 600", "if is_due(last): save()"),
@@ -106,6 +108,27 @@ def test_a_harmless_one_gets_no_line(loop, caplog, case):
     assert lines_of(caplog) == []
 
 
+class Trainer:
+    def __init__(self, *, resume):
+        self.resume = resume
+        self.rows = Path("rows.csv")
+        if self.rows.exists() and not self.resume:
+            self.rows.unlink()
+
+    def train(self, script):
+        for _ in rdzv.epochs(script.state, range(2)):
+            for _, batch in rdzv.batches(script.state, script.loader):
+                script.learn(batch)
+            with self.rows.open("a") as file:
+                file.write("row")
+
+
+@pytest.mark.parametrize(("resume", "count"), [(False, 1), (True, 0)])
+def test_a_file_that_a_constructor_deletes_is_named_after_its_first_row(job, caplog, resume, count):
+    job.fail(Trainer(resume=resume).train, Script(("backward", 8)))
+    assert sum("rows.csv" in line for line in lines_of(caplog)) == count
+
+
 @pytest.mark.parametrize("in_each_epoch", [False, True])
 @pytest.mark.parametrize(("mode", "row"), [("a", "'x'"), ("a+", "'x'"), ("ab", "b'x'")])
 def test_the_rows_of_saved_steps_are_in_no_buffer(job, loop, monkeypatch, mode, row, in_each_epoch):
@@ -133,9 +156,12 @@ def test_a_replaced_parameter_is_named_when_that_happens(job, loop, caplog, is_a
     moments = script.optimizer.state.pop(layer.weight)
     layer.weight = script.optimizer.param_groups[0]["params"][0] = torch.nn.Parameter(2 * layer.weight.detach())
     script.optimizer.state[layer.weight] = moments"""
-    job.fail(loop("", "", replaces) if is_at_top else loop("", replaces), Script(("backward", 8)))
+    train = loop("", "", replaces) if is_at_top else loop("", replaces)
+    job.fail(train, Script(("backward", 8)))
     (line,) = lines_of(caplog)
     assert "`state.model.0.weight` (a new parameter;" in line
+    if not is_at_top:
+        assert "`state.model.0.weight`" in job.goes_back(train, Script())
 
 
 def test_an_old_log_is_found_between_audits_and_a_checkpoint_is_left_alone(tmp_path):

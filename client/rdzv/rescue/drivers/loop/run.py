@@ -203,7 +203,7 @@ class LoopRun(run.Run):
         self._was_own = self.resumed.is_of_this_job
         self._stored, self.resumed, self._chosen = self.resumed.step, None, replace(self._chosen, search=None)
         self.iterators.resumes = False
-        self.left_out.note(self.state.lost)
+        self._note_losses()
         self.check.begin_step(self._stored + 1)
         with self.disabling_on_error():
             self._carried.look(self.state.large.trained, counts=False)

@@ -336,7 +336,7 @@ class TrainerRun(Run):
         self._look_at_carried(counts=False)
         if is_last:
             self._restore_shared(self.resumed.shared)
-            self.left_out.note(self.state.lost)
+            self._note_losses()
             self.resumed = self._restore = None
             self._stage, self._chosen = _Stage.REFRESHING, replace(self._chosen, search=None)
             self._ranks.values(None)  # all ranks have read the file
