@@ -115,8 +115,7 @@ def _self_test(parsed: dict[str, str], script: str | None) -> str:
 
 
 def _split(argv: Sequence[str]) -> tuple[list[str], str | None, Sequence[str]]:
-    """Return the options, the script, and its arguments. Everything after the script belongs to the script, except
-    for a `--` right after it, which torchrun drops too."""
+    """Return the options, the script, and its arguments. Everything after the script belongs to the script."""
     head: list[str] = []
     at = 0
     while at < len(argv):
@@ -125,8 +124,7 @@ def _split(argv: Sequence[str]) -> tuple[list[str], str | None, Sequence[str]]:
             rest = argv[at + 1 :]
             return head, rest[0] if rest else None, rest[1:]
         if not token.startswith("-") or token == "-":
-            has_separator = list(argv[at + 1 : at + 2]) == ["--"] and "--wrap" not in head
-            return head, token, argv[at + 1 + has_separator :]
+            return head, token, argv[at + 1 :]
         token = _spelled_out(token)
         head.append(token)
         at += 1

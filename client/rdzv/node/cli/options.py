@@ -222,6 +222,8 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
     rescue = _rescue(line)
     if rescue and not forkable:
         raise UsageError("--rescue needs a script or a module of Python source, which it runs with its hooks")
+    if line.script_args[:1] == ("--",):
+        notes.append("the script gets the -- after its name, which torchrun drops; rdzvrun needs none")
     return replace(
         options,
         late_seats=_late_seats(line, is_source=forkable),

@@ -228,7 +228,6 @@ SPLITS = [
     ["--role", "- a", "a.py"],
     ["-m", "--no-python", "a.py", ""],
     ["--", "a.py", "--x"],
-    ["-m", "a.b", "--", "--logs=x"],
     ["-", "--x"],
 ]
 
@@ -243,7 +242,8 @@ def test_the_script_begins_where_torchrun_finds_it(argv: list[str]) -> None:
 @given(st.lists(st.sampled_from(["--nnodes", "-m", "-x", "", "a", "--", "--standalone", "--rdzv-conf=a", "-1"])))
 def test_arguments_after_the_script_belong_to_it(args: list[str]) -> None:
     found = parse(["--nproc-per-node=2", SCRIPT, *args], {})
-    assert found.training_script_args == tuple(args[1:] if args[:1] == ["--"] else args)
+    assert found.training_script_args == tuple(args)
+    assert any("torchrun drops" in note for note in found.notes) == (args[:1] == ["--"])
     assert (found.nproc_per_node, found.module) == (2, False)
 
 
