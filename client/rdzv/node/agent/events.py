@@ -10,10 +10,11 @@ from collections.abc import Hashable, Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
+from rdzv.node.agent.model import Cause
 from rdzv.node.agent.orders import Exit
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.hosts import IS_BAD
-from rendezvousd.common.text import first_few
+from rendezvousd.common.text import first_few, headline
 from rendezvousd.common.vitals import BAD_NODE
 
 # Kinds of an Event, as its command gets them.
@@ -55,7 +56,8 @@ def find(seen: Seen, agent: Agent) -> tuple[Seen, list[Event]]:
     outage_round = seen.outage_round
     if agent.hosts.outage and outage_round is None:
         cause = agent.desired_state.cause if agent.desired_state is not None else None
-        events.append(Event(OUTAGE, (f"waits out an outage: {agent.hosts.outage if cause is None else cause.text}",)))
+        why = agent.hosts.outage if cause is None else cause.text + _exception(agent, cause)
+        events.append(Event(OUTAGE, (f"waits out an outage: {why}",)))
     if agent.hosts.outage:
         outage_round = agent.verdict.round
     elif outage_round != agent.verdict.round and not (agent.verdict.is_try and agent.verdict.was_free):
@@ -83,8 +85,17 @@ def of_exit(agent: Agent, end: Exit) -> Event | None:
     is_notifier = agent.hosts.notifier_uid in ("", agent.config.node_uid)
     has_no_daemon = agent.away is not None or agent.unstored is not None
     if is_notifier and (end.is_outcome or has_no_daemon or not agent.hosts.has_others):
-        return Event(END, (end.text,), exit_code=end.code)
+        return Event(END, (end.text + _exception(agent, end.cause),), exit_code=end.code)
     return None
+
+
+def _exception(agent: Agent, cause: Cause | None) -> str:
+    """Return the exception of a root cause as the end of a line. The daemon sends its text only once."""
+    if cause is None or cause.failure is None:
+        return ""
+    last = agent.learned_imports.last
+    text = cause.failure.text or (last.text if last is not None and last.pid == cause.failure.pid else "")
+    return f": {headline(text)}" if text else ""
 
 
 class Queue(Struct, frozen=True):

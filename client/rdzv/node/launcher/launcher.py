@@ -579,7 +579,7 @@ class Launcher(NodeDriver):
         assert self._workers is not None
         async with self._processing:
             try:
-                if self._agent.verdict.error:
+                if seat.round > 1:
                     await self._surroundings.reopen(self._supervisor, cannot_start=bad_host.cannot_start(self._agent))
                 known = await self._session.with_oldest_node(seat)
                 if self._options.rescue:
