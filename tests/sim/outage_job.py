@@ -23,11 +23,34 @@ from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.rpc import replies
 from rendezvousd.rpc.convert import read_report
 from rendezvousd.rpc.spec import read_spec
+from tests.slow import HUNT, SEED
 
 TRAINING = "/out/.rescue/training"
 SET_UP_S = 3.0
 KILL = "kill"
 UNFIT = "unfit"
+STALE = "OSError: Stale file handle"
+SEEDS = range(SEED, SEED + (HUNT or 12))
+
+
+def away(step, seconds, error=STALE):
+    """Return an outage that begins when the training first reaches this step."""
+    began = []
+
+    def fault(round_):
+        if round_.step == step and not began:
+            began.append(round_.now)
+        return error if began and round_.now < began[0] + seconds else None
+
+    return fault
+
+
+def once(step, error):
+    return away(step, 0.1, error)
+
+
+def any_of(*faults):
+    return lambda round_: next(filter(None, (fault(round_) for fault in faults)), None)
 
 
 @dataclass

@@ -6,8 +6,7 @@ import pytest
 
 from rdzv.node.agent import bad_host, facts
 from rdzv.node.agent import step as agents
-from tests.sim.outage_job import KILL, OutageJob
-from tests.sim.test_outages import SEEDS, any_of, away
+from tests.sim.outage_job import KILL, SEEDS, OutageJob, any_of, away
 
 CRASH = "RuntimeError: CUDA error: unspecified launch failure"
 NO_GPU = "RuntimeError: No CUDA GPUs are available"
@@ -196,6 +195,7 @@ def test_notifier_is_one_launcher_and_another_one_reports_its_loss():
         [],
     ]
     assert notified(job, "lost-host") == [("b", "gpu-a")]
+    assert job.nodes[0].notified[1].text.endswith("OSError: Stale file handle")
 
 
 def test_notifier_is_not_the_bad_host():

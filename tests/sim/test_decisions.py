@@ -5,8 +5,7 @@ import pytest
 from rendezvousd.core import machine
 from rendezvousd.core.events import CloseRequested, NodeRemoved, OptionsChanged
 from rendezvousd.core.rules import decisions
-from tests.sim.outage_job import KILL, OutageJob
-from tests.sim.test_outages import any_of, once
+from tests.sim.outage_job import KILL, OutageJob, any_of, once
 
 
 def operate(job, event):

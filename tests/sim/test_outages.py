@@ -11,32 +11,9 @@ from rendezvousd.core.history import Activity
 from rendezvousd.core.rules import outages, resumes
 from rendezvousd.core.streak import Streak, from_memo, to_memo
 from tests.mutations import mutated
-from tests.sim.outage_job import KILL, UNFIT, OutageJob
-from tests.slow import HUNT, SEED
+from tests.sim.outage_job import KILL, SEEDS, STALE, UNFIT, OutageJob, any_of, away, once
 
-STALE = "OSError: Stale file handle"
 PLANTED = "KeyError: log"
-SEEDS = range(SEED, SEED + (HUNT or 12))
-
-
-def away(step, seconds, error=STALE):
-    """Return an outage that begins when the training first reaches this step."""
-    began = []
-
-    def fault(round_):
-        if round_.step == step and not began:
-            began.append(round_.now)
-        return error if began and round_.now < began[0] + seconds else None
-
-    return fault
-
-
-def once(step, error):
-    return away(step, 0.1, error)
-
-
-def any_of(*faults):
-    return lambda round_: next(filter(None, (fault(round_) for fault in faults)), None)
 
 
 def planted(after=0, error=PLANTED):

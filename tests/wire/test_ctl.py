@@ -110,6 +110,7 @@ def test_a_job_is_scaled_to_a_target(served: DaemonProcess) -> None:
         assert (wrong.code, "elastic has 1 to 4 nodes" in wrong.error) == (2, True)
         ended = await rdzvctl("scale", "elastic", "--target=3", "--yes")
         assert ended.out.endswith("It has 2, and trains on with them until the others have arrived.\n")
+        assert "A restart of the daemon undoes this" in ended.error, "these nodes keep no decisions"
         await rdzvctl.shows("2/3 (1-4)", "jobs")
         await c.open()
         await c.offer(after=a.state.watermark.round_uid)

@@ -76,7 +76,7 @@ def scale(client: Client, options: Namespace, printer: Printer) -> None:
     printer.text(f"{job.id} runs on {nodes} nodes from now on.")
     if target and target > job.node_count:
         printer.text(f"It has {job.node_count}, and trains on with them until the others have arrived.")
-    _say_if_lost(reply, printer)
+    _say_if_lost(reply)
 
 
 def set_option(client: Client, options: Namespace, printer: Printer) -> None:
@@ -85,12 +85,12 @@ def set_option(client: Client, options: Namespace, printer: Printer) -> None:
     request = pb.SetOptionsRequest(run_id=job.id, reason=_reason(options), max_restarts=count)
     reply = client.call("SetOptions", request, pb.SetOptionsReply)
     printer.text(f"{job.id} survives {count} worker failures in all from now on.")
-    _say_if_lost(reply, printer)
+    _say_if_lost(reply)
 
 
-def _say_if_lost(reply: pb.SetOptionsReply, printer: Printer) -> None:
+def _say_if_lost(reply: pb.SetOptionsReply) -> None:
     if reply.ends_with_daemon:
-        printer.text("A restart of the daemon undoes this, because no node of the job has rdzvrun 0.8 or later.")
+        sys.stderr.write("A restart of the daemon undoes this, because no node of the job has rdzvrun 0.8 or later.\n")
 
 
 def cordon(client: Client, options: Namespace, printer: Printer) -> None:

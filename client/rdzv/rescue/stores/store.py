@@ -125,7 +125,8 @@ class StepStore(ABC):
         """Keep the last step for as long as this exception exists. A script that catches it can then free its model."""
         self.arrive()
         witness = vars(error)["rdzv_witness"] = set[None]()  # an exception itself has no weak references
-        weakref.finalize(witness, self.close).atexit = False
+        finalizer = weakref.finalize(witness, self.close)
+        finalizer.atexit = False
 
     def give_up(self, why: str) -> None:
         """Print why this training cannot be rescued, and follow it no further. All ranks do this at the same step."""

@@ -13,6 +13,6 @@ def test_a_port_in_use_is_reported_and_harmless() -> None:
     with socket.socket() as other:
         other.bind(("", 0))
         other.listen()
-        asyncio.run(serve_health_check(other.getsockname()[1], reasons.append))
+        asyncio.run(serve_health_check(other.getsockname()[1], reasons.append, lambda: True))
     assert len(reasons) == 1
     assert "in use" in reasons[0]

@@ -191,6 +191,7 @@ def test_a_line_of_a_worker_is_not_wrapped() -> None:
 class HeldBack:
     folded = 5
     interrupted = True
+    repeated = False
 
     def __init__(self) -> None:
         self.shown = False

@@ -64,7 +64,7 @@ class HealthChecks:
     def execute(self, order: orders.HealthOrder) -> None:
         match order:
             case orders.ReadHardware():
-                self._tasks.create_task(self._read(order))
+                self._tasks.create_task(self._read(order.number, is_afresh=order.is_afresh))
             case orders.RunHealthCommand():
                 self._running_command = self._tasks.create_task(self._run_command(order.number, self._running_command))
             case orders.EndChecks():
@@ -98,15 +98,15 @@ class HealthChecks:
         if self._command is not None:
             self._command.ended(fact)
 
-    async def _read(self, order: orders.ReadHardware) -> None:
+    async def _read(self, number: int, *, is_afresh: bool = False) -> None:
         reading = Reading(unknown=self._unchecked)
         if self._gpus is not None:
-            reading = await (self._gpus.read_afresh() if order.is_afresh else self._gpus.read())
+            reading = await (self._gpus.read_afresh() if is_afresh else self._gpus.read())
         if self._ports is not None:
             with contextlib.suppress(TimeoutError):
                 reading = replace(reading, ports=await run_blocking(self._ports.read, within_s=QUERY_S))
         self._last = reading
-        self._apply(facts.HardwareRead(number=order.number, reading=reading))
+        self._apply(facts.HardwareRead(number=number, reading=reading))
 
     async def _run_command(self, number: int, earlier: asyncio.Task[None] | None) -> None:
         assert self._command is not None
