@@ -26,6 +26,7 @@ def running(names="ab", nnodes=None):
 def test_decisions_last_through_restarts_of_the_daemon(nodes):
     job = running("abc", (2, 2))
     set_options(job, 2, least=1, most=nodes)
+    assert decisions.are_kept(job.job)
     job.pass_time(60)
     job.restart_daemon()
     job.between_rounds = job.restart_daemon

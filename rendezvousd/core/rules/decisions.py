@@ -9,7 +9,7 @@ from rendezvousd.common.releases import is_before
 from rendezvousd.core.model import CauseKind, Job, Node, NodeReport
 from rendezvousd.core.settings import Limits
 
-KEPT_SINCE = "0.8"  # by launchers
+KEPT_SINCE = (0, 8)  # by launchers
 
 
 def note_options(job: Job) -> Job:

@@ -25,7 +25,7 @@ SERVED_SINCE = {
     (0, 2): ("--drain-grace=5", "--hang-timeout=600", "--on-daemon-loss=stop", "--rdzv-conf=grow=polite"),
     (0, 3): ("--health-command=true", "--node-multiple=2", "--segment-size=1"),
     (0, 7): ("--recovery=inprocess", "--late-seats"),
-    (0, 8): ("--outage-timeout=60",),
+    (0, 8): ("--outage-timeout=60", "--on-event=true", "--bad-hosts-file=bad-hosts"),
 }
 TRAINERS = ("trainer", "lightning")
 

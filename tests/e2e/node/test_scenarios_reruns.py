@@ -119,7 +119,9 @@ def test_instance_nodes_of_two_allocations_share_the_job_that_both_name_and_all_
     assert "not all nodes run the same" in jobs.job().explain
     jobs.order("finish")
     assert [node.ends() for node in nodes] == [0, 0]
-    assert all(len(re.findall("not all nodes run the same", node.text())) == 1 for node in nodes)
+    assert all(len(re.findall("not all nodes run the same", node.text())) == 2 for node in nodes)
+    for node in nodes:
+        node.prints("job succeeded; warning: this job has nodes of 2 submissions")
 
 
 def test_instance_a_job_with_another_submission_set_by_its_user_waits_and_prints_why(

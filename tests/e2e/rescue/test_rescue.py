@@ -252,6 +252,7 @@ def test_ranks_that_make_different_steps_in_a_join_train_on(jobs):
     assert node.text().count("cannot save this training: its ranks may make different numbers of steps") == 1
 
 
+@pytest.mark.filterwarnings("ignore:The `srun` command is available")
 def test_each_private_name_of_a_framework_exists(tmp_path):
     import accelerate
     import pytorch_lightning as lightning
