@@ -318,8 +318,8 @@ def test_snapshots_after_which_two_rounds_fail_are_set_aside(jobs):
     assert node.ends() == 0
     assert "the rescue is set aside" in node.text()
     first, *resumed, last = (min(it) for it in starts(jobs))
-    assert (first, len(resumed), last) == (0, 3, 0)
-    assert set(resumed) <= {4, 5}  # the check of a resume may go back one more step
+    assert (first, last) == (0, 0)
+    assert set(resumed) - {0} in ({4}, {5}, {4, 5})  # the probe begins at 0, and a check may repeat one more step
 
 
 @SLOW

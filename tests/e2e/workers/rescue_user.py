@@ -29,8 +29,8 @@ def after_step(step, weights):
             file.write(f"{ROUND} {step}\n")
     if value("nan") == str(step) and ROUND == 1:
         weights.data.fill_(float("nan"))
-    if value("poison") and step == int(value("poison")) and ROUND <= 3 and os.environ["RANK"] == "1":
-        raise ValueError("this state is bad")
+    if value("poison") and step == int(value("poison")) and ROUND <= 5 and os.environ["RANK"] == "1":
+        raise ValueError("this state is bad" if ROUND > 1 else "a passing fault")
     while str(step) in (value("at") or "").split(",") and not (FOLDER / "orders" / f"go-{step}").exists():
         time.sleep(0.01)
     time.sleep(float(value("pause") or 0))

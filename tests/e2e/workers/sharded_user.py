@@ -47,9 +47,9 @@ class Steps(transformers.TrainerCallback):
         note("steps", state.global_step, model, optimizer)
         while str(state.global_step) == WORDS.get("at") and not (FOLDER / "orders" / "go").exists():
             time.sleep(0.01)
-        if "poison" in WORDS and state.global_step == 6 and int(ROUND) <= 3 and args.process_index == 1:
+        if "poison" in WORDS and state.global_step == 6 and int(ROUND) <= 5 and args.process_index == 1:
             time.sleep(0.2)
-            raise ValueError("this state is bad")
+            raise ValueError("this state is bad" if int(ROUND) > 1 else "a passing fault")
         time.sleep(float(WORDS.get("pause", 0)))
 
 
