@@ -245,10 +245,7 @@ def _suspend(job: Job, out: frozenset[NodeUid], now: float) -> Job:
         assert suspect.until_at is not None
         notes[f"node {node.name} sits out for {suspect.until_at - now:g} s: {suspect.why.text}"] = None
         job = sit_out(job, node, suspect.until_at, suspect.why, now)
-    assert job.round is not None
-    cause, *others = job.round.causes
-    cause = replace(cause, note="; ".join(list(notes)[:NAMES_MAX]))
-    return replace(job, round=replace(job.round, causes=(cause, *others)))
+    return verdicts.with_note(job, "; ".join(list(notes)[:NAMES_MAX]))
 
 
 def sit_out(job: Job, node: Node, until_at: float, why: SitOut, now: float) -> Job:

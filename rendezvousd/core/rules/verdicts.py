@@ -79,7 +79,9 @@ def decide(job: Job, round_: Round, now: float) -> Job:
         retry_at=now + waiting.pause_s if waiting.pause_s else None,
         replaced=round_.causes[0].uid if tries_spare else "",
     )
-    return with_note(replace(job, work=work), _note(streak, end, waiting, tries_spare=tries_spare))
+    job = replace(job, work=work)
+    note = _note(streak, end, waiting, tries_spare=tries_spare)
+    return with_note(job, note) if note else job
 
 
 def excuse(job: Job) -> Job:
@@ -221,7 +223,6 @@ def _note(streak: Streak, end: RoundEnd, waiting: outages.Decision, *, tries_spa
 
 def with_note(job: Job, note: str) -> Job:
     """Return the job whose root cause names this consequence."""
-    if not note or job.round is None:
-        return job
+    assert job.round is not None
     cause, *others = job.round.causes
     return replace(job, round=replace(job.round, causes=(replace(cause, note=note), *others)))

@@ -91,7 +91,9 @@ class EvidenceCollector:
             return
         if timeouts.of_nccl2(texts):
             await asyncio.sleep(WATCHDOGS_S)
-        first_rank, pids, outputs = group.assignment.first_rank, self._watcher.pids(), self._workers.last_errors()
+        first_rank = group.assignment.first_rank
+        pids = self._watcher.pids()
+        outputs = self._workers.last_errors()
         waiting = {it.local_rank for it in group.failures if it.victim}  # under --rescue, victims do not exit
 
         async def about(rank: int) -> WorkerEvidence | None:
