@@ -8,7 +8,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ from torch.distributed.checkpoint.planner import LoadItemType
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.compat import frames, patching, torch_private
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters, position_in
 from rdzv.rescue.drivers.script_checkpoint.offer import Offer, packed, unpacked
 from rdzv.rescue.files import reading

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.observer import spans
 from rdzv.observer.aliases import Owners
 from rdzv.observer.codec import SHARES_MEMORY, Encoder, Uncarried
@@ -94,6 +95,7 @@ def join(found: list[Block], owners: Owners, decoder: Decoder) -> dict[str, str]
             if not _is_joined(block, members, partners):
                 _join(block, members, decoder)
         except (Uncarried, KeyError, ValueError):
+            log_swallowed()
             lost |= dict.fromkeys([*block.named, *block.new], SHARES_MEMORY)
     return lost
 

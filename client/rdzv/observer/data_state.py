@@ -21,6 +21,7 @@ from torch.utils.data import IterableDataset
 
 from rdzv.compat import native
 from rdzv.compat.loader_private import Load
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.observer import codec, decoding, memory, reach, setups, statics, tables, uses
 from rdzv.observer.codec import path_of
 from rdzv.observer.columns import Columns
@@ -360,6 +361,7 @@ def _is_handle(value: object) -> bool:
     try:
         encoder.encode(value, "")
     except codec.Uncarried:
+        log_swallowed()
         return (hasattr(value, "read") and hasattr(value, "seek")) or reach.is_native_data(value)
     [own, *_] = *encoder.result.table.values(), ("constant",)
     return own is codec.PROCESS_LOCAL or own[0] == "memmap"

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pickle
 import zlib
 from collections.abc import Container, Iterable
-from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
 from torch import Tensor
 
 from rdzv.compat import torch_private
+from rdzv.compat.swallowed import suppress
 from rdzv.observer import codec, memory, policy, reach, tables
 from rdzv.observer.policy import CALL_WORK, PICKLED_BYTES, RAW_BYTES, SLICE_WORK
 from rdzv.state import tensors

@@ -6,11 +6,11 @@ Something that the observer cannot see, such as a running generator, may refer t
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
-from contextlib import suppress
 from typing import Any
 
 from torch import Tensor
 
+from rdzv.compat.swallowed import suppress
 from rdzv.observer import reach
 from rdzv.observer.codec import Encoder
 from rdzv.observer.spans import SpanIndex

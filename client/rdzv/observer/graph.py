@@ -11,7 +11,6 @@ import re
 import sys
 from collections import ChainMap, deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Any, NoReturn, cast
@@ -21,6 +20,7 @@ from torch import Tensor
 from torch.nn import Module, Parameter
 
 from rdzv.compat import fsdp, heap, torch_private
+from rdzv.compat.swallowed import suppress
 from rdzv.observer import blocks, codec, contents, equals, loads, reach, statics, uses
 from rdzv.observer.codec import Encoder, Uncarried, path_of
 from rdzv.observer.columns import Columns, columns_of

@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import weakref
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import Any
 
 from torch import Tensor
@@ -16,6 +16,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from rdzv.compat import patching, torch_private
+from rdzv.compat.swallowed import suppress
 from rdzv.observer import reach
 from rdzv.observer.equals import is_same
 from rdzv.observer.nodes import ORDER

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import zlib
 from bisect import bisect
-from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ import torch
 from torch import Tensor
 
 from rdzv.compat import torch_private
+from rdzv.compat.swallowed import suppress
 from rdzv.state import changes, tensors
 
 _COLUMNS = 509  # a prime, so that a checksum shows elements that have only moved

@@ -11,6 +11,7 @@ from operator import is_, is_not
 from types import FunctionType, MappingProxyType
 from typing import Any, NamedTuple
 
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.observer import contents, policy, reach, setups
 from rdzv.observer.codec import PAIRS, PROCESS_LOCAL, TOO_LARGE, Encoded, Encoder, Uncarried, path_of
 from rdzv.observer.columns import Columns
@@ -228,6 +229,7 @@ class Node:
             try:
                 return list.__ne__(place, self.first)
             except Exception:  # noqa: BLE001  such as the comparison of two tensors
+                log_swallowed()
                 return True
         if self._first_pairs is None:
             return self.has_changed()
@@ -299,6 +301,7 @@ class Node:
         try:
             items = encoder.items(self.place, self.name) if self._may_be_whole else [PROCESS_LOCAL]
         except Uncarried:
+            log_swallowed()
             items = [PROCESS_LOCAL]
         if encoder.result.has_code or any(it is PROCESS_LOCAL for it in items):
             self._may_be_whole, self.dirty = False, dict.fromkeys(first) if ALL in self.dirty else self.dirty

@@ -17,7 +17,6 @@ import types
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, MutableMapping
-from contextlib import suppress
 from enum import Enum
 from itertools import chain, islice
 from operator import attrgetter, is_
@@ -30,6 +29,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from rdzv.compat import bytecode, frames, fsdp, native, torch_private
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.observer import policy
 from rdzv.observer.policy import ADDED, FOREIGN, OF_LOADER, OF_MODULE, STATE_OF, is_foreign, is_inert, is_library
 from rdzv.state import generators, shards
@@ -116,6 +116,7 @@ class _Fields(MutableMapping[str, Any]):
         try:
             found = dict(zip(self._names, self._read(self._owner), strict=False))
         except (AttributeError, ValueError):
+            log_swallowed()
             found = {it: self[it] for it in self._names if it in self}
         return found | vars(self._owner) if self._has_dict else found
 
@@ -205,6 +206,7 @@ def has_graph(tensor: Tensor) -> bool:
     try:
         return tensor.grad_fn is not None
     except RuntimeError:  # it is a view that was made without gradients, and its base has changed since
+        log_swallowed()
         return False
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from enum import Enum
 from pathlib import Path
 from types import FunctionType, ModuleType
@@ -18,6 +17,7 @@ from typing import Any
 import torch
 
 from rdzv.compat import fsdp, heap, library_private
+from rdzv.compat.swallowed import suppress
 from rdzv.observer import codec, decoding, policy, reach, spans, tables
 from rdzv.observer.codec import PROCESS_LOCAL, Uncarried
 from rdzv.observer.columns import Columns

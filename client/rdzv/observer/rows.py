@@ -12,7 +12,6 @@ import marshal
 import pickle
 import zlib
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
 from enum import Enum
 from hashlib import blake2b
 from pathlib import Path
@@ -22,6 +21,7 @@ from typing import Any
 from torch import Tensor
 
 from rdzv.compat import bytecode, library_private, torch_private
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.observer import codec, memory, reach, tables
 from rdzv.observer.digests import is_of_script
 from rdzv.observer.policy import DIGEST_DEPTH, HASHED_BYTES, KEPT_BYTES, SAMPLED
@@ -60,6 +60,7 @@ class ContentDigests:
         try:
             return dumped(has_memo=False)  # its entries depend on which objects are the same
         except (ValueError, RecursionError):  # it contains itself
+            log_swallowed()
             return dumped(has_memo=True)
 
     def _stand_in(self, value: Any) -> object:

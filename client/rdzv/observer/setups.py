@@ -14,6 +14,7 @@ from typing import Any
 from torch.nn import Module
 
 from rdzv.compat.branches import Branch
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.observer import flags, reach
 from rdzv.observer.codec import GUARD, PROCESS_LOCAL, Encoder, Uncarried
 from rdzv.observer.policy import KEYS_MAX
@@ -30,6 +31,7 @@ def is_of_process(value: object, encoder: Encoder, imported: Container[str], *, 
     try:
         trial.encode(value, "")
     except Uncarried:
+        log_swallowed()
         is_complete = False
     parts, late = trial.result.table.values(), sorted(it for it in trial.result.modules if it not in imported)
     # A model is of use without its wrappers, and a score without the figure beside it.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import islice
@@ -12,6 +11,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.nn import Module
 
+from rdzv.compat.swallowed import suppress
 from rdzv.observer import reach, statics, uses
 from rdzv.observer.digests import is_of_script
 from rdzv.observer.nodes import Node

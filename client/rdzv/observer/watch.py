@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.observer import codec, contents, loads, policy, reach, tables
 from rdzv.observer.graph import ObjectGraph, Restoring, spelled
 from rdzv.observer.policy import SLOW_OBJECTS
@@ -111,6 +112,7 @@ class Watch(ObjectGraph):
         try:
             (encoder := codec.Encoder(self.named, self.names, codec.is_large)).encode(value, "")
         except codec.Uncarried:
+            log_swallowed()
             return True
         return encoder.result.has_code or len(encoder.result.table) > SLOW_OBJECTS
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Hashable
-from contextlib import suppress
 from typing import Any
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.guards import last_weights, unseen_updates
 from rdzv.state import finite
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import glob
 import shutil
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.files.folder import Folder, stamp_of
 from rdzv.rescue.job import ASIDE
 from rdzv.rescue.stores.slots import choice, generations

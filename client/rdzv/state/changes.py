@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from rdzv.compat import native, torch_private
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.state import clock
 from rdzv.state.tensors import (
     PLAIN,
@@ -124,6 +125,7 @@ def _plan_of(tensors: Sequence[Tensor], count: int) -> _Plan:
     try:
         key: object = count, *(tuple(map(read, tensors)) for read in (Tensor.data_ptr, _NBYTES, Tensor.stride))
     except RuntimeError:  # one is sparse, or its elements are elsewhere
+        log_swallowed()
         return [], list(range(len(tensors)))
     if (plan := _plans.get(key)) is None:
         is_host = [is_plain(it) and it.is_cpu and it.is_contiguous() and it.numel() > 0 for it in tensors]

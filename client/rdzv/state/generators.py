@@ -6,13 +6,13 @@ import random
 import struct
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from types import ModuleType
 from typing import Any, TypeAlias
 
 import torch
 
 from rdzv.compat import library_private, native, torch_private
+from rdzv.compat.swallowed import suppress
 from rdzv.state import accelerators
 
 # By library. Checkpoints have these bytes, so their layout must not change.

@@ -11,10 +11,10 @@ import socket
 import threading
 import traceback
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from rdzv.bare.wire import Channel, Gone
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.secondary import looks_like_victim
 
 if TYPE_CHECKING:
@@ -76,6 +76,7 @@ class Link:
             try:
                 frames = self._channel.receive()
             except Gone:
+                log_swallowed()
                 with self._sending:
                     self.close()
                 gone()

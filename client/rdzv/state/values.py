@@ -10,13 +10,13 @@ import pickle
 import sys
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from enum import Enum
 from types import FunctionType, ModuleType
 from typing import Any, TypeAlias
 
 import torch
 
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.state import tensors
 from rdzv.state.generators import generator_functions
 from rdzv.state.tensors import CONSTANT, PLAIN
@@ -183,6 +183,7 @@ def encode(content: Any, rebuild: Rebuild = _on_cpu) -> bytes:
     try:
         return dumped(has_memo=False)  # its entries depend on which objects are the same
     except (ValueError, RecursionError):  # it contains itself
+        log_swallowed()
         return dumped(has_memo=True)
 
 

@@ -11,9 +11,9 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from rdzv.compat.swallowed import suppress
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.batch import FitBatch
 from rdzv.integrations.lightning.loop import FitSteps

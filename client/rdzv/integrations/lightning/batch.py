@@ -7,13 +7,14 @@ The numbers are chosen when Lightning asks the script for its training loader. T
 from __future__ import annotations
 
 import logging
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
 
 from torch.utils.data import DistributedSampler
 
 from rdzv.compat import loader_private
+from rdzv.compat.swallowed import suppress
 from rdzv.integrations.global_batch import Batch, Fixed, describe, describe_unknown, is_one_step_longer
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.loader import Batches

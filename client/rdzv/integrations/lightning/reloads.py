@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from typing import Any
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
+from rdzv.compat.swallowed import suppress
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.datamodule import parts_of
 from rdzv.integrations.lightning.private import NAMES

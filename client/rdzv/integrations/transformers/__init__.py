@@ -12,13 +12,13 @@ import functools
 import logging
 import signal
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
 from rdzv.compat import patching
+from rdzv.compat.swallowed import suppress
 from rdzv.integrations.peers import check_peers
 from rdzv.integrations.phases import CurrentPhase
 from rdzv.integrations.transformers.batch import RECORD, RECORD_VERSION, GlobalBatch, keeping

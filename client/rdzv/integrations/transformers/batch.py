@@ -10,7 +10,7 @@ import json
 import logging
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ import transformers
 
 from rdzv import worker
 from rdzv.checkpoints import files
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.integrations.global_batch import Batch, Fixed, describe, is_one_step_longer
 from rdzv.integrations.peers import batch_to_send, received_batch
 from rdzv.integrations.transformers.private import NAMES
@@ -198,6 +199,7 @@ def _read_json(path: Path) -> Any:
     try:
         return json.loads(path.read_bytes())
     except FileNotFoundError:
+        log_swallowed()
         return {}
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from contextlib import suppress
 from typing import Any
 
 import transformers
 from torch import Tensor
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.adapter import Description
 from rdzv.rescue.identity import fingerprints
 

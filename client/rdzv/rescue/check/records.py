@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import os
 import zlib
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 from rdzv.bare.wire import RESCUE_RECORDS
+from rdzv.compat.swallowed import suppress
 from rdzv.state.link import inherited
 
 TRAININGS, STEPS, RECORD_BYTES = 251, 4, 4096  # only the pages that are written take memory

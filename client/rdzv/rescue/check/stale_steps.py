@@ -10,8 +10,8 @@ import json
 import threading
 import time
 import weakref
-from contextlib import suppress
 
+from rdzv.compat.swallowed import suppress
 from rdzv.observer import Watch, spelled
 from rdzv.rescue.files.folder import Folder
 

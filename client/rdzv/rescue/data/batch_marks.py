@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from itertools import islice
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from rdzv.compat.swallowed import suppress
 from rdzv.state import tensors
 
 ELEMENTS = 256  # of a tensor

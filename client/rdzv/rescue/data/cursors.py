@@ -5,13 +5,13 @@ from __future__ import annotations
 import inspect
 import itertools
 import operator
-from contextlib import suppress
 from types import GeneratorType
 from typing import Any
 
 from torch.utils.data import DataLoader
 
 from rdzv.compat import bytecode, frames, heap, loader_private
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.data import samplers
 
 CLOCK = 10**9  # a greater number may be the time

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import base64
 import json
-from contextlib import suppress
 from pathlib import Path
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.files.folder import Folder
 from rdzv.state import exchange, generators
 from rdzv.state.generators import States

@@ -18,11 +18,12 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
 from rdzv.compat.loader_private import Load, around_ends, around_loads
+from rdzv.compat.swallowed import suppress
 from rdzv.observer import DataState, Uncarried, allowance, attached, detached, policy, unpacked
 from rdzv.rescue.budget import meter
 from rdzv.state import generators, tensors, values

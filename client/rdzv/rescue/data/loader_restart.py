@@ -9,11 +9,11 @@ from __future__ import annotations
 import copy
 import weakref
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any, cast
 
 from rdzv.compat import loader_private
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.data import cursors, samplers
 from rdzv.state import generators
 

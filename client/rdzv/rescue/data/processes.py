@@ -12,12 +12,12 @@ import json
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from typing import NamedTuple, TypedDict
 
 from torch.utils.data import IterableDataset
 
 from rdzv.compat.loader_private import LoaderProcesses, follow_processes, stop_following
+from rdzv.compat.swallowed import suppress
 from rdzv.observer import LeftOut, unpacked
 from rdzv.rescue import launcher_link
 from rdzv.rescue.data.forks import Forks

@@ -5,13 +5,14 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import islice
 from typing import Any
 
 import torch
 
 from rdzv.compat import loader_private
+from rdzv.compat.swallowed import suppress
 from rdzv.state import generators
 
 DEPTH = 4  # of samplers in samplers

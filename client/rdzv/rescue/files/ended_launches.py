@@ -7,10 +7,10 @@ The wrapper holds the list in memory, and each launcher on its host appends a li
 from __future__ import annotations
 
 import json
-from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.files.folder import Folder
 
 

@@ -32,13 +32,14 @@ import json
 import os
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import chain
 from pathlib import Path
 from typing import Any, TypeAlias
 
 from rdzv import worker
 from rdzv.checkpoints import placeholder
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.publishing import flush, keep_modes
 from rdzv.rescue import job
 from rdzv.rescue.files import privacy
@@ -62,6 +63,7 @@ def stamp_of(path: Path) -> Stamp | None:
     try:
         found = path.lstat()
     except OSError:
+        log_swallowed()
         return None
     return [found.st_mtime_ns, found.st_size]
 
@@ -84,6 +86,7 @@ class Folder:
             os.listdir(self.stem.parent)  # NFS then forgets what it has cached of the folder
             record = json.loads(self.file(ending).read_bytes())
         except (OSError, ValueError):
+            log_swallowed()
             return {}
         is_known = isinstance(record, dict) and record.get("version") in (1, VERSION)
         return record if is_known and not privacy.is_of_stranger(self.stem.parent) else {}
@@ -170,6 +173,7 @@ class Folder:
         try:
             self.file(".wrote").replace(self.file(f"{ending}-wrote"))  # only one node can
         except FileNotFoundError:
+            log_swallowed()
             return None
         remove(dropped := self.file(ending))
         Path(wrote["path"]).rename(dropped)
@@ -187,6 +191,7 @@ class Folder:
         try:
             self.file(f"{ending}-wrote").replace(self.file(".wrote"))  # only one node can
         except FileNotFoundError:
+            log_swallowed()
             return
         if is_rescue:
             remove(target)
@@ -276,6 +281,7 @@ def _set_aside(target: Path, aside: Path) -> None:
         try:
             os.link(target, aside, follow_symlinks=False)
         except OSError:
+            log_swallowed()
             target.rename(aside)
 
 

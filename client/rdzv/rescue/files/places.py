@@ -10,10 +10,10 @@ import os
 import re
 import secrets
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from rdzv.bare import unlisted
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
 from rdzv.rescue.files import privacy
 from rdzv.rescue.files.folder import HIDDEN, Folder

@@ -6,8 +6,9 @@ import errno
 import os
 import stat
 import tempfile
-from contextlib import suppress
 from pathlib import Path
+
+from rdzv.compat.swallowed import log_swallowed, suppress
 
 _OF_OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
@@ -17,6 +18,7 @@ def is_of_stranger(place: Path) -> bool:
     try:
         entry, found = place.lstat(), place.stat()
     except OSError:
+        log_swallowed()
         return os.path.lexists(place)
     owners = {entry.st_uid, found.st_uid}
     if found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):

@@ -7,10 +7,10 @@ import os
 import shutil
 import threading
 import time
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue import launcher_link
 from rdzv.rescue.files.folder import Folder, Stamp, remove, stamp_of
 

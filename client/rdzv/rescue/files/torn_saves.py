@@ -10,8 +10,9 @@ import glob
 import os
 import zipfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.files.folder import Folder
 
 _MAGIC = b"PK\x03\x04"  # begins torch's format, whose index is at its end

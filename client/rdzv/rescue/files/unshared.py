@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import re
-from contextlib import suppress
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue import launcher_link
 from rdzv.state import exchange
 from rdzv.state.exchange import Exchange

@@ -7,7 +7,7 @@ import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from rdzv.compat import native, torch_private
+from rdzv.compat.swallowed import suppress
 from rdzv.publishing import flush
 from rdzv.rescue import launcher_link
 from rdzv.rescue.files.folder import Folder

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -12,6 +11,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from rdzv import layer_attributes as attributes
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Objects
 from rdzv.rescue.restore import ResumedStep
@@ -112,6 +112,7 @@ class V05Restore:
                 place = vars(self._find(owner))
                 place[key] = attributes.fill(place.get(key), value, self._model.device)
             except (plain.Unfit, TypeError):
+                log_swallowed()
                 self._lost.add(name)
 
     def _weights(self) -> dict[str, Tensor]:

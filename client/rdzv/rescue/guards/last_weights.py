@@ -6,9 +6,9 @@ import os
 import sys
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue import launcher_link
 from rendezvousd.common.vitals import WEIGHTS
 

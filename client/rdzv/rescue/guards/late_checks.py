@@ -11,13 +11,14 @@ import os
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import Any
 
 import torch
 from torch.nn import Module
 
 from rdzv.compat import audit, torch_private
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import finite
 

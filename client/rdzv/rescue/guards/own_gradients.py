@@ -10,7 +10,7 @@ from __future__ import annotations
 import weakref
 from collections import deque
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import torch
 from torch import Tensor
@@ -18,6 +18,7 @@ from torch.nn import Module
 from torch.utils.hooks import unserializable_hook
 
 from rdzv.compat import fsdp, torch_private
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import finite, shards, tensors
 

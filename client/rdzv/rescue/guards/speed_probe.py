@@ -11,6 +11,7 @@ from pathlib import Path
 
 import torch
 
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.page.layout import Word
 
 EVERY_S = 10.0  # less than a window of the launcher, so that each one has a new result
@@ -37,6 +38,7 @@ class SpeedProbe:
                 self._due_at = now + EVERY_S
                 (self._on_cpu if self._device.type == "cpu" else self._on_gpu)()
         except (RuntimeError, OSError):  # such as a full GPU; the training must go on
+            log_swallowed()
             self._due_at, self._events, self._words[Word.PROBE] = math.inf, [], 0
 
     def _on_cpu(self) -> None:

@@ -6,7 +6,6 @@ import hashlib
 import re
 import sys
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from enum import Enum
 from functools import cache
 from pathlib import Path
@@ -17,6 +16,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import DataLoader, Dataset
 
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.layer_attributes import outline
 from rdzv.state import modules, shards, tensors, values
 
@@ -85,6 +85,7 @@ def of_script() -> str:
     try:
         return hashlib.sha256(Path(sys.modules["__main__"].__file__ or "").read_bytes()).hexdigest()[:12]
     except (OSError, AttributeError):
+        log_swallowed()
         return ""
 
 
@@ -122,6 +123,7 @@ def of_data(data: object) -> dict[str, str]:
     try:
         found = [_outline(it, DEPTH) for it in _data_sets(data)]
     except Exception:  # noqa: BLE001  a data set may have any `__len__`
+        log_swallowed()
         return {}
     return {"data": digest(found)} if found else {}
 

@@ -22,10 +22,10 @@ has_ended, final_weights
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.files.folder import Folder, stamp_of
 from rdzv.state import exchange
 

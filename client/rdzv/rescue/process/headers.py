@@ -11,12 +11,12 @@ import operator
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from functools import partial
 from types import FrameType
 from typing import Any
 
 from rdzv.compat import frames
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.process import sources
 
 _APPEND_MODES = [f"{quote}{mode}{quote}" for quote in "'\"" for mode in ("a", "a+", "at", "ab")]

@@ -13,11 +13,11 @@ import stat
 import sys
 import weakref
 from collections.abc import Container, Iterator
-from contextlib import suppress
 from itertools import islice
 from typing import Any, NamedTuple
 
 from rdzv.compat import heap, library_private
+from rdzv.compat.swallowed import suppress
 from rdzv.observer import policy
 from rdzv.rescue.files.folder import HIDDEN
 

@@ -6,10 +6,10 @@ import ast
 import linecache
 import warnings
 from collections.abc import Iterable
-from contextlib import suppress
 from types import FrameType
 
 from rdzv.compat import frames
+from rdzv.compat.swallowed import suppress
 from rdzv.observer import policy
 
 

@@ -7,10 +7,10 @@ import re
 import time
 import zlib
 from collections.abc import Container
-from contextlib import suppress
 
 from rdzv import worker
 from rdzv.compat import frames
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.observer import GraphPart, Watch, policy, spelled
 from rdzv.rescue import launcher_link
 from rdzv.rescue.files.folder import Folder
@@ -104,8 +104,10 @@ class ProcessWatch:
         try:
             marker.touch(0o600, exist_ok=False)
         except FileExistsError:
+            log_swallowed()
             return
         except OSError:
+            log_swallowed()
             launcher_link.say_once(line)
         else:
             launcher_link.log.warning("rdzv: %s", line)

@@ -9,7 +9,6 @@ import sys
 import zlib
 from collections import UserDict, deque
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from itertools import islice
 from numbers import Integral
 from pathlib import PurePath
@@ -21,6 +20,7 @@ from torch import Tensor
 from torch.utils.data import IterableDataset
 
 from rdzv.compat import bytecode, frames, torch_private
+from rdzv.compat.swallowed import suppress
 from rdzv.observer import policy
 from rdzv.rescue.check.sketches import Sketch, Sketches
 from rdzv.rescue.rehearsal.records import KEYS, LENGTH

@@ -12,13 +12,14 @@ import os
 import zlib
 from collections import Counter
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
 from torch.utils.data import IterableDataset
 
 from rdzv.compat import loader_private
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.check.sketches import Sketch
 from rdzv.rescue.rehearsal.census import census, census_of_data
 from rdzv.rescue.rehearsal.records import LoadRecord

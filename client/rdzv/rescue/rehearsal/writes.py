@@ -6,9 +6,9 @@ import functools
 import os
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue import rehearsal
 from rdzv.rescue.files.folder import OF_REHEARSAL
 from rdzv.rescue.rehearsal.records import WRITES

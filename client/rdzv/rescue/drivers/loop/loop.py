@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import replace
 from itertools import islice
 from types import FrameType
@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader
 
 from rdzv import reporting
 from rdzv.compat import bytecode, frames, loader_private
+from rdzv.compat.swallowed import suppress
 from rdzv.observer import Arguments, EpochTop, GraphPart, LeftOut, Variables, beginning, detached
 from rdzv.rescue import launcher_link, rehearsal
 from rdzv.rescue.adapter import Description, Objects

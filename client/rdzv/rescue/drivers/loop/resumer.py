@@ -8,6 +8,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.observer import EpochTop, GraphPart, LeftOut, Variables, attached, beginning, unpacked
 from rdzv.rescue import launcher_link
 from rdzv.rescue.data import loader_restart
@@ -57,6 +58,7 @@ class LoopResumer:
         try:
             saved = unpacked(beginning_file(self._run.folder).read_bytes())
         except Exception:  # noqa: BLE001  release 0.6 has no such file, and a kill may have torn it
+            log_swallowed()
             return
         self._loaded = beginning.read(graph)
         other = beginning.put(graph, saved, () if with_variables else {id(variables.values)})

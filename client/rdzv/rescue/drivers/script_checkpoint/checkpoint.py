@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from rdzv.checkpoints import files
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
 from rdzv.rescue.drivers.script_checkpoint import continuation
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters

@@ -5,9 +5,10 @@ from __future__ import annotations
 import operator
 import re
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
+
+from rdzv.compat.swallowed import suppress
 
 UNCHECKED = "the script has resumed at the right step by its own code, so no step is compared"
 _STEP = re.compile(r"(^|_)(steps?|it|iters?|iterations?|updates?)($|_)")

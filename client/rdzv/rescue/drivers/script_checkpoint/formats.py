@@ -5,13 +5,13 @@ from __future__ import annotations
 import dataclasses
 import operator
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeAlias
 
 import torch
 from torch.nn import Module, ModuleDict
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.drivers.script_checkpoint import checks
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters, position_in
 from rdzv.rescue.files.writer import Contents

@@ -11,9 +11,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 
 from rdzv.compat import torch_private
+from rdzv.compat.swallowed import suppress
 from rdzv.state import exchange
 from rdzv.state.errors import reason
 

@@ -13,7 +13,7 @@ import json
 import os
 import re
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
@@ -23,6 +23,7 @@ import torch
 
 from rdzv.checkpoints import placeholder
 from rdzv.compat import torch_private
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue import launcher_link, resuming
 from rdzv.rescue.files import places
 from rdzv.rescue.files.folder import Folder

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
 from typing import Any, Protocol
 
 from torch.nn import Module
 
+from rdzv.compat.swallowed import suppress
 from rdzv.publishing import flush
 from rdzv.rescue import job, launcher_link, resuming, sharing
 from rdzv.rescue.drivers.script_checkpoint import continuation, joint_save, offer

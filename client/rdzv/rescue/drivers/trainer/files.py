@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from rdzv.compat.swallowed import suppress
 from rdzv.publishing import flush
 from rdzv.rescue import launcher_link, resuming
 from rdzv.rescue.files import reading

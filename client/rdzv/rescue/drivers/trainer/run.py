@@ -27,6 +27,7 @@ from torch import Tensor
 
 from rdzv import reporting
 from rdzv.compat import loader_private
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.observer import GraphPart
 from rdzv.page.layout import RESCUE
 from rdzv.rescue import launcher_link, rehearsal
@@ -358,8 +359,8 @@ class TrainerRun(Run):
                 reading.check_readable(self._shared(is_copied=self.is_copied, is_dry_run=True))
             except Refused:
                 raise
-            except Exception:  # noqa: BLE001, S110  a hook of the script may need the first evaluation
-                pass
+            except Exception:  # noqa: BLE001  a hook of the script may need the first evaluation
+                log_swallowed()
         return self._row(self._own, with_buffers)
 
     def _offer(self, *, is_first: bool) -> None:

@@ -11,7 +11,7 @@ import json
 import mmap
 import threading
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import compress
@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from rdzv.compat import torch_private
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue import launcher_link
 from rdzv.rescue.stores.gpu import HIGH_PRIORITY, allow_captures
 from rdzv.rescue.stores.slots import chunks, image
