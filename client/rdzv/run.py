@@ -52,7 +52,7 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
         if line.flag("wrap"):
             from rdzv.node.wrap.wrapper import wrap
 
-            return in_style(wrap(line, os.environ, _warn), line.fields().get("exit_codes", "rdzvrun"))
+            return in_style(wrap(line, os.environ, _warn, _end_launches), line.fields().get("exit_codes", "rdzvrun"))
         options = replace(interpret(line, os.environ), replaces=replaces, ended_launches=ended_launches)
         nesting.check_own_job(options, outer, os.environ)
     except UsageError as error:
@@ -83,7 +83,7 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
 
         options, make = for_self_test(options), SelfTestNode
     elif options.rehearse:
-        from rdzv.node.launcher.rehearsal.node import RehearsalNode, for_rehearsal
+        from rdzv.node.launcher.rescue.rehearsal.node import RehearsalNode, for_rehearsal
         from rdzv.node.launcher.worker_env import can_rescue
 
         if not can_rescue(options, os.environ):  # the script would train to its end
@@ -141,6 +141,12 @@ def _run_in_place(request: Request, settings: Settings) -> int:
     for note in launch.notes:
         _warn(note)
     return _run(launch.argv, request.launcher, settings.ended_launches if settings.host == this_host() else os.devnull)
+
+
+def _end_launches(path: str, code: int) -> None:
+    from rdzv.node.launcher.rescue import leftovers
+
+    leftovers.end_launches(path, _warn, has_succeeded=not code)
 
 
 def _warn(text: str) -> None:
@@ -230,7 +236,7 @@ async def _has_finished(options: Options, console: Console) -> bool:
     from rdzv.net.run_blocking import run_slow
     from rdzv.node.agent import messages
     from rdzv.node.agent.orders import LogLine, Topic
-    from rdzv.node.launcher import chain
+    from rdzv.node.launcher.rescue import chain
 
     def inform(text: str) -> None:
         console.log(LogLine(Topic.NEWS, text), time.monotonic())

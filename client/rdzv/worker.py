@@ -14,7 +14,7 @@ ROUND_UID = "RENDEZVOUSD_ROUND_UID"
 STORE_GENERATION = "RENDEZVOUSD_STORE_GENERATION"
 OLDEST_NODE = "RENDEZVOUSD_OLDEST_NODE"  # private; see Assigned.oldest_node in rendezvous.proto
 REHEARSAL = "RENDEZVOUSD_REHEARSAL"  # private; see rdzv.rescue.rehearsal.records
-RESCUE_JOB = "RENDEZVOUSD_RESCUE_JOB"  # private; see Rescues.describe in rdzv.node.launcher.rescues
+RESCUE_JOB = "RENDEZVOUSD_RESCUE_JOB"  # private; see ActiveRescues.describe in rdzv.node.launcher.rescue.active
 # A worker that is started without a round lacks these until it has reached `rdzv.rounds()`.
 OF_ROUND = frozenset(
     {

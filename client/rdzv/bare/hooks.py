@@ -1,6 +1,6 @@
 """Add hooks to the libraries of a script that has no part in it.
 
-The launcher names each hook as PLACE=MODULE:FUNCTION, and rdzv.node.launcher.worker_env has the lists. The places:
+The launcher names each hook as PLACE=MODULE:FUNCTION, in its worker_env.py and rescue/hooks.py. The places:
 
     start             before the script
     before, step      before and after each step of a torch optimizer, with the optimizer

@@ -2,7 +2,7 @@
 
 The launcher sends `hold` and `write`. The worker's words are those of RescueWord in rdzv.node.agent.facts, and `uses`,
 `snapshots`, `victim`, `checked`, `differs`, `alert`, `sum` and `refused`.
-rdzv.node.launcher.rescues is the other end.
+rdzv.node.launcher.rescue.active is the other end.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Workers under `--rescue`: their end of the socket to the launcher, as in rdzv.rescue.launcher_link.
 
-The launcher's end is the real `rdzv.node.launcher.rescues`.
+The launcher's end is the real `rdzv.node.launcher.rescue.active`.
 """
 
 from __future__ import annotations
@@ -129,11 +129,11 @@ class Rescuer:
 
 def patches(wide: Wide) -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
-    from rdzv.node.launcher import rescues
+    from rdzv.node.launcher.rescue import active
     from rendezvousd.rpc import convert
 
     return [
-        (rescues, "run_blocking", run_blocking),
-        (rescues, "Folder", lambda _: SimpleNamespace(drop=lambda: None)),
+        (active, "run_blocking", run_blocking),
+        (active, "Folder", lambda _: SimpleNamespace(drop=lambda: None)),
         *([(convert, "Rescue", lambda **_: Rescue())] if wide.old_daemon else []),
     ]

@@ -28,7 +28,7 @@ ALLOWED = {
     ("client/rdzv/observer/rows.py", "marshal"),
     # In a rehearsal, a launcher reads what its own workers have written to a folder that only their user can open.
     ("client/rdzv/rescue/rehearsal/recorder.py", "pickle"),
-    ("client/rdzv/node/launcher/rehearsal/node.py", "pickle"),
+    ("client/rdzv/node/launcher/rescue/rehearsal/node.py", "pickle"),
     # Only for its exception. A rescue is read with weights_only=True.
     ("client/rdzv/rescue/files/reading.py", "pickle"),
     # state.restore() loads the file that the script names, with the same values. Its documentation says so.

@@ -11,8 +11,8 @@ from rdzv import worker
 from rdzv.node.agent.model import WORKER_FAILED, Cause, Failure
 from rdzv.node.agent.orders import DropRescue, Exit
 from rdzv.node.cli.options import parse
-from rdzv.node.launcher import chain
-from rdzv.node.launcher.rescues import Rescues
+from rdzv.node.launcher.rescue import chain
+from rdzv.node.launcher.rescue.active import ActiveRescues
 from rdzv.rescue import job, kept
 from rdzv.rescue.files import places
 from rdzv.rescue.files.folder import Folder
@@ -39,7 +39,7 @@ def options(*words, **environ):
 
 
 def launcher(folder, *words, **verdict):
-    rescues = Rescues(options(*words), "n", lambda _: None, lambda _: None)
+    rescues = ActiveRescues(options(*words), "n", lambda _: None, lambda _: None)
     agent = AgentSim(earlier_trainings=(str(folder.stem),)).running().agent
     rescues.verdict = Verdict(**verdict)
     rescues.follow(replace(agent, verdict=rescues.verdict))

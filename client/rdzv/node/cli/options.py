@@ -91,7 +91,7 @@ class Options(NodeOptions):
     rescue_inexact: bool = False
     rescue_budget: int = 1
     rescue_write_interval_s: float | None = None  # None: auto
-    rescue_command: str = ""  # see JobClaim in rdzv.node.launcher.leftovers
+    rescue_command: str = ""  # see JobClaim in rdzv.node.launcher.rescue.leftovers
     rehearse: bool = False
     rehearse_after: int = 7  # a prime, so that the rescue is inside the cycles of a script
     lineage: str = ""  # with --rescue; see Work in rendezvous.proto

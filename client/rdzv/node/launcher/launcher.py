@@ -45,6 +45,7 @@ from rdzv.node.launcher.events.notifier import Notifier
 from rdzv.node.launcher.health.checks import HealthChecks
 from rdzv.node.launcher.health_check import serve_health_check
 from rdzv.node.launcher.own_address import given_address, take_master_port
+from rdzv.node.launcher.rescues import make_rescues
 from rdzv.node.launcher.startup import StartupWatch
 from rdzv.node.launcher.surroundings import Surroundings
 from rdzv.node.launcher.survey import Survey
@@ -208,14 +209,11 @@ class Launcher(NodeDriver):
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # otherwise gRPC logs every connection that is closed
         from rdzv.node.connection.convert import identity
         from rdzv.node.connection.session import Session
-        from rdzv.node.launcher.rescues import Rescues
         from rdzv.node.launcher.survivors import Survivors
         from rdzv.node.launcher.workers import Workers
 
-        survivors, rescues = (
-            Survivors(self._survivor_fact),
-            Rescues(options, self._node_uid, self._apply_soon, self._warn, self._inform),
-        )
+        survivors = Survivors(self._survivor_fact)
+        rescues = make_rescues(options, self._node_uid, self._apply_soon, self._warn, self._inform)
         self._workers = Workers(
             options, self._environ, self._console.writer, self._warn, survivors, rescues, self._survey.variables
         )
@@ -237,10 +235,8 @@ class Launcher(NodeDriver):
             watch=self._watch,
             retry_max_s=options.rdzv_conf.retry_max_s,
         )
-        config = replace(self._agent_config(), earlier_trainings=await rescues.of_earlier_jobs())
+        config = replace(self._agent_config(), earlier_trainings=await rescues.start(self._tasks))
         config = replace(config, listing=await self._notifier.start())
-        if options.rescue:
-            self._tasks.create_task(rescues.keep_claim())
         self._begin(config, connect, partial(store_address, local_addr, self._endpoints))
         self._watcher = WorkerWatcher(
             options, self._workers.pages, self._supervisor, lambda: self._agent, self._apply, self._warn
@@ -381,8 +377,8 @@ class Launcher(NodeDriver):
         self._watcher.follow()
         self._notifier.follow(self._agent)
         self._survey.follow(lambda: self._agent)
-        if self._workers is not None and self._workers.rescues.follow(self._agent):
-            self._tasks.create_task(self._workers.rescues.record())
+        if self._workers is not None:
+            self._workers.rescues.follow(self._agent)
         if self._agent.config.has_worker_lease:
             self._supervisor.set_lease_end(agents.watchdog_ends_at(self._agent))
         desired_state = self._agent.desired_state
@@ -415,7 +411,7 @@ class Launcher(NodeDriver):
         path = self._options.drain_file
         if self._exit.done():
             if self._workers is not None and number in SIGNALS:
-                self._workers.rescues.slots.hurry()
+                self._workers.rescues.hurry()
                 self._notifier.hurry()
             if self._host is not None and number in SIGNALS:
                 self._host.hurry()  # the node has left, and only the daemon still runs
@@ -666,7 +662,7 @@ class Launcher(NodeDriver):
                 self._console.fold(
                     (worker_group.assignment.first_rank if worker_group is not None else 0) + local_rank, stream
                 )
-            self._apply(replace(gone, is_stranded=self._workers.rescues.slots.is_stranded))
+            self._apply(replace(gone, is_stranded=self._workers.rescues.is_stranded()))
 
     async def _stop_processes(self, order: orders.Stop, grace_s: float) -> int:
         """Return how many processes have not ended although they were killed."""

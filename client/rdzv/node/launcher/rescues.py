@@ -1,401 +1,116 @@
-"""The sockets to workers under `--rescue`, and the removal of rescues. Messages become facts, and orders messages.
-
-rdzv.node.agent.rescue has the decisions, and rdzv.rescue.launcher_link the other end.
-"""
+"""All that the launcher knows of rescues: one protocol, and the idle object of a job without `--rescue`."""
 
 from __future__ import annotations
 
-import asyncio
-import json
-import os
 from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
-
-from msgspec import convert
-from msgspec.structs import replace
-
-from rdzv.bare.wire import RESCUE_SOCKET
-from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import facts, messages, orders
-from rdzv.node.agent.rescue import is_fault_of_script, sits_out
-from rdzv.node.launcher import chain, leftovers
-from rdzv.node.launcher.checks import Checks
-from rdzv.node.launcher.lineage_file import LineageFile
-from rdzv.node.launcher.slots import Slots
-from rdzv.node.launcher.worker_links import WorkerLinks
-from rdzv.rescue import kept
-from rdzv.rescue.files import ended_launches, torn_saves
-from rdzv.rescue.files.folder import HIDDEN, OF_REHEARSAL, PROBED, Folder
-from rdzv.rescue.job import POINTS
-from rendezvousd.common import aio
-from rendezvousd.common.model import Progress, Snapshots
-from rendezvousd.common.releases import REPORTS_WIRE, is_before
-from rendezvousd.common.trainings import remember
-from rendezvousd.common.verdicts import Resume, Verdict
-from rendezvousd.common.vitals import RESUME_DIFFERS, RefusedUpdate, ReplicaSum
+from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from rdzv.bare.wire import Body
+    from rdzv.node.agent import facts, orders
     from rdzv.node.agent.state import Agent
     from rdzv.node.cli.options import Options
-
-T = TypeVar("T")
-
-FILES_S = 20.0  # the file system may hang; the daemon waits for a stop somewhat longer
-MOUNTS_S = 1.0
-RECORDERS = 3  # nodes that write the file of the lineage and the job's claim; one may have lost its mount
+    from rendezvousd.common.aio import TaskGroup
+    from rendezvousd.common.model import Progress
+    from rendezvousd.common.verdicts import Verdict
 
 
-class Rescues:
-    """`Workers` has one. All calls belong to the event loop of the launcher."""
+class Rescues(Protocol):
+    """The calls are in the order of a node's life, and belong to its event loop. The defaults are idle."""
 
-    def __init__(
-        self,
-        options: Options,
-        node_uid: str,
-        on_fact: Callable[[facts.Fact], None],
-        warn: Callable[[str], None],
-        inform: Callable[[str], None] = lambda _: None,
-    ) -> None:
-        earlier = ended_launches.read(options.ended_launches) if options.rescue and options.ended_launches else []
-        self._options, self._node_uid = chain.numbered(options), node_uid
-        self._on_fact, self._warn = on_fact, warn
-        self._links = WorkerLinks(RESCUE_SOCKET)
-        self.slots, self._checks = Slots(warn, inform), Checks(id if options.rehearse else inform)
-        self._snapshots: Snapshots | None = None  # of the present round
-        self._round_uid = ""  # of this node's last workers
-        self._trainings: set[str] = set()  # that this node's workers have used, in all rounds
-        self._of_job: tuple[str, ...] = ()
-        self._of_launches = [path for it in earlier for path in it.trainings]  # under --wrap
-        self._recorded: tuple[str, ...] = ()
-        self._file, self._recording = LineageFile(self._options), asyncio.Lock()
-        self._has_old_daemon = self._is_on_volume = self._has_ended = False
-        self._adopted: dict[str, str] = {}  # the trainings of `--rescue-from`, and their jobs
-        self._group_rank, self._has_new_training = RECORDERS, asyncio.Event()
-        self.has_begun = False  # the present workers have come to a training
-        self.verdict = Verdict()  # about the round before that of the present or next workers
-        self._job_uid = ""
-        self._has_aside = False  # as in the newest verdict
-        self._unused: set[str] = set()  # trainings of earlier jobs that the success of this one must leave
+    async def start(self, tasks: TaskGroup) -> tuple[str, ...]:
+        """Return the trainings of earlier jobs that this one continues. Background work runs in `tasks`."""
+        return ()
+
+    def follow(self, agent: Agent) -> None:
+        """Note the state of the agent, after each of its steps."""
+        return
 
     def served_by(self, release: str) -> None:
         """Note the release of the daemon before a round. Empty: it is not an old one."""
-        was_old, self._has_old_daemon = self._has_old_daemon, is_before(release, REPORTS_WIRE)
-        if self._has_old_daemon and not was_old:
-            self._warn(messages.old_daemon(release))
+        return
 
-    def describe(self) -> str:
-        """Return the value of RESCUE_JOB for a new worker."""
-        it = self._options
-        job = {"launcher": self._node_uid, "dir": it.rescue_dir, "lineage": it.lineage, "continues": it.continues}
-        job |= {"adopted": list(self._adopted.values()), "lacks_memory": self.slots.lacks_memory}
-        job |= {"write_interval_s": it.rescue_write_interval_s, "is_inexact": it.rescue_inexact}
-        job |= {"budget": it.rescue_budget, "chain": it.chain, "takes_latest": it.takes_latest}
-        job |= {"is_probe": self.verdict.resume is Resume.PROBE, "is_try": self.verdict.is_try}
-        # All ranks or none must know of rescue points, and an old daemon does not pass them to a new node.
-        is_common = it.max_nodes == 1 or not self._has_old_daemon
-        trainings = [path for path in self._of_job if is_common or not Path(path).name.startswith(POINTS)]
-        return json.dumps({**job, "trainings": trainings})
+    def expect(self, verdict: Verdict) -> None:
+        """Note the verdict about the last round, before `prepare_round`."""
+        return
+
+    async def prepare_round(self) -> None:
+        """Prepare memory and files for new workers. Those of the last round have ended on all nodes."""
+        return
 
     def hooks(self) -> tuple[str, ...]:
-        """Return the hook that a new worker needs if a folder of rescues is inside an output folder."""
-        names = [Path(it).parent.name for it in self._known()] + [HIDDEN] * self._is_on_volume
-        return tuple(f"unlisted={it}" for it in (HIDDEN, OF_REHEARSAL) if it in names)
-
-    async def of_earlier_jobs(self) -> tuple[str, ...]:
-        """Look for what earlier jobs have left. Return the trainings that this one continues."""
-        it = self._options
-        with suppress(OSError, TimeoutError):
-            self._is_on_volume = it.rescue and await run_blocking(leftovers.is_on_a_mount_point, within_s=MOUNTS_S)
-        try:
-            if it.rescue_from:
-                self._adopted = await run_blocking(partial(leftovers.of_same_job, it.rescue_from), within_s=FILES_S)
-                if not self._adopted:
-                    self._warn(f"{it.rescue_from}.json is not used: it is damaged, or in another user's folder")
-            found = await run_blocking(self._file.read, within_s=FILES_S) if it.continues else ()
-        except TimeoutError as error:
-            self._warn(f"cannot read where the last job has its rescues: {_problem(error)}")
-            return ()
-        return remember(found, self._adopted)
-
-    def _end_launch(self) -> None:
-        """Another host has no wrapper, so it keeps only what the wrapper's host can remove."""
-        launch = ended_launches.EndedLaunch(
-            command=self._options.rescue_command,
-            trainings=[it for it in self._known() if it in self._trainings or _folder(it).read()],
-            files=list(map(str, self._file.paths)),
-        )
-        if self._options.ended_launches != os.devnull:
-            ended_launches.add(self._options.ended_launches, launch)
-        elif any(_folder(it).read().get("is_local") for it in launch.trainings):
-            launch.remove()
-
-    async def keep_claim(self) -> None:
-        """Show other jobs that this one lives, until the launcher ends."""
-        replaces_finished = not self._options.takes_latest
-        while True:
-            with suppress(TimeoutError):
-                async with aio.timeout(leftovers.RENEW_S):
-                    await self._has_new_training.wait()
-            self._has_new_training.clear()
-            if self._group_rank < RECORDERS and not self._has_ended:
-                await run_blocking(partial(leftovers.renew, self._claim()), within_s=None)
-            if replaces_finished and self.has_begun:
-                replaces_finished = False
-                await run_blocking(partial(chain.remove_mark, self._options), within_s=None)
-
-    def _known(self) -> list[str]:
-        """Return the job's trainings, with those whose names the protocol cannot carry."""
-        known = [*sorted(self._trainings.union(self._adopted).difference(self._of_job)), *self._of_job]
-        return [training for training in known if training not in self._unused]
-
-    def _claim(self) -> leftovers.JobClaim:
-        command = self._options.rescue_command
-        return leftovers.JobClaim(command=command, trainings=self._known(), has_left=self._has_ended)
-
-    def follow(self, agent: Agent) -> bool:
-        """Note the job's trainings. Return whether `record` must be called."""
-        self._of_job, group = agent.trainings, agent.worker_group
-        self._group_rank = self._group_rank if group is None else group.assignment.group_rank
-        self._job_uid = agent.watermark.job_uid
-        self._has_aside = agent.verdict.has_aside or (
-            agent.verdict != self.verdict and agent.verdict.resume is Resume.TAKE_BACK
-        )
-        if sits_out(agent):
-            self.slots.deliver()
-        writes = self._options.lineage and group is not None and group.assignment.group_rank < RECORDERS
-        if not writes or agent.exited or self._recorded == self._of_job:
-            return False
-        self._recorded = self._of_job
-        return True
-
-    async def record(self) -> None:
-        """Write the job's trainings for the next job of its lineage."""
-        async with self._recording:
-            try:
-                await run_blocking(partial(self._file.write, self._recorded), within_s=FILES_S)
-            except (OSError, TimeoutError) as error:
-                self._warn(f"cannot write where this job has its rescues: {_problem(error)}; give --rescue-dir")
+        """Return the hooks of a new worker; see rdzv.bare.hooks."""
+        return ()
 
     def connect(self, round_uid: str, local_rank: int, env: dict[str, str], *, after: int = 0) -> tuple[int, ...]:
-        """See `WorkerLinks.connect`. A worker of the self-test has the socket of `Survivors` first."""
-        self.ended(local_rank)
-        self._snapshots, self._round_uid, self.has_begun = None, round_uid, False
-        fds = self._links.connect(local_rank, env, partial(self._received, round_uid, local_rank), after=after)
-        fds += self.slots.connect(local_rank, env, after=after + len(fds))
-        return fds + self._checks.connect(local_rank, env, after=after + len(fds))
+        """Add variables to the `env` of a new worker, and return the descriptors that it inherits.
 
-    def with_snapshots(self, progress: Progress | None) -> Progress | None:
-        return progress if progress is None or self._snapshots is None else replace(progress, snapshots=self._snapshots)
+        `after` is the number of descriptors that are passed before these. Raises OSError.
+        """
+        return ()
 
     def connected(self) -> None:
-        self._links.connected()
+        """Close the workers' ends of their sockets, after the start or its failure."""
+        return
+
+    def with_saved_steps(self, progress: Progress | None) -> Progress | None:
+        """Return the workers' progress, with what is saved of it."""
+        return progress
+
+    def send(self, order: orders.AskHolders | orders.WriteRescue) -> None:
+        """Pass an order on to the workers that it names."""
+        return
 
     def ended(self, local_rank: int) -> None:
         """Apply the last messages of a worker. They must come before the fact of its end."""
-        self._links.finish(local_rank)
+        return
 
-    def send(self, order: orders.AskHolders | orders.WriteRescue) -> None:
-        asks = isinstance(order, orders.AskHolders)
-        ranks = order.local_ranks if isinstance(order, orders.AskHolders) else {order.local_rank}
-        for local_rank in sorted(ranks):
-            self._links.post(local_rank, {"do": "hold" if asks else "write"})
+    def killed(self, *, is_for_memory: bool) -> None:
+        """Note that another process, or the kernel, has sent SIGKILL to a worker."""
+        return
+
+    async def repair(self) -> None:
+        """Finish what a killed writer has left half done. Call this after each stop, before reporting it."""
+        return
+
+    def is_stranded(self) -> bool:
+        """Return whether no other node could get the shards that this one holds, as `repair` has found."""
+        return False
 
     async def drop(self, order: orders.DropRescue) -> None:
         """Set a rescue aside, and put back what it has replaced. Each node tries this, and one succeeds."""
-        folder = _folder(order.training)
-        if aside := await self.slots.drop(order.training):
-            self._warn(f"the snapshots are now in {aside.parent}, until the job has succeeded")
-        try:
-            if moved := await run_blocking(partial(kept.set_aside, folder), within_s=FILES_S):
-                self._warn(f"the last rescue is now {moved}, until the job has succeeded")
-            if order.with_record:
-                await run_blocking(partial(folder.file(".json").unlink, missing_ok=True), within_s=FILES_S)
-        except (OSError, TimeoutError) as error:
-            self._warn(f"cannot drop the last rescue: {messages.problem(error)}")
+        return
 
     async def take_back(self) -> None:
         """Use the rescues again that were set aside."""
-
-        def take(folder: Folder) -> str:
-            if kept.has_further_aside(folder):
-                return str(kept.aside_of(folder).stem)
-            folder.undo_drop()
-            return ""
-
-        for training in filter(None, await self._for_each(take, "take back")):
-            self._trainings.add(training)
-            self._on_fact(facts.TrainingUsed(training, is_read_next=True))
-            self._of_job = remember(self._of_job, [training])  # an agent that has exited takes no fact
-
-    async def prepare_round(self) -> None:
-        """Call this before workers start. Those of the last round have then ended on all nodes."""
-        is_first = not self._round_uid
-        is_probe = self.verdict.resume is Resume.PROBE
-
-        def prepare(folder: Folder) -> None:
-            if "identity" in folder.read():  # the workers choose by themselves
-                return
-            if is_probe:
-                folder.drop(PROBED)
-            else:
-                folder.undo_drop(PROBED)  # if the launchers of a probe have died
-                folder.undo_failure()
-
-        await self.slots.make_room()
-        await self.remove_torn_saves()
-        if is_first or is_probe:
-            await self._for_each(prepare, "prepare")
-
-    async def repair(self) -> None:
-        """Finish what a writer that was killed has left half done. The launcher calls this after each stop."""
-        await self.slots.promise()
-        if self.verdict.resume is Resume.PROBE:
-            await self._for_each(lambda folder: folder.undo_drop(PROBED), "take back")
-        for training in sorted(self._trainings):
-            with suppress(OSError, TimeoutError):  # the next round then finds an earlier checkpoint, or says so
-                await run_blocking(_folder(training).repair, within_s=FILES_S)
-        for folder in (it for it in map(_folder, self._of_job) if it.stem.name.startswith(POINTS)):
-            with suppress(OSError, TimeoutError):  # another job would take the placeholder for a checkpoint
-                await run_blocking(partial(folder.remove_placeholder, self._round_uid), within_s=FILES_S)
-
-    async def remove_torn_saves(self) -> None:
-        """Remove the checkpoints that a kill has cut short, if the last workers did not get past them."""
-        if self.has_begun or not self._round_uid:
-            return
-        for paths in await self._for_each(torn_saves.remove, "check"):
-            for path in paths or ():
-                self._warn(messages.torn_save(path))
+        return
 
     async def end(self, end: orders.Exit) -> list[str]:
         """Remove the rescues if the job has succeeded. Return what the console must print of those that stay."""
-        has_succeeded, lines = end.is_outcome and not end.code, []
-        if not has_succeeded or self._options.ended_launches:
-            await self.slots.leave(is_quiet=has_succeeded)
-        if has_succeeded:
-            await self._note_success()
-        elif end.has_failed and self._has_aside:
-            await self.take_back()
-            if self._options.lineage and self._group_rank < RECORDERS:
-                self._recorded = self._of_job
-                await self.record()
-        self._has_ended = True
-        await asyncio.sleep(0)  # a last `record` may not have begun
-        async with self._recording:
-            if end.has_failed:
-                is_fault = is_fault_of_script(end.cause)
-                lines += await self._for_each(lambda it: it.after_failure(is_fault), "check")
-            with suppress(OSError, TimeoutError):
-                if self._known():
-                    lines += await run_blocking(partial(self._tidy, has_succeeded=has_succeeded), within_s=FILES_S)
-            if has_succeeded and self._options.ended_launches:
-                with suppress(TimeoutError):
-                    await run_blocking(self._end_launch, within_s=FILES_S)
-            elif has_succeeded:
-                await self._for_each(lambda it: it.remove(), "remove")
-                with suppress(TimeoutError):
-                    if self._options.lineage:
-                        await run_blocking(self._file.remove, within_s=FILES_S)
-            return list(dict.fromkeys(filter(None, lines)))
+        return []
 
-    async def _note_success(self) -> None:
-        def if_unused(folder: Folder) -> str:
-            return str(folder.stem) if leftovers.is_unused(folder, self._job_uid) else ""
-
-        self._unused = set(filter(None, await self._for_each(if_unused, "check"))) - self._trainings
-        if self._options.takes_latest:
-            try:
-                await run_blocking(partial(chain.mark_finished, self._options), within_s=FILES_S)
-            except (OSError, TimeoutError) as error:
-                self._warn(f"cannot record that this training has finished: {_problem(error)}; give --rescue-dir")
-
-    def _tidy(self, *, has_succeeded: bool) -> list[str]:
-        for training in self._trainings:
-            _folder(training).remove_unfinished(self._node_uid)
-        if self._group_rank >= RECORDERS and not has_succeeded:  # after a success, the quickest node removes all
-            return []
-        leftovers.renew(claim := self._claim())
-        lines = leftovers.sweep(claim, has_succeeded=has_succeeded, spared=self._of_launches)
-        return lines if has_succeeded else lines + leftovers.describe(claim.trainings)
-
-    async def discard(self) -> set[str]:
-        """Remove the rescues, and put back the files that they have replaced. Return the paths that had one."""
-
-        def discard(folder: Folder) -> str:
-            path = str(folder.last_rescue().get("path", ""))
-            with suppress(FileNotFoundError):
-                # One node of each disk can. A second one might remove the script's checkpoint before it is back.
-                folder.file(".json").unlink()
-                folder.drop()
-                folder.remove()
-            return path
-
-        self._has_ended = True
-        async with self._recording:
-            return set(filter(None, await self._for_each(discard, "remove")))
-
-    async def _for_each(self, call: Callable[[Folder], T], verb: str) -> list[T | None]:
-        def checked(training: str) -> T | None:
-            # Another node may name any path, so only a record of ours proves that the files there are rescues.
-            folder = _folder(training)
-            return call(folder) if training in self._trainings or folder.read() else None
-
-        results = []
-        for training in self._known():
-            try:
-                results.append(await run_blocking(partial(checked, training), within_s=FILES_S))
-            except (OSError, TimeoutError) as error:
-                self._warn(f"cannot {verb} the job's rescues: {_problem(error)}")
-                if isinstance(error, TimeoutError):
-                    break
-        return results
+    def hurry(self) -> None:
+        """Let `end` stop waiting for its writes."""
+        return
 
     def close(self) -> None:
-        self._links.close()
-        self.slots.close()
-        self._checks.close()
-
-    def _received(self, round_uid: str, local_rank: int, body: Body) -> None:
-        if (word := body["is"]) == "uses":
-            self._trainings.add(body["text"])
-            self._has_new_training.set()
-            self.has_begun = True
-            self._on_fact(facts.TrainingUsed(body["text"], is_read_next=bool(body["number"])))
-        elif word == "snapshots":
-            self._snapshots = Snapshots(in_memory=body["number"], in_folder=int(body["text"])) if body["text"] else None
-            if self._snapshots is not None:
-                self.slots.note_agreed(self._snapshots.in_memory)
-        elif word == "checked":
-            self._checks.note(
-                local_rank, body["number"], body["text"], is_try=self.verdict.is_try and self.verdict.was_free
-            )
-        elif word in ("alert", "differs"):
-            self._on_fact(facts.Alerted(body["fields"]["kind"] if word == "alert" else RESUME_DIFFERS, body["text"]))
-        elif word == "sum":
-            self._on_fact(facts.Measured(round_uid, convert(body["fields"], ReplicaSum)))
-        elif word == "refused":
-            self._on_fact(facts.Measured(round_uid, convert(body["fields"], RefusedUpdate), body["text"]))
-        elif word == "victim":
-            self._on_fact(
-                facts.CollectiveFailed(round_uid=round_uid, local_rank=local_rank, text=body["text"], kind="")
-            )
-        else:
-            if word == "advanced":
-                self.slots.note_started()
-            number, text = body["number"], body["text"]
-            self._on_fact(
-                facts.RescueNews(
-                    round_uid=round_uid, local_rank=local_rank, word=facts.RescueWord(word), number=number, text=text
-                )
-            )
+        """Close all sockets, and free the memory."""
+        return
 
 
-def _folder(training: str) -> Folder:
-    return Folder(Path(training))
+class IdleRescues(Rescues):
+    """A job without `--rescue` keeps nothing."""
 
 
-def _problem(error: Exception) -> str:
-    return messages.problem(error) or "the file system does not respond"
+def make_rescues(
+    options: Options,
+    node_uid: str,
+    on_fact: Callable[[facts.Fact], None],
+    warn: Callable[[str], None],
+    inform: Callable[[str], None],
+) -> Rescues:
+    """Return the rescues of a node. Their code is imported only under `--rescue`."""
+    if not options.rescue:
+        return IdleRescues()
+    from rdzv.node.launcher.rescue.active import ActiveRescues
+
+    return ActiveRescues(options, node_uid, on_fact, warn, inform)

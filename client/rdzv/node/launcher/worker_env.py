@@ -87,36 +87,9 @@ def worker_argv(options: Options, environ: Mapping[str, str], local_rank: int) -
     return (python, "-u", *module, _with_local_rank(options.training_script, local_rank), *args)
 
 
-_SIGNALS_OF_LIGHTNING = "trainer.connectors.signal_connector:_SignalConnector.register_signal_handlers"
 # See rdzv.bare.hooks.
 STEP_HOOKS = ("step=rdzv.reporting:report_optimizer_step",)
 DRAIN_HOOKS = ("multiprocessing.process:BaseProcess.start=rdzv.page.loaders:start_process",)
-RESCUE_HOOKS = (
-    f"socket={RESCUE_SOCKET}",
-    "before=rdzv.rescue.first_update:note_first_update",
-    "step=rdzv.rescue.launcher_link:note_optimizer_step",
-    "end=rdzv.rescue.launcher_link:script_ends",
-    "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers=rdzv.page.evidence:prepare_loader",
-    "torch.distributed.algorithms.join:Join.__enter__=rdzv.rescue.launcher_link:enter_join",
-    "torch.distributed.distributed_c10d:_new_process_group_helper=rdzv.rescue.guards.nccl_watchdog:make_group",
-    "torch.distributed:init_process_group=rdzv.rescuing:init_process_group",
-    "torch.distributed.device_mesh:init_process_group=rdzv.rescuing:init_process_group",
-    "transformers.trainer:Trainer.train=rdzv.integrations.transformers.rescue:train",
-    "torchtitan.components.checkpoint:CheckpointManager.load=rdzv.integrations.torchtitan.rescue:load",
-    "torchtitan.components.checkpointer.base:BaseCheckpointManager.load=rdzv.integrations.torchtitan.rescue:load",
-    "torchtitan.training_engine:TrainingEngine.load_checkpoint=rdzv.integrations.torchtitan.engine:load_checkpoint",
-    "lightning.pytorch.trainer.trainer:Trainer.fit=rdzv.integrations.lightning.rescue:fit",
-    "pytorch_lightning.trainer.trainer:Trainer.fit=rdzv.integrations.lightning.rescue:fit",
-    f"lightning.pytorch.{_SIGNALS_OF_LIGHTNING}=rdzv.page.sigterm:defer_handler",
-    f"pytorch_lightning.{_SIGNALS_OF_LIGHTNING}=rdzv.page.sigterm:defer_handler",
-)
-REHEARSAL_HOOKS = (
-    "start=rdzv.rescue.rehearsal.writes:watch",
-    "torch.serialization:_open_zipfile_writer_file.__init__=rdzv.rescue.rehearsal.writes:save",
-    "safetensors.torch:save_file=rdzv.rescue.rehearsal.writes:save",
-    "torch.optim.optimizer:Optimizer.__init__=rdzv.rescue.rehearsal.recorder:begin_recording",
-    "torch.utils.data.dataloader:DataLoader.__init__=rdzv.rescue.rehearsal.recorder:begin_recording",
-)
 
 
 def can_rescue(options: Options, environ: Mapping[str, str]) -> bool:
@@ -128,7 +101,7 @@ def can_seat_late(options: Options, environ: Mapping[str, str]) -> bool:
 
 
 def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the hooks that the options add to the script. Empty: the command runs as it is.
+    """Return the hooks that the options add to the script, apart from those of `Rescues.hooks`.
 
     rdzv.bare.hooks runs in the place of the command, which is possible only for Python source.
     """
@@ -143,10 +116,6 @@ def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...
         hooks += DRAIN_HOOKS
     if can_seat_late(options, environ):
         hooks.append("start=rdzv.inprocess.before_loop:watch")
-    if can_rescue(options, environ):
-        hooks += RESCUE_HOOKS
-        if options.rehearse:
-            hooks += REHEARSAL_HOOKS
     return tuple(hooks)
 
 

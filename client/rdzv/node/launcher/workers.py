@@ -43,7 +43,6 @@ from rdzv.node.processes.facts import WorkerCommand, WorkerExited
 from rdzv.node.processes.interpreter import is_recent
 from rdzv.node.processes.scratch import Scratch, location
 from rdzv.secondary import looks_like_victim
-from rdzv.worker import RESCUE_JOB
 from rendezvousd.common.model import NO_RETRY, OOM, SPAWN, Progress
 from rendezvousd.common.text import exception_at
 from rendezvousd.common.verdicts import Verdict
@@ -151,7 +150,6 @@ class Workers:
             pass_fds = self.survivors.connect(seat.round_uid, local_rank, env) if in_process else ()
             if can_rescue(options, self._environ):
                 pass_fds += self.rescues.connect(seat.round_uid, local_rank, env, after=len(pass_fds))
-                env[RESCUE_JOB] = self.rescues.describe()
             stdout, stderr = stdio[local_rank]
             argv = worker_argv(options, self._environ, local_rank)
             commands.append(
@@ -172,7 +170,7 @@ class Workers:
     def expect(self, verdict: Verdict) -> None:
         """Note the verdict about the last round, before `commands`."""
         self._stdio.known_error = verdict.error if verdict.is_try else 0
-        self.rescues.verdict = verdict
+        self.rescues.expect(verdict)
 
     def continue_round(self, round_uid: str) -> None:
         """Let the survivors of the last round begin this one, after `commands`."""
@@ -204,8 +202,7 @@ class Workers:
 
     async def _make_files(self, seat: model.Assignment, address: str) -> Files:
         self._interface_variables = await self._interfaces(address) if seat.group_size > 1 else {}
-        if self._options.rescue:
-            await self.rescues.prepare_round()
+        await self.rescues.prepare_round()
         scratch = await self._scratch_dir()
         envs = {
             local_rank: {
@@ -255,7 +252,7 @@ class Workers:
 
     def progress(self) -> Progress | None:
         """Return what the workers have reported in this round. None: nothing."""
-        return self.rescues.with_snapshots(self.pages.progress())
+        return self.rescues.with_saved_steps(self.pages.progress())
 
     def started(self) -> None:
         """Close this process's copies of the workers' files, after the start or its failure."""
@@ -282,7 +279,7 @@ class Workers:
                 kind = self._kind_of_exit(fact)
             self._explain(fact.local_rank, text)
             if fact.signal == signal.SIGKILL and (kind == OOM or not self.torch_events.stopping):
-                self.rescues.slots.note_kill(is_for_memory=kind == OOM, has_begun=self.rescues.has_begun)
+                self.rescues.killed(is_for_memory=kind == OOM)
         self.torch_events.ended(fact, text)
         return facts.WorkerEnded(
             round_uid=fact.round_uid,

@@ -35,8 +35,13 @@ FOREIGN = "another launcher has started workers, and rdzvrun's options have no e
 LOST_PATH = f"{FOREIGN}: the command has overwritten PYTHONPATH. Add to it instead, as in PYTHONPATH=src:$PYTHONPATH"
 
 
-def wrap(line: CommandLine, environ: Mapping[str, str], warn: Callable[[str], None]) -> int:
-    """Run the command, and return the exit code. Raises UsageError."""
+def wrap(
+    line: CommandLine, environ: Mapping[str, str], warn: Callable[[str], None], end_launches: Callable[[str, int], None]
+) -> int:
+    """Run the command, and return the exit code. Raises UsageError.
+
+    If launches have left rescues, `end_launches` gets the path of their list and the exit code.
+    """
     ended = f"/proc/{os.getpid()}/fd/{memory_file('rdzv-launches')}"
     settings = replace(settings_of(line, environ), ended_launches=ended)
     if text := swallowed_sigterm():
@@ -50,20 +55,9 @@ def wrap(line: CommandLine, environ: Mapping[str, str], warn: Callable[[str], No
         command = _start((line.script, *line.script_args), environ, signals, ignored)
         signals.watch()
         code = _Wrapper(settings, command, listener, signals).run(warn)
-    _end_launches(ended, warn, has_succeeded=not code)
+    if os.path.getsize(ended):
+        end_launches(ended, code)
     return code
-
-
-def _end_launches(path: str, warn: Callable[[str], None], *, has_succeeded: bool) -> None:
-    if not os.path.getsize(path):
-        return
-    from rdzv.rescue.files import ended_launches
-
-    for it in ended_launches.read(path):
-        if has_succeeded:
-            it.remove()
-        elif places := it.places():
-            warn(f"the end of a finished launch stays in {', '.join(places)}, so that a requeue need not repeat it")
 
 
 def _start(

@@ -10,6 +10,6 @@ torn_saves.py      removes a checkpoint of the script that a kill has cut short
 ended_launches.py  keeps the files until a command under `--wrap` has succeeded
 unshared.py        the lines for nodes that share no folder
 
-rdzv.node.launcher.leftovers removes the files of old jobs.
+rdzv.node.launcher.rescue.leftovers removes the files of old jobs.
 It may import only saved_step.py and the parts below that in rdzv.rescue.
 """

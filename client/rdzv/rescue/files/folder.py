@@ -13,7 +13,7 @@ NAME.aside    a folder with the rescue or the snapshots that were set aside; see
 NAME.doubts   the steps whose saved state may lack a change; see rdzv.rescue.check.stale_steps
 NAME.unfit    the job and the step of a rescue that a round of release 0.6 could not restore
 NAME.batch    the global batch of a trainer
-NAME.job      see rdzv.node.launcher.leftovers
+NAME.job      see rdzv.node.launcher.rescue.leftovers
 NAME.shards   the snapshots of a sharded model; see rdzv.rescue.stores.slots.files
 NAME.generation-*  see rdzv.rescue.stores.slots.generations
 NAME.draws-*  see rdzv.rescue.data.draws, rdzv.observer.results and rdzv.integrations.lightning.reloads

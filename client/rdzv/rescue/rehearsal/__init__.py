@@ -4,7 +4,7 @@ recorder.py  records the steps after the rescued one
 census.py    finds and sketches values
 loads.py     does so for a data set, in the process that loads a batch
 writes.py    notes which files the script writes
-records.py   what the launcher gets; rdzv.node.launcher.rehearsal compares it
+records.py   what the launcher gets; rdzv.node.launcher.rescue.rehearsal compares it
 
 It may import the check and all parts below it in rdzv.rescue.
 """

@@ -17,8 +17,8 @@ from rdzv.node.agent.rescue import is_fault_of_script
 from rdzv.node.agent.step import report
 from rdzv.node.cli.options import UsageError
 from rdzv.node.connection import convert as of_node
-from rdzv.node.launcher.lineage_file import LineageFile
-from rdzv.node.launcher.rescues import Rescues
+from rdzv.node.launcher.rescue.active import ActiveRescues
+from rdzv.node.launcher.rescue.lineage_file import LineageFile
 from rdzv.rescue.files.folder import Folder
 from rendezvousd.common.model import SPAWN, Outcome
 from rendezvousd.common.trainings import BYTES_MAX, COUNT_MAX, remember
@@ -133,7 +133,7 @@ def test_the_end_of_a_job_reaches_the_trainings_of_other_nodes_and_no_other_file
     ours, foreign = tmp_path / ".rescue" / "training", tmp_path / "model"
     Folder(ours).write()
     (tmp_path / "model.pt").touch()
-    rescues = Rescues(options("--rescue"), "n", print, pytest.fail)
+    rescues = ActiveRescues(options("--rescue"), "n", print, pytest.fail)
     rescues.follow(AgentSim(earlier_trainings=(str(ours), str(foreign))).agent)
     assert json.loads(rescues.describe()) == {
         "launcher": "n", "dir": "", "lineage": "", "continues": False, "trainings": [str(ours), str(foreign)],

@@ -7,8 +7,8 @@ import threading
 
 import pytest
 
-from rdzv.node.launcher import delivery
-from rdzv.node.launcher.slots import Slots
+from rdzv.node.launcher.rescue import delivery
+from rdzv.node.launcher.rescue.slots import Slots
 from rdzv.rescue.stores.slots import leaving, memory
 from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.label import Label, Name

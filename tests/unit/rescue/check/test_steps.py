@@ -16,7 +16,7 @@ import torch
 
 import rdzv
 from rdzv import worker as variables
-from rdzv.node.launcher.checks import Checks
+from rdzv.node.launcher.rescue.checks import Checks
 from rdzv.observer import Variables
 from rdzv.page.layout import Word
 from rdzv.rescue.check import steps

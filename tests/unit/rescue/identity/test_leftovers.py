@@ -10,7 +10,7 @@ import time
 import pytest
 
 from rdzv import worker
-from rdzv.node.launcher import leftovers
+from rdzv.node.launcher.rescue import leftovers
 from rdzv.rescue import job
 from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.identity import deletion

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from rdzv.node.cli.options import UsageError, parse
-from rdzv.node.launcher.rehearsal import comparison, verdict
+from rdzv.node.launcher.rescue.rehearsal import comparison, verdict
 from rdzv.rescue.rehearsal.census import CHUNK, _is_library, census, census_of_data, sketch
 from rdzv.rescue.rehearsal.recorder import is_too_early
 from rdzv.rescue.rehearsal.records import LoadRecord, Moment, Take

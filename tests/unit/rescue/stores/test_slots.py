@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from rdzv import worker
-from rdzv.node.launcher.slots import Slots
+from rdzv.node.launcher.rescue.slots import Slots
 from rdzv.rescue.files import room
 from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.stores.slots import (

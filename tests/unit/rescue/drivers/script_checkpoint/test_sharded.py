@@ -16,7 +16,7 @@ from rdzv import worker
 from rdzv.checkpoints import placeholder
 from rdzv.integrations.accelerate.shards import OfShardedAccelerator
 from rdzv.integrations.dcp import OfDcp
-from rdzv.node.launcher.rescues import Rescues
+from rdzv.node.launcher.rescue.active import ActiveRescues
 from rdzv.rescue.drivers.script_checkpoint import offer
 from rdzv.rescue.files.folder import Folder
 from rdzv.state import generators
@@ -87,7 +87,7 @@ def test_a_launcher_removes_the_placeholder_of_the_round_that_it_has_stopped(tmp
     placeholder.make(path)
 
     async def stop():
-        rescues = Rescues(options("--rescue"), "node", print, print)
+        rescues = ActiveRescues(options("--rescue"), "node", print, print)
         rescues._of_job, rescues._round_uid = (str(folder.stem),), "stopped"
         await rescues.repair()
         rescues.close()

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from rdzv.node.launcher.rehearsal.comparison import Difference
+from rdzv.node.launcher.rescue.rehearsal.comparison import Difference
 from rdzv.rescue.budget import spent
 from rdzv.rescue.budget.spent import Spent
 from rdzv.rescue.rehearsal import RESUME

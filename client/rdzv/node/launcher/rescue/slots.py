@@ -21,7 +21,7 @@ from pathlib import Path
 from rdzv.bare.wire import RESCUE_SLOTS
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
-from rdzv.node.launcher.delivery import Delivery
+from rdzv.node.launcher.rescue.delivery import Delivery
 from rdzv.node.launcher.worker_links import PLACE
 from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.stores.slots import choice, memory, pace

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from rdzv.node.cli.options import Options
-from rdzv.node.launcher.lineage_file import folders_of, is_trusted
+from rdzv.node.launcher.rescue.lineage_file import folders_of, is_trusted
 from rdzv.rescue.files import ended_launches
 
 NOTE = "rdzvrun --rescue-from=latest has finished this training. Remove this file to train again.\n"

@@ -23,8 +23,9 @@ from rdzv.node.agent import orders
 from rdzv.node.agent.model import Assignment, Cause
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.launcher import Launcher
-from rdzv.node.launcher.rehearsal import comparison, verdict
-from rdzv.node.launcher.rehearsal.comparison import Difference
+from rdzv.node.launcher.rescue.active import ActiveRescues
+from rdzv.node.launcher.rescue.rehearsal import comparison, verdict
+from rdzv.node.launcher.rescue.rehearsal.comparison import Difference
 from rdzv.node.processes.scratch import PREFIX, Scratch, location
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.rescue.budget.spent import Spent
@@ -257,6 +258,7 @@ class RehearsalNode(Launcher):
 
     async def _end_rescues(self) -> list[str]:
         if self._workers is not None and self._seat is not None:
+            assert isinstance(self._workers.rescues, ActiveRescues)
             self._discarded = await self._workers.rescues.discard()
             with suppress(OSError):
                 os.rmdir(self._options.rescue_dir)

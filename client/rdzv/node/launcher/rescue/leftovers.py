@@ -11,12 +11,13 @@ import os
 import re
 import secrets
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from rdzv.rescue import job, kept
+from rdzv.rescue.files import ended_launches
 from rdzv.rescue.files.folder import HIDDEN, Folder
 from rendezvousd.common.text import one_line, size_text
 
@@ -76,6 +77,15 @@ def describe(trainings: Sequence[str]) -> list[str]:
 
 def _how_to_continue(folder: Folder) -> str:
     return f"to go on from there, run the command again with --rescue-from={shlex.quote(str(folder.stem))}"
+
+
+def end_launches(path: str, warn: Callable[[str], None], *, has_succeeded: bool) -> None:
+    """Remove the rescues of the launches that `path` lists if the command of `--wrap` has succeeded, or name them."""
+    for launch in ended_launches.read(path):
+        if has_succeeded:
+            launch.remove()
+        elif places := launch.places():
+            warn(f"the end of a finished launch stays in {', '.join(places)}, so that a requeue need not repeat it")
 
 
 def is_unused(folder: Folder, job_uid: str) -> bool:

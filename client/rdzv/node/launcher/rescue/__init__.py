@@ -1,0 +1,14 @@
+"""The launcher's part of `--rescue`. The rest of the launcher sees only the protocol in rdzv.node.launcher.rescues.
+
+active.py        implements that protocol: the workers' messages become facts, and the agent's orders are executed
+hooks.py         the functions of torch and the frameworks that a worker hooks into
+slots.py         the memory that holds the workers' snapshots between rounds
+delivery.py      writes these snapshots to the shared folder
+checks.py        holds the records for the check of a resume, and prints its result
+lineage_file.py  lists the job's trainings for its requeue
+chain.py         marks a command as finished under --rescue-from=latest
+leftovers.py     names and removes the files of earlier jobs
+rehearsal/       --rehearse
+
+The decisions are in rdzv.node.agent.rescue, and the worker's part is rdzv.rescue.
+"""
