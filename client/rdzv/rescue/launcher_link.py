@@ -1,7 +1,6 @@
 """What a worker and its launcher send each other under `rdzvrun --rescue`.
 
-The launcher sends `hold` and `write`. The worker's words are those of RescueWord in rdzv.node.agent.facts, and `uses`,
-`snapshots`, `victim`, `checked`, `differs`, `alert`, `sum` and `refused`.
+The launcher sends `hold` and `write`. rdzv.rescue.messages has the worker's messages, and
 rdzv.node.launcher.rescue.active is the other end.
 """
 
@@ -14,24 +13,23 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from rdzv.bare.wire import RESCUE_SOCKET
 from rdzv.compat import frames, loaded_torch
+from rdzv.compat.swallowed import suppress
 from rdzv.page import mine
 from rdzv.page.layout import Word
+from rdzv.rescue import messages
 from rdzv.state.link import Link, inherited, is_secondary
 from rdzv.worker import RESCUE_JOB
-from rendezvousd.common.text import cut, one_line
+from rendezvousd.common.text import one_line
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
 
 log = logging.getLogger("rdzv.rescue")
 
-TEXT_MAX = 8000  # bytes of a message
-_WITH_PATH = ("uses", "armed", "resumes")
 _WITH_ADAPTER = ("transformers", "lightning", "pytorch_lightning", "torchtitan")
 FRAMES = 12  # of a victim's traceback, so that it fits a message
 UNEVEN = "its ranks may make different numbers of steps, in DDP's join()"
@@ -54,6 +52,7 @@ class _Worker:
         self.is_served = self.is_used = self.has_joined = False
         self.holder: Holding | None = None
         self.steps = 0
+        self.obstacle = ""  # the last one that was named
         self.said: set[str] = set()
 
 
@@ -84,24 +83,37 @@ def is_probe() -> bool:
     return bool(json.loads(os.environ.get(RESCUE_JOB) or "{}").get("is_probe"))
 
 
-def send(word: str, number: int = 0, text: str = "") -> None:
-    """Send a message, from any thread."""
-    _worker.is_used = True
-    if is_open() and _worker.link is not None:
-        if word not in _WITH_PATH:  # a path need not be UTF-8, and must arrive as it is
-            text = cut(text if word == "victim" else one_line(text), TEXT_MAX)
-        _worker.link.send(word, number=number, text=text)
+def send(message: messages.Message | str, number: int = 0, text: str = "") -> None:
+    """Send a message, from any thread. Without a launcher, or with one that cannot read it, nothing happens."""
+    if isinstance(message, str):
+        decoded = messages.decode({"is": message, "number": number, "text": text})
+        assert decoded is not None
+        message = decoded
+    if not isinstance(message, messages.Vital):
+        _worker.is_used = True
+    if _is_wanted(message) and is_open() and _worker.link is not None:
+        body = messages.encode(message)
+        _worker.link.send(body.pop("is"), **body)
+
+
+def _is_wanted(message: messages.Message) -> bool:
+    if isinstance(message, messages.Vital):
+        page = mine.page()
+        return page is not None and bool(page.words[Word.BAD_NUMBERS])
+    if isinstance(message, messages.Snapshots | messages.SnapshotsEnd):
+        return os.environ.get("LOCAL_RANK", "0") == "0"
+    return True
 
 
 def report(word: str, text: str = "", **fields: object) -> None:
-    """Send `alert`, `sum` or `refused`, if the launcher knows them. The fields are in rendezvousd.common.vitals."""
-    page = mine.page()
-    if page is not None and page.words[Word.BAD_NUMBERS] and is_open() and _worker.link is not None:
-        _worker.link.send(word, text=cut(text, TEXT_MAX), fields=fields)
+    """Send `sum`."""
+    if (message := messages.decode({"is": word, "text": text, "fields": fields})) is not None:
+        send(message)
 
 
 def alert(kind: str, text: str) -> None:
-    report("alert", text, kind=kind)
+    """Raise an alert of the job. The kinds are in rendezvousd.common.vitals."""
+    send(messages.Alert(kind, text))
 
 
 def log_on_rank_0(text: str) -> None:
@@ -114,12 +126,12 @@ def log_on_rank_0(text: str) -> None:
 def not_resumed(why: str) -> None:
     """Say why this round does not continue from the last state. Rank 0 calls this."""
     log_on_rank_0(why)
-    send("not resumed", text=why)
+    send(messages.NotResumed(why))
 
 
 def not_checked(why: str) -> None:
     """Say why this rank cannot compare a repeated step. The launcher prints one line for all its workers."""
-    send("checked", 0, f"the resume is not checked, because {why}")
+    send(messages.Checked(0, f"the resume is not checked, because {why}"))
 
 
 def end_worker(why: str) -> NoReturn:
@@ -132,12 +144,12 @@ def end_worker(why: str) -> NoReturn:
 
 def report_snapshots(steps: tuple[int, int] | None) -> None:
     """Report the newest steps of which all shards are in slots, and in the folder; 0: none. None: the copies end."""
-    if os.environ.get("LOCAL_RANK", "0") == "0":
-        send("snapshots", *(() if steps is None else (steps[0], str(steps[1]))))
+    send(messages.SnapshotsEnd() if steps is None else messages.Snapshots(in_memory=steps[0], in_folder=steps[1]))
 
 
 def name_obstacle(why: str) -> None:
     """Say that a training cannot be rescued, and what a failure repeats instead."""
+    _worker.obstacle = why
     if is_probe():
         return
     say_once(
@@ -172,7 +184,7 @@ def arm(holder: Holding, training: str) -> None:
         _worker.link.on("hold", _answer)
         _worker.link.on("write", _answer)
         _worker.link.serve("rdzv-rescue")
-    send("armed", text=training)
+    send(messages.Armed(training))
 
 
 def _answer(order: Body) -> None:
@@ -183,7 +195,7 @@ def _answer(order: Body) -> None:
 def disarm(holder: Holding, *, has_given_up: bool = False) -> None:
     if _worker.holder is holder:
         _worker.holder = None
-        send("disarmed", int(has_given_up))
+        send(messages.Disarmed(has_given_up, _worker.obstacle if has_given_up else ""))
 
 
 def note_optimizer_step(_: object) -> None:
@@ -193,7 +205,7 @@ def note_optimizer_step(_: object) -> None:
     """
     _worker.steps += 1
     if _worker.steps == 1 and is_open() and is_probe():
-        send("probed")
+        send(messages.Probed())
         threading.Event().wait()
     if (page := mine.page()) is not None:
         page.words[Word.UPDATES] = _worker.steps
@@ -247,7 +259,7 @@ def script_ends(error: BaseException | None) -> None:
     with suppress(OSError, ValueError):
         sys.stderr.write(text)
         sys.stderr.flush()
-    send("victim", text=text)
+    send(messages.Victim(text))
     threading.Event().wait()
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from rdzv.rescue import launcher_link
+from rdzv.rescue import launcher_link, messages
 from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.stores.slots import slots
@@ -35,7 +35,7 @@ group = dist.new_group() if "subgroup" in sys.argv else dist.group.WORLD
 
 
 model, ranks, done = torch.nn.ParameterDict({"weights": torch.zeros(4).to(gpu)}), Exchange(), 0
-launcher_link.send("uses", text=training)
+launcher_link.send(messages.Uses(training))
 search = Search(training, ranks)
 if search.newest is not None:
     done = search.newest.plan.name.step

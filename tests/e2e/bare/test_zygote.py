@@ -11,6 +11,7 @@ import signal
 import socket
 import subprocess
 import sys
+from contextlib import ExitStack
 from dataclasses import replace
 from operator import le
 from pathlib import Path
@@ -50,6 +51,23 @@ SLEEP = ["import time", "time.sleep(3600)"]
 
 
 # ---------------------------------------------------------------------------------------------------- forking
+
+
+@pytest.mark.parametrize("fork", [False, True])
+def test_workers_inherit_many_descriptors_also_if_their_requests_take_several_reads(tmp_path: Path, fork: bool) -> None:
+    async def story(files: tuple[int, ...]) -> None:
+        async with warm(tmp_path) as node:
+            await node.ready()
+            inodes = [os.fstat(fd).st_ino for fd in files]
+            check = node.script(
+                "check.py", "import os", f"assert [os.fstat(3 + at).st_ino for at in range(16)] == {inodes}"
+            )
+            commands = [node.forked(rank, check, LARGE="x" * 50_000) for rank in range(4)]
+            await node.supervisor.spawn("r1", [replace(command, fork=fork, pass_fds=files) for command in commands])
+            assert [(await node.fact(WorkerExited)).exit_code for _ in commands] == [0] * 4
+
+    with ExitStack() as stack:
+        asyncio.run(story(tuple(stack.enter_context((tmp_path / str(at)).open("w+")).fileno() for at in range(16))))
 
 
 def test_workers_have_different_random_numbers_and_the_same_imports(tmp_path: Path) -> None:

@@ -16,7 +16,6 @@ EXEMPT = (
     "rescue/guards/replicas.py",
     "rescue/drivers/loop/run.py",
     "rescue/drivers/loop/channel.py",
-    "rescue/launcher_link.py",
     "state/exchange.py",
 )
 

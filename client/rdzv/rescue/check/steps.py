@@ -27,7 +27,7 @@ from torch import Tensor
 from rdzv import worker
 from rdzv.compat.loaded_torch import infers_shapes
 from rdzv.observer import spelled
-from rdzv.rescue import launcher_link
+from rdzv.rescue import launcher_link, messages
 from rdzv.rescue.check import records
 from rdzv.rescue.check.carried import Changes
 from rdzv.rescue.check.differences import Difference, Part
@@ -258,7 +258,7 @@ class StepCheck:
     def _reject(self, step: int, part: Part, finding: str, *, may_be_rounding: bool = False) -> None:
         self._earlier = {}
         self._compared = {}
-        launcher_link.send("checked", -1)
+        launcher_link.send(messages.Checked(-1))
         self._on_difference(Difference(part, f"step {step} on rank {exchange.rank()} {finding}", may_be_rounding))
 
     def _accept(self, step: int, kind: str) -> None:
@@ -276,7 +276,7 @@ class StepCheck:
         parts = "" if GRADIENTS in kinds else f" (compared: {', '.join(kinds)})"
         rounded = ", within rounding" * self._is_rounded
         launcher_link.send(
-            "checked", len(kinds) + len(steps), f"{which} the same as before the failure{rounded}{parts}"
+            messages.Checked(len(kinds) + len(steps), f"{which} the same as before the failure{rounded}{parts}")
         )
 
 

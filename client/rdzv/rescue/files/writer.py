@@ -17,7 +17,7 @@ import torch
 from rdzv.compat import native, torch_private
 from rdzv.compat.swallowed import suppress
 from rdzv.publishing import flush
-from rdzv.rescue import launcher_link
+from rdzv.rescue import launcher_link, messages
 from rdzv.rescue.files.folder import Folder
 from rdzv.state.errors import Hopeless, Refused
 from rdzv.state.snapshot import Snapshot
@@ -117,9 +117,8 @@ def _flushing(paths: list[Path], doing: str, total: int) -> Iterator[None]:
                     written = finished + (0 if growing is None else os.fstat(growing.fileno()).st_size)
                     if written > reported:
                         reported = written
-                        launcher_link.send(
-                            "writes", written, f"{doing}: {size_text(min(written, total))} of {size_text(total)}"
-                        )
+                        line = f"{doing}: {size_text(min(written, total))} of {size_text(total)}"
+                        launcher_link.send(messages.Writes(written, line))
                         if growing is not None:
                             native.start_writing(growing.fileno())
                 if is_done.wait(REPORT_S):

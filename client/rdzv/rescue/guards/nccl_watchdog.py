@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 
 from rdzv.compat import native
-from rdzv.rescue import launcher_link
+from rdzv.rescue import launcher_link, messages
 from rdzv.state import nccl
 
 MONITOR = "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"  # up to torch 2.14, a thread ends the process this long after a failure
@@ -79,5 +79,5 @@ def _watch(is_ending: threading.Event) -> None:
         timer.start(int(max(_timeouts_s)) + more_s)
         failed = failed + 1 if (text := nccl.any_failure()) else 0
         if failed == POLLS:
-            launcher_link.send("victim", text=text)
+            launcher_link.send(messages.Victim(text))
     timer.close()

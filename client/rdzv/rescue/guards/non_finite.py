@@ -26,7 +26,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from rdzv.compat import frames, torch_private
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
-from rdzv.rescue import launcher_link
+from rdzv.rescue import launcher_link, messages
 from rdzv.rescue.budget import meter
 from rdzv.rescue.guards import divergence, replicas
 from rdzv.rescue.guards.late_checks import LateChecks
@@ -214,7 +214,7 @@ def _halt(rank: int, step: int, batch: str, own_sums: list[torch.Tensor], place:
     with _halting:  # two threads may read a late check
         is_origin = os.environ.get("WORLD_SIZE") == "1" or not finite.are_finite(own_sums)
         text = f"{place}step {step} has gradients that are not finite"
-        launcher_link.report("refused", text, rank=rank, step=step, is_origin=is_origin, batch=batch)
+        launcher_link.send(messages.RefusedUpdate(rank=rank, step=step, is_origin=is_origin, batch=batch, line=text))
         if store is not None:
             store.arrive()
         threading.Event().wait()

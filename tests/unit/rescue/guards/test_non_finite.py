@@ -10,6 +10,7 @@ import shutil
 import weakref
 from collections import defaultdict
 from contextlib import ExitStack
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -19,7 +20,7 @@ import torch
 import rdzv
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
-from rdzv.rescue import launcher_link
+from rdzv.rescue import launcher_link, messages
 from rdzv.rescue.guards import divergence, last_weights, non_finite, replicas, speed_probe
 from rdzv.rescue.guards.late_checks import LateChecks
 from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard
@@ -55,7 +56,7 @@ def guarded(monkeypatch):
         it = SimpleNamespace(step=1, sent=[], words=defaultdict(int, {Word.BAD_NUMBERS: mode}))
         monkeypatch.setenv("WORLD_SIZE", "2")
         monkeypatch.setattr(mine, "page", lambda: it)
-        monkeypatch.setattr(launcher_link, "report", lambda word, _="", **fields: it.sent.append((word, fields)))
+        monkeypatch.setattr(launcher_link, "send", it.sent.append)
         it.model = torch.nn.Sequential(*(torch.nn.Linear(2, 2) for _ in range(3)))
         it.optimizer = kind(it.model.parameters(), 0.01, **options)
         it.loss = lambda factor=1.0: it.model(torch.ones(2)).sum() * factor
@@ -89,7 +90,7 @@ def test_a_bad_update_does_not_reach_the_weights(guarded, how, bad):
     with pytest.raises(Halted, match="True"):
         it.optimizer.step((lambda: it.loss(bad).backward()) if how == "closure" else None)
     assert checksums(list(it.model.parameters())) == before
-    assert it.sent[-1] == ("refused", {"rank": 0, "step": 7, "is_origin": how != "of a peer", "batch": ""})
+    assert replace(it.sent[-1], line="") == messages.RefusedUpdate(rank=0, step=7, is_origin=how != "of a peer")
 
 
 class TakesScaler(torch.optim.SGD):
@@ -156,7 +157,7 @@ def test_checksums_come_early_and_at_intervals_and_the_probe_draws_nothing(guard
     it = guarded()
     before, it.step = torch.get_rng_state(), 120
     train(it, 15)
-    assert [fields["step"] for _, fields in it.sent] == [123, 128]
+    assert [message.step for message in it.sent] == [123, 128]
     assert it.words[Word.PROBE] > 0
     assert torch.equal(before, torch.get_rng_state())
 
@@ -169,7 +170,7 @@ def spoil(it, monkeypatch):
     it.words |= {Word.REFUSED: it.step, Word.IS_RETRY: 1}
     it.loss(math.nan).backward()
     train(it, 2)
-    assert it.sent[0] == ("alert", {"kind": "gradients"})
+    assert it.sent[0].kind == "gradients"
     return good
 
 
@@ -256,7 +257,7 @@ def test_a_scaler_that_skips_all_updates_is_named(guarded, bad, alerts):
         scaler.scale(it.loss(math.inf if step in bad else 1e-9)).backward()
         scaler.step(it.optimizer)
         scaler.update()
-    assert it.sent == [("alert", {"kind": "scaler"})] * alerts
+    assert [message.kind for message in it.sent] == ["scaler"] * alerts
 
 
 def test_odd_tensors_are_read():

@@ -1,6 +1,7 @@
 """The launcher's part of `--rescue`. The rest of the launcher sees only the protocol in rdzv.node.launcher.rescues.
 
-active.py        implements that protocol: the workers' messages become facts, and the agent's orders are executed
+active.py        implements that protocol
+news.py          turns the workers' messages into facts
 hooks.py         the functions of torch and the frameworks that a worker hooks into
 slots.py         the memory that holds the workers' snapshots between rounds
 delivery.py      writes these snapshots to the shared folder

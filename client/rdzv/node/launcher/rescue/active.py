@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from msgspec import convert
 from msgspec.structs import replace
 
 from rdzv.bare.wire import RESCUE_SOCKET
@@ -25,9 +24,11 @@ from rdzv.node.launcher.rescue import chain, leftovers
 from rdzv.node.launcher.rescue.checks import Checks
 from rdzv.node.launcher.rescue.hooks import REHEARSAL_HOOKS, RESCUE_HOOKS
 from rdzv.node.launcher.rescue.lineage_file import LineageFile
+from rdzv.node.launcher.rescue.news import fact_of
 from rdzv.node.launcher.rescue.slots import Slots
 from rdzv.node.launcher.worker_links import WorkerLinks
 from rdzv.rescue import kept
+from rdzv.rescue import messages as sent
 from rdzv.rescue.files import ended_launches, torn_saves
 from rdzv.rescue.files.folder import HIDDEN, OF_REHEARSAL, PROBED, Folder
 from rdzv.rescue.job import POINTS
@@ -37,7 +38,6 @@ from rendezvousd.common.model import Progress, Snapshots
 from rendezvousd.common.releases import REPORTS_WIRE, is_before
 from rendezvousd.common.trainings import remember
 from rendezvousd.common.verdicts import Resume, Verdict
-from rendezvousd.common.vitals import RESUME_DIFFERS, RefusedUpdate, ReplicaSum
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
@@ -374,38 +374,27 @@ class ActiveRescues:
         self._checks.close()
 
     def _received(self, round_uid: str, local_rank: int, body: Body) -> None:
-        if (word := body["is"]) == "uses":
-            self._trainings.add(body["text"])
+        if (message := sent.decode(body)) is None:
+            return
+        self._note(local_rank, message)
+        if (fact := fact_of(message, round_uid, local_rank)) is not None:
+            self._on_fact(fact)
+
+    def _note(self, local_rank: int, message: sent.Message) -> None:
+        if isinstance(message, sent.Uses):
+            self._trainings.add(message.training)
             self._has_new_training.set()
             self._has_begun = True
-            self._on_fact(facts.TrainingUsed(body["text"], is_read_next=bool(body["number"])))
-        elif word == "snapshots":
-            self._snapshots = Snapshots(in_memory=body["number"], in_folder=int(body["text"])) if body["text"] else None
-            if self._snapshots is not None:
-                self._slots.note_agreed(self._snapshots.in_memory)
-        elif word == "checked":
-            self._checks.note(
-                local_rank, body["number"], body["text"], is_try=self.verdict.is_try and self.verdict.was_free
-            )
-        elif word in ("alert", "differs"):
-            self._on_fact(facts.Alerted(body["fields"]["kind"] if word == "alert" else RESUME_DIFFERS, body["text"]))
-        elif word == "sum":
-            self._on_fact(facts.Measured(round_uid, convert(body["fields"], ReplicaSum)))
-        elif word == "refused":
-            self._on_fact(facts.Measured(round_uid, convert(body["fields"], RefusedUpdate), body["text"]))
-        elif word == "victim":
-            self._on_fact(
-                facts.CollectiveFailed(round_uid=round_uid, local_rank=local_rank, text=body["text"], kind="")
-            )
-        else:
-            if word == "advanced":
-                self._slots.note_started()
-            number, text = body["number"], body["text"]
-            self._on_fact(
-                facts.RescueNews(
-                    round_uid=round_uid, local_rank=local_rank, word=facts.RescueWord(word), number=number, text=text
-                )
-            )
+        elif isinstance(message, sent.Snapshots):
+            self._snapshots = Snapshots(in_memory=message.in_memory, in_folder=message.in_folder)
+            self._slots.note_agreed(message.in_memory)
+        elif isinstance(message, sent.SnapshotsEnd):
+            self._snapshots = None
+        elif isinstance(message, sent.Checked):
+            is_try = self.verdict.is_try and self.verdict.was_free
+            self._checks.note(local_rank, message.extent, message.line, is_try=is_try)
+        elif isinstance(message, sent.Advanced):
+            self._slots.note_started()
 
 
 def _folder(training: str) -> Folder:

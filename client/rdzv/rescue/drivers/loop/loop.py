@@ -23,7 +23,7 @@ from rdzv import reporting
 from rdzv.compat import bytecode, frames, loader_private
 from rdzv.compat.swallowed import suppress
 from rdzv.observer import Arguments, EpochTop, GraphPart, LeftOut, Variables, beginning, detached
-from rdzv.rescue import launcher_link, rehearsal
+from rdzv.rescue import launcher_link, messages, rehearsal
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.budget import meter
 from rdzv.rescue.check.steps import INPUT
@@ -147,7 +147,7 @@ class ResumableLoop:
             rehearsal.note(rehearsal.END)
             self.run.check.note_pause()
         else:
-            launcher_link.send("interrupted")
+            launcher_link.send(messages.Interrupted())
         if has_run_out:
             self._drop_resumer()
         self._stack.close()

@@ -24,7 +24,7 @@ import torch
 from rdzv.checkpoints import placeholder
 from rdzv.compat import torch_private
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue import launcher_link, resuming
+from rdzv.rescue import launcher_link, messages, resuming
 from rdzv.rescue.files import places
 from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.saved_step import point_in
@@ -70,7 +70,7 @@ class Offer:
             raise RuntimeError(f"rdzv: another training has replaced the snapshot for {path}")
         if not self.is_taken:
             self.is_taken, found = True, self.snapshot
-            launcher_link.send("resumes", text=found.files.training)
+            launcher_link.send(messages.Resumes(found.files.training, step=found.saved["step"]))
             launcher_link.log_on_rank_0(f"resuming from the snapshot of step {found.saved['step']} {found.source}")
         return self.snapshot
 

@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from rdzv.publishing import flush
-from rdzv.rescue import job, launcher_link
+from rdzv.rescue import job, launcher_link, messages
 from rdzv.rescue.files import places
 from rdzv.rescue.files.folder import NO_PLACE, Folder, remove
 from rdzv.rescue.identity import fingerprints
@@ -48,7 +48,7 @@ class WithOutbox(Folder):
         self.outbox, self._generation = outbox, 1 + ranks.greatest([outbox.read().get("generation", 0)])[0]
         if places.is_first_on_node():
             outbox.write(generation=self._generation)
-        launcher_link.send("uses", text=str(outbox.stem))
+        launcher_link.send(messages.Uses(str(outbox.stem)))
 
     @contextmanager
     def publish(self, target: Path, **facts: Any) -> Iterator[Path]:

@@ -15,7 +15,7 @@ from torch.nn import Module
 
 from rdzv.compat.swallowed import suppress
 from rdzv.publishing import flush
-from rdzv.rescue import job, launcher_link, resuming, sharing
+from rdzv.rescue import job, launcher_link, messages, resuming, sharing
 from rdzv.rescue.drivers.script_checkpoint import continuation, joint_save, offer
 from rdzv.rescue.drivers.script_checkpoint.checkpoint import LOOK_S
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
@@ -125,7 +125,7 @@ class ShardedCheckpoint:
         self.kind.compare(self._ranks)
         self._parts = parts
         folder = self._folder = self._agree_on_folder(target)
-        launcher_link.send("uses", text=str(folder.stem))
+        launcher_link.send(messages.Uses(str(folder.stem)))
         files = Files(str(folder.stem), is_local=self._is_local)
         search = offered.search if offered else Search(files.training, self._ranks, is_local=files.is_local)
         self._search = search

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from rdzv.rescue import first_update, job, launcher_link, sharing
+from rdzv.rescue import first_update, job, launcher_link, messages, sharing
 from rdzv.rescue.drivers.script_checkpoint import outbox
 from rdzv.rescue.drivers.script_checkpoint.checkpoint import LoopFile
 from rdzv.rescue.drivers.script_checkpoint.checks import EarlyChecks, obstacle_of
@@ -61,7 +61,7 @@ class WholeCheckpoint:
 
     def begin(self, target: Path, position: PointCounters, stack: ExitStack, *, follows: bool) -> StepStore:
         folder, weights = self._agree(target), self.kind.model.parameters.values()
-        launcher_link.send("uses", text=str(folder.stem))
+        launcher_link.send(messages.Uses(str(folder.stem)))
         if self._outbox is not None:
             unshared.compare_steps(position.step, str(target), self._ranks)
         shapes = fingerprints.digest([tuple(it.shape) for it in weights])

@@ -30,7 +30,7 @@ from rdzv.compat import loader_private
 from rdzv.compat.swallowed import log_swallowed
 from rdzv.observer import GraphPart
 from rdzv.page.layout import RESCUE
-from rdzv.rescue import launcher_link, rehearsal
+from rdzv.rescue import launcher_link, messages, rehearsal
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.capture.large_state import UPDATED
@@ -283,7 +283,7 @@ class TrainerRun(Run):
         if self.store is not None:
             with reporting.phase(RESCUE):
                 self.files.has_last_step = self.store.save_now(is_final=True)
-            launcher_link.send("advanced")
+            launcher_link.send(messages.Advanced())
             self.make_room(has_ended=True)
         self.close()
 

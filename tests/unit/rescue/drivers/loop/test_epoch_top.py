@@ -20,7 +20,7 @@ from tqdm import tqdm
 
 import rdzv
 from rdzv.observer import results_codec
-from rdzv.rescue import launcher_link
+from rdzv.rescue import launcher_link, messages
 from rdzv.worker import JOB_UID, RESCUE_JOB
 from tests.slow import mostly_slow, slow
 from tests.unit.rescue.loop_job import Script
@@ -312,7 +312,7 @@ def test_a_later_job_with_more_data_goes_on_and_never_drops_the_rescue(job, capl
     words = []
     monkeypatch.setattr(launcher_link, "send", lambda word, *_, **__: words.append(word))
     run(second := Script(), 7)
-    assert (second.trained[0], "resumes" in words) == (8, False)
+    assert (second.trained[0], messages.Resumes in map(type, words)) == (8, False)
     assert "the iterable of batches() (the top of its epoch has made another)" in caplog.text
 
 
