@@ -24,6 +24,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import threading
 from dataclasses import replace
 
 import pytest
@@ -84,6 +85,13 @@ def test_no_invariant_is_broken_in_jobs_with_late_seats() -> None:
 def test_a_seed_that_failed_once_passes_now(seed: int) -> None:
     report = run(seed)
     assert not report.failure, story(report)
+
+
+def test_no_real_thread_runs_in_the_simulation(monkeypatch) -> None:
+    started = []
+    monkeypatch.setattr(threading.Thread, "start", lambda thread: started.append(thread.name))
+    assert not run(2).failure
+    assert started == []
 
 
 @pytest.mark.deep

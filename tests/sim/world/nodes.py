@@ -272,14 +272,21 @@ def _world() -> Any:
     return _worlds[-1]
 
 
+def _inline_thread(target: Callable[[], None], **_: object) -> SimpleNamespace:
+    """For callers of the real `run_blocking`. A real thread would end at a random moment of the simulated time."""
+    return SimpleNamespace(start=target)
+
+
 def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
     from rdzv.net import channels, probe
+    from rdzv.net import run_blocking as blocking
     from rdzv.node.connection import driver, session, split_brain
     from rdzv.node.launcher import launcher, own_address, survey
     from rdzv.node.launcher.watch import joining
 
     return [
+        (blocking, "threading", SimpleNamespace(Thread=_inline_thread)),
         (launcher, "StoreServer", SimStoreServer),
         (launcher, "remove_stale", lambda _=None: 0),
         (launcher, "run_blocking", run_blocking),
