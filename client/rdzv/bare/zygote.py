@@ -249,6 +249,8 @@ class Forked:
             set_for_worker(given)
         if request.cpus:
             os.sched_setaffinity(0, request.cpus)
+        if not self._is_adopted:
+            self._parent_fd = _moved_up(self._parent_fd, len(request.fds))
         for place, fd in enumerate(request.fds):
             os.dup2(fd, place)
             os.close(fd)
@@ -293,6 +295,17 @@ class Forked:
         prctl.prctl(prctl.SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != spawner:
             os._exit(127)
+
+
+def _moved_up(fd: int, lowest: int) -> int:
+    """Return the new number of a descriptor that may be in the place of one that the command inherits."""
+    passed = []
+    while fd < lowest:
+        passed.append(fd)
+        fd = os.dup(fd)
+    for old in passed:
+        os.close(old)
+    return fd
 
 
 def _set_environment(env: dict[bytes, bytes]) -> None:
