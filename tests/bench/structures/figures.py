@@ -60,6 +60,13 @@ class Figures(NamedTuple):
     loader_mb: float | None
 
 
+class StepCost(NamedTuple):
+    """The CPU time that a rescue adds to the mean step."""
+
+    training_s: float  # in the training thread
+    all_s: float  # in all threads of the worker
+
+
 NOTHING = Run([], [], [], [])
 
 
@@ -140,6 +147,13 @@ def added(run: Run, base: Run = NOTHING) -> Figures:
             _middle(it[at] for it in run.loaders) - _middle(it[at] for it in base.loaders) for at in (0, 1)
         )
     return Figures(step_s, pause_s, epoch_s, start_s, loader_s, loader_mb)
+
+
+def step_cost(run: Run, base: Run) -> StepCost:
+    """Return what an ordinary step of `run` takes more than one of `base`."""
+    training_s = added(run, base).step_s or 0.0
+    others_s = mean(step.others_s for step in run.ordinary) - mean(step.others_s for step in base.ordinary)
+    return StepCost(training_s, training_s + others_s)
 
 
 def whole_step_s(run: Run) -> float:

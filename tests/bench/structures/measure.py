@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import pstats
+import shutil
 import subprocess
 import sys
 import time
@@ -12,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+from tests import releases
 from tests.bench.harness import BenchFailed, scenario
 from tests.bench.sides import Ours
 from tests.bench.structures import figures, files, text
@@ -26,7 +29,7 @@ SCRIPT = Path(__file__).with_name("worker") / "train.py"
 class Settings:
     """How all cells are run."""
 
-    sides: Sequence[str]
+    sides: Sequence[str]  # of SIDES, or the version of a release
     scale: float
     steps: int | None  # in each epoch; None keeps those of the cell
     ranks: int
@@ -34,18 +37,32 @@ class Settings:
     profiles: Path | None
 
 
+@functools.cache
+def _path_of(release: str) -> str:
+    """Return the PYTHONPATH of a release. Its tests are removed, so that all sides run the same training."""
+    folder = files.CACHE / f"release-{release}"
+    folder.mkdir(parents=True, exist_ok=True)
+    try:
+        variables = releases.check_out(release, folder)
+    except subprocess.CalledProcessError as error:
+        raise BenchFailed(f"this checkout lacks the commit of release {release}") from error
+    shutil.rmtree(folder / "tests")
+    return variables["PYTHONPATH"]
+
+
 def _train(cell: Cell, side: str, settings: Settings, profiles: Path | None) -> tuple[str, bool]:
     """Return the marks of one side, and whether it finished in time. Raises BenchFailed if the job fails."""
     with scenario() as scene:
         marks = scene.folder / "marks"
         marks.touch()
+        release = "" if side in SIDES else _path_of(side)
         env = {
-            "PYTHONPATH": os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH")))),
+            "PYTHONPATH": os.pathsep.join(filter(None, (release, str(ROOT), os.environ.get("PYTHONPATH")))),
             "BENCH_MARKS": str(marks),
             "BENCH_PROFILES": str(profiles or ""),
             "HF_HUB_OFFLINE": "1",
         }
-        flags = ("--rescue", f"--rescue-dir={scene.folder / 'rescues'}") if side == "rescue" else ()
+        flags = ("--rescue", f"--rescue-dir={scene.folder / 'rescues'}") if side != "plain" else ()
         worker = (str(SCRIPT), json.dumps(asdict(cell)), str(scene.folder / "out"))
         ours = Ours(
             worker=worker, has_events=False, env=env, options=(*flags, "--no-learn-imports", "--max-restarts=0")
@@ -111,7 +128,7 @@ def run(names: Sequence[str], settings: Settings) -> dict[str, object]:
             print(error, file=sys.stderr, flush=True)
             failed.append(name)
             continue
-        if len(runs) == len(SIDES):
+        if runs.keys() >= set(SIDES):
             compared[name] = runs
         if not are_finished:
             unfinished.add(name)
@@ -120,6 +137,10 @@ def run(names: Sequence[str], settings: Settings) -> dict[str, object]:
     if failed:
         raise BenchFailed(f"these cells failed: {', '.join(failed)}")
     return {
-        name: {**figures.added(runs["rescue"], runs["plain"])._asdict(), "is_finished": name not in unfinished}
+        name: {
+            **figures.added(runs["rescue"], runs["plain"])._asdict(),
+            "all_threads_s": {side: figures.step_cost(run, runs["plain"]).all_s for side, run in runs.items()},
+            "is_finished": name not in unfinished,
+        }
         for name, runs in compared.items()
     }

@@ -8,9 +8,11 @@ from pathlib import Path
 
 from tests.bench.structures.cells import CELLS
 from tests.bench.structures.measure import SIDES, Settings
+from tests.releases import COMMITS
 
 GPT2 = "gpt2"  # the figures of GPT-2 124M, which are selected as a cell is
 NAMES = (*CELLS, GPT2)
+RELEASES = list(COMMITS)[list(COMMITS).index("0.7") :]  # earlier ones have no budget
 
 
 def _matching(pattern: str) -> list[str]:
@@ -36,6 +38,7 @@ def add_to(parser: argparse.ArgumentParser) -> None:
     add("--steps", type=_above(2, int), metavar="N", help="steps in an epoch (6 to 200, by the cell)")
     add("--ranks", type=_above(0, int), default=1, metavar="N", help="workers (1)")
     add("--bound", type=_above(0, float), default=400.0, metavar="S", help="end a side after this many seconds (400)")
+    add("--release", choices=RELEASES, help="also measure --rescue of this release, and print the ratios")
     add("--profile", type=Path, metavar="DIR", help="measure nothing; write cProfile's files of rank 0 to DIR")
 
 
@@ -46,5 +49,7 @@ def selected(options: argparse.Namespace) -> list[str]:
 
 def settings(options: argparse.Namespace) -> Settings:
     """Return how the cells are run."""
-    sides = [it for it in SIDES if it in options.side] or SIDES
+    sides = [it for it in SIDES if it in options.side] or list(SIDES)
+    if options.release:
+        sides.append(options.release)
     return Settings(sides, options.scale, options.steps, options.ranks, options.bound, options.profile)

@@ -12,7 +12,8 @@ TITLES = ("mean step", "longest pause", "epoch's start", "before step 2", "loade
 _FORMS = ((1e3, "{:.1f} ms"), (1e3, "{:.0f} ms"), (1, "{:.2f} s"), (1, "{:.2f} s"), (1, "{:.2f} s"), (1, "{:.0f} MB"))
 LEGEND = """\
 CPU time of rank 0's training thread, without the model's forward pass, backward pass and optimizer. The loader figures
-are those of the median process in one epoch. ! marks a figure over its limit."""
+are those of the median process in one epoch. ! marks a figure over its limit. "all threads" is the mean step with the
+worker's other threads."""
 
 
 def _row(name: str, texts: list[str] | tuple[str, ...]) -> str:
@@ -41,7 +42,7 @@ def of_cell(runs: Mapping[str, Run]) -> list[str]:
     """Return the figures of each side of a cell, and their difference if both sides are there."""
     lines = [_row("", TITLES), *(_row(side, _texts(figures.added(run))) for side, run in runs.items())]
     details = [_details(side, run) for side, run in runs.items() if run.ordinary]
-    if len(runs) == 2:
+    if "plain" in runs and "rescue" in runs:
         most = figures.limits(runs["plain"])
         lines += [
             _row("added", _texts(figures.added(runs["rescue"], runs["plain"]), most)),
@@ -54,11 +55,25 @@ def of_cell(runs: Mapping[str, Run]) -> list[str]:
 
 def summary(cells: Mapping[str, Mapping[str, Run]], unfinished: set[str]) -> list[str]:
     """Return a row with what --rescue adds to each of these cells, which have both sides."""
-    lines = [_row("--rescue adds", (*TITLES, "other threads", "to a step of"))]
+    lines = [_row("--rescue adds", (*TITLES, "all threads", "to a step of"))]
     for name, runs in cells.items():
         plain, rescue = runs["plain"], runs["rescue"]
-        others_s = mean(it.others_s for it in rescue.ordinary) - mean(it.others_s for it in plain.ordinary)
-        more = [f"{1e3 * others_s:.1f} ms" if rescue.ordinary else "-", f"{1e3 * figures.whole_step_s(plain):.1f} ms"]
+        all_s = figures.step_cost(rescue, plain).all_s
+        more = [f"{1e3 * all_s:.1f} ms" if rescue.ordinary else "-", f"{1e3 * figures.whole_step_s(plain):.1f} ms"]
         texts = _texts(figures.added(rescue, plain), figures.limits(plain))
         lines.append(_row(name, texts + more) + "  ! out of time" * (name in unfinished))
-    return [*lines, LEGEND]
+    return [*lines, LEGEND, *_against_release(cells)]
+
+
+def _against_release(cells: Mapping[str, Mapping[str, Run]]) -> list[str]:
+    rows = []
+    for name, runs in cells.items():
+        present = figures.step_cost(runs["rescue"], runs["plain"])
+        for release in runs.keys() - {"plain", "rescue"}:
+            texts = []
+            for now_s, then_s in zip(present, figures.step_cost(runs[release], runs["plain"]), strict=True):
+                ratio = f"{now_s / then_s:.2f}" if min(now_s, then_s) > 0 else "-"
+                texts += [f"{1e3 * now_s:.1f} ms", f"{1e3 * then_s:.1f} ms", ratio]
+            rows.append(_row(name, texts))
+    titles = ("training thread", "the release", "ratio", "all threads", "the release", "ratio")
+    return ["", _row("added to a step", titles), *rows] if rows else []

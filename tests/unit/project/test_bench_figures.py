@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.bench.structures import figures
+from tests.bench.structures import figures, text
 from tests.bench.structures.figures import Figures
 
 STEPS = 6  # in each of two epochs
@@ -64,6 +64,16 @@ def test_a_pause_of_the_plain_run_does_not_hide_one_of_the_rescue():
 def test_other_threads_are_counted_apart():
     run = figures.parse(marks(others_s=0.25))
     assert [(it.others_s, it.rest_s) for it in run.ordinary] == [pytest.approx((0.25, 0.002))] * 8
+
+
+def test_a_release_is_compared_in_the_training_thread_and_in_all_threads():
+    runs = {
+        "plain": figures.parse(marks(others_s=0.001)),
+        "rescue": figures.parse(marks(gap_s=0.002, others_s=0.004)),
+        "0.7": figures.parse(marks(gap_s=0.005, others_s=0.003)),
+    }
+    row = text.summary({"cell": runs}, set())[-1]
+    assert " ".join(row.split()) == "cell 2.0 ms 8.0 ms 0.25 5.0 ms 10.0 ms 0.50"
 
 
 def test_a_loader_process_counts_its_cpu_without_the_measurement_and_its_greatest_memory():
