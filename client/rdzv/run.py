@@ -183,6 +183,7 @@ async def run_node(
 ) -> NoReturn:
     """Run a node until it has left the job, and exit. `make`: the class of its launcher. `terminal`: for the status
     line; None: without one."""
+    from rdzv.compat import debug_log
     from rdzv.net import credentials
     from rdzv.node.agent import messages
     from rdzv.node.agent.orders import LogLine, Topic
@@ -192,6 +193,7 @@ async def run_node(
     from rdzv.node.hosting.host_rule import CannotHost
     from rdzv.node.hosting.own_daemon import NotServing
     from rdzv.node.output.console import Console
+    from rdzv.node.output.debug_lines import DebugLines
     from rdzv.node.output.writer import Writer
     from rdzv.node.processes.spawner_process import SpawnError
 
@@ -201,6 +203,8 @@ async def run_node(
     options = with_node_name(options)
     name = "rdzvrun" if options.standalone else options.node_name
     console = Console(name, Writer(2, name), log_time=options.log_time, terminal=terminal)
+    if options.log_level == "debug":
+        debug_log.turn_on(DebugLines(console).write)
     try:
         if options.takes_latest and await _has_finished(options, console):
             console.close()

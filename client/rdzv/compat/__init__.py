@@ -22,7 +22,8 @@ heap.py             the garbage collector, reference counts and C structures
 native.py           raw memory, and functions of C libraries
 audit.py            an audit hook that can be switched off
 patching.py         replaces a method, and takes that back
-swallowed.py        logs the errors that a worker ignores, with their places
+debug_log.py        the loggers that --log-level=debug turns on
+swallowed.py        logs the errors that a process ignores, with their places
 
 The private names of a framework are in the private.py of its folder in rdzv.integrations. rdzv.bare runs by path with
 the standard library alone, so it cannot import this folder. `make lint` checks all this; pyproject.toml lists the

@@ -1,4 +1,4 @@
-"""Log the errors that a worker catches and does not report. `rdzvrun --log-level=debug` prints them."""
+"""Log the errors that a process catches and does not report. `rdzvrun --log-level=debug` prints them."""
 
 import contextlib
 import logging
@@ -6,7 +6,9 @@ import sys
 import traceback
 from types import TracebackType
 
-log = logging.getLogger("rdzv.swallowed")
+from rdzv.compat.debug_log import get_logger
+
+log = get_logger("rdzv.swallowed")
 _package_log = logging.getLogger("rdzv")
 
 

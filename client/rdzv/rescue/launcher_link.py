@@ -7,7 +7,6 @@ rdzv.node.launcher.rescue.active is the other end.
 from __future__ import annotations
 
 import json
-import logging
 import os
 import sys
 import threading
@@ -16,7 +15,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from rdzv.bare.wire import RESCUE_SOCKET
-from rdzv.compat import frames, loaded_torch
+from rdzv.compat import debug_log, frames, loaded_torch
 from rdzv.compat.swallowed import suppress
 from rdzv.page import mine
 from rdzv.page.layout import Word
@@ -28,7 +27,7 @@ from rendezvousd.common.text import one_line
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
 
-log = logging.getLogger("rdzv.rescue")
+log = debug_log.get_logger("rdzv.rescue")
 
 _WITH_ADAPTER = ("transformers", "lightning", "pytorch_lightning", "torchtitan")
 FRAMES = 12  # of a victim's traceback, so that it fits a message

@@ -459,6 +459,14 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "prefix of the workers' lines, with ${rank}, ${local_rank}, ${role_name} and ${hostname} ([NODE:RANK])",
             str,
         ),
+        Argument(
+            "log-level",
+            "info|debug",
+            "debug also prints each decision and each ignored error, of this launcher and of its workers (info)",
+            choice("info", "debug"),
+            variable=False,  # torchrun ignores PET_LOG_LEVEL, so a job may have it with any value
+            ours=True,
+        ),
         Argument("log-time", None, "begin each line of rdzvrun with the date and time", boolean, ours=True),
         Argument(
             "logs-specs",

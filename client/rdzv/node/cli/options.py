@@ -44,6 +44,7 @@ class Options(NodeOptions):
     A row of `option_table` with a reader sets the field of its name. `parse` sets the others.
     """
 
+    log_level: Literal["info", "debug"] = "info"
     log_time: bool = False
     outcome_file: str | None = None
     module: bool = False

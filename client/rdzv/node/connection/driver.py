@@ -9,24 +9,28 @@ because the process of torchrun must not have it (see rdzv.torch_agent.session_p
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 import traceback
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol, TypeAlias
 
+from rdzv.compat import debug_log
+from rdzv.compat.swallowed import suppress
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.exchange import exchange
 from rdzv.net.probe import reach
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import facts, messages, orders
+from rdzv.node.agent import facts, messages, orders, trace
 from rdzv.node.agent import step as agents
 from rdzv.node.agent.model import NodeReport
 from rdzv.node.processes.ports import StoreError
 from rendezvousd.common import aio
 from rendezvousd.common.addresses import is_ours
 from rendezvousd.common.clock import boottime
+
+log = debug_log.get_logger("rdzv.node")
 
 WorkerOrder: TypeAlias = (
     orders.Spawn
@@ -141,7 +145,10 @@ class NodeDriver(ABC):
         self._applying = True
         try:
             while self._facts:
-                self._agent, todo = agents.step(self._agent, self._facts.popleft(), self._loop.time())
+                fact = self._facts.popleft()
+                self._agent, todo = agents.step(self._agent, fact, self._loop.time())
+                if log.isEnabledFor(logging.DEBUG) and (line := trace.describe(fact, todo)):
+                    log.debug("rdzv: %s", line)
                 for order in todo:
                     self._execute(order)
                 self._after_step()
@@ -227,7 +234,7 @@ class NodeDriver(ABC):
     async def _open_store(self, offer_id: str) -> None:
         async with self._storing:
             if not self._store_address:  # it is kept, because a recovery must not wait for a name server
-                with contextlib.suppress(TimeoutError):
+                with suppress(TimeoutError):
                     self._store_address = await run_blocking(self._look_up_store_address, within_s=ADDRESS_S)
             address = self._store_address
             try:

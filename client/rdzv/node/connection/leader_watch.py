@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from rdzv.compat.swallowed import suppress
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.resolver import Resolver
 from rdzv.net.run_blocking import run_blocking
@@ -89,9 +90,9 @@ class LeaderWatch:
 
     async def endpoint(self) -> Endpoint:
         """Return the last known address of the leader. Raises OSError if there is none."""
-        with contextlib.suppress(OSError):
+        with suppress(OSError):
             return self._resolver.endpoint_of(self._hint or Hint())
-        with contextlib.suppress(TimeoutError):  # also for a damaged address, or the session would spin
+        with suppress(TimeoutError):  # also for a damaged address, or the session would spin
             await aio.wait_for(self._moved.wait(), WAIT_S)
         if self._hint is None or (self._problem and not self._hint.address):
             raise OSError(self._problem or f"{self._resolver} has not answered yet")
@@ -139,7 +140,7 @@ class LeaderWatch:
             and self._time() >= self._called_at + CALL_S
         ):
             self._called_at, name = self._time(), call_name(self._hint.address, self._node_name)
-            with contextlib.suppress(OSError):  # the next look reports it
+            with suppress(OSError):  # the next look reports it
                 await run_blocking(lambda: self._resolver.call(name), within_s=None)
 
     def _interval_s(self) -> float:

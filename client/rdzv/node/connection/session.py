@@ -21,6 +21,7 @@ from typing import Any
 import grpc
 from msgspec import structs
 
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net import channels, credentials
 from rdzv.net.address import local_address
 from rdzv.net.arbiters import ETCD_PORT
@@ -272,7 +273,7 @@ class Session:
             call.cancel()
             writing.cancel()
             await self._notify_progress()
-            with contextlib.suppress(TimeoutError):
+            with suppress(TimeoutError):
                 async with aio.timeout(CLOSE_S):
                     await channel.close()
             await asyncio.wait([writing])
@@ -310,6 +311,7 @@ class Session:
                 await call.write(self._message())
                 await self._until_due()
         except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError):
+            log_swallowed()
             return  # the stream has ended; the reader has the reason
 
     async def _until_due(self) -> None:

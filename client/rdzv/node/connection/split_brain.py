@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 import grpc
 
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.net import credentials
 from rdzv.net.address import addresses
 from rdzv.net.channels import OPTIONS
@@ -58,6 +59,7 @@ async def foreign_daemon(endpoints: Sequence[Endpoint], daemon_id: str) -> str:
             lambda: [each for endpoint in endpoints for each in addresses(endpoint)], within_s=REPLY_S
         )
     except TimeoutError:
+        log_swallowed()
         return ""
     if len(listed) == 1:
         return ""
@@ -76,4 +78,5 @@ async def get_daemon(endpoint: Endpoint) -> pb.DaemonView | None:
             view: pb.DaemonView = await call(pb.GetDaemonRequest(), timeout=REPLY_S, metadata=credentials.metadata())
             return view
     except (grpc.aio.AioRpcError, OSError):
+        log_swallowed()
         return None

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
-
+from rdzv.compat.swallowed import suppress
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
 
@@ -14,6 +13,6 @@ async def find_tls_problem(endpoint: Endpoint) -> str:
     """Return why TLS prevents a connection; empty: it does not."""
     from rdzv.net.tls_problem import tls_problem  # most nodes connect at once
 
-    with contextlib.suppress(TimeoutError):
+    with suppress(TimeoutError):
         return await run_blocking(lambda: tls_problem(endpoint), within_s=TLS_S)
     return ""

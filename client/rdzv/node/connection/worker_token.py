@@ -4,10 +4,10 @@ replaced while they run."""
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 from collections.abc import Mapping
 
+from rdzv.compat.swallowed import suppress
 from rdzv.net import credentials
 from rdzv.net.run_blocking import run_blocking
 
@@ -39,5 +39,5 @@ class WorkerTokenFile:
         """Keep the file up to date until cancelled. It stays as it is while the launcher's token cannot be read."""
         while True:
             await asyncio.sleep(RENEW_S)
-            with contextlib.suppress(OSError):
+            with suppress(OSError):
                 await run_blocking(self.write, within_s=None)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import http.client
 import socket
 import ssl
 from collections.abc import Sequence
 
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net import credentials
 from rdzv.net.arbiters import Etcd
 from rdzv.net.endpoints import Endpoint
@@ -29,12 +29,13 @@ def is_etcd(etcd: Etcd, endpoints: Sequence[Endpoint]) -> bool | None:
 def _replies_as_etcd(etcd: Etcd, member: Endpoint) -> bool | None:
     """Return None if nothing replies. An etcd also counts if the keys for TLS are wrong, so that the error names it."""
     try:
-        with _connect(member) as plain, contextlib.suppress(ConnectionError, http.client.HTTPException):
+        with _connect(member) as plain, suppress(ConnectionError, http.client.HTTPException):
             if _has_version(plain, member):
                 return True
         with _connect(member) as plain:
             return _replies_with_tls(etcd, plain, member)
     except OSError:  # TimeoutError is one
+        log_swallowed()
         return None
 
 
@@ -43,7 +44,7 @@ def _replies_with_tls(etcd: Etcd, plain: socket.socket, member: Endpoint) -> boo
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # later connections check it
     if etcd.cert:
         # later connections report a file that cannot be used
-        with contextlib.suppress(OSError), plain_pem(etcd.cert) as cert, plain_pem(etcd.key) as key:
+        with suppress(OSError), plain_pem(etcd.cert) as cert, plain_pem(etcd.key) as key:
             context.load_cert_chain(cert, key, password="")
     try:
         with context.wrap_socket(plain, server_hostname=member.host) as connection:
@@ -52,6 +53,7 @@ def _replies_with_tls(etcd: Etcd, plain: socket.socket, member: Endpoint) -> boo
         # The server refuses the certificate. A node without settings for a daemon's TLS expects no daemon here.
         return "ALERT" in str(error.reason) and not credentials.uses_tls()
     except (ConnectionError, http.client.HTTPException):
+        log_swallowed()
         return False
 
 
@@ -62,7 +64,7 @@ def _connect(member: Endpoint) -> socket.socket:
 
 
 def _has_version(connection: socket.socket, member: Endpoint) -> bool:
-    with contextlib.suppress(ConnectionError, ssl.SSLEOFError):  # the reply has the reason
+    with suppress(ConnectionError, ssl.SSLEOFError):  # the reply has the reason
         connection.sendall(f"GET /version HTTP/1.1\r\nHost: {member}\r\nConnection: close\r\n\r\n".encode())
     with http.client.HTTPResponse(connection) as reply:
         reply.begin()

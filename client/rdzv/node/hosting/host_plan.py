@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+from rdzv.compat.swallowed import suppress
 from rdzv.net.arbiters import Etcd, Folder
 from rdzv.net.endpoints import DEFAULT_PORT, is_loopback
 from rdzv.net.interfaces import host_address
@@ -43,7 +43,7 @@ async def find_meeting(options: Described, warn: Callable[[str], None]) -> tuple
     if (arbiter := options.arbiter) is None:
         options = at_first_host(options, os.environ)
         if needs_host_address(options):
-            with contextlib.suppress(TimeoutError):
+            with suppress(TimeoutError):
                 options = replace(options, local_addr=await run_blocking(host_address, within_s=LOOK_UP_S) or None)
         return options, None
     options = replace(

@@ -8,7 +8,6 @@ daemon that is just being started wins.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ipaddress
 import os
 import socket
@@ -16,6 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net import credentials
 from rdzv.net.endpoints import Endpoint, is_loopback
 from rdzv.net.listener import Listener, listener
@@ -74,6 +74,7 @@ async def find_host(rule: HostRule, refused_s: float) -> tuple[Endpoint, ...] | 
         try:
             name, found = await run_blocking(lambda: _look(rule), within_s=LOOK_MAX_S)
         except (OSError, TimeoutError):
+            log_swallowed()
             name, found = None, Listener.SILENT  # the name may not exist yet
         if name is not None and not _may_host(rule, name):
             return None
@@ -95,13 +96,14 @@ def is_host(rule: HostRule) -> bool:
     try:
         return _may_host(rule, _resolve(rule.endpoints[0]))
     except OSError:
+        log_swallowed()
         return False  # the name may not exist yet
 
 
 def may_have_moved(host: str, environ: Mapping[str, str]) -> bool:
     """Return whether other nodes may still have another address for this name of the daemon's host. A pod gets a new
     address when it is replaced, and an alias may be moved. A machine's own name stays."""
-    with contextlib.suppress(ValueError):
+    with suppress(ValueError):
         ipaddress.ip_address(host.partition("%")[0])
         return False
     if is_loopback(host) or environ.get("SLURM_JOB_ID"):
@@ -131,7 +133,7 @@ def _look(rule: HostRule) -> tuple[_Name, Listener]:
     found = {_listener(Endpoint(address, first.port)) for address in name.ours or name.others}
     elsewhere = [Endpoint(address, first.port) for address in name.others if name.ours]
     for endpoint in rule.endpoints[1:]:
-        with contextlib.suppress(OSError):
+        with suppress(OSError):
             more = _resolve(endpoint)
             elsewhere += [Endpoint(address, endpoint.port) for address in (*more.ours, *more.others)]
     if Listener.GRPC in found or any(_listener(endpoint) is Listener.GRPC for endpoint in elsewhere):
@@ -164,7 +166,7 @@ def _where(rule: HostRule, name: _Name) -> tuple[Endpoint, ...]:
 
 async def _second(rule: HostRule) -> tuple[Endpoint, ...]:
     if rule.is_open and rule.second_port:
-        with contextlib.suppress(OSError):  # TimeoutError is one
+        with suppress(OSError):  # TimeoutError is one
             await run_blocking(lambda: socket.create_server(("", rule.second_port)).close(), within_s=LOOK_MAX_S)
             return (Endpoint(ALL_ADDRESSES, rule.second_port),)
     return ()

@@ -6,10 +6,10 @@ listens on all addresses. A hosted daemon does so only if there is a sign of oth
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from rdzv.compat.swallowed import suppress
 from rdzv.net import credentials
 from rdzv.net.endpoints import Endpoint, is_loopback
 from rdzv.node.cli.node_options import Described, NodeOptions
@@ -68,6 +68,6 @@ def _has_several_hosts(environ: Mapping[str, str]) -> bool:
         return True
     hosts = set(environ.get("LSB_MCPU_HOSTS", "").split()[::2])  # LSF: each host, and its slots
     for path in filter(None, map(environ.get, _HOST_FILES)):
-        with contextlib.suppress(OSError), open(path, errors="replace") as file:
+        with suppress(OSError), open(path, errors="replace") as file:
             hosts |= set(file.read().split())
     return len(hosts) > 1

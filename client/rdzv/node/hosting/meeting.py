@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import os
 import socket
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net import credentials
 from rdzv.net.address import given_address_problem, local_address
 from rdzv.net.arbiters import Arbiter, Etcd, Folder
@@ -80,7 +80,7 @@ def _address(arbiter: Arbiter, given: str | None) -> str:
     if given and not given_address_problem(given, ()):
         return given
     for member in arbiter.members if isinstance(arbiter, Etcd) else ():
-        with contextlib.suppress(OSError):
+        with suppress(OSError):
             if not is_loopback(found := local_address(member)):
                 return found
     return host_address() or LOOPBACK
@@ -97,6 +97,7 @@ def _certified_name(address: str, environ: Mapping[str, str]) -> str:
             if is_valid_for(name, cert, key):
                 return name
         except OSError:
+            log_swallowed()
             return address  # the daemon reports what is wrong with the files
         tried[name] = None
     raise CannotHost(

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
+from rdzv.compat.swallowed import suppress
 from rdzv.net import credentials
 from rdzv.net.arbiters import Arbiter, Folder
 from rdzv.net.endpoints import Endpoint, is_loopback
@@ -178,7 +178,7 @@ class MovingHost:
             self._news(f"cannot host the rendezvous at {arbiter}: {why}")
         if is_new and isinstance(arbiter, Folder):  # another job may just have removed the tree of an ended one
             tree = folder_tree.tree_of(arbiter.path, self._meeting.run_id)
-            with contextlib.suppress(OSError):
+            with suppress(OSError):
                 await run_blocking(lambda: folder_tree.found(tree), within_s=PAUSE_MAX_S)
         await asyncio.sleep(min(self._failures - 1, PAUSE_MAX_S))
 
@@ -196,7 +196,7 @@ class MovingHost:
             return Endpoint(host, 0)
         first, last = meeting.ports
         for port in range(last, first - 1, -1):
-            with contextlib.suppress(OSError), socket.create_server(("", port)):
+            with suppress(OSError), socket.create_server(("", port)):
                 return Endpoint(host, port)
         raise NotServing(f"no port of master_port_range={first}-{last} is free")
 

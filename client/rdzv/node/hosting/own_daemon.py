@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeAlias
 
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net.endpoints import Endpoint, parse_endpoint
 from rendezvousd.common import aio
 
@@ -82,7 +82,7 @@ class OwnDaemon:
             await self.prepare()
         ready, self._ready = self._ready, -1
         try:
-            with contextlib.suppress(BrokenPipeError):  # it has ended
+            with suppress(BrokenPipeError):  # it has ended
                 os.write(self._held, b"\n")
             line = await _first_line(ready)
         finally:
@@ -102,6 +102,7 @@ class OwnDaemon:
             try:
                 await self.start()
             except NotServing:
+                log_swallowed()
                 await asyncio.sleep(RESTART_S)
 
     @property
@@ -206,6 +207,7 @@ async def _first_line(fd: int) -> str:
         async with aio.timeout(READY_S):
             return await ready
     except TimeoutError:
+        log_swallowed()
         return ""
     finally:
         loop.remove_reader(fd)

@@ -7,6 +7,7 @@ from collections import deque
 
 from msgspec.structs import replace
 
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.node.agent import messages
 from rdzv.node.agent.orders import LogLine
 
@@ -44,4 +45,5 @@ class CpuWait:
             with open(self._schedstat, encoding="ascii") as file:
                 return int(file.read().split()[1]) / 1e9
         except (OSError, ValueError, IndexError):  # the kernel may not count this
+            log_swallowed()
             return 0.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import glob
 import hashlib
 import os
@@ -15,6 +14,7 @@ from pathlib import Path
 
 import rdzv
 import rendezvousd.common
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.node.cli.options import Options
 from rdzv.node.processes.interpreter import QUERY_S, workers_python
 
@@ -66,7 +66,7 @@ class Describer:
             stems = [os.path.join(folder, *name.split(".")) for folder in ("", *self._folders)]
             files = [stem + end for stem in stems for end in ("/__main__.py", ".py")]
         for path in filter(os.path.isfile, files):  # a pipe can be read only once
-            with contextlib.suppress(OSError), open(path, "rb") as file:
+            with suppress(OSError), open(path, "rb") as file:
                 return {SCRIPT: f"{_text(os.path.basename(name))}@{_digest(file.read(SCRIPT_BYTES), 8)}"}
         return {}
 
@@ -80,6 +80,7 @@ def _installed() -> str:
                 status = path.stat()
                 stamps.append((path.name, status.st_size, status.st_mtime_ns))
     except OSError:
+        log_swallowed()
         return ""
     return _digest(repr(stamps).encode(), 16) if stamps else ""
 
@@ -88,7 +89,7 @@ def packages(folders: Iterable[str]) -> dict[str, str]:
     """Return the versions of NCCL and the training packages, as an import from these folders would find them."""
     found: dict[str, str] = {}
     for folder in folders:
-        with contextlib.suppress(OSError):
+        with suppress(OSError):
             for it in filter(None, map(_INSTALLED.fullmatch, sorted(os.listdir(folder)))):
                 name = "nccl" if it[1].startswith("nvidia_nccl") else it[1].lower()
                 if name in PACKAGES or name == "nccl":
@@ -117,7 +118,7 @@ def _python(environ: Mapping[str, str]) -> tuple[str, list[str]]:
     python = workers_python(environ)
     if python == sys.executable:
         return sys.version.split()[0], [it for it in sys.path if it]
-    with contextlib.suppress(OSError, ValueError, subprocess.SubprocessError):
+    with suppress(OSError, ValueError, subprocess.SubprocessError):
         done = subprocess.run(
             [python, "-c", _ASK], env=dict(environ), input=b"", capture_output=True, timeout=QUERY_S, check=True
         )
@@ -130,7 +131,7 @@ def _devices(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the driver's version and the number of GPUs. The driver is not loaded, which would take seconds."""
     driver = ""
     for path in DRIVERS:
-        with contextlib.suppress(OSError), open(path, errors="replace") as file:
+        with suppress(OSError), open(path, errors="replace") as file:
             driver = driver or next(iter(re.findall(r"\b\d+\.\d+[\d.]*", file.readline())), "")
     count = len(glob.glob(f"{DEV}/nvidia[0-9]*") or (glob.glob(f"{DEV}/kfd") and glob.glob(f"{DEV}/dri/renderD*")))
     if count and (visible := environ.get("CUDA_VISIBLE_DEVICES")) is not None:

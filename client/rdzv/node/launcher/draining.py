@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 from collections.abc import Callable
 from typing import TypeAlias
 
+from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages, model, orders
 from rdzv.node.launcher.notices import notice
@@ -67,7 +67,7 @@ async def _file_appears(path: str) -> str:
 
 async def file_reason(path: str) -> str:
     """Return the reason for a drain if the file exists now, and otherwise an empty text."""
-    with contextlib.suppress(TimeoutError):  # the file system may hang
+    with suppress(TimeoutError):  # the file system may hang
         if await run_blocking(lambda: os.path.exists(path), within_s=LOOK_S):
             return f"{path} exists"
     return ""

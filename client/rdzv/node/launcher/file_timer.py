@@ -16,6 +16,7 @@ from collections.abc import Callable, MutableMapping
 from dataclasses import dataclass
 
 from rdzv.bare import proc_tree
+from rdzv.compat.swallowed import suppress
 from rdzv.node.agent import messages
 from rdzv.node.processes.scratch import Scratch
 from rendezvousd.common import aio
@@ -41,7 +42,7 @@ class FileTimer:
         self._warn = warn
         self._scratch = None if environ.get(FILE) else Scratch()
         self._path = environ[FILE] if self._scratch is None else os.path.join(self._scratch.path, "timer")
-        with contextlib.suppress(FileNotFoundError):  # a launcher that was killed has left it
+        with suppress(FileNotFoundError):  # a launcher that was killed has left it
             os.remove(self._path)
         os.mkfifo(self._path, 0o600)
         # As long as a process has it open to write, reads do not return the end of the file.
@@ -65,7 +66,7 @@ class FileTimer:
         finally:
             loop.remove_reader(self._pipe)
             os.close(self._pipe)
-            with contextlib.suppress(OSError):
+            with suppress(OSError):
                 os.remove(self._path)
             if self._scratch is not None:
                 self._scratch.remove()
@@ -76,7 +77,7 @@ class FileTimer:
             while True:
                 data += os.read(self._pipe, READ_BYTES)
         for line in data.splitlines():
-            with contextlib.suppress(ValueError, KeyError, TypeError):  # not a request
+            with suppress(ValueError, KeyError, TypeError):  # not a request
                 self._apply(json.loads(line))
 
     def _apply(self, request: dict[str, object]) -> None:

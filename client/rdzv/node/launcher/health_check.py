@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import re
 from collections.abc import Callable
 from functools import partial
 
+from rdzv.compat.swallowed import suppress
 from rendezvousd.common import aio
 
 REQUEST_S = 5.0
@@ -28,7 +28,7 @@ async def serve_health_check(port: int, failed: Callable[[str], None], is_ready:
 
 
 async def _reply(is_ready: Callable[[], bool], reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with contextlib.suppress(OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+    with suppress(OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
         async with aio.timeout(REQUEST_S):
             request = await reader.readuntil(b"\r\n\r\n")
         is_bad = _READY.match(request) is not None and not is_ready()

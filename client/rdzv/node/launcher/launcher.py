@@ -8,7 +8,6 @@ Orders that take time become tasks. Orders for workers are executed one after th
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import signal
 import uuid
@@ -20,6 +19,8 @@ from msgspec.structs import replace
 
 import rdzv
 from rdzv.bare import proc_tree
+from rdzv.compat import debug_log
+from rdzv.compat.swallowed import suppress
 from rdzv.net.address import store_address
 from rdzv.net.arbiters import format_place
 from rdzv.net.channels import RESOLVER
@@ -118,6 +119,8 @@ class Launcher(NodeDriver):
             plan, meeting, self._watch, self._start_daemon, log=log, news=self._inform, serves=self._retry
         )
         self._environ = dict(environ)  # for the workers; later changes to this process's environment do not count
+        if options.log_level == "debug":
+            self._environ[debug_log.VARIABLE] = "1"
         self._console = console
         self._timers = file_timer.timers(self._environ, self._warn)
         self._began_at = began_at
@@ -304,7 +307,7 @@ class Launcher(NodeDriver):
 
     async def _clear_up(self) -> None:
         """Remove directories that killed launchers left behind."""
-        with contextlib.suppress(TimeoutError):
+        with suppress(TimeoutError):
             await run_blocking(lambda: (remove_stale(), remove_stale(BASE)), within_s=TIDY_S)
 
     # -------------------------------------------------------------------------------------------- the hosted daemon

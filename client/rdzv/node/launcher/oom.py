@@ -6,6 +6,8 @@ import os
 import re
 from collections.abc import Sequence
 
+from rdzv.compat.swallowed import log_swallowed
+
 _ROOT = "/"
 
 
@@ -52,4 +54,5 @@ def _read(path: str) -> str:
         with open(path, encoding="ascii", errors="replace") as file:
             return file.read(1 << 20)
     except OSError:
+        log_swallowed()
         return ""

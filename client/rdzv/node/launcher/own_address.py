@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 
+from rdzv.compat.swallowed import suppress
 from rdzv.net.address import given_address_problem
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
@@ -39,7 +39,7 @@ async def given_address(options: Options, endpoints: tuple[Endpoint, ...], warn:
     if given is None:
         return None
     peers_at = endpoints if options.max_nodes > 1 else ()
-    with contextlib.suppress(TimeoutError):
+    with suppress(TimeoutError):
         if problem := await run_blocking(lambda: given_address_problem(given, peers_at), within_s=NAMES_S):
             warn(messages.given_address(problem))
             return None

@@ -7,6 +7,7 @@ import contextlib
 import os
 from collections.abc import Iterator, Mapping
 
+from rdzv.compat.swallowed import suppress
 from rdzv.node.output.failure_report import last_output
 from rdzv.node.processes.facts import HelperEnded
 from rdzv.node.processes.spawner_process import SpawnError
@@ -64,7 +65,7 @@ class ShellCommand:
                 await self._supervisor.start_helper(self._option, argv, environ, inputs, stderr=output)
                 return await self._end
         finally:
-            with contextlib.suppress(TimeoutError):
+            with suppress(TimeoutError):
                 async with aio.timeout(END_S):
                     await self._supervisor.stop_helper(self._option)
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from functools import partial
 
+from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.cli.command import working_directory
 from rdzv.node.processes.supervisor import Supervisor
@@ -22,13 +22,13 @@ class Surroundings:
 
         `cannot_start`: the workers fail at their start, so do both in any case.
         """
-        with contextlib.suppress(OSError, TimeoutError):
+        with suppress(OSError, TimeoutError):
             if await run_blocking(partial(self._enter_again, is_forced=cannot_start), within_s=LOOK_S):
                 supervisor.reopen(self._directory)
 
     def _enter_again(self, *, is_forced: bool) -> bool:
         """Return whether the directory was entered again. Raises OSError."""
-        with contextlib.suppress(OSError):
+        with suppress(OSError):
             # A job stays in a renamed directory, as under torchrun. The old path may now hold another experiment.
             if not is_forced and os.path.samefile(os.getcwd(), "."):
                 return False

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from rdzv.compat.swallowed import suppress
 from rdzv.net.exchange import STEP_S, Responder, exchange
 from rdzv.net.run_blocking import run_blocking
 from rdzv.net.worker_paths import Found, find_paths
@@ -161,7 +162,7 @@ class Survey:
         async def find() -> None:
             if self._describing is not None and not self._description:  # it has the version of NCCL
                 await asyncio.wait([self._describing], timeout=VERSION_S)
-            with contextlib.suppress(OSError):  # TimeoutError is one. A node without paths is not checked
+            with suppress(OSError):  # TimeoutError is one. A node without paths is not checked
                 self._found = await run_blocking(look, within_s=NAMES_S)
                 found = (self._detours.get(it.library, it) for it in self._found.paths)
                 served = tuple(replace(it, port=self._responder.port(it.address)) for it in found)

@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.node.agent.model import WorkerGroup
@@ -138,6 +139,7 @@ def _total(progress: Progress) -> int | None:
     try:
         total = int(progress.facts[TOTAL])
     except (KeyError, ValueError):
+        log_swallowed()
         return None
     return total if total > 0 else None
 

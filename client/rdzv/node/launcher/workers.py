@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import re
 import shutil
@@ -11,6 +10,7 @@ import signal
 import time
 from collections.abc import Awaitable, Callable, Mapping
 
+from rdzv.compat.swallowed import suppress
 from rdzv.net import credentials
 from rdzv.net.run_blocking import SLOW_S, run_blocking
 from rdzv.node.agent import facts, messages, model, orders, symptoms
@@ -301,7 +301,7 @@ class Workers:
     def symptom(self, ended: facts.WorkerEnded, seat: model.Assignment) -> facts.Alerted | None:
         """Return the alert that explains the failure of a worker. None: there is none."""
         size = used = 0
-        with contextlib.suppress(OSError):
+        with suppress(OSError):
             size, used, _ = shutil.disk_usage(BASE)
         who = f"rank {seat.first_rank + ended.local_rank} on {self._options.node_name}"
         had_oom = moved(self._oom_kills, oom_kills())

@@ -1,6 +1,7 @@
 """Console lines, and the output of workers.
 
 console.py         the launcher's own lines on stderr
+debug_lines.py     those of --log-level=debug
 wait.py            why the node waits, with a clock
 terminal.py        colours and width of a terminal
 writer.py          writes to stdout or stderr in a thread

@@ -110,6 +110,10 @@ class Console:
             case _:
                 assert_never(line.topic)
 
+    def debug(self, text: str) -> None:
+        """Print a line of `--log-level=debug`. It is not wrapped, so that grep finds all of it."""
+        self._put(f"debug: {one_line(text)}", "dim", quoted=True)
+
     def wakes_at(self) -> float | None:
         """Return when `tick` has something to print."""
         instants = [self._cause.at] if self._cause is not None else []

@@ -9,6 +9,8 @@ import stat
 from dataclasses import dataclass
 from typing import Any
 
+from rdzv.compat import debug_log
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.secondary import ESCAPE, RANK_PREFIX, looks_like_victim
 from rendezvousd.common.model import LIBRARIES
 from rendezvousd.common.text import TRACEBACK, cut, exception_at
@@ -37,12 +39,14 @@ def read_error_file(path: str | os.PathLike[str]) -> ErrorReport | None:
     try:
         text = _read_ends(path)
     except OSError:
+        log_swallowed()
         return None
     if not text.strip():
         return None
     try:
         data = json.loads(text)
     except (ValueError, RecursionError):
+        log_swallowed()
         return _salvage(text)
     return _report(data, text)
 
@@ -102,6 +106,7 @@ def _string_field(text: str, name: str) -> str | None:
     try:
         return str(json.loads(f'"{found[1]}"', strict=False))
     except ValueError:  # cut within an escape sequence: show it unchanged
+        log_swallowed()
         return found[1]
 
 
@@ -109,6 +114,7 @@ def _bounded(message: str, traceback: str, timestamp: object) -> ErrorReport:
     try:
         seconds = int(timestamp)  # type: ignore[call-overload]  # whatever the file holds
     except (TypeError, ValueError, OverflowError):
+        log_swallowed()
         seconds = 0
     return ErrorReport(
         message=cut(message.strip(), MESSAGE_BYTES_MAX),
@@ -156,6 +162,7 @@ def preceding_output(tail: bytes) -> str:
 def _lines(tail: bytes) -> tuple[list[str], int]:
     """Return the plain lines, and the index at which `last_output` begins."""
     text = ESCAPE.sub("", tail.decode("utf-8", "backslashreplace"))
+    text = re.sub(f"{debug_log.PREFIX}.*\n?", "", text)  # an ignored error is not the worker's failure
     lines = [_CONTROL.sub("", line.rstrip("\r").rpartition("\r")[2]) for line in text.strip().split("\n")]
     lines = [line[found.end() :] if (found := RANK_PREFIX.match(line)) else line for line in lines]
     if any(_UNCAUGHT in line for line in lines):  # as from NCCL's watchdog, whose frames would push its message out

@@ -10,10 +10,10 @@ restart count does not change when a node was lost, so torchrun then deletes the
 from __future__ import annotations
 
 import base64
-import contextlib
 import os
 from collections.abc import Callable, Mapping
 
+from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.cli.command import working_directory
 from rdzv.node.output.log_writer import PENDING_MAX, LogFile, LogWriter
@@ -74,13 +74,13 @@ class LogDir:
     async def collect_error_files(self) -> None:
         """Copy the error files that workers have written to their places."""
         if self._error_files:
-            with contextlib.suppress(TimeoutError):
+            with suppress(TimeoutError):
                 await run_blocking(self._copy_error_files, within_s=READ_S)
 
     def _copy_error_files(self) -> None:
         for source, place in list(self._error_files.items()):
             if os.path.isfile(source):
-                with contextlib.suppress(OSError), open(source, "rb") as file:
+                with suppress(OSError), open(source, "rb") as file:
                     LogFile(self._writer, absolute(place), self._private, replaces=True).close(file.read(PENDING_MAX))
                 self._error_files.pop(source, None)
 

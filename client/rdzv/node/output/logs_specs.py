@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.cli.options import Options
 from rdzv.node.cli.values import LOGS_SPECS
@@ -43,7 +44,7 @@ class LogsPlugin:
         if self._kind is None:
             self._kind = await run_blocking(self._import, within_s=None)
         if not self._is_busy:  # since an earlier round
-            with contextlib.suppress(TimeoutError):
+            with suppress(TimeoutError):
                 return await run_blocking(lambda: self._place(envs), within_s=HUNG_S)
         raise OSError(NO_RESPONSE)
 

@@ -12,7 +12,6 @@ of the log files fails, lines are dropped there (see Writer and LogWriter).
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import fcntl
 import os
 import select
@@ -24,6 +23,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
 
+from rdzv.compat.swallowed import suppress
 from rdzv.node.output.folding import Folding
 from rdzv.node.output.line_prefixer import LinePrefixer
 from rdzv.node.output.log_writer import LogFile
@@ -329,7 +329,7 @@ def channel(like: int) -> tuple[int, int]:
     """Return a channel for a worker's output: (our end, the worker's end). It is a pseudo-terminal if `like` is a
     terminal, so that the worker still has one. Otherwise, and if none is available, it is a pipe. Raises OSError."""
     if os.isatty(like):
-        with contextlib.suppress(OSError, termios.error):
+        with suppress(OSError, termios.error):
             return _pseudo_terminal()
     return pipe()
 
@@ -337,7 +337,7 @@ def channel(like: int) -> tuple[int, int]:
 def pipe() -> tuple[int, int]:
     """Return a large pipe: (our end, the worker's end). Raises OSError."""
     ours, theirs = os.pipe2(os.O_CLOEXEC)
-    with contextlib.suppress(OSError):  # the user's limit for large pipes is reached: use the default size
+    with suppress(OSError):  # the user's limit for large pipes is reached: use the default size
         fcntl.fcntl(theirs, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     return ours, theirs
 
@@ -354,7 +354,7 @@ def _pseudo_terminal() -> tuple[int, int]:
 def columns_variable(stdout: int) -> dict[str, str]:
     """Return COLUMNS for a worker whose lines get a prefix on a terminal. Rich asks stdin for the width, and stdin is
     the real terminal, which is too wide. Then each new state of a progress bar would need another line."""
-    with contextlib.suppress(OSError):
+    with suppress(OSError):
         columns = os.get_terminal_size(stdout).columns
         if columns < os.get_terminal_size(0).columns:
             return {"COLUMNS": str(columns)}
@@ -363,7 +363,7 @@ def columns_variable(stdout: int) -> dict[str, str]:
 
 def copy_size(terminal: int, to: int, columns_used: int = 0) -> None:
     """Set the size of the pseudo-terminal `to` to that of `terminal`, without the columns of the prefix."""
-    with contextlib.suppress(OSError):
+    with suppress(OSError):
         columns, rows = os.get_terminal_size(terminal)
         columns = max(0, columns - columns_used)
         if os.get_terminal_size(to) != (columns, rows):

@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import NamedTuple, Protocol
 
+from rdzv.compat.swallowed import log_swallowed
+
 QUERY_S = 20.0  # an interpreter starts in some hundredths of a second, or in seconds from a slow shared file system
 RECENT = (3, 10)  # the oldest version for the zygote
 _CODE = """
@@ -166,4 +168,5 @@ def _run(environ: Mapping[str, str], *argv: str) -> list[int]:
         )
         return [int(word) for word in done.stdout.split() if word.isdigit()]
     except (OSError, subprocess.TimeoutExpired):
+        log_swallowed()
         return []

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from rdzv.bare.wire import Channel, Gone
+from rdzv.compat.swallowed import log_swallowed
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
@@ -35,6 +36,7 @@ class Link:
         try:
             self._channel.post(body, fds)
         except Gone:
+            log_swallowed()
             self._loop.call_soon(self._end_after_last_messages)  # the caller does not expect `on_body` now
             return
         if self._channel.pending:
@@ -72,6 +74,7 @@ class Link:
         try:
             self._channel.flush()
         except Gone:
+            log_swallowed()
             self._end_after_last_messages()
             return
         if not self._channel.pending:

@@ -5,12 +5,13 @@ Its owner holds a lock on it while it is alive. Any process that gets the lock m
 
 from __future__ import annotations
 
-import contextlib
 import fcntl
 import os
 import shutil
 import stat
 import tempfile
+
+from rdzv.compat.swallowed import log_swallowed, suppress
 
 PREFIX = "rdzvrun-"
 MAKE_TRIES = 10  # a clean-up may remove an empty directory before it is locked
@@ -36,10 +37,11 @@ class Scratch:
             try:
                 self._fd = _open(self.path)
             except FileNotFoundError:  # removed before it was opened
+                log_swallowed()
                 continue
-            with contextlib.suppress(OSError):  # a file system without locks: then no process removes it
+            with suppress(OSError):  # a file system without locks: then no process removes it
                 fcntl.flock(self._fd, fcntl.LOCK_EX)
-            with contextlib.suppress(OSError):  # removed before it was locked
+            with suppress(OSError):  # removed before it was locked
                 if os.path.samestat(os.fstat(self._fd), os.stat(self.path)):
                     return
             os.close(self._fd)
@@ -56,10 +58,10 @@ class Scratch:
 def remove_stale(base: str | None = None) -> int:
     """Remove directories that killed launchers of this user left on this host. Return their number. Blocks."""
     removed = 0
-    with contextlib.suppress(OSError), os.scandir(base or tempfile.gettempdir()) as entries:
+    with suppress(OSError), os.scandir(base or tempfile.gettempdir()) as entries:
         for entry in entries:
             if entry.name.rpartition("-")[0] + "-" == prefix():  # the suffix of mkdtemp has no hyphen
-                with contextlib.suppress(OSError):
+                with suppress(OSError):
                     removed += _remove_if_stale(entry.path)
     return removed
 

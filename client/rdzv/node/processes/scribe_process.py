@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import signal
@@ -14,6 +13,7 @@ from typing import NamedTuple
 
 from rdzv import bare
 from rdzv.bare.signal_state import IGNORED
+from rdzv.compat.swallowed import suppress
 
 # Of the scribes that run. The launcher must not take them for orphans of a worker, which it kills.
 SCRIBE_PIDS: set[int] = set()
@@ -43,7 +43,7 @@ class ScribeProcess:
                 return Reply(0, f"cannot start the process that writes them: {error.strerror}")
             assert process.stdin is not None
             assert process.stdout is not None
-            with contextlib.suppress(OSError, ValueError):
+            with suppress(OSError, ValueError):
                 process.stdin.write(message)
                 process.stdin.flush()
                 return Reply(**json.loads(process.stdout.readline()))
@@ -53,7 +53,7 @@ class ScribeProcess:
     def close(self) -> None:
         """Return when the scribe has closed its files and has ended."""
         if (process := self._process) is not None:
-            with contextlib.suppress(BrokenPipeError):
+            with suppress(BrokenPipeError):
                 process.communicate()
             SCRIBE_PIDS.discard(process.pid)
             self._process = None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ctypes
 import math
 import os
@@ -20,6 +19,7 @@ from typing import TYPE_CHECKING
 from rdzv import bare
 from rdzv.bare import proc_tree
 from rdzv.bare.wire import INSTANT, LEASE_ENDED
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.node.processes.exits import describe_exit
 from rdzv.node.processes.facts import SpawnerEnded
 from rdzv.node.processes.link import Link
@@ -108,7 +108,7 @@ class SpawnerProcess:
         if self._lease_fd < 0:
             return
         # A keeper that does not read uses the earlier instant. A dead keeper has cleaned up already.
-        with contextlib.suppress(BlockingIOError, BrokenPipeError):
+        with suppress(BlockingIOError, BrokenPipeError):
             os.write(self._lease_fd, INSTANT.pack(math.inf if until is None else until))
 
     async def close(self) -> None:
@@ -118,6 +118,7 @@ class SpawnerProcess:
             async with aio.timeout(CLOSE_S):
                 await self.ended.wait()
         except TimeoutError:
+            log_swallowed()
             self.kill()
             await self.ended.wait()
 
@@ -162,9 +163,9 @@ class SpawnerProcess:
 
     def _watch(self) -> None:
         """Wait for the keeper's end in a thread. Some kernels have no pidfds, and some containers forbid them."""
-        with contextlib.suppress(ChildProcessError):  # `kill` has reaped it already
+        with suppress(ChildProcessError):  # `kill` has reaped it already
             os.waitid(os.P_PID, self._process.pid, os.WEXITED | os.WNOWAIT)
-        with contextlib.suppress(RuntimeError):  # the loop was closed in the meantime
+        with suppress(RuntimeError):  # the loop was closed in the meantime
             self._loop.call_soon_threadsafe(self._died)
 
     def _died(self) -> None:
@@ -230,6 +231,7 @@ def _kill_and_reap(pid: int, statuses: dict[int, int]) -> None:
         os.kill(pid, signal.SIGKILL)
         reaped, status = os.waitpid(pid, os.WNOHANG)
     except (ProcessLookupError, PermissionError, ChildProcessError):
+        log_swallowed()
         return  # it is gone, or the child of another process; it becomes ours when its parent dies
     if reaped:
         statuses[pid] = os.waitstatus_to_exitcode(status)

@@ -366,6 +366,7 @@ def test_a_mistake_is_explained(argv: list[str], message: str) -> None:
         (["--nproc", "3", "train.py"], "nproc_per_node", "3"),
         (["--max-r=4", "train.py"], "max_restarts", "4"),
         (["--master_p", "29500", "train.py"], "master_port", "29500"),
+        (["--log-l=x", "train.py"], "log_line_prefix_template", "x"),
         (["--no_p", "train.py"], "no_python", "1"),
         (["--no-p", "train.py"], "no_python", "1"),
     ],

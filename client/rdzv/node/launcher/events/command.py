@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import re
 from collections.abc import Callable, Mapping
 
+from rdzv.compat.swallowed import suppress
 from rdzv.node.agent.events import END, Event, Queue
 from rdzv.node.launcher.shell_command import ShellCommand
 from rdzv.node.processes.supervisor import Supervisor
@@ -52,7 +52,7 @@ class EventCommand:
                 self._queue, event = self._queue.take(self._now())
                 await self._send(event)
                 continue
-            with contextlib.suppress(TimeoutError):
+            with suppress(TimeoutError):
                 await aio.wait_for(self._changed.wait(), None if due_at is None else due_at - self._now())
 
     async def _send(self, event: Event) -> None:

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from datetime import datetime, timezone
 from typing import BinaryIO
 
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rendezvousd.common.hosts import DAY_S
 from rendezvousd.common.text import one_line
 from rendezvousd.common.text_files import decode
@@ -46,6 +47,7 @@ def read(path: str, unix_s: float) -> tuple[list[Entry], list[str]]:
         with _locked(path, os.O_RDONLY) as file:
             lines = _lines(file.read(BYTES_MAX + 1))
     except FileNotFoundError:
+        log_swallowed()
         return [], []
     entries = []
     problems = []
@@ -95,7 +97,7 @@ def _locked(path: str, flags: int) -> Iterator[BinaryIO]:
     try:
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             raise ValueError("it is no regular file")
-        with contextlib.suppress(OSError):  # some file systems have no locks
+        with suppress(OSError):  # some file systems have no locks
             fcntl.flock(descriptor, fcntl.LOCK_SH if flags == os.O_RDONLY else fcntl.LOCK_EX)
         with open(descriptor, "rb" if flags == os.O_RDONLY else "r+b", closefd=False) as file:
             yield file
@@ -118,6 +120,7 @@ def _stays(line: str, replaced: Collection[str], unix_s: float) -> bool:
     try:
         entry = _parse(line)
     except ValueError:
+        log_swallowed()
         return True
     return entry is None or entry.unix_s is None or not (entry.host in replaced or entry.has_expired(unix_s))
 

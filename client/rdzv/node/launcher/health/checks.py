@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import signal
 from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
+from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, orders
 from rdzv.node.agent.gate import MEMORY_WAIT_S
@@ -103,7 +103,7 @@ class HealthChecks:
         if self._gpus is not None:
             reading = await (self._gpus.read_afresh() if is_afresh else self._gpus.read())
         if self._ports is not None:
-            with contextlib.suppress(TimeoutError):
+            with suppress(TimeoutError):
                 reading = replace(reading, ports=await run_blocking(self._ports.read, within_s=QUERY_S))
         self._last = reading
         self._apply(facts.HardwareRead(number=number, reading=reading))

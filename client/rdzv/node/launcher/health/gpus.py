@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.node.agent.hardware import GpuReading, Reading
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.node.processes.supervisor import Supervisor
@@ -91,6 +92,7 @@ class Gpus:
             except TimeoutError:
                 reply = {"error": f"NVML does not answer within {limit_s:g} s"}
             except (OSError, ValueError, SpawnError):
+                log_swallowed()
                 reply = {"error": "the process that queries NVML has failed; is nvidia-ml-py installed?"}
             self._error = reply["error"] if "code" in reply else ""
             if "error" in reply:

@@ -5,11 +5,12 @@ Only `state` is read. Reading the counters of a restricted ConnectX-7 function f
 
 from __future__ import annotations
 
-import contextlib
 import glob
 import os
 import pwd
 from collections.abc import Mapping
+
+from rdzv.compat.swallowed import log_swallowed, suppress
 
 ROOT = "/sys/class/infiniband"
 DEVICES = "/dev/infiniband"
@@ -37,8 +38,10 @@ class Ports:
                 with open(os.path.join(self._root, device, "ports", port, "state")) as file:
                     states[name] = file.read().partition(":")[0] in _ACTIVE
             except FileNotFoundError:
+                log_swallowed()
                 states[name] = False
             except OSError:
+                log_swallowed()
                 continue
         return states
 
@@ -56,10 +59,10 @@ class Ports:
 def with_nccl_conf(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the variables as NCCL sees them. The environment comes first, then the user's file, then the site's."""
     found, own = dict(environ), environ.get("NCCL_CONF_FILE", "")
-    with contextlib.suppress(KeyError):  # a user without a name
+    with suppress(KeyError):  # a user without a name
         own = own or os.path.join(pwd.getpwuid(os.getuid()).pw_dir, ".nccl.conf")
     for path in filter(os.path.isfile, (own, SITE_CONF)):
-        with contextlib.suppress(OSError), open(path, errors="replace") as file:
+        with suppress(OSError), open(path, errors="replace") as file:
             for name, equals, value in (line.rstrip("\n").partition("=") for line in file):
                 if equals:
                     found.setdefault(name, value)

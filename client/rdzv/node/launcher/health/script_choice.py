@@ -5,7 +5,6 @@ The source does not show whether a line runs. So the result may widen or weaken 
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import shutil
@@ -15,6 +14,7 @@ from dataclasses import dataclass, field
 
 from rdzv.bare.script import Command
 from rdzv.bare.warm.script_variables import sources, variables_set_by
+from rdzv.compat.swallowed import suppress
 from rdzv.node.cli.options import Options
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
@@ -54,7 +54,7 @@ def script_choice(options: Options) -> ScriptChoice:
         paths = dict.fromkeys(path for it in texts for path in _PYTHON_FILE.findall(it))
         scripts = [[path] for path in paths if os.path.isfile(path)]
     names_a_gpu = False
-    with contextlib.suppress(OSError):  # the working directory was removed
+    with suppress(OSError):  # the working directory was removed
         for command in (Command([sys.executable, *it]) for it in scripts):
             variables |= variables_set_by(command, {})
             names_a_gpu |= any(map(_NAMES_A_GPU.search, sources(command)))
@@ -66,5 +66,5 @@ def _shell_texts(options: Options) -> Iterator[str]:
     words = (shutil.which(options.training_script) or options.training_script, *options.training_script_args)
     yield from words
     for path in filter(os.path.isfile, words[:2]):
-        with contextlib.suppress(OSError), open(path, errors="replace") as file:
+        with suppress(OSError), open(path, errors="replace") as file:
             yield file.read(PROGRAM_BYTES)

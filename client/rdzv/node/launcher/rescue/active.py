@@ -6,10 +6,10 @@ rdzv.node.agent.rescue has the decisions, and rdzv.rescue.launcher_link the othe
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, TypeVar
 from msgspec.structs import replace
 
 from rdzv.bare.wire import RESCUE_SOCKET
+from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages, orders
 from rdzv.node.agent.rescue import is_fault_of_script, sits_out
@@ -151,7 +152,7 @@ class ActiveRescues:
         """Show other jobs that this one lives, until the launcher ends."""
         replaces_finished = not self._options.takes_latest
         while True:
-            with suppress(TimeoutError):
+            with contextlib.suppress(TimeoutError):
                 async with aio.timeout(leftovers.RENEW_S):
                     await self._has_new_training.wait()
             self._has_new_training.clear()

@@ -6,9 +6,9 @@ Success removes the rescues, so the next job of a chain would otherwise start af
 from __future__ import annotations
 
 import dataclasses
-from contextlib import suppress
 from pathlib import Path
 
+from rdzv.compat.swallowed import suppress
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.rescue.lineage_file import folders_of, is_trusted
 from rdzv.rescue.files import ended_launches

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import suppress
 
 from rdzv.bare.wire import RESCUE_RECORDS
+from rdzv.compat.swallowed import suppress
 from rdzv.node.launcher.worker_links import PLACE
 from rendezvousd.common.memory_file import memory_file
 

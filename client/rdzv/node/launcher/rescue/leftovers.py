@@ -12,10 +12,10 @@ import re
 import secrets
 import shlex
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, kept
 from rdzv.rescue.files import ended_launches
 from rdzv.rescue.files.folder import HIDDEN, Folder

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import os
 import secrets
-from contextlib import suppress
 from pathlib import Path
 from stat import S_IWOTH
 
+from rdzv.compat.swallowed import suppress
 from rdzv.net.arbiters import Folder
 from rdzv.node.cli.command import working_directory
 from rdzv.node.cli.options import Options

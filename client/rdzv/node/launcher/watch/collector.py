@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages
 from rdzv.node.agent.limits import Idle
@@ -129,5 +130,6 @@ class EvidenceCollector:
                 lambda: collect(known, page.path, may_signal=hangs, save=save), within_s=COLLECT_S
             )
         except (TimeoutError, OSError):
+            log_swallowed()
             return replace(known, **more)
         return replace(found, pid=self._supervisor.pids().get(local_rank, pid), **more)

@@ -22,6 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from rdzv.bare.proc_tree import descendants
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.page.evidence import STACK_SIGNAL
 from rdzv.page.layout import SOCKET, STACK
 from rendezvousd.common.model import LIBRARIES, Collective, WorkerEvidence
@@ -120,7 +121,7 @@ def _busy_loader(pids: list[int], path: str, until: float) -> tuple[int, str, tu
     `until`: the deadline, by time.monotonic."""
 
     def read(pid: int) -> tuple[str, tuple[str, ...]]:
-        with contextlib.suppress(NoStack):
+        with suppress(NoStack):
             return py_spy(pid, until - time.monotonic())
         return "", ()
 
@@ -151,6 +152,7 @@ def process_state(pid: int) -> str:
         with open(f"/proc/{pid}/stat", "rb") as file:
             stat = file.read()
     except OSError:
+        log_swallowed()
         return ""
     return stat[stat.rindex(b")") + 2 :][:1].decode()
 
@@ -159,7 +161,7 @@ def _moved_bytes(pids: Iterable[int]) -> int:
     """Return how much these processes have read and written since they began."""
     total = 0
     for pid in pids:
-        with contextlib.suppress(OSError, ValueError), open(f"/proc/{pid}/io") as file:
+        with suppress(OSError, ValueError), open(f"/proc/{pid}/io") as file:
             total += sum(int(line.split()[1]) for line in file if line.startswith(("rchar", "wchar")))
     return total
 
@@ -172,6 +174,7 @@ def outer_pids(root: int) -> dict[int, int]:
             with open(f"/proc/{pid}/status") as file:
                 inner = next(line for line in file if line.startswith("NSpid")).split()[-1]
         except (OSError, StopIteration):
+            log_swallowed()
             continue
         found[int(inner)] = pid
     return found
@@ -268,6 +271,7 @@ def stack_by_signal(pid: int, path: str) -> tuple[str, tuple[str, ...]]:
         size = os.path.getsize(path)
         os.kill(pid, STACK_SIGNAL)
     except OSError:
+        log_swallowed()
         return "", ()
     until, last = time.monotonic() + HANDLER_S, size
     while time.monotonic() < until:
@@ -289,6 +293,7 @@ def _handles(pid: int, number: signal.Signals | int) -> bool:
         with open(f"/proc/{pid}/status") as file:
             caught = next(int(line.split()[1], 16) for line in file if line.startswith("SigCgt"))
     except (OSError, StopIteration):
+        log_swallowed()
         return False
     return bool(caught >> (int(number) - 1) & 1)
 
@@ -314,6 +319,7 @@ def collectives(path: str) -> tuple[Collective, ...] | None:
     try:
         traces = [trace for name in RECORDERS if (trace := _trace(path, name)) is not None]
     except (OSError, ValueError, http.client.HTTPException):
+        log_swallowed()
         return None  # a part of the collectives would make a worker that waits look like one that does not
     return last_collectives(*traces) if traces else None
 

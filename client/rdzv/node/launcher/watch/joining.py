@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterable
 
+from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.launcher.watch.evidence import NoStack, py_spy
 from rendezvousd.common.vitals import NO_FIRST_STEP, Quiet
@@ -44,7 +44,7 @@ class JoinWatch:
 def waits_in(pids: Iterable[int]) -> str:
     """Return the call in which one of these processes connects to its peers. Empty: none is known to. Blocks."""
     for pid in pids:
-        with contextlib.suppress(NoStack):
+        with suppress(NoStack):
             for frame in py_spy(pid)[1]:
                 if call := _CALLS.get(frame.partition(" ")[0]):
                     return call

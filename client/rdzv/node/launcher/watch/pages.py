@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import mmap
 import os
@@ -13,6 +12,7 @@ from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
+from rdzv.compat.swallowed import suppress
 from rdzv.node.agent.limits import Reading
 from rdzv.node.processes.scratch import Scratch
 from rdzv.page.layout import (
@@ -231,7 +231,7 @@ class Pages:
         self._last_tally = self._last_tally or (self.tally(), time.monotonic())
         dropped = [page for local_rank, page in enumerate(self._pages) if local_rank not in keep]
         for path in (page.path + end for page in dropped for end in ("", STACK, SOCKET)):
-            with contextlib.suppress(OSError):
+            with suppress(OSError):
                 os.unlink(path)
         if not keep:
             self._pages = []
