@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import contextlib
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -45,5 +46,20 @@ def read_or_empty(path: Path) -> str:
     """Return the text of a file that may be missing or closed to this user, as those of /proc and /sys."""
     try:
         return path.read_text(errors="replace")
+    except OSError:
+        return ""
+
+
+def read_kernel_file(path: Path | str) -> str:
+    """Like `read_or_empty`, for a short table such as /proc/meminfo, which the kernel returns in one piece.
+
+    This makes only three system calls. After each one, a thread that polls takes the GIL from the others.
+    """
+    try:
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            return os.read(descriptor, 1 << 16).decode(errors="replace")
+        finally:
+            os.close(descriptor)
     except OSError:
         return ""

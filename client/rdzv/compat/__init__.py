@@ -19,6 +19,7 @@ bytecode.py         what a function reads and assigns
 liveness.py         which variables a later line can read
 branches.py         which lines depend on the test of a flag
 heap.py             the garbage collector, reference counts and C structures
+dict_versions.py    whether any of many dictionaries has changed
 native.py           raw memory, and functions of C libraries
 audit.py            an audit hook that can be switched off
 patching.py         replaces a method, and takes that back

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import ctypes
+import functools
 import os
 import signal
 import socket
 import struct
+import sys
 import threading
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from operator import add
 from typing import Any
 
 _libc = ctypes.CDLL(None)
@@ -25,9 +29,20 @@ bytes_at = ctypes.string_at  # takes an address and a size
 memcmp = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(("memcmp", _libc))
 
 
+@functools.cache
+def address_space() -> memoryview:
+    """Return a view whose indexes are addresses. Read only those of objects that are alive."""
+    return memoryview((ctypes.c_ubyte * (sys.maxsize - 7)).from_address(0)).cast("B")
+
+
 def memory_at(address: int, size: int) -> memoryview:
     """Return a view that can be written. The caller keeps its owner alive."""
-    return memoryview((ctypes.c_ubyte * size).from_address(address))
+    return address_space()[address : address + size]
+
+
+def memories_at(addresses: Sequence[int], sizes: Iterable[int]) -> Iterator[memoryview]:
+    """Return the `memory_at` each address, without a Python call for each."""
+    return map(address_space().__getitem__, map(slice, addresses, map(add, addresses, sizes)))
 
 
 def is_shared_value(value: Any) -> bool:

@@ -32,6 +32,7 @@ _VERSION = attrgetter("_version")
 
 DispatchMode, without_dispatch_modes = _python_dispatch.TorchDispatchMode, _python_dispatch._disable_current_modes
 sparse_indices, sparse_values = methodcaller("_indices"), methodcaller("_values")  # also if it is not coalesced
+local_of_distributed = attrgetter("_local_tensor")
 base_of = attrgetter("_base")  # the tensor whose view this is, or None
 
 

@@ -110,6 +110,7 @@ KEYS_MAX = 64  # of a container, that may be the flags of set-ups
 # The comparisons of a step. Their work is counted in comparisons of two references.
 SWEPT = 1 << 14  # members of long containers, of their items and of rarely checked nodes
 NODES_SLICE, KEYS_SLICE = 256, 1024  # nodes, and keys of a long dictionary, that are compared together
+STAMPED_MIN = 8  # containers, from which their dictionaries share one stamp
 GLANCED_ITEMS = 8  # of a long list, that each step compares
 LIST_ITEMS = 16  # of a long list, in the time of one comparison
 TURNS_MIN_S = 0.0003  # for the turns of a step, also if the budget has nothing left

@@ -18,7 +18,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, MutableMapping
 from enum import Enum
-from itertools import chain, islice
+from itertools import chain, filterfalse, islice
 from operator import attrgetter, is_
 from typing import Any, NamedTuple, cast
 
@@ -28,10 +28,20 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from rdzv.compat import bytecode, frames, fsdp, native, torch_private
+from rdzv.compat import bytecode, dict_versions, frames, fsdp, native, torch_private
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.observer import policy
-from rdzv.observer.policy import ADDED, FOREIGN, OF_LOADER, OF_MODULE, STATE_OF, is_foreign, is_inert, is_library
+from rdzv.observer.policy import (
+    ADDED,
+    FOREIGN,
+    OF_LOADER,
+    OF_MODULE,
+    STAMPED_MIN,
+    STATE_OF,
+    is_foreign,
+    is_inert,
+    is_library,
+)
 from rdzv.state import generators, shards
 
 CONTAINERS = (dict, list, tuple, deque, set)
@@ -61,7 +71,34 @@ class Members(NamedTuple):
 
 
 class IdentityCheck:
-    """The members that some containers have at one moment."""
+    """The members that some containers have at one moment.
+
+    A model and its optimizer have thousands of dictionaries. Their members are compared only if their stamp is new.
+    """
+
+    def __init__(self, places: Iterable[Any]) -> None:
+        others = list(places)
+        stamped = list(filter(dict_versions.has_version, others)) if len(others) >= STAMPED_MIN else []
+        self._versions = dict_versions.DictVersions(stamped) if stamped else None
+        self.work = 0  # of a comparison of all members, in comparisons of two references
+        if self._versions is not None:
+            self._stamp = self._versions.read()
+            self._stamped = _Identities(stamped)
+            self.work = self._stamped.work
+            others = list(filterfalse(dict_versions.has_version, others))
+        self._others = _Identities(others)
+        self.work += self._others.work
+
+    def is_unchanged(self) -> bool:
+        if self._versions is not None and (stamp := self._versions.read()) != self._stamp:
+            if not self._stamped.is_unchanged():
+                return False
+            self._stamp = stamp
+        return self._others.is_unchanged()
+
+
+class _Identities:
+    """Compares each member of some containers with the one that it had at first."""
 
     def __init__(self, places: Iterable[Any]) -> None:
         self._places = list(places)

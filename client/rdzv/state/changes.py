@@ -77,6 +77,12 @@ class ProbedElements:
             self._digest = zlib.crc32(b"".join([self._of_host, *map(bytes_of, self.joined)]))
         return self._digest
 
+    def equals(self, other: ProbedElements) -> bool:
+        """Return whether two probes have the same elements, on whichever devices. This may wait for a GPU."""
+        if self._copies or other._copies:
+            return self.digest() == other.digest()
+        return self._of_host == other._of_host
+
     def are_those_of(self, tensors: Sequence[Tensor]) -> bool:
         """This runs no kernel on a GPU. Raises Refused for a tensor whose elements cannot be read."""
         windows, others = _views_of(tensors, self._count)
@@ -129,7 +135,7 @@ def _plan_of(tensors: Sequence[Tensor], count: int) -> _Plan:
         return [], list(range(len(tensors)))
     if (plan := _plans.get(key)) is None:
         is_host = [is_plain(it) and it.is_cpu and it.is_contiguous() and it.numel() > 0 for it in tensors]
-        words = [memory_of(it).cast("B").cast(_WORDS[it.element_size()]) for it in compress(tensors, is_host)]
+        words = [memory_of(it).cast(_WORDS[it.element_size()]) for it in compress(tensors, is_host)]
         windows = [it[:: spacing(len(it), count)[1][0]] for it in words]
         if len(_plans) >= PLANS_MAX:
             _plans.clear()
@@ -163,20 +169,25 @@ class Probe:
 
     def is_unchanged_quickly(self) -> bool:
         """The same, with kernels in the place of many small copies. The GPU must not be stuck in a collective."""
-        has_stamps = self._stamps == torch_private.stamps(self._stamped)
-        return has_stamps and self._samples.digest() == self._sampler.take().digest()
+        if self._stamps != (stamps := torch_private.stamps(self._stamped)):
+            return False
+        addresses = stamps[0] if self._sampler.tensors is self._stamped else None
+        return self._samples.equals(self._sampler.take(addresses))
 
 
 @torch.no_grad()  # type: ignore[untyped-decorator]
 def checksums(tensors: Sequence[Tensor]) -> list[int]:
     """Return a checksum of the elements of each plain tensor. It waits for each GPU once."""
     found = [0] * len(tensors)
+    memory = native.address_space()
     summed: dict[torch.device, dict[torch.dtype, list[int]]] = defaultdict(lambda: defaultdict(list))
     for at, it in enumerate(tensors):
         if (size := it.nbytes) >= LARGE_BYTES or (size and not it.is_cpu):
             summed[it.device][_INTEGERS.get(it.element_size(), torch.int32)].append(at)
-        elif type(it) in PLAIN and it.is_contiguous() and not (it.is_conj() or it.is_neg()) and it.data_ptr():
-            found[at] = zlib.crc32(native.bytes_at(it.data_ptr(), size))
+        elif (
+            type(it) in PLAIN and it.is_contiguous() and not (it.is_conj() or it.is_neg()) and (start := it.data_ptr())
+        ):
+            found[at] = zlib.crc32(memory[start : start + size])
         else:
             found[at] = zlib.crc32(bytes_of(it))
     for device, kinds in summed.items():

@@ -5,19 +5,22 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import chain, compress, repeat
+from itertools import chain, compress, islice, repeat
 from operator import attrgetter, gt, mul, not_
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from rdzv.compat import torch_private
+from rdzv.compat import native, torch_private
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.state import clock, shards, tensors
 from rdzv.state.shards import locals_of
 
 JOINED, JOINED_BYTES = 64, 16 << 10
-_KIND = attrgetter("dtype", "device", "layout")
+_DTYPE = attrgetter("dtype")
+_DEVICE = attrgetter("device")
+_NBYTES = attrgetter("nbytes")
 
 
 def is_capturing() -> bool:
@@ -37,10 +40,13 @@ class Norms:
 
     def __init__(self, given: list[Tensor]) -> None:
         self._norms, self._events, self._on_cpu = list[Tensor](), list[Any](), list[list[Tensor]]()
+        local = locals_of(given)
+        alike = _as_alike(local)
+        groups = _by_device(local) if alike is None else {alike.tensors[0].device: alike.tensors}
         with torch.no_grad():
-            for device, found in _by_device(given).items():
+            for device, found in groups.items():
+                found = _joined(found, alike) if device.type == "cpu" else found
                 # The greatest magnitude cannot overflow. On a CPU, it would take several times as long.
-                found = _joined(found) if device.type == "cpu" else found
                 norms = torch.stack(torch_private.norms(found, 2 if device.type == "cpu" else torch.inf))
                 self._norms.append(norms.to("cpu", non_blocking=device.type == "cuda"))
                 self._events += [torch.cuda.current_stream(device).record_event()] if device.type == "cuda" else []
@@ -80,28 +86,52 @@ def _readable(given: Iterable[Tensor]) -> Iterator[Tensor]:
             yield dense
 
 
-def _joined(found: list[Tensor]) -> list[Tensor]:
+class _Alike(NamedTuple):
+    """Readable tensors of one type on one device."""
+
+    tensors: list[Tensor]
+    addresses: list[int]
+
+
+def _as_alike(local: list[Tensor]) -> _Alike | None:
+    """The gradients of a step are nearly always alike, so one of them is examined for all. None: these are not."""
+    if len(set(map(type, local))) != 1 or not tensors.is_plain(local[0]):
+        return None
+    try:
+        addresses = list(map(Tensor.data_ptr, local))
+    except RuntimeError:  # one is sparse
+        log_swallowed()
+        return None
+    if len(set(map(_DTYPE, local))) != 1 or len(set(map(_DEVICE, local))) != 1:
+        return None
+    if not all(addresses):  # one is empty, or FSDP has freed it
+        local = list(compress(local, addresses))
+        addresses = list(filter(None, addresses))
+    if not list(_readable(local[:1])):
+        return None
+    offsets = list(map(Tensor.storage_offset, local))
+    if any(offsets) and not all(map(gt, addresses, map(mul, offsets, repeat(local[0].itemsize)))):
+        return None  # a view of freed memory has its offset as its address
+    return _Alike(local, addresses)
+
+
+def _joined(found: list[Tensor], alike: _Alike | None) -> list[Tensor]:
     """A CPU has no fused norm, and copies a small tensor faster than it computes a norm of it."""
     if len(found) <= JOINED:
         return found
-    is_small = list(map(gt, repeat(JOINED_BYTES), map(attrgetter("nbytes"), found)))
-    small, large = list(compress(found, is_small)), list(compress(found, map(not_, is_small)))
-    return large + [torch_private.flat_copy(small[at : at + JOINED]) for at in range(0, len(small), JOINED)]
+    sizes = list(map(_NBYTES, found))
+    is_small = list(map(gt, repeat(JOINED_BYTES), sizes))
+    small = list(compress(found, is_small))
+    large = list(compress(found, map(not_, is_small)))
+    starts = range(0, len(small), JOINED)
+    if alike is None or not all(map(Tensor.is_contiguous, small)):
+        return large + [torch_private.flat_copy(small[at : at + JOINED]) for at in starts]
+    memories = native.memories_at(list(compress(alike.addresses, is_small)), compress(sizes, is_small))
+    blocks = (bytearray().join(islice(memories, JOINED)) for _ in starts)
+    return large + [torch.frombuffer(block, dtype=found[0].dtype) for block in blocks]
 
 
-def _by_device(given: list[Tensor]) -> dict[torch.device, list[Tensor]]:
-    """The gradients of a step are nearly always alike, so one of them is examined for all."""
-    local = locals_of(given)
-    is_alike = len(set(map(type, local))) == 1 and len(set(map(_KIND, local))) == 1
-    if (
-        is_alike
-        and (filled := list(filter(Tensor.numel, local)))
-        and not filled[0].is_sparse
-        and list(_readable(filled[:1]))
-    ):
-        offsets = map(mul, map(Tensor.storage_offset, filled), repeat(filled[0].itemsize))
-        if all(map(gt, map(Tensor.data_ptr, filled), offsets)):  # FSDP has freed none
-            return {filled[0].device: filled}
+def _by_device(local: list[Tensor]) -> dict[torch.device, list[Tensor]]:
     found = defaultdict(list)
     for it in _readable(local):
         found[it.device].append(it)

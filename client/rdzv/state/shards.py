@@ -113,4 +113,12 @@ def cut(local: Tensor, held: Region, wanted: Region) -> Tensor:
 
 
 def locals_of(found: Iterable[Tensor]) -> list[Tensor]:
-    return [it if type(it) is Tensor else local_of(it) for it in found]
+    """Return `local_of` each tensor. The usual kinds need no Python call."""
+    listed = list(found)
+    kinds = set(map(type, listed)) - {Tensor}
+    if not kinds:
+        return listed
+    if all(kind.__name__ == "DTensor" for kind in kinds):
+        unwrap = torch_private.local_of_distributed
+        return [tensor if type(tensor) is Tensor else unwrap(tensor) for tensor in listed]
+    return [tensor if type(tensor) is Tensor else local_of(tensor) for tensor in listed]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
-from operator import is_
+from operator import is_, ne
 
 import torch
 from torch import Tensor
@@ -98,10 +98,11 @@ class LargeState:
         if self._watched is not None:
             (found, sums, versions), self._watched = self._watched, None
             present = checksums(list(found.values()))
-            for (name, it), before, now, version in zip(found.items(), sums, present, versions, strict=True):
+            are_written = map(ne, versions, torch_private.versions(list(found.values())))
+            for name, before, now, is_written in zip(found, sums, present, are_written, strict=True):
                 if before != now:
                     self._early.add(name)
-                elif version != torch_private.version(it):
+                elif is_written:
                     self._overwritten.add(name)
 
     def _moving(self, found: Mapping[Key, Tensor]) -> set[str]:

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from collections import OrderedDict
 from contextlib import contextmanager
 from unittest import mock
 
@@ -9,15 +10,19 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from rdzv.observer import reach
 from rdzv.rescue import sharing
 from rdzv.rescue.capture import layer_hooks
 from rdzv.rescue.stores.slots import image
 from rdzv.rescue.stores.slots.copier import Copier
+from rdzv.rescue.stores.slots.label import Label, Name
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.samples import Views
+from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.rescue.tensor_keys import MOMENT, WEIGHT
 from rdzv.state import changes, finite, shards
 from rdzv.state.exchange import Exchange
+from rendezvousd.common.memory_file import memory_file
 
 
 @contextmanager
@@ -153,3 +158,78 @@ def test_the_old_logs_of_a_trainer_are_encoded_once():
     assert restored() == history
     del history[10:]
     assert restored() == history
+
+
+@pytest.mark.parametrize("kind", [dict, OrderedDict])
+def test_one_stamp_shows_each_change_of_many_dictionaries(kind):
+    tables = [kind(a=at, b=None) for at in range(50)]
+    empty = kind()
+    items = [1]
+    check = reach.IdentityCheck([*tables, empty, items])
+    for container, key in ((tables[31], "b"), (items, 0)):
+        before = container[key]
+        container[key] = "other"
+        assert not check.is_unchanged()
+        assert not check.is_unchanged()
+        container[key] = before
+        assert check.is_unchanged()
+    empty["hook"] = 1
+    assert not check.is_unchanged()
+    empty.clear()
+    assert check.is_unchanged()
+    if kind is OrderedDict:
+        tables[7].move_to_end("a")
+        assert not check.is_unchanged()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex64])
+def test_joined_norms_are_those_of_torch_and_see_each_tensor(dtype):
+    found = [torch.full([2 + at % 5], at, dtype=dtype)[1:] for at in range(130)]
+    wanted = [torch.cat(found[at : at + finite.JOINED]).norm().item() for at in range(0, 130, finite.JOINED)]
+    assert finite.Norms(found).values() == wanted
+    for gradient in found:
+        gradient[-1] = torch.inf
+        assert not finite.Norms(found).is_finite()
+        gradient[-1] = 0
+    bad = torch.tensor([0, 0, torch.nan], dtype=dtype)
+    for odd in (bad[::2], bad.to_sparse(), bad.real.double()):
+        assert not finite.Norms([*found, odd]).is_finite()
+
+
+@pytest.mark.parametrize("is_gathered", [True, False])
+def test_a_slot_has_the_elements_of_many_small_tensors(is_gathered):
+    kinds = torch.float32, torch.bfloat16, torch.int64
+    found = {(str(at), WEIGHT): torch.arange(at, at + at % 37).to(kinds[at % 3]) for at in range(1100)}
+    matrix = torch.arange(6.0).view(2, 3)
+    found["matrix", MOMENT] = matrix if is_gathered else matrix.t()
+    found["step", MOMENT] = torch.tensor(3.0)
+    name = Name(generation=1, number=1, step=1, token="")
+    label = Label(name=name, training="", ranks=(0,), world_size=1, is_portable=False)
+    copier = Copier(ShardTensors(found=found))
+
+    def assert_copied():
+        mark = copier.mark()
+        assert bool(mark.layout.writes) == is_gathered
+        saved = image.Image(slot.fd, copier.copy(mark, b"small", slot, label))
+        assert all(torch.equal(saved.tensor(key), tensor) for key, tensor in found.items())
+
+    with open(memory_file("slot"), "rb") as file:
+        slot = Slot(file.fileno())
+        assert_copied()
+        found["600", WEIGHT].data = torch.ones(99)
+        assert_copied()
+        found["601", WEIGHT] = torch.ones(5)
+        assert_copied()
+        mark = copier.mark()
+        found["602", WEIGHT].data.add_(1)
+        assert copier.copy(mark, b"", slot, label) is None
+
+
+def test_a_mark_notices_changes_of_a_shard_and_of_its_local_tensor(shard):
+    found = state_of(3, shard)
+    copier = Copier(ShardTensors(found=found))
+    for changed in (found[" 1", WEIGHT], shards.local_of(found[" 2", WEIGHT])):
+        mark = copier.mark()
+        assert mark.is_unchanged()
+        changed.mul_(1)
+        assert not mark.is_unchanged()

@@ -14,8 +14,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache
-from itertools import compress
-from operator import is_not
 
 import torch
 from torch import Tensor
@@ -24,11 +22,12 @@ from rdzv.compat import torch_private
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import launcher_link
 from rdzv.rescue.stores.gpu import HIGH_PRIORITY, allow_captures
-from rdzv.rescue.stores.slots import chunks, image
+from rdzv.rescue.stores.slots import chunks, gathered, image
 from rdzv.rescue.stores.slots.label import Label
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.samples import Views, by_kind
 from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.rescue.stores.slots.stamps import StampedTensors, Stamps
 from rdzv.rescue.tensor_keys import Key, sampled
 from rdzv.state.changes import ProbedElements
 from rdzv.state.shards import locals_of
@@ -42,13 +41,16 @@ class Layout:
     def __init__(self, found: Mapping[Key, Tensor]) -> None:
         self.table, self.table_at = image.table_of(found)
         self.encoded = json.dumps(self.table).encode()
-        self.sources = [it.detach() for it in locals_of(found.values())]  # these keep their addresses from reuse
-        self._keys, self._addresses = list(found), list(map(Tensor.data_ptr, self.sources))
-        self.kinds = by_kind(self.sources, range(len(self.sources)))
+        self.sources = [local.data for local in locals_of(found.values())]  # these keep their addresses from reuse
+        self._keys = list(found)
+        self._addresses = list(map(Tensor.data_ptr, self.sources))
+        self.writes = gathered.writes_of(self.sources, self.table_at)
+        self.kinds = [] if self.writes else by_kind(self.sources, range(len(self.sources)))  # that torch copies
         self.sampled = list(map({key: at for at, key in enumerate(found)}.__getitem__, sampled(found)))
         self.samples = Views([self.sources[at] for at in self.sampled])
 
-    def is_of(self, found: Mapping[Key, Tensor], addresses: list[int]) -> bool:
+    def is_of(self, found: Mapping[Key, Tensor]) -> bool:
+        addresses = list(map(Tensor.data_ptr, locals_of(found.values())))
         return self._addresses == addresses and self._keys == list(found)
 
 
@@ -57,13 +59,13 @@ class Mark:
     """The tensors at the end of a step."""
 
     layout: Layout
-    found: list[Tensor]
-    stamps: object
+    found: StampedTensors
+    stamps: Stamps
     samples: list[ProbedElements]
     on_gpu: torch.cuda.Event | None
 
     def is_unchanged(self) -> bool:
-        return self.stamps == _stamps(self.found) and self.layout.samples.have(self.samples)
+        return self.stamps == self.found.read() and self.layout.samples.have(self.samples)
 
 
 class _Mapped:
@@ -85,11 +87,23 @@ class _Mapped:
         """Make the `chunks` and `samples` of a layout that fits."""
         if layout is self._layout:
             return
-        views, pins = [it.view(self._memory) for it in layout.table], self._gpu >= 0
+        views = self._views_of(layout, set(layout.sampled).union(*layout.kinds))
+        pins = self._gpu >= 0
         limit = min(chunks.BYTES_MAX, layout.table_at // chunks.GPU_CHUNKS_MIN) if pins else chunks.BYTES_MAX
         kinds = (((views[at], layout.sources[at]) for at in kind) for kind in layout.kinds)
         self.chunks = [chunk for pairs in kinds for chunk in chunks.of(pairs, limit)]
         self.samples, self._layout = Views([views[at] for at in layout.sampled], layout.samples), layout
+
+    def _views_of(self, layout: Layout, places: set[int]) -> dict[int, Tensor]:
+        """Return the targets of these tensors, with one operation of torch for each."""
+        memory_as = cache(self._memory.view)
+        strides_of = cache(lambda shape: torch.empty(shape, device="meta").stride())
+        views = {}
+        for at in places:
+            entry = layout.table[at]
+            dtype = layout.sources[at].dtype
+            views[at] = memory_as(dtype).as_strided(entry.shape, strides_of(entry.shape), entry.at // dtype.itemsize)
+        return views
 
     def unpin(self) -> None:
         if self._is_pinned:
@@ -146,6 +160,8 @@ class Copier:
     def __init__(self, parts: ShardTensors) -> None:
         self._parts = parts
         self._layout: Layout | None = None
+        self._stamped = StampedTensors({})
+        self._addresses: list[int] | None = None  # of those, when they last had the layout
         self.slots = MappedSlots()
         device = next((it.device for it in locals_of(parts.found.values()) if it.is_cuda), None)
         self._stream = None if device is None else torch.cuda.Stream(device, priority=HIGH_PRIORITY)
@@ -153,17 +169,21 @@ class Copier:
     def mark(self) -> Mark:
         """Raises Refused."""
         found = self._parts.found
+        if not self._stamped.are(found):
+            self._stamped = StampedTensors(found)
+            self._addresses = None
         try:
-            stamps = _stamps(listed := list(found.values()))
+            stamps = self._stamped.read()
         except RuntimeError:  # one has no address
             self._parts.check()
             raise
-        if self._layout is None or not self._layout.is_of(found, stamps[0]):
+        if self._layout is None or (stamps.addresses != self._addresses and not self._layout.is_of(found)):
             self._parts.check()
             self._layout = Layout(found)
+        self._addresses = stamps.addresses
         samples = self._layout.samples.copy()
         event = None if self._stream is None else torch.cuda.current_stream(self._stream.device).record_event()
-        return Mark(layout=self._layout, found=listed, stamps=stamps, samples=samples, on_gpu=event)
+        return Mark(layout=self._layout, found=self._stamped, stamps=stamps, samples=samples, on_gpu=event)
 
     def copy(self, mark: Mark, small: bytes, slot: Slot, label: Label) -> Label | None:
         """Fill a slot, and return its label. None: the tensors have changed, or the slots have given way. Raises
@@ -177,10 +197,11 @@ class Copier:
                 return None
             self._parts.verify()
             mapped = self.slots.get(slot, layout, label.end, pins=self._stream is not None)
-            mapped.bytes[label.table_at : label.end] = layout.encoded + small
-            if not (
-                all(map(self._copies, mapped.chunks)) and mapped.samples.have(mark.samples) and mark.is_unchanged()
-            ):
+            mapped.bytes[label.table_at : small_at] = layout.encoded
+            mapped.bytes[small_at : label.end] = small
+            is_written = all(write.into(slot.fd) and not self.slots.have_given_way for write in layout.writes)
+            is_copied = is_written and all(map(self._copies, mapped.chunks))
+            if not (is_copied and mapped.samples.have(mark.samples) and mark.is_unchanged()):
                 return None
             if not self._parts.is_odd:
                 slot.commit(label)
@@ -189,6 +210,7 @@ class Copier:
     def release(self, slots: Sequence[Slot] = ()) -> None:
         """Let go of the tensors, and give the memory of these slots back to the node."""
         self._layout = None
+        self._stamped = StampedTensors({})
         self.slots.release(slots)
 
     def _copies(self, chunk: chunks.Chunk) -> bool:
@@ -216,9 +238,3 @@ def _name_refused_pin() -> None:
 def _enter_gpu(index: int) -> None:
     torch.cuda.set_device(index)  # of this thread
     allow_captures()
-
-
-def _stamps(found: Sequence[Tensor]) -> tuple[list[int], list[int], list[int]]:
-    """An operation on a DTensor counts in its version, and one on its local tensor in that one's."""
-    local = locals_of(found)
-    return *torch_private.stamps(local), torch_private.versions(list(compress(found, map(is_not, found, local))))

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
+from typing import NamedTuple
 
-from rendezvousd.common.text_files import read_or_empty
+from rendezvousd.common.text_files import read_kernel_file
 
 # By the controllers in /proc/self/cgroup: the mount, the limit, the usage, and the prefix in memory.stat.
 _VERSIONS = {
@@ -29,23 +30,45 @@ def free_or_shared_bytes(root: Path = Path("/")) -> int | None:
 
 def _limits(root: Path) -> Iterator[tuple[int, int]]:
     """Yield the free and the shared memory of the host and of each cgroup with a limit."""
-    host = _meminfo(root / "proc/meminfo")
+    host = _meminfo(f"{root}/proc/meminfo")
     if "MemAvailable" in host:
         on_devices = _free_on_devices(root, host.get("MemTotal", 0))
         yield max(0, host["MemAvailable"] - on_devices), host.get("Shmem", 0)
-    for controllers, path in re.findall(r"^\d+:([^:]*):/(.*)$", read_or_empty(root / "proc/self/cgroup"), re.MULTILINE):
+    for cgroup in _cgroups(root, read_kernel_file(f"{root}/proc/self/cgroup")):
+        limit = read_kernel_file(cgroup.limit).strip()
+        if (
+            limit.isdecimal()
+            and int(limit) < _UNLIMITED
+            and (usage := read_kernel_file(cgroup.usage).strip()).isdecimal()
+        ):
+            counts = dict(
+                re.findall(rf"^{cgroup.prefix}(\w+) (\d+)$", read_kernel_file(cgroup.statistics), re.MULTILINE)
+            )
+            cached = sum(int(counts.get(name, 0)) for name in ("active_file", "inactive_file"))  # it can be dropped
+            yield max(0, int(limit) - int(usage) + cached), int(counts.get("shmem", 0))
+
+
+class _Cgroup(NamedTuple):
+    """The paths of a cgroup's files, and the prefix of the names in its statistics."""
+
+    limit: str
+    usage: str
+    statistics: str
+    prefix: str
+
+
+@lru_cache(maxsize=1)
+def _cgroups(root: Path, memberships: str) -> list[_Cgroup]:
+    """Return the cgroups in this text of /proc/self/cgroup, and all above them."""
+    found = []
+    for controllers, path in re.findall(r"^\d+:([^:]*):/(.*)$", memberships, re.MULTILINE):
         if (version := _VERSIONS.get("memory" if "memory" in controllers.split(",") else controllers)) is None:
             continue
         mount, limit, usage, prefix = version
         for level in (Path(path), *Path(path).parents):  # a container's own cgroup is the top of its mount
             folder = root / mount / level
-            with suppress(ValueError):  # there is no limit
-                if (allowed := int(read_or_empty(folder / limit))) < _UNLIMITED:
-                    counts = dict(
-                        re.findall(rf"^{prefix}(\w+) (\d+)$", read_or_empty(folder / "memory.stat"), re.MULTILINE)
-                    )
-                    cached = sum(int(counts.get(it, 0)) for it in ("active_file", "inactive_file"))  # it can be dropped
-                    yield max(0, allowed - int(read_or_empty(folder / usage)) + cached), int(counts.get("shmem", 0))
+            found.append(_Cgroup(f"{folder}/{limit}", f"{folder}/{usage}", f"{folder}/memory.stat", prefix))
+    return found
 
 
 def _free_on_devices(root: Path, total: int) -> int:
@@ -53,19 +76,19 @@ def _free_on_devices(root: Path, total: int) -> int:
 
     On GH200 and GB200, these nodes are the memory of the GPUs. A container may report only its own share as the total.
     """
-    folder = root / "sys/devices/system/node"
-    if read_or_empty(folder / "has_memory") == read_or_empty(folder / "has_cpu"):
+    folder = f"{root}/sys/devices/system/node"
+    if read_kernel_file(f"{folder}/has_memory") == read_kernel_file(f"{folder}/has_cpu"):
         return 0
     free = beside_cpus = 0
-    for node in folder.glob("node[0-9]*"):
+    for node in Path(folder).glob("node[0-9]*"):
         counts = _meminfo(node / "meminfo")
-        if read_or_empty(node / "cpulist").strip():
+        if read_kernel_file(node / "cpulist").strip():
             beside_cpus += counts.get("MemTotal", 0)
         else:
             free += counts.get("MemFree", 0)
     return free if 0 < beside_cpus < total else 0
 
 
-def _meminfo(path: Path) -> dict[str, int]:
+def _meminfo(path: Path | str) -> dict[str, int]:
     """Return the bytes of the fields that this module uses."""
-    return {name: 1024 * int(size) for name, size in re.findall(r"\b(Mem\w+|Shmem): +(\d+) kB", read_or_empty(path))}
+    return {name: 1024 * int(size) for name, size in re.findall(r"\b(Mem\w+|Shmem): +(\d+) kB", read_kernel_file(path))}

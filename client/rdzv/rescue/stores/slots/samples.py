@@ -20,7 +20,7 @@ class Views:
         are_flat = [it.is_contiguous() and it.itemsize <= 8 and not (it.is_conj() or it.is_neg()) for it in found]
         flat, odd = (by_kind(found, (at for at, it in enumerate(are_flat) if it is want)) for want in (True, False))
         self._kinds: tuple[list[list[int]], list[list[int]]] = (flat, odd) if like is None else like._kinds
-        self._samplers = [ElementProbe([found[at].detach() for at in kind]) for kind in self._kinds[0]]
+        self._samplers = [ElementProbe([found[at] for at in kind]) for kind in self._kinds[0]]
         self._views = [[_sample(found[at].detach()) for at in kind] for kind in self._kinds[1]]
 
     def copy(self) -> list[ProbedElements]:
@@ -29,7 +29,7 @@ class Views:
         return [*(it.take() for it in self._samplers), *(ProbedElements((), views=([], [[it]])) for it in odd)]
 
     def have(self, copies: Sequence[ProbedElements]) -> bool:
-        return list(map(ProbedElements.digest, copies)) == list(map(ProbedElements.digest, self.copy()))
+        return all(before.equals(now) for before, now in zip(copies, self.copy(), strict=True))
 
 
 def by_kind(found: Sequence[Tensor], places: Iterable[int]) -> list[list[int]]:
