@@ -25,6 +25,7 @@ files/            the hidden folder, and reading and writing there
 budget/           the CPU time that all this may take
 saved_step.py     the record of a saved step. No other module knows its keys
 adapter.py        what a framework or a loop reports about its training
+stored_record.py  the base of their typed positions
 tensor_keys.py    the names of large tensors
 torch_hooks.py    the tool with which the other parts hook into torch for one training; it has no hook itself
 job.py            what the launcher knows of the job

@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader, Dataset
 from rdzv.compat.swallowed import suppress
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.datamodule import parts_of
+from rdzv.integrations.lightning.position import LightningPosition
 from rdzv.integrations.lightning.private import NAMES
 from rdzv.observer import LeftOut, attached, detached, digest_of, has_digest, unpacked
 from rdzv.rescue.drivers.trainer import FrameworkRescue
@@ -234,10 +235,10 @@ class Reloads:
     def _put_position_of_data(self, source: _Source) -> bool:
         """If only the datamodule knows the position in the epoch, it needs that for its loader. Return whether so."""
         assert self._run.resumed is not None
-        own = self._run.resumed.position
-        is_known = "seed" in own["batch"] or own["position"]["loop"].get("state_dict")
-        if needs := source is self._train and not is_known and bool(own["position"]["data"]):
-            self._trainer.datamodule.load_state_dict(own["position"]["data"])
+        own = LightningPosition.of(self._run.resumed.position)
+        is_known = "seed" in own.batch or own.before_step["loop"].get("state_dict")
+        if needs := source is self._train and not is_known and bool(own.before_step["data"]):
+            self._trainer.datamodule.load_state_dict(own.before_step["data"])
         return needs
 
     def _path(self, source: _Source, rank: int) -> Path:

@@ -20,6 +20,7 @@ from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.lightning import RendezvousCallback, datamodule
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.batch import skip_trained
+from rdzv.integrations.lightning.position import BeforeStep, LightningPosition
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
 from rdzv.integrations.lightning.reloads import Reloads
 from rdzv.integrations.lightning.validation import ValidationData
@@ -149,7 +150,7 @@ class LightningAdapter:
         self._call = importlib.import_module(f"{package}.trainer.call")
         self._epoch = trainer.fit_loop.epoch_loop
         self._without_folder = [it for it in self._savers() if it.dirpath is None]
-        self._position: dict[str, Any] = {}  # of the loop, before the present step
+        self._before_step = BeforeStep()
         self._void: set[str] = set()  # checkpoints that earlier rounds have written after the rescued step
         self._sums: dict[str, Any] = {}  # over this epoch, of values that this process has not logged yet
         self._closure: Any = None  # of the present update
@@ -218,30 +219,32 @@ class LightningAdapter:
 
     def position(self) -> dict[str, Any]:
         logged = {key: _states(it) | {"_forward_cache": it._forward_cache} for key, it in self._epoch._results.items()}
-        return {
-            "position": self._position,
-            "batch": self._callback.state_dict(),
-            "callbacks": {it.state_key: state for it in self._declaring() if (state := it.state_dict())},
-            "savers": self._read_savers(),
-            "outputs": {name: it for name, it in self._outputs().items() if _is_number(it)},
-            "logged": logged,
-            "summed": [key for key, it in self._epoch._results.items() if it.meta.on_epoch and not it.has_reset],
-            "metrics": {name: _states(it) for name, it in self._metrics},
-            "has_validated": self._has_validated,
-            "validation": self._validation.read(self.run.observed) or None,  # `torch.load` refuses empty bytes
-            "loaded_in": self._trainer.fit_loop._last_train_dl_reload_epoch,
-        }
+        return LightningPosition(
+            before_step=self._before_step,
+            batch=self._callback.state_dict(),
+            callbacks={it.state_key: state for it in self._declaring() if (state := it.state_dict())},
+            savers=self._read_savers(),
+            outputs={name: it for name, it in self._outputs().items() if _is_number(it)},
+            logged=logged,
+            summed=[key for key, it in self._epoch._results.items() if it.meta.on_epoch and not it.has_reset],
+            metrics={name: _states(it) for name, it in self._metrics},
+            has_validated=self._has_validated,
+            validation=self._validation.read(self.run.observed) or None,  # `torch.load` refuses empty bytes
+            loaded_in=self._trainer.fit_loop._last_train_dl_reload_epoch,
+        ).stored()
 
     def seek(self, position: dict[str, Any]) -> None:
-        own, trainer, device = position, self._trainer, self._trainer.strategy.root_device
+        own = LightningPosition.of(position)
+        trainer = self._trainer
+        device = trainer.strategy.root_device
         for callback in self._declaring():
-            if (state := own["callbacks"].get(callback.state_key)) is not None:
+            if (state := own.callbacks.get(callback.state_key)) is not None:
                 callback.load_state_dict(state)
         saved = self.run.resumed
         assert saved is not None
-        self._validation.put(own.get("validation") if saved.size == trainer.world_size else None)
+        self._validation.put(own.validation if saved.size == trainer.world_size else None)
         # The checkpoints of a training that has ended are written, and a later one may have removed them.
-        savers = saved.shared["savers"] if saved.is_final else own["savers"]
+        savers = saved.shared["savers"] if saved.is_final else own.savers
         for saver, (state, private) in zip(self._savers(), savers, strict=False):
             if saver in self._without_folder:
                 saver.dirpath = state["dirpath"]
@@ -249,21 +252,21 @@ class LightningAdapter:
             vars(saver).update(private)
         self._note_place()
         for name, it in self._outputs().items():  # hooks may keep an average of the loss
-            if _is_number(it) and name in own["outputs"]:
-                result, then = self._closure._result, own["outputs"][name]
+            if _is_number(it) and name in own.outputs:
+                result, then = self._closure._result, own.outputs[name]
                 then = then.to(it.device, copy=True) if isinstance(then, Tensor) and isinstance(it, Tensor) else then
                 (vars(result) if name == "loss" else result.extra)[name] = then
         results, metrics = self._epoch._results, dict(self._metrics)
-        pairs = [(results.get(key), it) for key, it in own["logged"].items()]
-        for holder, states in (*pairs, *((metrics.get(name), it) for name, it in own["metrics"].items())):
+        pairs = [(results.get(key), it) for key, it in own.logged.items()]
+        for holder, states in (*pairs, *((metrics.get(name), it) for name, it in own.metrics.items())):
             if holder is not None:
                 self._put_states(holder, states)
-        self._sums = {key: own["logged"][key] for key in own["summed"] if key not in results}
+        self._sums = {key: own.logged[key] for key in own.summed if key not in results}
         if self._sums:
             self._replace(results, "update_metrics", self._log)
-        logged = {name: it.to(device) for name, it in own["batch"]["metrics"].items()}
+        logged = {name: it.to(device) for name, it in own.batch["metrics"].items()}
         trainer._logger_connector._callback_metrics.update(logged)
-        trainer.should_stop, self._has_validated = own["batch"]["should_stop"], own["has_validated"]
+        trainer.should_stop, self._has_validated = own.batch["should_stop"], own.has_validated
 
     def _shared(self, *, is_copied: bool, is_dry_run: bool) -> dict[str, Any]:
         added = {}
@@ -324,7 +327,7 @@ class LightningAdapter:
         """Call this when the strategy is set up and the rescue is chosen."""
         fit_loop = self._trainer.fit_loop
         if self.run.resumed is not None:
-            fit_loop.load_state_dict(self.run.resumed.position["position"]["loop"])
+            fit_loop.load_state_dict(LightningPosition.of(self.run.resumed.position).before_step["loop"])
             if not self._makes_loaders:
                 self._load_loader_states()
             warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before the epoch ended")
@@ -335,9 +338,9 @@ class LightningAdapter:
             fit_loop._load_combined_loader_states()
             iter(fit_loop._data_fetcher)
 
-    def _load_datamodule(self, own: dict[str, Any]) -> None:
-        if own["position"]["data"] and self._trainer.datamodule is not None:
-            self._trainer.datamodule.load_state_dict(own["position"]["data"])
+    def _load_datamodule(self, own: LightningPosition) -> None:
+        if own.before_step["data"] and self._trainer.datamodule is not None:
+            self._trainer.datamodule.load_state_dict(own.before_step["data"])
 
     def _note_place(self) -> None:
         """Experiments with one root folder differ in their `version_N`."""
@@ -401,15 +404,15 @@ class LightningAdapter:
             self._callback.checkpoint = str(run.files.folder.file(".ckpt"))
             self._stack.callback(setattr, self._callback, "checkpoint", None)
         if run.resumed is not None:
-            own = run.resumed.position
-            self._callback.load_state_dict(own["batch"] | {"is_begun": True})
+            own = LightningPosition.of(run.resumed.position)
+            self._callback.load_state_dict(own.batch | {"is_begun": True})
             if self._reloads is not None and (saved := run.resumed.row.loaders):
                 self._makes_loaders = True
                 self._reloads.resume(saved)
             else:
                 self._load_datamodule(own)
-            if self._reloads is None and "loaded_in" in own and "seed" in own["batch"]:  # others may resume by it
-                self._replace(trainer.fit_loop, "setup_data", partial(self._load_in, own["loaded_in"]))
+            if self._reloads is None and own.loaded_in is not None and "seed" in own.batch:  # others may resume by it
+                self._replace(trainer.fit_loop, "setup_data", partial(self._load_in, own.loaded_in))
         if trainer.strategy.restore_checkpoint_after_setup:  # `on_fit_start` has passed
             self._put_position()
 
@@ -479,8 +482,8 @@ class LightningAdapter:
             self.run.observed.graph.imported -= self._check.imported
         self._must_resume = self.run.resumed is not None
         if self._makes_loaders and self.run.resumed is not None:
-            self._load_datamodule(own := self.run.resumed.position)
-            skip_trained(self._trainer, own["batch"] | {"is_begun": True})
+            self._load_datamodule(own := LightningPosition.of(self.run.resumed.position))
+            skip_trained(self._trainer, own.batch | {"is_begun": True})
             self._load_loader_states()
 
     def _resume(self) -> None:
@@ -491,7 +494,7 @@ class LightningAdapter:
         for saver in self._savers():
             saver._last_global_step_saved = trainer.global_step  # the weights are a step further
         is_kept = not self._epoch.val_loop._should_reload_val_dl
-        if is_kept and (saved.position["has_validated"] or trainer.num_sanity_val_steps):
+        if is_kept and (LightningPosition.of(saved.position).has_validated or trainer.num_sanity_val_steps):
             start_workers(_loaders_of(self._epoch.val_loop))
         if trainer.fit_loop.restarted_mid_epoch:  # Lightning leaves these out, and they may set what the epoch needs
             self._call._call_callback_hooks(trainer, "on_train_epoch_start")
@@ -507,7 +510,9 @@ class LightningAdapter:
         if isinstance(batches := getattr(found[0], "batch_sampler", None), loaders.Batches):
             batches.resume(batches.seed, batches.skip_batches)
             iter(self._trainer.fit_loop._data_fetcher)
-        elif loop := self.run.resumed and self.run.resumed.position["position"]["loop"].get("state_dict"):
+        elif loop := self.run.resumed and LightningPosition.of(self.run.resumed.position).before_step["loop"].get(
+            "state_dict"
+        ):
             self._trainer.fit_loop.on_load_checkpoint(loop)
             self._load_loader_states()
 
@@ -522,9 +527,9 @@ class LightningAdapter:
             self._callback.numbers_steps = not (self.run.resumed and self.run.resumed.is_final)
             if self.run.is_armed:
                 data = trainer.datamodule.state_dict() if trainer.datamodule is not None else {}
-                self._position = {"loop": trainer.fit_loop.state_dict(), "data": snapshot(data)}
+                self._before_step = {"loop": trainer.fit_loop.state_dict(), "data": snapshot(data)}
                 if not self._epoch.batch_progress.current.ready:
-                    states = self._position["loop"]["state_dict"].get("combined_loader", [])
+                    states = self._before_step["loop"]["state_dict"].get("combined_loader", [])
                     loaders.correct_unread_states(trainer.fit_loop._combined_loader.flattened, states)
         stock(*more)
 

@@ -6,12 +6,14 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from dataclasses import dataclass
 from typing import Any
 
 from rdzv import reporting
 from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.drivers.trainer import follow
+from rdzv.rescue.stored_record import StoredRecord
 from rdzv.state import exchange, values
 
 
@@ -39,6 +41,15 @@ def name_untested(trainer: Any, sizes: Any, config: Any) -> None:
         launcher_link.name_untested(f"torchtitan's {name}")
 
 
+@dataclass(frozen=True, kw_only=True)
+class TitanPosition(StoredRecord):
+    """Where one rank was before a step."""
+
+    step: int  # the finished ones
+    tokens: int
+    loader: dict[str, Any]  # its `state_dict()`
+
+
 class TitanAdapter(ABC):
     """The `Adapter` of one call of `train()`. A subclass knows where its version keeps each part."""
 
@@ -49,7 +60,7 @@ class TitanAdapter(ABC):
         self._loader_class = loader_class
         self._run = follow(self)
         self._stack = ExitStack()
-        self._position: dict[str, Any] = {}  # before the present step
+        self._position: TitanPosition | None = None
 
     @abstractmethod
     def identity(self) -> Description: ...
@@ -65,10 +76,10 @@ class TitanAdapter(ABC):
     def _put_counters(self, step: int, tokens: int) -> None: ...
 
     def position(self) -> dict[str, Any]:
-        return self._position
+        return {} if self._position is None else self._position.stored()
 
     def seek(self, position: dict[str, Any]) -> None:
-        self._position = position  # `_resume` has given it to the trainer
+        self._position = TitanPosition.of(position)  # `_resume` has given it to the trainer
 
     def _resume(self, load: Callable[[int], bool], step: int, advice: str) -> bool:
         """Load what the training resumes from, and return whether there is anything.
@@ -80,18 +91,18 @@ class TitanAdapter(ABC):
         asked = None if self._manager is None or number == -1 else self._manager._create_checkpoint_id(number)
         chosen = self._run.resume(asked, asks_newest=asks_newest, advice=advice)
         if self._run.resumed is not None:
-            self._put_position(self._run.resumed.position, self._run.resumed.size)
+            self._put_position(TitanPosition.of(self._run.resumed.position), self._run.resumed.size)
             has_loaded = True
         else:
             has_loaded = load(step if chosen in (None, asked) else int(str(chosen).rpartition("-")[2]))
         self._run.begin()
         return has_loaded
 
-    def _put_position(self, position: dict[str, Any], size: int) -> None:
+    def _put_position(self, position: TitanPosition, size: int) -> None:
         if size != exchange.size():
             raise RuntimeError(f"rdzv: torchtitan's data loader cannot go from {size} workers to {exchange.size()}")
-        self._put_counters(position["step"], position["tokens"])
-        self._loader_class.load_state_dict(self._trainer.dataloader, values.snapshot(position["loader"]))
+        self._put_counters(position.step, position.tokens)
+        self._loader_class.load_state_dict(self._trainer.dataloader, values.snapshot(position.loader))
 
     def _note_batch(self, batch: Any) -> Any:
         return self._run.note_batch(batch)
@@ -111,7 +122,7 @@ class TitanAdapter(ABC):
         has_ended_before = run.resumed is not None and run.resumed.is_final
         if run.is_armed:
             loader = values.snapshot(self._loader_class.state_dict(self._trainer.dataloader))
-            self._position = {"step": finished, "tokens": tokens, "loader": loader}
+            self._position = TitanPosition(step=finished, tokens=tokens, loader=loader)
         run.begin_step(step, f"the batch after its first {tokens} tokens")
         stock(map(self._note_batch, batches))
         run.end_step()

@@ -27,6 +27,7 @@ from rdzv.integrations.transformers.description import describe, saved_embedding
 from rdzv.integrations.transformers.fetches import Fetches, skip_first_batches
 from rdzv.integrations.transformers.old_logs import OldLogs, with_old_logs
 from rdzv.integrations.transformers.old_loop import OldLoop, is_old, running_loop
+from rdzv.integrations.transformers.position import TrainerPosition
 from rdzv.integrations.transformers.private import NAMES, OLD_NAMES, SUMS
 from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Description, Objects
@@ -179,17 +180,17 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         if run.is_armed and trainer.is_deepspeed_enabled:
             release = partial(run.hooks.release_weights, is_update=True)
             deepspeed.around_updates(trainer.model_wrapped, self._stack, release)
-        own = run.resumed.position if run.resumed is not None else {}
+        own = None if run.resumed is None else TrainerPosition.of(run.resumed.position)
         self._arguments = _settings(args)
         run.loaders.follow([loader := getattr(train_dataloader, "base_dataloader", train_dataloader)])
         start_workers([train_dataloader] if own else ())  # the rest of this epoch has another loader
-        if own.get("has_evaluated") and args.dataloader_persistent_workers:
+        if own is not None and own.has_evaluated and args.dataloader_persistent_workers:
             names = trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]
             start_workers(trainer.get_eval_dataloader(name) for name in names)
         if run.is_armed:
             self._follow_loader(loader, own)
 
-    def _follow_loader(self, loader: Any, own: dict[str, Any]) -> None:
+    def _follow_loader(self, loader: Any, own: TrainerPosition | None) -> None:
         trainer, run = self._trainer, self.run
         is_read_here = isinstance(loader, torch.utils.data.DataLoader) and not loader.num_workers
         if is_read_here and isinstance(loader.dataset, torch.utils.data.IterableDataset):
@@ -205,7 +206,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             self._stack.callback(loader_private.before_each_fetch(before))
             self._stack.callback(loader_private.after_each_load(loader.dataset, after))
         elif is_read_here:
-            self._fetches.resumed = own.get("before_prefetch")
+            self._fetches.resumed = None if own is None else own.before_prefetch
             self._stack.callback(loader_private.after_each_load(loader.dataset, self._fetches.note))
             NAMES.wrap(self._stack, trainer, "get_batch_samples", self._fetches.fetch)
 
@@ -290,13 +291,15 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
     def position(self) -> dict[str, Any]:
         sums = {name: it for name in SUMS if (it := getattr(self._trainer, name, None)) is not None}
         sums |= {} if self._old is None else {"_tr_loss": self._old.loss}
-        return {"sums": sums, "has_evaluated": self._has_evaluated, "before_prefetch": self._fetches.before_last}
+        own = TrainerPosition(sums=sums, has_evaluated=self._has_evaluated, before_prefetch=self._fetches.before_last)
+        return own.stored()
 
     def seek(self, position: dict[str, Any]) -> None:
-        self._has_evaluated = position["has_evaluated"]
+        saved = TrainerPosition.of(position)
+        self._has_evaluated = saved.has_evaluated
         if self._old is not None:
-            self._old.loss.copy_(position["sums"]["_tr_loss"])
-        for name, value in position["sums"].items():
+            self._old.loss.copy_(saved.sums["_tr_loss"])
+        for name, value in saved.sums.items():
             own = value.to(self._trainer.args.device, copy=True) if name == "_tr_loss" else value
             setattr(self._trainer, name, own)
 

@@ -39,6 +39,10 @@ END = object()  # in the place of a batch
 fetching: list[Pass] = []  # the passes that are fetching a batch, the innermost one last
 
 
+def do_nothing() -> None:
+    """The `after_first` of a skip that needs no state of the loop's body."""
+
+
 def _has_state(iterable: Any) -> bool:
     """Each loader of Accelerate has the methods. The state of a stream of `datasets` lacks its buffer for shuffling."""
     streams = library_private.stages_of(_stream_in(iterable))
@@ -173,7 +177,7 @@ class Pass:
         began: Mapping[str, Any],
         position: Mapping[str, Any],
         first_at: Callable[[int | None], int],
-        after_first: Callable[[], object] = bool,
+        after_first: Callable[[], object] = do_nothing,
         *,
         can_skip: bool,
     ) -> None:
@@ -201,7 +205,7 @@ class Pass:
             return False
         start, stop = cursors.bounds_of(self.iterable)
         if start and (count := start + min(index, 0)) >= 0:
-            Pass(parts[1], None)._read_again(position, lambda _: count, bool, can_skip=False)
+            Pass(parts[1], None)._read_again(position, lambda _: count, do_nothing, can_skip=False)
             self.iterable = self._batches = itertools.islice(parts[1], stop and max(0, stop - count))
             index = max(index, 0)
         if index > self.index and not loader_restart.inside(self.iterable):
@@ -211,11 +215,11 @@ class Pass:
         if not loader_restart.lead_to(self.iterable, saved, index - self.index) or (goes_back and has_hidden_count):
             return False
         if index > self.index:  # a wrapper may keep a batch of its last fetch
-            self._read_again({"previous": {}}, lambda _: index - 1, bool, can_skip=False)
+            self._read_again({"previous": {}}, lambda _: index - 1, do_nothing, can_skip=False)
             self.loaders += loader_restart.put(self.iterable, saved, before=1)
             generators.put(position["previous"])
             self._draws = None
-            self._read_again(position, lambda _: index, bool, can_skip=False)
+            self._read_again(position, lambda _: index, do_nothing, can_skip=False)
         self.loaders += loader_restart.put(self.iterable, saved)
         self._inner = None
         self.has_caught_up = not goes_back or cursor == cursors.cursor_of(self.iterable)

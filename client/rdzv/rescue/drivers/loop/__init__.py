@@ -12,6 +12,7 @@ backlog.py       how long the loop waits for that thread if another rank is late
 steps.py         notices forward passes and updates, and keeps the order of DDP's buckets
 declared.py      finds the models and optimizers of the `rdzv.State`, and refuses those that cannot be rescued
 place.py         where a boundary is, and whether the script has loaded a later state; pure
+position.py      the records with which a rank gets back to a boundary
 script_saves.py  the script's own `torch.save`: records its checkpoints, and skips one during a resume
 
 It may import all of rdzv.rescue, and rdzv.integrations.deepspeed for a loop with an engine.

@@ -43,7 +43,9 @@ class Epochs:
     """
 
     def __init__(self, state: DeclaredValues, iterable: Any, caller: FrameType) -> None:
-        self._state, self._iterable, self._caller = state, iterable, caller
+        self._state = state
+        self._iterable = iterable
+        self._caller = caller
 
     def __iter__(self) -> Iterator[Any]:
         return _epochs(self._state, self._iterable, self._caller)
@@ -60,7 +62,8 @@ def _epochs(state: DeclaredValues, iterable: Iterable[Any], caller: FrameType) -
         if loop is None:
             yield from iterable
             return
-        number, steps = -1, loop.steps.count
+        number = -1
+        steps = loop.steps.count
         for number, item in _from_epoch(loop, iterable):
             if loop.run.is_armed:
                 with loop.declared.on_device():
@@ -94,11 +97,13 @@ def _batches(
             return
         with loop.declared.on_device():
             present = loop.begin_pass(iterable, caller)
-        is_checked, steps = exchange.rank() > 0 or loop.place.passes > 0 or present.index > 0, loop.steps.count
+        is_checked = exchange.rank() > 0 or loop.place.passes > 0 or present.index > 0
+        steps = loop.steps.count
         try:
             while True:
                 if not is_checked and loop.steps.count > steps:
-                    is_checked, loop.run.problem = True, loop.run.problem or find_counter()
+                    is_checked = True
+                    loop.run.problem = loop.run.problem or find_counter()
                 with loop.declared.on_device():
                     if (found := loop.fetch(present)) is None:
                         return
@@ -135,7 +140,8 @@ def _from_epoch(loop: ResumableLoop, iterable: Iterable[Any]) -> Iterator[tuple[
     items = iter(iterable)
     if loop.resumer is None:
         return enumerate(items)
-    number, wanted = loop.resumer.place.epoch, loop.resumer.place.epoch_item
+    number = loop.resumer.place.epoch
+    wanted = loop.resumer.place.epoch_item
     if wanted is None:
         return enumerate(islice(items, number, None), number)
     if (numbers := loop.numbers) is not None and numbers.start > wanted:

@@ -47,7 +47,8 @@ class DeclaredTraining:
             self.weights = [it for it in engine.module.parameters() if it.requires_grad]
             found = {name: engine.module if it is engine else it for name, it in found.items()}
         self.models = {name: it for name, it in found.items() if isinstance(it, Module)}
-        self.model, self.untrained = Module(), dict[str, Module]()
+        self.model = Module()
+        self.untrained = dict[str, Module]()
         optimized = {id(it): it for it in self.weights}
         for name, module in self.models.items():
             reshard(module)

@@ -32,6 +32,7 @@ from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.data.resumable_iterable import END, Pass, fetching, sources_of
 from rdzv.rescue.drivers.loop.declared import DeclaredTraining
 from rdzv.rescue.drivers.loop.place import Loaded, LoopPlace, is_later, may_be_later, range_in
+from rdzv.rescue.drivers.loop.position import Began, LoopPosition, SmallState
 from rdzv.rescue.drivers.loop.resumer import SKIPS_TWICE, LoopResumer, beginning_file
 from rdzv.rescue.drivers.loop.run import LoopRun
 from rdzv.rescue.drivers.loop.script_saves import SavedCounts, ScriptSaves
@@ -56,17 +57,23 @@ class ResumableLoop:
     """Tracks the epoch and the batch of a loop, and skips to them after a restart. The `Adapter` of its run."""
 
     def __init__(self, declared: DeclaredTraining, description: Description, caller: FrameType) -> None:
-        self.declared, self.caller, self._description = declared, caller, description
-        self.run, self.place, self._stack = LoopRun(self), LoopPlace(), ExitStack()
+        self.declared = declared
+        self.caller = caller
+        self._description = description
+        self.run = LoopRun(self)
+        self.place = LoopPlace()
+        self._stack = ExitStack()
         self.steps = StepWatch(declared, self.run)
         self.resumer: LoopResumer | None = None  # until the loop is at its boundary again
         self.present: Pass | None = None
         self._outer: Variables | None = None  # None: it has no epochs
-        self._orders, self._processes = samplers.Orders(), samplers.Processes()
-        self._earlier: dict[str, Any] = {"epoch": None, "ends": []}  # small states: at its beginning; after its passes
-        self._began: dict[str, Any] = {}  # those, with the beginning of the present pass
+        self._orders = samplers.Orders()
+        self._processes = samplers.Processes()
+        self._earlier = Began()  # of the epoch so far
+        self._began: dict[str, Any] = {}  # that with the present pass, as it is stored
         self._uncarried: dict[str, tuple[str, object]] = {}  # at the beginning of the epoch, which may make these again
-        self._position: dict[str, Any] = {}  # of the last boundary
+        self._in_pass: Any = None  # see `LoopPosition`
+        self._batch_sample: list[Any] | None = None
         self._fetched: set[tuple[str, str]] = set()  # the members that fetches change
         self._expected: list[Any] | None = None  # a sample of the batch that this round begins with
         self._has_beginning = False
@@ -79,29 +86,45 @@ class ResumableLoop:
         return self.declared.objects()
 
     def position(self) -> dict[str, Any]:
+        """Return the stored `LoopPosition` of the last boundary, with the stored `Began` under "began".
+
+        The latter is the same object throughout a pass, so the run encodes and sends it only once.
+        """
         assert self.present is not None
-        self._began = self._began or self._earlier | {"pass": self.present.began | {"orders": self._orders.found}}
-        return self._position | {
-            "began": self._began,
-            "place": vars(replace(self.place, length=self.present.length)),
-            "can_skip": self.present.can_skip,
-            "fetched": sorted(self._fetched),
-            "processes": [*self._processes.started, *self._processes.earlier],
-            "buckets": self.steps.read_buckets(),
-        }
+        if not self._began:
+            self._began = replace(self._earlier, of_pass=self.present.began | {"orders": self._orders.found}).stored()
+        position = LoopPosition(
+            in_pass=self._in_pass,
+            batch=self._batch_sample,
+            place=replace(self.place, length=self.present.length),
+            can_skip=self.present.can_skip,
+            fetched=sorted(self._fetched),
+            processes=[*self._processes.started, *self._processes.earlier],
+            buckets=self.steps.read_buckets(),
+        )
+        return position.stored() | {"began": self._began}
 
     def seek(self, position: dict[str, Any]) -> None:
-        self._expected, self._fetched = position.get("batch"), set(position["fetched"])
-        self.steps.put_back(position["buckets"])
+        """Put back the rest of a position, after the pass has skipped to its batch."""
+        saved = LoopPosition.of(position)
+        self._expected = saved.batch
+        self._fetched = set(saved.fetched)
+        self.steps.put_back(saved.buckets)
 
     # ------------------------------------------------------------------------------------------------ the training
 
     @meter.metered
     def begin(self, iterable: object, *, has_epochs: bool) -> None:
-        """All ranks call this, and then `leave`."""
-        run, steps = self.run, self.steps
+        """Choose the state to resume from, and begin to follow the training.
+
+        All ranks call this before the first item of their outermost `iterable`, and `leave` at the end. It makes
+        collectives. Raises RuntimeError if a resumed training cannot be followed.
+        """
+        run = self.run
+        steps = self.steps
         run.resume(None, asks_newest=False, advice="")
-        self.numbers, self._first = range_in(iterable), Variables([self.caller]).frames[-1]
+        self.numbers = range_in(iterable)
+        self._first = Variables([self.caller]).frames[-1]
         loaded = self._choose(self.numbers, has_epochs=has_epochs)
         run.begin()
         self._counts = SavedCounts(run.record, run.iterators)
@@ -122,19 +145,18 @@ class ResumableLoop:
         self._hooks.replace(DataLoader, "__iter__", self._iterate)
         saves = ScriptSaves(run, self.declared, self.steps, self._counts, is_early=self._is_before_resumed_pass)
         self._hooks.replace(torch, "save", saves.save)
-        steps.on_forward, steps.on_update = self._before_forward, self._at_update
+        steps.on_forward = self._before_forward
+        steps.on_update = self._at_update
         steps.begin()
         self._stack.callback(run.guard_updates(lambda: None if self.resumer else steps.present(), self._batch).close)
         if (resumer := self.resumer) is not None:
-            self.place, self._processes.earlier = (
-                replace(resumer.place, earlier=[]),
-                list(resumer.position["processes"]),
-            )
-            self._orders = samplers.Orders(resumer.began["pass"]["orders"])
+            self.place = replace(resumer.place, earlier=[])
+            self._processes.earlier = list(resumer.position.processes)
+            self._orders = samplers.Orders(resumer.began.orders)
 
     def _batch(self) -> str:
         index = self.place.index if self.present is None else self.present.index - 1
-        return f"batch {index}" + f" of epoch {self.place.epoch}" * (self._outer is not None)
+        return f"batch {index}" if self._outer is None else f"batch {index} of epoch {self.place.epoch}"
 
     def is_abandoned(self, stack: Sequence[FrameType]) -> bool:
         """Return whether the loop's function has returned, while one of its variables still has the iterator."""
@@ -198,6 +220,10 @@ class ResumableLoop:
 
     @meter.metered
     def begin_epoch(self, number: int, item: int | None) -> None:
+        """Record the small state before an epoch's body, or restore it if the saved boundary is in this epoch.
+
+        `number` counts the earlier epochs, and `item` is the script's own value for this one, if that is an integer.
+        """
         assert self._outer is not None
         self.end_pass(self.present)  # after a `break`, the script may still have its iterator
         if self.resumer is not None and number != self.resumer.place.epoch:
@@ -212,7 +238,7 @@ class ResumableLoop:
         else:
             self._orders = samplers.Orders()
             self._counts.at_boundary(self.steps.count, is_epoch=True)
-        self._earlier = {"epoch": self._read_small(GraphPart.OUTER), "ends": []}
+        self._earlier = Began(epoch=self._read_small(GraphPart.OUTER))
         self._uncarried = self.run.state.graph.uncarried([*_SMALL, GraphPart.OUTER])
 
     @meter.metered
@@ -223,11 +249,14 @@ class ResumableLoop:
         self.place.reads_model |= self.steps.has_used_model
         with meter.present.new_data():
             self._follow_variables(caller, iterable)
-        resumer, at = self.resumer, len(self.place.earlier)
+        resumer = self.resumer
+        at = len(self.place.earlier)
         is_earlier = resumer is not None and at < len(resumer.place.earlier)
-        self._began, self._steps_before = {}, self.steps.count
+        self._began = {}
+        self._steps_before = self.steps.count
         if resumer is not None and is_earlier and resumer.place.earlier[at]:
-            self.present, self._steps_before = Pass((), None), -1
+            self.present = Pass((), None)
+            self._steps_before = -1
             resumer.restore_end(sum(self.place.earlier), self._inner)
             return self.present
         if not is_earlier and self._outer is not None:
@@ -236,18 +265,22 @@ class ResumableLoop:
             iterable = resumer.begin_pass(iterable)
         self.run.at_top()
         self.run.check.note_pause()
-        draws, numbers = Draws(self.run.folder), range_in(iterable)
+        draws = Draws(self.run.folder)
+        numbers = range_in(iterable)
         draws.begin_epoch(self.place.passes, is_replayed=resumer is not None)
-        self.place.index, self.place.start = 0, None if numbers is None else numbers.start
+        self.place.index = 0
+        self.place.start = None if numbers is None else numbers.start
         self.present = Pass(iterable, draws)
         if self._outer is None:
             self.run.iterators.passes.add(self.present)
         if resumer is not None and not is_earlier:
-            self.steps.count, self.steps.updates, self._steps_before = resumer.step, resumer.place.updates, -1
+            self.steps.count = resumer.step
+            self.steps.updates = resumer.place.updates
+            self._steps_before = -1
             resumer.skip(self.present, self._inner)
             self.place.index = self.present.index
             if not isinstance(resumer, V05LoopResumer):
-                self.seek(resumer.position)
+                self.seek(resumer.position.stored())
                 self._arrive()
         if not self._boundaries:
             with self.run.disabling_on_error():
@@ -257,7 +290,8 @@ class ResumableLoop:
     @meter.metered
     def fetch(self, present: Pass) -> tuple[int, Any] | None:
         """Return the next batch with its index. None: the pass has ended. Raises SystemExit in a drain."""
-        run, steps = self.run, self.steps
+        run = self.run
+        steps = self.steps
         if run.is_armed and (why := self._obstacle(present)):
             run.give_up(why)
         if not run.is_armed or present is not self.present:
@@ -285,7 +319,7 @@ class ResumableLoop:
             run.after_fetch(is_boundary=is_boundary)
         steps.begin_body()
         if is_boundary:
-            self._position["batch"] = batch_marks.sample_of(batch)
+            self._batch_sample = batch_marks.sample_of(batch)
         run.check.note_position(batch, present.index - 1)
         if self._steps_before != steps.count:  # otherwise this pass may be an evaluation of one rank
             run.check.note_batch(batch)
@@ -300,17 +334,19 @@ class ResumableLoop:
             return
         self._end_body(present)
         if self.run.taken is not None:  # the next pass takes it again
-            self.run.taken, self.steps.has_updated = None, True
-        self.present, has_trained = None, self._steps_before != self.steps.count
+            self.run.taken = None
+            self.steps.has_updated = True
+        self.present = None
+        has_trained = self._steps_before != self.steps.count
         self.run.release_weights()
         meter.present.note_epoch()
         self.run.compare_skipped(meter.present.pause_s / 2)
         self.place.earlier = [*self.place.earlier, has_trained]
         if has_trained and self._outer is not None:
             self._inner.read(may_end=True)
-            self._earlier = self._earlier | {"ends": [*self._earlier["ends"], self._read_small(is_audit=False)]}
+            self._earlier = replace(self._earlier, ends=[*self._earlier.ends, self._read_small(is_audit=False)])
             self.place.passes += self.resumer is None
-            self._orders = samplers.Orders(() if self.resumer is None else self.resumer.began["pass"]["orders"])
+            self._orders = samplers.Orders(() if self.resumer is None else self.resumer.began.orders)
         self.run.state.remove([self._inner.values, self._sources], self._inner_names)
         del self._inner, self._sources
         self.steps.end_pass()
@@ -323,9 +359,13 @@ class ResumableLoop:
 
     def _follow_variables(self, caller: FrameType, iterable: object) -> None:
         """What the epoch has made so far, the next round makes too. But it has other weights then."""
-        run, state, graph = self.run, self.run.state, self.run.state.graph
-        self._inner, self._inner_names = Variables([caller, self.caller]), list[str]()
-        self._sources, run.iterators.epoch = tuple[object, ...](), self.place.passes
+        run = self.run
+        state = self.run.state
+        graph = self.run.state.graph
+        self._inner = Variables([caller, self.caller])
+        self._inner_names = list[str]()
+        self._sources = tuple[object, ...]()
+        run.iterators.epoch = self.place.passes
         self._arguments = Arguments(None, {})
         with run.disabling_on_error():
             self._sources = tuple(sources_of(iterable))
@@ -348,13 +388,15 @@ class ResumableLoop:
         self._keep_top()
 
     def _name_variables(self) -> None:
-        state, graph = self.run.state, self.run.state.graph
+        state = self.run.state
+        graph = self.run.state.graph
         roots = ("", self._inner.values), (ITERABLE, self._sources), (ARGUMENTS, self._arguments.parts)
         added = [(*it, GraphPart.OBJECTS) for it in roots]
         self._inner_names = state.add(added, INNER, with_globals=self._outer is None, skips_logs=self.resumer is None)
         self._inner.write()
         if self._outer is not None:
-            shapes, found = self._made | {it.shape for it in self.declared.weights}, graph.tensors.all
+            shapes = self._made | {it.shape for it in self.declared.weights}
+            found = graph.tensors.all
             names = [it for it in self._inner_names if it in found]
             shapes.add(torch.Size([sum(it.numel() for it in self.declared.weights)]))
             graph.tensors.carry(it for it in names if found[it].shape in shapes)
@@ -363,7 +405,9 @@ class ResumableLoop:
 
     def _keep_beginning(self, variables: Variables, *, with_variables: bool = True) -> None:
         """Record the beginning that all boundaries are differences from, or go back to it."""
-        run, has_beginning, self._has_beginning = self.run, self._has_beginning, True
+        run = self.run
+        has_beginning = self._has_beginning
+        self._has_beginning = True
         if not has_beginning and self.resumer is not None:
             self.resumer.restore_beginning(variables, with_variables=with_variables)
         elif not has_beginning:
@@ -383,8 +427,12 @@ class ResumableLoop:
             self._name_variables()
             return read()
 
-        run, resumer, inner, arguments = self.run, self.resumer, self._inner, self._arguments
-        top, path = None, run.folder.file(f".draws-{exchange.rank()}-{self.place.passes % 2}top")
+        run = self.run
+        resumer = self.resumer
+        inner = self._inner
+        arguments = self._arguments
+        top = None
+        path = run.folder.file(f".draws-{exchange.rank()}-{self.place.passes % 2}top")
         if self._outer is not None and (resumer is None or len(self.place.earlier) >= len(resumer.place.earlier)):
             with run.disabling_on_error():
                 top = read()
@@ -394,7 +442,7 @@ class ResumableLoop:
             run.state.hooks.read()  # no restart adds those of the first step again
             run.state.graph.tensors.look(is_audit=False)
             if top is not None:
-                self._earlier = self._earlier | {"top": top.record(path) if record is None else record}
+                self._earlier = replace(self._earlier, top=top.record(path) if record is None else record)
             # The skip changes these as the last round has, so no boundary needs them.
             run.state.remove([arguments.parts], [it for it in self._inner_names if it.startswith(ARGUMENTS)])
         del self._arguments
@@ -403,13 +451,14 @@ class ResumableLoop:
         """The top may have changed older objects too, on which the order and the loader's processes depend."""
         if self.resumer is not None:
             self.resumer.restore_start(self._inner)
-        self._earlier = self._earlier | {"start": self._read_small()}
+        self._earlier = replace(self._earlier, start=self._read_small())
 
-    def _read_small(self, *more: GraphPart, is_audit: bool = True) -> dict[str, Any]:
+    def _read_small(self, *more: GraphPart, is_audit: bool = True) -> SmallState:
         """Return what the beginning of an epoch's body can depend on, apart from the weights."""
         small = {}
         with self.run.disabling_on_error():
-            small, large = self.run.state.small([*_SMALL, *more], is_audit=is_audit), self.run.state.graph.tensors.large
+            small = self.run.state.small([*_SMALL, *more], is_audit=is_audit)
+            large = self.run.state.graph.tensors.large
             orders = {name: it for name, it in large.items() if it.is_cpu and it.dtype in (torch.int32, torch.int64)}
             small |= {"buffers": tensors.pack(orders), "resized": {}}
         return small
@@ -417,15 +466,20 @@ class ResumableLoop:
     # ------------------------------------------------------------------------------------------------------ boundaries
 
     def _take(self, present: Pass) -> None:
-        run, steps, place = self.run, self.steps, self.place
+        """Read the state at a boundary, before its batch is fetched."""
+        run = self.run
+        steps = self.steps
+        place = self.place
         self._boundaries += 1
         self._counts.at_boundary(steps.count)
         place.span = max(place.span, present.index - place.index)
-        place.index, place.updates = present.index, steps.updates
+        place.index = present.index
+        place.updates = steps.updates
         with run.disabling_on_error():
             self._inner.read()
             steps.read_gradients()
-            self._position = {"pass": detached(present.position())}
+            self._in_pass = detached(present.position())
+            self._batch_sample = None
         run.must_compare_all |= steps.count == self._steps_before + 1  # the top of the epoch has made new objects
         remade = {f"{name}.{key}" for name, key in self._fetched}
         run.take(steps.count, (place.epoch, place.passes, place.index), remade, is_audit=is_audit(self._boundaries))
@@ -446,7 +500,7 @@ class ResumableLoop:
     def _arrive(self) -> None:
         self.resumer = None
         self.run.end_restore()
-        rehearsal.after_step(self.steps.count, bool)
+        rehearsal.after_step(self.steps.count, _keep_nothing)
 
     @meter.metered
     def _before_forward(self, inputs: Any) -> None:
@@ -462,7 +516,8 @@ class ResumableLoop:
 
     def _require_batch(self, present: Pass, batch: object) -> None:
         """Raises RuntimeError if the script has skipped to its own checkpoint, and the round has skipped again."""
-        before, self._expected = self._expected, None
+        before = self._expected
+        self._expected = None
         if before is not None and self.run.iterators.has_checkpoint:
             is_cut = type(present.iterable) in (zip, islice, enumerate)
             if batch is END or (is_cut and not batch_marks.is_sample_of(before, batch)):
@@ -475,7 +530,8 @@ class ResumableLoop:
     def _iterate(self, stock: Callable[..., Any], loader: Any) -> Any:
         if not fetching and bytecode.calls_iter(frames.caller(2)):
             return self.run.iterators.follow(loader, "")
-        begin, starts = functools.partial(stock, loader), loader_private.starts_for_good(loader)
+        begin = functools.partial(stock, loader)
+        starts = loader_private.starts_for_good(loader)
         had_started = starts and self._processes.note_start(loader)
         # Before a pass, `islice(loader, 100)` begins an iteration.
         is_of_pass = self.present in fetching if fetching else self.present is None
@@ -490,6 +546,11 @@ class ResumableLoop:
 
     def _is_before_resumed_pass(self) -> bool:
         return self.resumer is not None and self.present is None
+
+
+def _keep_nothing() -> bool:
+    """Refuse to save a step for a rehearsal. A restored boundary is saved already."""
+    return False
 
 
 def _may_be_result(tensor: torch.Tensor) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -13,10 +14,11 @@ from rdzv.observer import EpochTop, GraphPart, LeftOut, Variables, attached, beg
 from rdzv.rescue import launcher_link
 from rdzv.rescue.data import loader_restart
 from rdzv.rescue.data.cursors import bounds_of
-from rdzv.rescue.data.resumable_iterable import Pass
+from rdzv.rescue.data.resumable_iterable import Pass, do_nothing
 from rdzv.rescue.data.script_iterators import ITERABLE
 from rdzv.rescue.drivers.loop.declared import DeclaredTraining
-from rdzv.rescue.drivers.loop.place import LoopPlace, range_in
+from rdzv.rescue.drivers.loop.place import range_in
+from rdzv.rescue.drivers.loop.position import Began, LoopPosition, SmallState
 from rdzv.rescue.drivers.loop.run import LoopRun
 from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.restore import Restore, ResumedStep
@@ -43,12 +45,15 @@ class LoopResumer:
     """
 
     def __init__(self, run: LoopRun, saved: ResumedStep, declared: DeclaredTraining) -> None:
-        self._run, self._saved, self._declared, self.step = run, saved, declared, saved.step
-        self._before: dict[str, Any] | None = None
+        self._run = run
+        self._saved = saved
+        self._declared = declared
+        self.step = saved.step
+        self._before: SmallState | None = None
         self._loaded: dict[str, Any] | None = None  # the beginning of this round
         self.has_later_values = False  # from the script's checkpoint
         self.position, self.began = self._read()
-        self.place = LoopPlace(**self.position["place"])
+        self.place = self.position.place
 
     def restore_beginning(self, variables: Variables, *, with_variables: bool) -> None:
         """Take back what the script has loaded from its checkpoint, as far as the boundary would not replace it."""
@@ -65,15 +70,24 @@ class LoopResumer:
         self._run.left_out.note(dict.fromkeys(sorted(set(other) - self._saved.names()), LOADED))
         variables.write()
 
-    def restore_epoch(self, variables: Variables, before: dict[str, Any]) -> None:
-        """`before`: the present small state."""
+    def restore_epoch(self, variables: Variables, before: SmallState) -> None:
+        """Put back the state with which the saved epoch began, before the script runs its body.
+
+        The weights are restored too if the top of the epoch uses the model. `before` is the present small state, to
+        which `undo` goes back.
+        """
         self._before = before
-        self._put(self.began["epoch"], variables)
+        assert self.began.epoch is not None
+        self._put(self.began.epoch, variables)
         if self.place.reads_model:
             with self._run.restoring():
                 Restore(self._saved, self._run.state).restore_weights()
 
     def undo(self, variables: Variables | None) -> None:
+        """Take back `restore_epoch`, because the script has passed over that epoch.
+
+        Raises RuntimeError if the weights are overwritten already.
+        """
         if self._before is not None and variables is not None:
             with self._run.restoring():
                 if self.place.reads_model:
@@ -85,7 +99,7 @@ class LoopResumer:
 
     def restore_top(self, top: EpochTop, path: Path, again: Callable[[], EpochTop]) -> bytes | int | None:
         """Put back what the top of the epoch had computed, and return its record. None: the present results count."""
-        record: bytes | int | None = self.began.get("top") if self._saved.size == exchange.size() else None
+        record = self.began.top if self._saved.size == exchange.size() else None
         if record is None or not (other := top.put(record, path, again, may_resize=self._saved.is_of_this_job)):
             return record
         # A script that skips to its own checkpoint has another iterable, and the check shows whether that is right.
@@ -95,20 +109,23 @@ class LoopResumer:
 
     def restore_start(self, variables: Variables) -> None:
         """Put back the state with which the pass of the boundary began."""
-        if "start" in self.began and self._saved.is_of_this_job:
-            self._put(self.began["start"], variables)
-        elif "start" in self.began and self._saved.size != exchange.size():  # no record of the top has its large data
+        if self.began.start is not None and self._saved.is_of_this_job:
+            self._put(self.began.start, variables)
+        elif (
+            self.began.start is not None and self._saved.size != exchange.size()
+        ):  # no record of the top has its large data
             with self._run.restoring():
                 Restore(self._saved, self._run.state).restore_others()
 
     def restore_end(self, number: int, variables: Variables) -> None:
+        """Put back the state after an earlier pass of the saved epoch. The loop gives that pass no batches."""
         variables.read(may_end=True)
-        self._put(self.began["ends"][number], variables)
+        self._put(self.began.ends[number], variables)
 
     def begin_pass(self, iterable: Any) -> Any:
         """Return the iterable as it was. The script may have loaded its own checkpoint, and begin a range later."""
         if exchange.rank() < self._saved.size:
-            generators.put(self.began["pass"]["random"])
+            generators.put(self.began.of_pass["random"])
         if self.place.start is None or (steps := range_in(iterable)) is None:
             return iterable
         whole = range(self.place.start, steps.stop, steps.step)
@@ -122,6 +139,7 @@ class LoopResumer:
         return iterable
 
     def skip(self, present: Pass, variables: Variables) -> None:
+        """Move the saved pass to its batch, and then restore the whole state of the boundary."""
         small = self._saved.row.small()
 
         def restore_meters() -> None:
@@ -133,13 +151,13 @@ class LoopResumer:
 
         def spared(node: Any) -> Iterable[Any]:
             if node.place is variables.values:
-                return [key for name, key in self.position["fetched"] if name == node.name]
-            stems = tuple(stem for name, _ in self.position["fetched"] if (stem := name.rstrip("@^")))
+                return [key for name, key in self.position.fetched if name == node.name]
+            stems = tuple(stem for name, _ in self.position.fetched if (stem := name.rstrip("@^")))
             if not node.name.startswith(stems):
                 return []
             return [None, *node.place] if node.is_mapping else [None]
 
-        self._skip(present, attached(self.position["pass"]), restore_meters)
+        self._skip(present, attached(self.position.in_pass), restore_meters)
         variables.read()
         with self._run.restoring():
             restore = Restore(self._saved, self._run.state)
@@ -148,19 +166,22 @@ class LoopResumer:
             restore.restore_large(is_last=True)
         variables.write()
 
-    def _read(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        return unpacked(self._saved.position), unpacked(self._saved.row.began or b"")
+    def _read(self) -> tuple[LoopPosition, Began]:
+        return LoopPosition.of(unpacked(self._saved.position)), Began.of(unpacked(self._saved.row.began or b""))
 
-    def _skip(self, present: Pass, position: dict[str, Any], after_first: Any = bool) -> None:
-        place, sizes = self.place, (self._saved.size, exchange.size())
+    def _skip(self, present: Pass, position: dict[str, Any], after_first: Callable[[], object] = do_nothing) -> None:
+        """Move a pass to a result of `Pass.position`. `after_first` runs after the first batch that is read again."""
+        place = self.place
+        sizes = (self._saved.size, exchange.size())
         position = position if sizes[0] == sizes[1] else {"state": None, "previous": {}}
         if self._catches_up(present, position, after_first):
             return
-        can_skip, first_at = self.position["can_skip"], partial(place.index_at, sizes=sizes)
+        can_skip = self.position.can_skip
+        first_at = partial(place.index_at, sizes=sizes)
         with self._run.restoring():
-            present.resume(self.began["pass"], position, first_at, after_first, can_skip=can_skip)
+            present.resume(self.began.of_pass, position, first_at, after_first, can_skip=can_skip)
         if sizes[0] != sizes[1]:
-            self.position |= {"batch": None}
+            self.position = replace(self.position, batch=None)
             places = (place.index, place.length), (present.index, present.length)
             old, new = (f"batch {at}" + (f" of {length}" if length and at < length else "") for at, length in places)
             where = new if new == old else f"{new} instead of {old}"
@@ -177,7 +198,7 @@ class LoopResumer:
         if not (before and position.get("iterations") and (has_skipped or position["has_caught_up"])):
             return False
         index = position["left_out"] + self.place.index - before
-        if not (position["has_caught_up"] or self.began["pass"]["cursor"] != present.began["cursor"]):
+        if not (position["has_caught_up"] or self.began.of_pass["cursor"] != present.began["cursor"]):
             return False  # each round leaves out the same batches
         with self._run.restoring():
             restore_meters()
@@ -186,7 +207,7 @@ class LoopResumer:
         present.left_out = before
         return True
 
-    def _put(self, small: dict[str, Any], variables: Variables) -> None:
+    def _put(self, small: SmallState, variables: Variables) -> None:
         self._run.iterators.is_before_boundary = True
         with self._run.restoring():
             Restore(self._saved, self._run.state).restore_earlier(small)

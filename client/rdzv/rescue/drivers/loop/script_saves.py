@@ -34,11 +34,16 @@ class ScriptSaves:
         is_early: Callable[[], bool],
     ) -> None:
         """`is_early` returns whether the script is repeating the beginning of an epoch that resumes in its middle."""
-        self._run, self._declared, self._steps, self._counts, self._is_early = run, declared, steps, counts, is_early
+        self._run = run
+        self._declared = declared
+        self._steps = steps
+        self._counts = counts
+        self._is_early = is_early
 
     def save(self, stock: Callable[..., None], obj: Any, f: Any, *more: Any, **named: Any) -> None:
         """Stands for `torch.save`. An early call keeps the file that the beginning of the epoch has written before."""
-        run, step = self._run, self._steps.count
+        run = self._run
+        step = self._steps.count
         if self._is_early():
             if isinstance(f, str | os.PathLike) and os.path.exists(f):
                 return
@@ -63,7 +68,8 @@ class SavedCounts:
     """
 
     def __init__(self, record: Record, iterators: Iterators) -> None:
-        self._record, self._iterators = record, iterators
+        self._record = record
+        self._iterators = iterators
         self._boundary: tuple[int, dict[str, int]] = -1, {}  # its step, and the counts
 
     def at_boundary(self, step: int, *, is_epoch: bool = False) -> None:

@@ -26,6 +26,10 @@ from rdzv.state import finite, modules
 T = TypeVar("T")
 
 
+def _ignore(_: object) -> None:
+    """Stand for a callback until the loop sets its own."""
+
+
 class StepWatch:
     """Counts the steps of one rank, and tells its run when the weights are about to change."""
 
@@ -36,13 +40,14 @@ class StepWatch:
         self.is_open = False  # from `begin` until `close`
         self.numbers_steps = True
         self.is_followed = True  # False: the rescue is off, and steps are only reported to the launcher
-        self.gradients: dict[
-            str, Tensor
-        ] = {}  # at the last boundary: those that no optimizer has used, by their weight
+        # At the last boundary: the gradients that no optimizer has used, by their weight.
+        self.gradients: dict[str, Tensor] = {}
         self.buckets: dict[str, list[list[int]]] = {}  # of each DDP wrapper that has sorted them
-        self.on_forward: Callable[[Any], None] = lambda _: None  # gets the inputs of a training's forward pass
-        self.on_update: Callable[[bool], None] = lambda _: None  # before an update with False, and after it with True
-        self._declared, self._run, self._stack = declared, run, ExitStack()
+        self.on_forward: Callable[[Any], None] = _ignore  # gets the inputs of a training's forward pass
+        self.on_update: Callable[[bool], None] = _ignore  # before an update with False, and after it with True
+        self._declared = declared
+        self._run = run
+        self._stack = ExitStack()
         self._found: object = None  # the modules of the last `find_models`
         self._stepped: list[Any] = []  # optimizers, in this iteration
         self._is_forward_last = self._has_resumed = self._has_reported = False
@@ -50,7 +55,8 @@ class StepWatch:
         self._weights = {*map(id, declared.model.parameters()), *map(id, declared.weights)}
 
     def begin(self) -> None:
-        stack, self.is_open = self._stack, True
+        stack = self._stack
+        self.is_open = True
         hooks = self._hooks = TorchHooks(stack)
         if (engine := self._declared.engine) is None:
             hooks.around_updates(self._before_step, self._after_step)
@@ -62,7 +68,8 @@ class StepWatch:
         self.evaluations = Evaluations(stack, self._declared.weights, lambda it: id(it) in self._models)
 
     def close(self) -> None:
-        self.is_open, self._found = False, None
+        self.is_open = False
+        self._found = None
         self._stack.close()
 
     def find_models(self) -> None:
@@ -91,7 +98,8 @@ class StepWatch:
     def begin_body(self) -> None:
         if self._has_reported and not self._stepped:  # a batch without an update is progress too
             reporting.report_step(None)
-        self.is_in_body, self._stepped = True, []
+        self.is_in_body = True
+        self._stepped = []
         self.evaluations.next_iteration()
         if self.is_followed:
             self._idle.note_iteration()
@@ -113,7 +121,8 @@ class StepWatch:
     def read_gradients(self) -> None:
         """An optimizer may collect gradients over several updates of another one, or make its step before the backward
         pass."""
-        optimizers, names = self._run.state.optimizers, self._run.state.graph.names
+        optimizers = self._run.state.optimizers
+        names = self._run.state.graph.names
         self.gradients.clear()
         if self._declared.engine is None and (optimizers[1:] or self._is_forward_last):
             used = set() if self._is_forward_last else set(map(id, modules.optimized(self._stepped)))
@@ -129,7 +138,8 @@ class StepWatch:
 
     def put_back(self, buckets: dict[str, list[list[int]]]) -> None:
         """Give the model the restored `gradients`, and DDP its buckets, on which the rounding of its sums depends."""
-        self.buckets, self._has_resumed = buckets, True
+        self.buckets = buckets
+        self._has_resumed = True
         for name in sorted(buckets.keys() & self._wrappers.keys()):
             torch_private.put_bucket_layout(self._wrappers[name], buckets[name])
         for name, it in self.gradients.items():
@@ -190,7 +200,9 @@ class StepWatch:
         self._is_forward_last = False
         self._idle.note_update()
         if self.is_in_body and not self._stepped:
-            self.count, self.has_updated, self._has_reported = self.count + 1, True, True
+            self.count = self.count + 1
+            self.has_updated = True
+            self._has_reported = True
             meter.present.note_update()
             reporting.report_step(self.count if self.numbers_steps else None)
         elif self._has_reported:

@@ -13,6 +13,7 @@ import torch
 
 from rdzv.observer import Variables
 from rdzv.rescue.data.resumable_iterable import Pass
+from rdzv.rescue.drivers.loop.position import Began, LoopPosition, SmallState
 from rdzv.rescue.drivers.loop.resumer import LoopResumer
 from rdzv.rescue.formats.v05_restore import V05Restore
 from rdzv.state import exchange, generators, plain, values
@@ -26,7 +27,7 @@ class V05LoopResumer(LoopResumer):
 
     _calls = -1  # of optimizers in the replayed step; -1: it has not begun
 
-    def restore_epoch(self, variables: Variables, before: dict[str, Any]) -> None:
+    def restore_epoch(self, variables: Variables, before: SmallState) -> None:
         self._before = before
         self._restore_large()
         self._put_values((began := self._mine("epoch_began"))["values"], began["random"])
@@ -35,7 +36,8 @@ class V05LoopResumer(LoopResumer):
         self._put_values(self._saved.position["start"]["values"])
 
     def skip(self, present: Pass, variables: Variables) -> None:
-        start, self._calls = self._saved.position["start"], 0
+        start = self._saved.position["start"]
+        self._calls = 0
         self._skip(present, start["position"])
         self._restore_large()
         self._put_values(start["values"], start["position"]["random"], with_loaders=True)
@@ -66,14 +68,14 @@ class V05LoopResumer(LoopResumer):
                 group.update(settings)
         return True
 
-    def _read(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        step, own = self._saved.shared, self._saved.position
+    def _read(self) -> tuple[LoopPosition, Began]:
+        step = self._saved.shared
+        own = self._saved.position
         place = {name: step[name] for name in ("epoch", "epoch_item", "passes", "span", "start")}
         place |= {"index": own["batches"]["first"], "length": own["batches"]["length"], "earlier": own["earlier"]}
         self.step -= 1
-        return own | {"place": place | {"updates": sys.maxsize, "reads_model": True}}, {
-            "pass": self._mine("pass_began")
-        }
+        place |= {"updates": sys.maxsize, "reads_model": True}
+        return LoopPosition.of(own | {"place": place}), Began(of_pass=self._mine("pass_began"))
 
     def _mine(self, name: str) -> Any:
         return self._saved.shared[name][exchange.rank() % self._saved.size]
@@ -92,14 +94,16 @@ class V05LoopResumer(LoopResumer):
         self._restore_large()
 
     def _restore_large(self, *, is_last: bool = False) -> None:
-        restore, found = self._restore, vars(self._declared.state)
+        restore = self._restore
+        found = vars(self._declared.state)
         names = [it.removeprefix("state.") for it in restore.tensor_names() if it.count(".") == 1]
         vars(self._holder).update({it: found.get(it) for it in names})
         restore.restore_large(is_last=is_last)
         found.update({it: vars(self._holder)[it] for it in names})
 
     def _put_values(self, saved: Mapping[str, Any], random: Any = None, *, with_loaders: bool = False) -> None:
-        found, device = vars(self._declared.state), self._declared.weights[0].device
+        found = vars(self._declared.state)
+        device = self._declared.weights[0].device
         for name, (kind, content) in values.mapped(dict(saved), torch.clone).items():
             if kind == "plain":
                 found[name] = plain.fill(found.get(name), content, device)
