@@ -56,4 +56,4 @@ class _Closure:
             self._begin()
 
     def _present_versions(self) -> list[int]:
-        return [torch_private.version(parameter) for parameter in self._parameters]
+        return torch_private.versions(self._parameters)
