@@ -1,4 +1,6 @@
-"""Random histories of a sharded training, with the real choice of snapshots and of slots (One snapshot).
+"""Random histories of a sharded training, with the real choice of snapshots (One snapshot).
+
+test_plan.py has the choice of slots.
 
 Invariants:
 
@@ -89,7 +91,7 @@ class History:
         self.generations, self.dropped_round = self.generations.after_drop(seen), number
         self.nodes, self.folder, self.floor = [Node() for _ in self.nodes], [], 0
 
-    def load(self, plan: choice.Plan, rank: int) -> list[Shard]:
+    def load(self, plan: choice.Sources, rank: int) -> list[Shard]:
         if plan.shards[0].world_size != len(self.nodes):
             assert self.is_portable, "Whole state"
             loaded = [next((it for it in self.folder if it.label == wanted), None) for wanted in plan.shards]
@@ -112,8 +114,7 @@ class History:
             self.floor, self.step = self.step, self.step + 1
             name = Name(generation=generation, number=copies, step=self.step, token=f"{self.chance.random()}")
             breaks = self.chance.random() < 0.3
-            slots = [choice.free_slot(3, safe=it, written=None if written is None else writing[at])
-                     for at, it in enumerate(safe)]  # fmt: skip
+            slots = [min({0, 1, 2} - {slot, written and writing[rank]}) for rank, slot in enumerate(safe)]
             for rank, slot in enumerate(slots):
                 self.copy(rank, slot, name, number, is_torn=breaks and self.chance.random() < 0.4)
             if breaks:
@@ -158,7 +159,7 @@ def complaints(seeds: range) -> set[str]:
     for seed in seeds:
         try:
             History(seed).run()
-        except StopIteration:  # a rank has no shard
+        except (StopIteration, KeyError):  # a rank has no shard
             found.add("Whole state")
         except AssertionError as error:
             found.add(str(error).partition("\n")[0])
@@ -177,8 +178,6 @@ BUGS = {
     "a survivor takes its shard to another rank": ((choice._plan, " if rank in it.ranks", ""), "Whole state"),
     "a snapshot lacks a shard": ((choice.choose, " and is_complete(shards)", ""), "Whole state"),
     "flat shards are loaded at another size": ((choice.choose, " and fits", ""), "Whole state"),
-    "a copy overwrites the newest snapshot": ((choice.free_slot, "(safe, written)", "(written,)"), "Two steps"),
-    "a copy overwrites what is being written": ((choice.free_slot, "(safe, written)", "(safe,)"), "Whole state"),
     "all shards go through the folder": ((choice._plan, "not in_memory.issuperset(it.ranks) and ", ""), "Few files"),
     "a node brings a dropped snapshot back": ((choice.Generations.kept, "> self.dropped", "> 0"), "Dropped for good"),
     "generations begin again": ((choice.Generations.after_begin, "max(self.last, seen)", "seen"), "Two steps"),

@@ -23,8 +23,8 @@ from rdzv.compat import frames, patching, torch_private
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters, position_in
 from rdzv.rescue.drivers.script_checkpoint.offer import Offer, packed, unpacked
-from rdzv.rescue.files import reading
 from rdzv.rescue.identity import fingerprints
+from rdzv.rescue.replica_groups import replicas_of
 from rdzv.rescue.stores.slots.finding import POLL_S, Resumed
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.tensor_keys import WEIGHT
@@ -106,9 +106,7 @@ class OfDcp:
 
     def compare(self, ranks: Exchange) -> None:
         self._flat.check()
-        found = ranks.values(mine := self._flat.identity())
-        self._flat.replicas = tuple(at for at, it in enumerate(found) if it == mine)
-        self._flat.shard_count = len(set(found))
+        self._flat.replicas = ranks.judged(self._flat.identity(), replicas_of)
 
     def counters(self, state: Any) -> PointCounters:
         return position_in(state)
@@ -158,7 +156,7 @@ class _SnapshotReader:
         self._paths: dict[str, tuple[Any, ...]] = {}
         self._values: dict[str, Any] = {}
         for image in (*self._images, snapshot.own):  # the last one counts
-            small = reading.read(io.BytesIO(image.small))
+            small = image.small()
             self._paths |= {key: tuple(it) for key, it in small["paths"].items()}
             self._values |= unpacked(small["values"])
         self._chunks: dict[str, dict[tuple[int, ...], Tensor]] = {

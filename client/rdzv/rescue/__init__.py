@@ -10,6 +10,7 @@ run.py            what trainers and loops have in common: chooses the store, sav
 restore.py        puts the saved weights, optimizer and other values into the objects of a new round
 resuming.py       lists the rescues and checkpoints of a training, lets all ranks agree on one, and prints the choice
 sharing.py        finds which tensors are the same on which ranks
+replica_groups.py decides from that which ranks stand in for each other; pure
 first_update.py   notes the first update of each optimizer
 rehearsal/        records steps for `rdzvrun --rehearse`
 earlier_jobs.py   names the rescue beside which a training starts afresh

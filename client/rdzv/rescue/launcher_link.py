@@ -82,12 +82,8 @@ def is_probe() -> bool:
     return bool(json.loads(os.environ.get(RESCUE_JOB) or "{}").get("is_probe"))
 
 
-def send(message: messages.Message | str, number: int = 0, text: str = "") -> None:
+def send(message: messages.Message) -> None:
     """Send a message, from any thread. Without a launcher, or with one that cannot read it, nothing happens."""
-    if isinstance(message, str):
-        decoded = messages.decode({"is": message, "number": number, "text": text})
-        assert decoded is not None
-        message = decoded
     if not isinstance(message, messages.Vital):
         _worker.is_used = True
     if _is_wanted(message) and is_open() and _worker.link is not None:
@@ -102,12 +98,6 @@ def _is_wanted(message: messages.Message) -> bool:
     if isinstance(message, messages.Snapshots | messages.SnapshotsEnd):
         return os.environ.get("LOCAL_RANK", "0") == "0"
     return True
-
-
-def report(word: str, text: str = "", **fields: object) -> None:
-    """Send `sum`."""
-    if (message := messages.decode({"is": word, "text": text, "fields": fields})) is not None:
-        send(message)
 
 
 def alert(kind: str, text: str) -> None:
@@ -139,11 +129,6 @@ def end_worker(why: str) -> NoReturn:
         sys.stdout.flush()
         os.write(2, f"rdzv: {why}\n".encode(errors="replace"))
     os._exit(1)
-
-
-def report_snapshots(steps: tuple[int, int] | None) -> None:
-    """Report the newest steps of which all shards are in slots, and in the folder; 0: none. None: the copies end."""
-    send(messages.SnapshotsEnd() if steps is None else messages.Snapshots(in_memory=steps[0], in_folder=steps[1]))
 
 
 def name_obstacle(why: str) -> None:

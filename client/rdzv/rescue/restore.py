@@ -197,7 +197,7 @@ class Restore:
             return
         rows = dict(enumerate(saved.ranks))
         for it in () if saved.snapshot is None else saved.snapshot.images():
-            rows |= rows_in(image.unpacked_small(it.small))
+            rows |= rows_in(it.small())
         found = [RankRow.of(rows[at]).small()["resized"] for at in range(saved.size)]
         for name, resize in wanted.items():
             content = resize([attached(it[name]) for it in found], exchange.rank(), exchange.size())

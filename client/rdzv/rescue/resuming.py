@@ -10,14 +10,14 @@ import os
 import secrets
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from rdzv.checkpoints import latest, layouts
 from rdzv.checkpoints.files import Incomplete
-from rdzv.rescue import earlier_jobs, job, kept, launcher_link
+from rdzv.compat.swallowed import log_swallowed, suppress
+from rdzv.rescue import earlier_jobs, job, kept, launcher_link, messages
 from rdzv.rescue.check.stale_steps import take_stale_value
 from rdzv.rescue.files import places, privacy, reading
 from rdzv.rescue.files.folder import HIDDEN, Folder, stamp_of
@@ -79,7 +79,13 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
     """Return what this training resumes from. Only rank 0 calls `identify`."""
     if launcher_link.is_probe():
         return Chosen(folder=None, checkpoint=request.path)
-    launchers = sorted(set(ranks.values(job.present().launcher)))
+    launchers = list[str]()  # on rank 0
+
+    def note_launchers(of_ranks: list[str]) -> list[None]:
+        launchers.extend(sorted(set(of_ranks)))
+        return [None] * len(of_ranks)
+
+    ranks.judged(job.present().launcher, note_launchers)
     found = _recognise(request, identify(), launchers) if exchange.rank() == 0 else None
     chosen = _agree_on(ranks, request, found, launchers)
     if chosen.is_declined:
@@ -89,8 +95,12 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
 
 def _agree_on(ranks: Exchange, request: Request, found: _Found | None, launchers: Sequence[str]) -> Chosen:
     """Agree on the folder of this training, and choose one of its states. Only rank 0 has `found`."""
-    told = found and (found.stem, secrets.token_hex(6), list(found.fields), found.stem is None or found.match.is_own)
-    known, name, fields, is_own = ranks.values(told)[0]
+    told = None
+    if found is not None:
+        told = found.stem, secrets.token_hex(6), list(found.fields), found.stem is None or found.match.is_own
+    told = ranks.of_rank_0(told)
+    assert told is not None
+    known, name, fields, is_own = told
     has_shards, is_local, were_dropped = (it in fields for it in ("has_shards", "is_local", "is_refused"))
     stems = [None if it is None else it / name for it in places.places_of(request.home)]
     folder = None
@@ -107,12 +117,13 @@ def _agree_on(ranks: Exchange, request: Request, found: _Found | None, launchers
     if folder is None:
         return Chosen(folder=None, checkpoint=request.path)
     if is_own:
-        launcher_link.send("uses", 1, str(folder.stem))  # see `TrainingUsed.is_read_next`
+        launcher_link.send(messages.Uses(str(folder.stem), is_read_next=True))
     search = Search(str(folder.stem), ranks, is_local=is_local, were_dropped=were_dropped) if has_shards else None
     snapshot = None if search is None else search.newest
-    chosen: Chosen = ranks.values(found and _decide(folder, request, found, launchers, snapshot))[0]
+    chosen = ranks.of_rank_0(None if found is None else _decide(folder, request, found, launchers, snapshot))
+    assert chosen is not None
     if not is_own and not chosen.is_declined:
-        launcher_link.send("uses", 1, str(folder.stem))
+        launcher_link.send(messages.Uses(str(folder.stem), is_read_next=True))
     if search is not None and chosen.is_void:
         search.void()
     return replace(chosen, folder=folder, is_local=is_local, search=search)
@@ -197,6 +208,7 @@ def _known(stem: Path, fields: dict[str, Any], launchers: Sequence[str]) -> Know
             has_state=Folder(stem).file(".pt").exists() or "has_shards" in fields or bool(checkpoints_in(fields)),
         )
     except (KeyError, TypeError, OSError):  # it is that of a loop, of release 0.4, or damaged
+        log_swallowed()
         return None
 
 
@@ -239,7 +251,7 @@ def _decide(
     fields |= {"resumed": chosen.step if chosen is not None and job.present().is_try else None}
     old.pop("is_deleted", None)
     if old.pop("is_refused", False):
-        launcher_link.send("not resumed", text="--rescue could not save this training, as the last round has printed")
+        launcher_link.send(messages.NotResumed("--rescue could not save this training, as the last round has printed"))
     fields |= {"has_shards": True} if "has_shards" in old else {}
     with suppress(OSError):
         has_ended = chosen is not None and chosen.is_final
@@ -266,7 +278,7 @@ def _would_lose_rescue(folder: Folder, asked: Asked, chosen: Saved | None) -> bo
 def unfit(stem: Path, why: str, *, is_own: bool) -> RuntimeError:
     """Return the error of a worker that cannot go on from a rescue. `is_own`: the launchers then set that aside."""
     if is_own:
-        launcher_link.send("unfit", text=why)
+        launcher_link.send(messages.Unfit(why))
     advice = "The next round goes on without it" if is_own else "Remove it to go on without it"
     return RuntimeError(f"rdzv: cannot resume from {stem}: {why}. {advice}")
 
@@ -358,6 +370,7 @@ def _step(path: str) -> int:
         found = layouts.identify(Path(path))
         layouts.verify(found, None)
     except (Incomplete, OSError):
+        log_swallowed()
         return -1
     return found.position.get("step", max(found.counters.values(), default=0))
 
@@ -367,6 +380,7 @@ def written_ns_of(path: str) -> int:
     try:
         return layouts.identify(Path(path)).written_ns
     except (Incomplete, OSError):
+        log_swallowed()
         return 0
 
 
@@ -389,6 +403,7 @@ def _rescue(folder: Folder, owner: str) -> list[Saved]:
     try:
         written_ns, saved = path.stat().st_mtime_ns, SavedStep.of(reading.load(path))
     except (FileNotFoundError, NotADirectoryError):
+        log_swallowed()
         return []
     except Exception as error:  # noqa: BLE001  a damaged archive raises many kinds
         launcher_link.not_resumed(f"cannot read the rescue {path}, so it is not used: {reason(error)}")

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,10 +16,11 @@ from typing import Any
 from torch import Tensor
 
 from rdzv import reporting, stopping, worker
+from rdzv.compat.swallowed import suppress
 from rdzv.observer import GraphPart, LeftOut, spelled
 from rdzv.page import sigterm
 from rdzv.page.layout import RESCUE
-from rdzv.rescue import job, launcher_link, rehearsal, resuming, sharing
+from rdzv.rescue import job, launcher_link, messages, rehearsal, resuming, sharing
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.budget.costly_values import CostlyValues
@@ -40,6 +41,7 @@ from rdzv.rescue.identity.recognition import SHARDED, Identity
 from rdzv.rescue.identity.record import Record
 from rdzv.rescue.process import parameters
 from rdzv.rescue.process.watch import ProcessWatch
+from rdzv.rescue.replica_groups import Ballot
 from rdzv.rescue.restore import ResumedStep
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
 from rdzv.rescue.stores.gpu import Gpu
@@ -99,7 +101,8 @@ class Run:
         self._chosen = resuming.Chosen(folder=None)
         self._copied, self._start = ShardTensors(), Start()
         self._compared: tuple[list[Key], bool] = [], False  # the tensors of that comparison, and `_is_apart`
-        self._layout: tuple[bytes | None, Any] = None, None  # `SavedStep.copiers` and `placing`
+        self._copiers: bytes | None = None  # see `SavedStep`
+        self._placing = ""
         self._is_apart = False
         self._vote = ReplicaVote()
         self._processes, self._job = ProcessStates(), job.present()
@@ -112,6 +115,7 @@ class Run:
         self._has_skipped = False  # the capture of the last step
         meter.present = meter.Budget(self._job.budget, compares_all=worker.REHEARSAL in os.environ).start()
         self.check, self.left_out = StepCheck(self._on_difference), left_out.LeftOutValues()
+        self._ranks.notice = self.left_out.notice
 
     @property
     def is_armed(self) -> bool:
@@ -172,7 +176,8 @@ class Run:
         is_named = self._job.adopted and (self.resumed is None or self.resumed.writer != self._job.uid)
         self._may_be_set_aside = is_ours and not is_named
         if self._may_be_set_aside:
-            launcher_link.send("resumes", int(self.resumed is not None), str(self.folder.stem))
+            step = 0 if self.resumed is None else self.resumed.step
+            launcher_link.send(messages.Resumes(str(self.folder.stem), self.resumed is not None, step))
         has_its_size = self.resumed is not None and self.resumed.size == exchange.size()  # or the batches are others
         self._processes.begin(self.resumed.row.drawn if self.resumed and has_its_size else None)
         return chosen.checkpoint
@@ -190,11 +195,13 @@ class Run:
             self._process = ProcessWatch(self.folder, is_loop=objects.declared is not None)
             self._stale_steps = PossiblyStaleSteps(self.folder, self.state.graph)
             self._copied.found = self.state.large.found()
+            self._is_portable = objects.is_portable
+            self._has_masters = objects.masters is not None
             self._copied.verify = lambda: self.state.large.check_masters()
         if (search := self._chosen.search) is not None:
             self._start = search.start(resumes=self.resumed is not None and self.resumed.snapshot is not None)
         try:
-            if obstacle := next(filter(None, self._ranks.values(self.problem)), ""):
+            if obstacle := self._ranks.first(self.problem):
                 raise Refused(obstacle)  # noqa: TRY301
             self._arm()
         except Refused as why:
@@ -263,7 +270,7 @@ class Run:
         handler of SIGTERM, and False if the framework `must_save` what `save_now` cannot."""
 
         def has_handlers() -> bool:
-            if not any(self._ranks.values(sigterm.has_handler())):
+            if not self._ranks.any(sigterm.has_handler()):
                 return False
             if self.store is not None:
                 if self.is_copied:  # a scheduler may kill the launcher before those handlers have ended
@@ -327,11 +334,10 @@ class Run:
             rehearsal.note(rehearsal.RESUME)
             own = [it for it in records.read(training) if origin in it.rounds and it.size == saved.size == self._size]
             own = [it for it in own if 0 < it.step - saved.step <= 2 and it.values]
-            moved = [vars(it) for it in own if it.rank != exchange.rank()]
-            rows = self._ranks.values((moved, saved.row.left_out or {}))
-            own += (records.StepRecord(**it) for row in rows for it in row[0])
-            earlier = [it for it in own if it.rank == exchange.rank()]
-            self.left_out.resume(saved.row.left_out or {}, {name: it for row in rows for name, it in row[1].items()})
+            moved = [record for record in own if record.rank != exchange.rank()]
+            arrived, of_all = self._ranks.judged((moved, saved.row.left_out or {}), _pass_on)
+            earlier = [record for record in own if record.rank == exchange.rank()] + arrived
+            self.left_out.resume(saved.row.left_out or {}, of_all)
             if self._chosen.stale_value:
                 self.left_out.note({self._chosen.stale_value: LeftOut("its first change was found too late")})
             if not earlier and not saved.is_final:
@@ -358,9 +364,9 @@ class Run:
         text = difference.text(self.left_out.names(), has_changed=self.left_out.has_changed)
         is_explained = self.left_out.has_changed and not difference.may_be_rounding
         if is_explained and self._may_be_set_aside and not self._job.is_inexact:
-            launcher_link.send("unfit", text="its resume differs")
+            launcher_link.send(messages.Unfit("its resume differs"))
             launcher_link.end_worker(f"{text}. The job goes back to its checkpoint; --rescue-inexact would train on")
-        launcher_link.send("differs", text=text)
+        launcher_link.send(messages.Differs(text))
 
     def _at_break(self) -> None:
         with suppress(Exception):  # such as a sticky error of CUDA
@@ -434,14 +440,25 @@ class Run:
         """Choose the first store. Raises Refused on all ranks."""
         is_sharded = self.state.objects.needs_copies or any(map(shards.is_distributed, self._copied.found.values()))
         has_snapshot = self.resumed is not None and self.resumed.snapshot is not None
-        (self._copy_each_step if is_sharded or has_snapshot or not self.is_shared else self._write_at_failure)()
+        # In a large job, no survivor has the small state of all ranks.
+        if is_sharded or has_snapshot or not self.is_shared or self._ranks.is_large:
+            self._copy_each_step()
+        else:
+            self._write_at_failure()
 
     def _write_at_failure(self) -> None:
         self._replace_store(lambda: SurvivorStore(self.folder, self._ranks, self.state.state_bytes(), self._gpu))
 
-    def _copy_each_step(self) -> None:
+    def _new_keeper(self, tickets: int = 1) -> SlotKeeper:
         files = Files(str(self.folder.stem), is_local=not self.is_shared)
-        keeper = SlotKeeper(files, slots.of_this_worker(), self._copied, self._ranks, self._start)
+        return SlotKeeper(files, slots.of_this_worker(), self._copied, self._ranks, self._start, tickets)
+
+    def _copy_each_step(self) -> None:
+        """Raises NoRoom on all ranks."""
+        self._copy_with(self._new_keeper())
+
+    def _copy_with(self, keeper: SlotKeeper) -> None:
+        keeper.require_slots()
         has_ended = self.resumed is not None and self.resumed.is_final
         self.record.update(has_shards=True, loaded=self.record.fields.get("loaded") if has_ended else None)
         self._replace_store(lambda: SlotStore(self.folder, self._ranks, keeper))
@@ -452,34 +469,58 @@ class Run:
         if old is not None:
             old.close()
 
-    def _row(self, row: RankRow, with_buffers: bool) -> Stored:
-        """Return what the other ranks get of this rank's row."""
-        size = row.packed_bytes()
-        has_no_room = self._size * (size - len(row.buffers or b"")) > exchange.TABLE_BYTES_MAX // 2
-        self._is_apart |= self._size > 1 and (has_no_room or size > SENT_BYTES)
-        row = replace(row, left_out=self.left_out.stored())
+    def _row(self, row: RankRow, with_buffers: bool, *, position_bytes: int = 0) -> Stored:
+        """Return what the other ranks get of this rank's row. `position_bytes`: if the position is not packed."""
+        self._note_size(row, position_bytes)
+        row = replace(row, left_out=self.left_out.stored(), position=None if self._is_apart else row.position)
         return row.sent(with_packed=self._size > 1 and not self._is_apart, with_buffers=with_buffers)
+
+    def _note_size(self, row: RankRow, position_bytes: int = 0) -> None:
+        """A rank whose row is too large for the exchange keeps it in its own slots from now on."""
+        size = row.packed_bytes() + position_bytes
+        receivers = min(self._size, exchange.SMALL_JOB)
+        has_no_room = receivers * (size - len(row.buffers or b"")) > exchange.TABLE_BYTES_MAX // 2
+        self._is_apart |= self._size > 1 and (has_no_room or size > SENT_BYTES)
 
     def _needs_comparison(self, large: Mapping[Key, Tensor]) -> bool:
         keys, was_apart = self._compared
         return self.sharing is None or self._is_apart != was_apart or (list(large) != keys and large.keys() != {*keys})
 
-    def _compare(self, large: Mapping[Key, Tensor], step: int) -> None:
-        """Find out which tensors differ between the ranks after this step. Raises Refused on all ranks."""
-        before, per_rank = self.sharing, self.state.per_rank_names()
-        found = sharing.compare(large, self._ranks, per_rank=per_rank, is_apart=self._is_apart, vote=self._vote)
-        self.sharing = found
+    def _survey(self, large: Mapping[Key, Tensor]) -> sharing.Survey:
+        """Take the checksums for a comparison. It needs no other rank, and waits for the GPU."""
+        per_rank = self.state.per_rank_names()
+        survey = sharing.survey(large, per_rank=per_rank, is_apart=self._is_apart, writes=self._vote.writes)
+        self._is_apart = survey.ballot.is_apart
+        self._placing = sharing.placing_of(large)
+        self._copied.may_grow = all(kind != MOMENT for _, kind in large)
+        return survey
+
+    def _adopt(
+        self, survey: sharing.Survey, step: int, ballots: Sequence[Ballot] | None = None, undivided_bytes: int = 0
+    ) -> sharing.Sharing:
+        """Compare the surveys of all ranks after this step, and copy accordingly from now on.
+
+        The last arguments are those of `sharing.conclude`. Raises Refused on all ranks.
+        """
+        before = self.sharing
+        found = sharing.conclude(survey, self._ranks, self._vote, ballots=ballots, undivided_bytes=undivided_bytes)
+        found = self.sharing = before if before is not None and before == found else found
+        self._ranks.meet(found.replicas)
         if self.store is not None:
-            self.store.is_odd = exchange.rank() in self._vote.odd
+            self.store.is_odd = self._ranks.rank() in self._vote.odd
         self._vote.report(step)
-        self._compared, copied = (list(large), self._is_apart), self._copied
-        copied.replicas, copied.shard_count = found.replicas, found.shard_count
-        copied.is_portable = found.is_portable and self.is_shared and self.state.objects.is_portable
-        copied.is_odd = exchange.rank() in self._vote.odd_shards
-        copied.is_on_each_node = found.is_uniform
-        copied.may_grow = all(kind != MOMENT for _, kind in large)
-        copiers = {key: (at, large[key].nbytes) for key, at in found.copiers.items()}
-        self._layout = values.encode(copiers), sharing.placing_of(large)
+        self._compared = survey.keys, survey.ballot.is_apart
+        self._copiers = values.encode({key: (rank, survey.sizes[key]) for key, rank in found.copiers.items()})
+        self._copied.replicas = found.replicas
+        self._copied.is_portable = found.is_portable and self.is_shared and self._is_portable
+        self._copied.is_odd = self._ranks.rank() in self._vote.odd_shards
+        self._copied.is_on_each_node = found.is_uniform
+        self._copied.is_on_two_hosts = found.is_on_two_hosts
+        self._follow_difference(before, found)
+        return found
+
+    def _follow_difference(self, before: sharing.Sharing | None, found: sharing.Sharing) -> None:
+        """Begin to copy if no survivor could write the state of all. Raises Refused on all ranks."""
         if found.is_uniform or not self.is_shared or (self.is_copied and before is not None and not before.is_uniform):
             return
         names = listed([spelled(name) for name, _ in found.own] or ["their small state"], 2)
@@ -488,7 +529,7 @@ class Run:
                 self._copy_each_step()
             except NoRoom as why:
                 raise Refused(f"its ranks differ in {names}, and {why}") from None
-        is_sharded = self.state.objects.masters is not None or any(kind == WEIGHT for _, kind in found.own)
+        is_sharded = self._has_masters or any(kind == WEIGHT for _, kind in found.own)
         if (before is None or before.is_uniform) and not is_sharded and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
             launcher_link.log_on_rank_0(
                 f"the ranks differ in {names}, so each one copies its own. A host that dies costs the steps since the "
@@ -497,17 +538,22 @@ class Run:
 
     def _contents(self, step: SavedStep, row_of: Callable[[int], Stored], large: dict[Key, Tensor]) -> Contents:
         """Return a step with all that this run knows of it."""
-        step = replace(step, job=self._chosen.owner, place=self.place)
-        step = replace(step, writer=self._job.uid, round=os.environ[worker.ROUND_UID])
         if self.is_copied:
-            (copiers, placing), ranks = self._layout, {at: row_of(at) for at in self._copied.replicas}
-            return Contents({"": replace(step, ranks=ranks, copiers=copiers, placing=placing).stored()}, ())
+            return Contents({"": self._shard_record(step, {at: row_of(at) for at in self._copied.replicas})}, ())
+        step = self._signed(step)
         in_file = {key: it.detach() for key, it in large.items()}
         saved = replace(step, ranks=list(map(row_of, range(self._size))), tensors=in_file).stored()
         # No failure has asked for the last rescue, so it must leave room for the script's results.
         spare = self._checkpoint_bytes() + room.SPARE_BYTES if step.is_final else 0
         finite = [it for key, it in large.items() if key[1] != OTHER]
         return Contents({"": saved}, finite=finite, check=reading.check_file, spare=spare)
+
+    def _shard_record(self, step: SavedStep, rows: Mapping[int, Stored]) -> Stored:
+        return replace(self._signed(step), ranks=dict(rows), copiers=self._copiers, placing=self._placing).stored()
+
+    def _signed(self, step: SavedStep) -> SavedStep:
+        round_uid = os.environ[worker.ROUND_UID]
+        return replace(step, job=self._chosen.owner, place=self.place, writer=self._job.uid, round=round_uid)
 
     def _checkpoint_bytes(self) -> int:
         """Return the size of a checkpoint and of the whole model, which a script may save after it."""
@@ -532,3 +578,15 @@ class Run:
                 f"the script has given its optimizer another {listed(names)}, and the saved value counts"
             )
         self.record.update(at_begin={"frozen": frozen, "size": exchange.size(), "optimizer": settings})
+
+
+def _pass_on(
+    rows: list[tuple[list[records.StepRecord], Mapping[str, Any]]],
+) -> list[tuple[list[records.StepRecord], dict[str, Any]]]:
+    """Give each rank its records that other ranks have found, and the values that any rank has left out."""
+    arrived: list[list[records.StepRecord]] = [[] for _ in rows]
+    for moved, _ in rows:
+        for record in moved:
+            arrived[record.rank].append(record)
+    of_all = left_out.merged(names for _, names in rows)
+    return [(own, of_all) for own in arrived]

@@ -126,6 +126,17 @@ def with_all_rows(stored: Stored, size: int) -> Stored:
     return stored | {"ranks": [stored["ranks"].get(at, {}) for at in range(size)]}
 
 
+def of_rows(rows: Mapping[int, Stored]) -> Stored:
+    """Return a record that has only rows, for `with_more_rows`."""
+    return {"ranks": dict(rows)}
+
+
+def with_more_rows(stored: Stored, more: Stored) -> Stored:
+    """Return the record of a shard with the rows of other replicas. What they have not sent is as in its own row."""
+    (own,) = stored["ranks"].values()
+    return stored | {"ranks": stored["ranks"] | {rank: own | row for rank, row in more["ranks"].items()}}
+
+
 def with_changed_rows(stored: Stored, change: Callable[[Stored], Stored]) -> Stored:
     """Return the record of a shard with other rows."""
     if type(rows := stored.get("ranks")) is not dict:

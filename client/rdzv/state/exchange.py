@@ -1,30 +1,41 @@
-"""Give each rank the small state of all ranks, just before an update.
+"""The exchanges between the ranks of a training: the small state just before each update, and rare agreements.
 
 So a worker that has made an update has all that a lost node knew of this step. An exchange encodes one value of each
-rank, all-gathers the bytes, and decodes them only for a recovery. There are two transports:
+rank, sends the bytes, and decodes them only when they are read.
 
-- `Gather` uses the default group. It follows the all-reduce of the gradients on the same communicator, so its result
-  also proves that these are complete. It needs no other network, but all ranks must make the same steps.
-- rdzv.inprocess.channel uses its own gloo group, and lets the ranks make different steps.
+`Exchange` uses the default group. It follows the all-reduce of the gradients on the same communicator, so its result
+also proves that these are complete. It needs no other network, but all ranks must make the same steps.
+rdzv.rescue.drivers.loop.channel and rdzv.inprocess.channel have their own groups, for ranks that make different ones.
+
+A job of up to SMALL_JOB ranks all-gathers everything. In a larger one, the work of a rank does not grow with the job:
+it takes part in all-reduces of a few numbers, swaps its state with a few *peers*, and leaves the rest to rank 0.
 """
 
 from __future__ import annotations
 
 import itertools
 import pickle
+import secrets
 import struct
+import weakref
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 
-from rdzv.state import clock, nccl, tensors, values
-from rdzv.state.errors import Refused
+from rdzv.compat import torch_private
+from rdzv.state import clock, judging, nccl, tensors, values
+from rdzv.state.errors import Refused, reason
 from rendezvousd.common.releases import RESCUE_WIRE
 
+T = TypeVar("T")
+Answer = TypeVar("Answer")
+
+SMALL_JOB = 64  # ranks
+PEER_TAG = 0x72647A76  # so that no `recv` of the script gets a row
 LENGTH_BYTES = 8  # a row begins with the length of its message
 UNIT_BYTES = 256
 DIRECT_RANKS = 8  # up to here, gloo's all_to_all is twice as quick as its all_gather, which goes round a ring
@@ -34,6 +45,8 @@ TABLE_BYTES = 32 << 20  # of all ranks together. Above this, the optional part o
 TABLE_BYTES_MAX = 256 << 20
 _HEADER = struct.Struct("<HBQI")  # version, kind, number of the exchange, checksum
 _HEAD = struct.Struct("<Q" + _HEADER.format[1:])
+_NONE = pickle.dumps(None)
+_LEAST = -(1 << 63)
 
 _numbers = itertools.count(1)  # of this process, because an aborted collective leaves the bytes of an earlier one
 
@@ -85,6 +98,7 @@ class Gather:
     def attempt(self, message: bytes, head_bytes: int) -> tuple[torch.Tensor, bytes]:
         """Return one row of each rank, and their first bytes. A long message is cut short. A large table stays on the
         device. This waits for a GPU once."""
+        self._width = max(self._width, head_bytes)
         row = bytearray(len(message).to_bytes(LENGTH_BYTES, "little") + message[: self._width - LENGTH_BYTES])
         row += bytes(self._width - len(row))
         table = self._send(row).view(-1, self._width)
@@ -139,6 +153,15 @@ class RankStates:
         return map(self.__getitem__, range(self._count))
 
 
+class PeerStates(RankStates):
+    """The same in a large job. Only the values of this rank and its peers are known, and the others read as None."""
+
+    def __init__(self, messages: dict[int, bytes], count: int) -> None:
+        super().__init__(lambda of_rank: messages.get(of_rank, _NONE), count)
+        self.messages = messages
+        self.notice: tuple[int, int] | None = None  # the first rank that has an `Exchange.notice`, and that number
+
+
 class _Kind(IntEnum):
     VALUE = 0
     PROBLEM = 1  # the text of one
@@ -153,6 +176,36 @@ class Exchange:
         self.waits_before_steps = True  # for the GPU, before the `read` of `gather`
         self.collectives = nccl.Collectives()
         self._gathers: dict[bool, Gather] = {}  # that of each step keeps its own width
+        self.peers: tuple[int, ...] | None = None  # None: `gather` and `table` reach all ranks
+        self.notice: Callable[[], int] = lambda: 0  # a checksum of what this rank wants to print; 0: nothing
+        self._partial: weakref.WeakValueDictionary[int, PeerStates] = weakref.WeakValueDictionary()
+
+    @property
+    def is_large(self) -> bool:
+        return self.size() > SMALL_JOB
+
+    def keep_to_peers(self) -> None:
+        """In a large job, send states only to peers from now on. A rank has none until `meet`."""
+        if self.is_large and self.peers is None:
+            self.peers = ()
+
+    def meet(self, replicas: Iterable[int]) -> None:
+        """Make these ranks the peers of this one, after `keep_to_peers`. They must name the same ones.
+
+        New peers also get this rank's part of the earlier exchanges whose results are still in use.
+        """
+        peers = tuple(sorted(set(replicas) - {self.rank()}))
+        if self.peers is None or not self.any(peers != self.peers):
+            return
+        self.peers = peers
+        self._connect_peers()
+        earlier = dict(self._partial)
+        own = pickle.dumps({number: states.messages[self.rank()] for number, states in earlier.items()})
+        (longest,) = self.greatest([len(own) if peers else 0])
+        for peer, message in self._swap(own, longest).items():
+            for number, data in pickle.loads(message).items():
+                if number in earlier:
+                    earlier[number].messages[peer] = data
 
     def gather(
         self, read: Callable[[bool], Any], is_flagged: Callable[[], bool] = bool, more: Sequence[int] = ()
@@ -162,6 +215,10 @@ class Exchange:
 
         Raises Refused on all ranks if `read` has raised on any, so that all of them stop exchanging at the same step.
         """
+        if self.peers is not None:
+            if self.waits_before_steps:
+                self.collectives.wait()
+            return self._among_peers(lambda: read(True), is_flagged, more)
         while True:
             limit = TABLE_BYTES if self.has_optional else TABLE_BYTES_MAX
             if (states := self._exchange(lambda: read(self.has_optional), limit, is_flagged, more)) is not None:
@@ -172,11 +229,67 @@ class Exchange:
             self._gathers.pop(True, None)
 
     def values(self, mine: Any) -> list[Any]:
-        """Return a value of all ranks, for what is exchanged rarely. Raises Refused."""
-        return list(self.table(mine))
+        """Return a value of all ranks. Raises Refused. This grows with the job, unlike the methods after `table`."""
+        return list(self._table_of_all(mine))
 
     def table(self, mine: Any) -> RankStates:
-        """The same, but a value is decoded only when it is read."""
+        """Return a value of the ranks that `gather` reaches. Raises Refused."""
+        return self._table_of_all(mine) if self.peers is None else self._among_peers(lambda: mine, lambda: False, ())
+
+    def of_rank_0(self, mine: T) -> T:
+        """Return the argument of rank 0. Raises Refused."""
+        if self.is_large:
+            return self._of_rank(0, mine)
+        result: T = self._table_of_all(mine if self.rank() == 0 else None)[0]
+        return result
+
+    def first(self, text: str) -> str:
+        """Return the text of the first rank that has one, or an empty one."""
+        if not self.is_large:
+            return next(filter(None, self.values(text)), "")
+        (negated,) = self.greatest([-self.rank() if text else _LEAST])
+        return "" if negated == _LEAST else self._of_rank(-negated, text)
+
+    def any(self, flag: object) -> bool:
+        return bool(self.first("yes" if flag else ""))
+
+    def all(self, flag: object) -> bool:
+        return not self.any(not flag)
+
+    def barrier(self) -> None:
+        self.first("")
+
+    def judged(self, mine: T, judge: Callable[[list[T]], Sequence[Answer]]) -> Answer:
+        """Give rank 0 a value of each rank, and return its answer to this one.
+
+        Only rank 0 calls `judge`, which returns one small answer for each rank. That work grows with the job, so no
+        healthy step may need it. Raises Refused on all ranks if `judge` or the transport fails.
+        """
+        if self.is_large:
+            secret = self.of_rank_0(secrets.token_bytes())
+            mailbox = judging.Mailbox(self._store(), secret, self.rank(), self.size())
+            self.attempt(lambda: mailbox.ask(mine))
+            self.attempt(lambda: mailbox.answer_all(judge) if self.rank() == 0 else None)
+            answer: Answer = self.attempt(mailbox.take_answer)
+            return answer
+        table = self._table_of_all(mine)
+        answers = self.attempt(lambda: judge(list(table)) if self.rank() == 0 else [])
+        return self.of_rank_0(answers)[self.rank()]
+
+    def attempt(self, call: Callable[[], T]) -> T:
+        """Return the result of a call when all ranks have made theirs. Raises Refused on all if one has failed."""
+        results = []
+        problem = ""
+        try:
+            results.append(call())
+        except Exception as error:  # noqa: BLE001  the other ranks must learn of any failure
+            problem = reason(error)
+        problem = self.first(problem)
+        if problem:
+            raise Refused(problem)
+        return results[0]
+
+    def _table_of_all(self, mine: Any) -> RankStates:
         if (states := self._exchange(lambda: mine, TABLE_BYTES_MAX, None)) is None:
             raise Refused(f"a state of its {size()} ranks has more than {TABLE_BYTES_MAX >> 20} MB")
         return states
@@ -231,6 +344,59 @@ class Exchange:
 
     def size(self) -> int:
         return size()
+
+    def rank(self) -> int:
+        return rank()
+
+    def _among_peers(self, read: Callable[[], Any], is_flagged: Callable[[], bool], more: Sequence[int]) -> PeerStates:
+        kind, data = _encoded(read)
+        has_problem = kind is _Kind.PROBLEM
+        self.collectives.confirm()  # after an abort of another group, the peers may never come
+        notice = self.notice()
+        ranked_notice = (self.size() - self.rank()) << 32 | notice if notice else 0
+        mine = [has_problem, not has_problem and is_flagged(), len(data) if self.peers else 0, ranked_notice]
+        any_problem, any_flagged, longest, first_notice, *greatest = self.greatest([*mine, *more])
+        if any_problem:
+            raise Refused(self.first(pickle.loads(data) if has_problem else ""))
+        states = PeerStates({self.rank(): data, **self._swap(data, longest)}, self.size())
+        states.is_flagged = bool(any_flagged)
+        states.greatest = greatest
+        if first_notice:
+            states.notice = self.size() - (first_notice >> 32), first_notice & 0xFFFFFFFF
+        self._partial[self._next_number()] = states
+        return states
+
+    def _swap(self, message: bytes, longest: int) -> dict[int, bytes]:
+        """Return the messages of the peers. They are padded to the longest one, which pickle ignores."""
+        if not self.peers:
+            return {}
+        row = torch.frombuffer(bytearray(message.ljust(longest, b"\0")), dtype=torch.uint8)
+        return dict(zip(self.peers, map(tensors.bytes_of, self._rows_of(self.peers, row)), strict=True))
+
+    def _connect_peers(self) -> None:
+        """The default group reaches all ranks."""
+
+    def _rows_of(self, peers: Sequence[int], own: torch.Tensor) -> Sequence[torch.Tensor]:
+        sent = own.to(group_device())
+        table = sent.new_empty((len(peers), len(sent)))
+        transfers = [dist.P2POp(dist.isend, sent, peer, tag=PEER_TAG) for peer in peers]
+        transfers += [dist.P2POp(dist.irecv, row, peer, tag=PEER_TAG) for peer, row in zip(peers, table, strict=True)]
+        for work in dist.batch_isend_irecv(transfers):
+            work.wait()
+        self.collectives.wait()
+        return list(table.cpu())
+
+    def _of_rank(self, sender: int, mine: T) -> T:
+        """Broadcast by all-reduce, which any transport has."""
+        data = values.encode(mine) if self.rank() == sender else b""
+        (count,) = self.greatest([-(-len(data) // 8)])
+        words = struct.Struct(f"<{count}q")
+        sent = words.unpack(data.ljust(words.size, b"\0")) if data else [_LEAST] * count
+        result: T = pickle.loads(words.pack(*self.greatest(sent)))
+        return result
+
+    def _store(self) -> Any:
+        return torch_private.default_store()
 
     def _next_number(self) -> int:
         return next(_numbers)

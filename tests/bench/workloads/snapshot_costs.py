@@ -15,11 +15,11 @@ import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 
 import rdzv
-from rdzv.rescue.stores.slots import keeper, pace, writes
+from rdzv.rescue.stores.slots import copier, plan, writes
 
 (LAYERS, ROWS, STEPS), FOLDER, WARM = map(int, sys.argv[1:4]), Path(sys.argv[4]).parent, 8
 costs, copied, begun = {"with": [], "without": [], "gb_an_hour": []}, set(), []
-stock_rest, stock_fill = writes.Writes.rest, keeper.SlotKeeper._fill
+stock_rest, stock_fill = writes.Writes.rest, copier.Copier.copy
 
 
 def rest(self, label, took_s, **named):
@@ -32,7 +32,7 @@ def fill(self, *more):
     return stock_fill(self, *more)
 
 
-writes.Writes.rest, keeper.SlotKeeper._fill, pace.Pacer.is_due = rest, fill, lambda _, steps: steps >= 2
+writes.Writes.rest, copier.Copier.copy, plan.Plan.interval = rest, fill, 2
 (FOLDER / "work").mkdir()
 os.chdir(FOLDER / "work")
 torch.set_num_threads(1)

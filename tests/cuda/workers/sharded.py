@@ -38,7 +38,7 @@ model, ranks, done = torch.nn.ParameterDict({"weights": torch.zeros(4).to(gpu)})
 launcher_link.send(messages.Uses(training))
 search = Search(training, ranks)
 if search.newest is not None:
-    done = search.newest.plan.name.step
+    done = search.newest.name.step
     print(f"resumes from step {done}: {search.newest.own.tensor(('weights', '')).tolist()}\n", end="")
 # They are replicas, so the shard of rank 0 alone would be a snapshot.
 parts = ShardTensors(found={("weights", ""): model["weights"]}, replicas=(0, 1))

@@ -2,6 +2,7 @@
 
 A word like `update-4` kills the last rank once, at this place of step 4. With `hsdp`, two ranks share a model.
 With `two`, it has two optimizers. A word like `accelerate:zero3:bf16` lets Accelerate shard the model.
+With `large`, the job counts as a large one.
 """
 
 import hashlib
@@ -18,15 +19,18 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, DistributedSampler
 
 import rdzv
+from tests.e2e.workers.large_job import as_large_job
 
 folder, words = Path(sys.argv[1]), sys.argv[2:]
+if "large" in words:
+    as_large_job()
 folder.mkdir(exist_ok=True)
 os.chdir(folder)
 dist.init_process_group("gloo")
 rank, size = dist.get_rank(), dist.get_world_size()
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(4, 9), nn.Dropout(0.2), nn.Sequential(nn.Linear(9, 9), nn.Tanh()), nn.Linear(9, 1))
-samples = torch.randn(48, 4)
+samples = torch.randn(12 * max(4, size), 4)
 accelerator = None
 if chosen := [it.split(":")[1:] for it in words if it.startswith("accelerate:")]:
     from tests.e2e.workers.sharding_on_cpu import accelerator_for
@@ -43,7 +47,7 @@ if accelerator is not None:
     model, optimizer, scheduler = accelerator.prepare(model, optimizer, scheduler)
     samples = samples.to(next(model.parameters()).dtype)
 torch.manual_seed(1 + rank)
-loader = DataLoader(samples, 4 // size, sampler=(sampler := DistributedSampler(samples)))
+loader = DataLoader(samples, max(1, 4 // size), sampler=(sampler := DistributedSampler(samples)))
 
 
 def note(name, line):

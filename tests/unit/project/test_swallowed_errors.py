@@ -7,17 +7,6 @@ import pytest
 from tests.private_names import CLIENT
 
 FOLDERS = ("rescue", "observer", "state", "integrations")
-# Beginnings of the paths that may still ignore an error in silence.
-EXEMPT = (
-    "rescue/stores/",
-    "rescue/run.py",
-    "rescue/resuming.py",
-    "rescue/sharing.py",
-    "rescue/guards/replicas.py",
-    "rescue/drivers/loop/run.py",
-    "rescue/drivers/loop/channel.py",
-    "state/exchange.py",
-)
 
 
 def is_silent(node):
@@ -43,7 +32,6 @@ def test_no_error_is_ignored_in_silence():
         f"{path}:{line}"
         for folder in FOLDERS
         for path in (package / folder).rglob("*.py")
-        if not str(path.relative_to(package)).startswith(EXEMPT)
         for line in silent_lines(path.read_text())
     ]
     assert not found, "use suppress or log_swallowed of rdzv.compat.swallowed"

@@ -163,7 +163,7 @@ class Job:
         with pytest.raises(Broken):  # as a module, or a test's `for` over rounds would count as one of the script
             exec("run(script)", {"run": run, "script": script})
         for it in channel._opened.values():  # `hold` would stop a side thread that is behind, for ever
-            it.submit(bool).result()
+            it.thread.submit(bool).result()
         if (holder := launcher_link._worker.holder) is not None:
             holder.arrive()
             holder.answer("hold")

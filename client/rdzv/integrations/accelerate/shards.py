@@ -64,7 +64,8 @@ class OfShardedAccelerator:
 
     def compare(self, ranks: Exchange) -> None:
         found, copied = sharing.compare(self._copied.found, ranks, per_rank=(), is_apart=False), self._copied
-        copied.replicas, copied.shard_count = found.replicas, found.shard_count
+        copied.replicas = found.replicas
+        copied.is_on_two_hosts = found.is_on_two_hosts
         copied.is_portable = found.is_portable and self._state.objects.is_portable
         self._placing = sharing.placing_of(copied.found)
 

@@ -45,7 +45,7 @@ class ValidationData:
     def put(self, saved: bytes | None) -> None:
         """All ranks call this, because they make their loaders together."""
         loop = self._trainer.fit_loop.epoch_loop.val_loop
-        if loop._combined_loader is None and any(Exchange().values(bool(saved))):
+        if loop._combined_loader is None and Exchange().any(saved):
             loop.setup_data()
         if saved and self._state is not None:
             self._state.put(saved)

@@ -231,7 +231,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             draws_seed = not (is_persistent and self._epoch_random)
             self._epoch_random = self.run.loaders.gather((generators.read(), draws_seed, samplers.read(loader)))
             return
-        self._epoch_random = saved.shared["epoch_random"]
+        self._epoch_random = _dense(saved.shared["epoch_random"])
         own = self._epoch_random[args.process_index % len(self._epoch_random)]
         states, draws_seed, *more = own or next(filter(None, self._epoch_random))
         generators.put(states)
@@ -318,7 +318,8 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         count, old = self._old_logs.pack(state.log_history, logged) if logged and is_copied else (0, None)
         text = json.dumps(fields | {"log_history": state.log_history[count:logged]}, default=float)
         changed = {name: it for name, it in _settings(self._trainer.args).items() if self._arguments.get(name) != it}
-        more = {"position": position, "epoch_random": epoch_random, "arguments": changed, "old_logs": old}
+        of_ranks = _sparse(epoch_random) if is_copied else epoch_random
+        more = {"position": position, "epoch_random": of_ranks, "arguments": changed, "old_logs": old}
         return {"state": text, "was_skipped": self._was_skipped, **more}
 
     def _restore_shared(self, shared: dict[str, Any]) -> None:
@@ -386,3 +387,12 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         best = state.best_model_checkpoint
         self.run.files.keep_end({"best": best}, loaded=best if args.load_best_model_at_end else None)
         return hooks(args, state, *more, **named)
+
+
+def _sparse(of_ranks: list[Any]) -> dict[str, Any]:
+    """A shard has only the values of its own ranks, so its size does not grow with the job."""
+    return {"count": len(of_ranks), "values": {rank: value for rank, value in enumerate(of_ranks) if value}}
+
+
+def _dense(stored: list[Any] | dict[str, Any]) -> list[Any]:
+    return stored if isinstance(stored, list) else list(map(stored["values"].get, range(stored["count"])))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from rdzv.observer import LeftOut, spelled
@@ -40,7 +41,7 @@ class LeftOutValues:
 
     def stored(self) -> dict[str, Any] | None:
         """Return the `RankRow.left_out` of this rank."""
-        return {name: tuple(it) for name, it in self._found.items()} or None
+        return {name: tuple(it) for name, it in self._found.copy().items()} or None
 
     def resume(self, own: Mapping[str, Sequence[Any]], of_all: Mapping[str, Sequence[Any]]) -> None:
         """`own`: what this rank has saved. These names have been printed."""
@@ -48,14 +49,33 @@ class LeftOutValues:
         self._elsewhere = {name: LeftOut(*it) for name, it in of_all.items()}
         self._printed |= of_all.keys()
 
+    def notice(self) -> int:
+        """Return a checksum of the names that are not printed yet; see `Exchange.notice`."""
+        return zlib.crc32("".join(sorted(self._new())).encode(errors="replace"))
+
+    def _new(self) -> list[str]:
+        return [name for name in list(self._found) if name not in self._printed]
+
     def print_new(self, rows: exchange.RankStates) -> None:
-        """Print one line about the new ones, unless rank 0 or the rank before this one has them too."""
-        if not (new := [it for it in self._found if it not in self._printed]):
+        """Print one line about the new ones, unless rank 0 or the rank before this one has them too.
+
+        In a large job, the first rank with new ones prints them for all ranks that have the same.
+        """
+        new = self._new()
+        if not new:
             return
-        self._printed.update(new)
         rank = exchange.rank()
-        for other in {0, rank - 1} if rank else ():
-            new = [it for it in new if it not in (RankRow.of(rows[other]).left_out or ())]
+        if isinstance(rows, exchange.PeerStates):
+            if rows.notice is None or rows.notice[1] != self.notice():
+                return
+            self._printed.update(new)
+            new = new if rows.notice[0] == rank else []
+        else:
+            sent = RankRow.of(rows[rank]).left_out or ()  # a loop may have gone on since
+            new = [name for name in new if name in sent]
+            self._printed.update(new)
+            for other in {0, rank - 1} if rank else ():
+                new = [name for name in new if name not in (RankRow.of(rows[other]).left_out or ())]
         if new:
             names = listed([f"{it} ({self._found[it].what})" for it in new], SHOWN)
             verb, they, them = ("are", "they are", "them") if new[1:] else ("is", "it is", "it")
@@ -65,3 +85,10 @@ class LeftOutValues:
         """Return those of all ranks for people, first the ones that have changed. Empty: there are none."""
         found = self._elsewhere | self._found
         return listed(sorted(found, key=lambda name: not found[name].has_changed), SHOWN) if found else ""
+
+
+def merged(of_ranks: Iterable[Mapping[str, Sequence[Any]]]) -> dict[str, Sequence[Any]]:
+    """Return a limited number of the stored values of all ranks, first the ones that have changed."""
+    found = {name: value for stored in of_ranks for name, value in stored.items()}
+    names = sorted(found, key=lambda name: not LeftOut(*found[name]).has_changed)
+    return {name: found[name] for name in names[: 2 * NAMES_MAX]}

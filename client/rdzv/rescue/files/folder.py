@@ -68,6 +68,15 @@ def stamp_of(path: Path) -> Stamp | None:
     return [found.st_mtime_ns, found.st_size]
 
 
+def forget_cached(folder: Path) -> None:
+    """Let NFS forget which files a folder has lacked. Opening it does that, unlike stat(). Raises OSError.
+
+    A whole listing would grow with the number of ranks.
+    """
+    with os.scandir(folder) as entries:
+        next(entries, None)
+
+
 class Folder:
     """The files of one training.
 
@@ -83,7 +92,7 @@ class Folder:
     def read(self, ending: str = ".json") -> dict[str, Any]:
         """Return a record. Empty: there is none, it is damaged, or another user may have written it."""
         try:
-            os.listdir(self.stem.parent)  # NFS then forgets what it has cached of the folder
+            forget_cached(self.stem.parent)
             record = json.loads(self.file(ending).read_bytes())
         except (OSError, ValueError):
             log_swallowed()

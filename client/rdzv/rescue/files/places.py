@@ -52,12 +52,12 @@ def agree(ranks: Exchange, stems: Sequence[Path | None], *, takes_rank_0s: bool)
     for stem in stems:
         is_new = exchange.rank() == 0 and stem is not None and not Folder(stem).file(".json").exists()
         token = secrets.token_hex(8)  # nodes with their own disks may each have a record of this round
-        first, token = ranks.values(_begin_shared(stem, token) if exchange.rank() == 0 else None)[0]
+        first, token = ranks.of_rank_0(_begin_shared(stem, token) if exchange.rank() == 0 else (None, ""))
         if first is None or not token:
             continue
         paths = [*([first] if takes_rank_0s else []), *([stem.with_name(first.name)] if stem is not None else [])]
         found = next((it for it in map(Folder, paths) if it.read().get("token") == token), None)
-        if all(ranks.values(found is not None)):
+        if ranks.all(found is not None):
             if first.parent.name == HIDDEN:
                 unlisted.hide(HIDDEN)
             if unshared is not None:
@@ -73,10 +73,10 @@ def agree(ranks: Exchange, stems: Sequence[Path | None], *, takes_rank_0s: bool)
 def agree_on_own_disks(ranks: Exchange, stems: Sequence[Path | None]) -> Folder | None:
     """Return the first of rank 0's folders that each node can make on its own disk. None: there is none."""
     for stem in stems:
-        if (first := ranks.values(_begin_own(stem) if exchange.rank() == 0 else None)[0]) is None:
+        if (first := ranks.of_rank_0(_begin_own(stem) if exchange.rank() == 0 else None)) is None:
             continue
         must_make = is_first_on_node() and not Folder(first).is_of_this_round()
-        if all(ranks.values(not must_make or (not privacy.is_of_stranger(first.parent) and _begin_own(first)))):
+        if ranks.all(not must_make or (not privacy.is_of_stranger(first.parent) and _begin_own(first))):
             if first.parent.name == HIDDEN:
                 unlisted.hide(HIDDEN)
             return Folder(first)

@@ -25,15 +25,21 @@ def compare_checkpoints(asked: str | None, ranks: Exchange) -> None:
     names = {os.path.basename(asked)} if asked is not None and os.path.exists(asked) else set()
     with suppress(OSError):  # files of single ranks differ in their numbers
         names |= {it for it in os.listdir(asked or "") if not re.search(r"_\d+\.", it)}
-    rows = ranks.values((len(names), sorted(names), asked))
-    _, most, path = max(rows, key=lambda row: row[0])
-    having = [str(rank) for rank, row in enumerate(rows) if row[1] == most]
-    if len(having) < len(rows) and str(exchange.rank()) == having[0]:
+    having = ranks.judged(sorted(names), _ranks_with_most)
+    if having:
         launcher_link.alert(
             CHECKPOINT,
-            f"only the disk of rank {listed(having)} has the checkpoint {path}: save it to a folder that all nodes "
+            f"only the disk of rank {having} has the checkpoint {asked}: save it to a folder that all nodes "
             "share, or on each node (save_on_each_node in Transformers)",
         )
+
+
+def _ranks_with_most(names: list[list[str]]) -> list[str]:
+    """Tell the first of the ranks with the most files which ones those are, unless all have the same."""
+    most = max(names, key=len)
+    having = [rank for rank, own in enumerate(names) if own == most]
+    text = listed(list(map(str, having))) if len(having) < len(names) else ""
+    return [text if rank == having[0] else "" for rank in range(len(names))]
 
 
 def compare_steps(step: int | None, path: str, ranks: Exchange) -> None:

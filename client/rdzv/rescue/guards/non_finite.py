@@ -198,7 +198,7 @@ class NonFiniteGuard:
 
     def _mark_store(self) -> None:
         if isinstance(store := self._guarded.store(), SlotStore):
-            store.keeper.is_spoiled = self._divergence.halt is not None
+            store.keeper.voter.is_spoiled = self._divergence.halt is not None
 
     def _halt_at(self, step: int, place: str = "") -> Callable[[StepStore | None], None]:
         return partial(_halt, self._rank, step, self._guarded.batch(), self._own.sums(), place)

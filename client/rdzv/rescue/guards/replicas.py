@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import itertools
 import zlib
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Container, Iterable, Mapping
+from typing import NamedTuple
 
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
@@ -19,8 +20,8 @@ from rdzv.compat import heap, torch_private
 from rdzv.observer import spelled
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
-from rdzv.rescue import launcher_link
-from rdzv.rescue.identity.fingerprints import digest
+from rdzv.rescue import launcher_link, messages
+from rdzv.rescue.replica_groups import Seat
 from rdzv.rescue.tensor_keys import OTHER, WEIGHT, Key
 from rdzv.state import exchange
 from rdzv.state.exchange import Exchange
@@ -63,16 +64,26 @@ class Writes:
         self._updated = {}
 
 
+class Checksums(NamedTuple):
+    """Of some tensors of one rank."""
+
+    marks: dict[Key, int]
+    healable: dict[Key, int]  # the addresses of those that the script has not written to, if the job may heal any
+
+
 class ReplicaVote:
-    """Follows the comparisons of one training; see rdzv.rescue.sharing. All ranks make the same calls."""
+    """Follows the comparisons of one training; see rdzv.rescue.sharing. All ranks make the same calls.
+
+    Its methods make an exchange only if replicas differ, and then raise Refused on all ranks if that fails.
+    """
 
     def __init__(self) -> None:
         self.writes = Writes()
         self.odd: frozenset[int] = frozenset()  # ranks whose tensors no rescue may have
         self.outvoted: list[Key] = []  # the tensors in which they differ
         self.odd_shards: frozenset[int] = frozenset()  # ranks whose shards no snapshot may have
-        self.shards = ""  # the checksum of the shards that this rank should have
-        self._shards_were_equal = False
+        self.shards_were_equal = False
+        self.seated: tuple[object, Seat] | None = None  # the last result of a large job, and what it has rested on
         self._common: dict[Key, int] = {}  # at the last comparison, with their marks
         self._alike: set[Key] = set()
         self._equal_shards: set[Key] = set()
@@ -80,54 +91,37 @@ class ReplicaVote:
         self._training = 0
         self._reported: int | None = None  # only later steps are reported
 
-    def count(
-        self, found: Mapping[Key, Tensor], marks: Mapping[Key, int], of_ranks: Sequence[set[int]], ranks: Exchange
-    ) -> None:
-        """`marks`: the checksums of this rank's tensors that are no shards. `of_ranks`: all checksums of each rank.
-        Raises Refused."""
-        common = set.intersection(*of_ranks)
-        now = {key: it for key, it in marks.items() if it in common}
-        drifted = sorted(it for it in self._alike - now.keys() if it[1] != OTHER)
-        self.odd, self.outvoted = frozenset(), []
-        if weights := [it for it in drifted if it[1] == WEIGHT]:
-            may_heal = _may_heal() and marks.keys() >= {*drifted}
-            may_heal = may_heal and _declared() - self.writes.addresses() >= {_address(found[it]) for it in weights}
-            rows = ranks.values(_crc([marks[it] for it in drifted]) if may_heal else None)
-            value, count = Counter(rows).most_common(1)[0]
-            if None not in rows and 2 * count > len(rows):
-                self.odd, self.outvoted = frozenset(at for at, it in enumerate(rows) if it != value), drifted
+    def count(self, plain: Checksums, common: Container[int], ranks: Exchange) -> None:
+        """Compare the tensors that are no shards. `common`: the marks that all ranks have."""
+        marks = plain.marks
+        now = {key: mark for key, mark in marks.items() if mark in common}
+        drifted = sorted(key for key in self._alike - now.keys() if key[1] != OTHER)
+        weights = [key for key in drifted if key[1] == WEIGHT]
+        self.odd = frozenset()
+        self.outvoted = []
+        if weights:
+            is_healable = marks.keys() >= {*drifted} and plain.healable.keys() >= {*weights}
+            is_healable = is_healable and _declared() >= {plain.healable[key] for key in weights}
+            minority = ranks.judged(_crc([marks[key] for key in drifted]) if is_healable else None, _minority)
+            if minority is not None:
+                self.odd = minority
+                self.outvoted = drifted
             else:
-                self._name(weights, marks, dict(enumerate(of_ranks)))
-        changed = {key for key, it in now.items() if key in self._alike or self._common.get(key, it) != it}
-        self._alike, self._common = changed | set(self.outvoted), now
+                first = [key for key in weights if key in marks][:1]
+                self._name(first, ranks.judged(("", {key: marks[key] for key in first}), _differences))
+        changed = {key for key, mark in now.items() if key in self._alike or self._common.get(key, mark) != mark}
+        self._alike = changed | set(self.outvoted)
+        self._common = now
 
-    def count_shards(
-        self,
-        found: Mapping[Key, Tensor],
-        marks: Mapping[Key, int],
-        of_ranks: Sequence[set[int]],
-        place: tuple[object, object],
-        ranks: Exchange,
-    ) -> None:
-        """The same for this rank's shards. `place`: in the meshes, and its other own state, which a rank must have too
-        if it stands in for this one."""
-        trained = _crc(sorted(it for key, it in marks.items() if key[1] != OTHER))
-        group, mine = digest(place), (trained, digest(sorted(marks.values())))
-        written = self.writes.addresses()
-        may_heal = _may_heal() and not any(_address(found[it]) in written for it in marks)
-        rows = ranks.values((group, mine, may_heal, mesh := digest(place[0])))
-        sizes, votes = Counter(row[0] for row in rows), Counter(row[:2] for row in rows)
-        right = {of: value for (of, value), count in votes.items() if 2 * count > sizes[of]}
-        odd = frozenset(at for at, (of, value, *_) in enumerate(rows) if of not in right or right[of][0] != value[0])
-        self._shards_were_equal |= not odd
-        heals = self._shards_were_equal and len(right) == len(sizes) and all(row[2] for row in rows)
-        self.odd_shards = odd if heals else frozenset()
-        _, self.shards = right[group] if exchange.rank() in self.odd_shards else mine
-        replicas = {at: of_ranks[at] for at, row in enumerate(rows) if row[3] == mesh}
-        common = set.intersection(*replicas.values())
-        equal = {key for key, it in marks.items() if key[1] == WEIGHT and it in common}
-        self._name([] if self.odd_shards else sorted(self._equal_shards - equal), marks, replicas)
-        self._equal_shards = equal
+    def count_shards(self, chunks: Checksums, mesh: str, seat: Seat, ranks: Exchange) -> None:
+        """The same for this rank's shards. `mesh`: its place in the meshes, which its replicas have too."""
+        self.odd_shards = seat.odd_shards
+        self.shards_were_equal |= seat.has_equal_groups
+        weights = {key: mark for key, mark in chunks.marks.items() if key[1] == WEIGHT}
+        differences = {} if seat.has_equal_meshes else ranks.judged((mesh, weights), _differences)
+        if not self.odd_shards:
+            self._name(sorted(self._equal_shards & differences.keys()), differences)
+        self._equal_shards = weights.keys() - differences.keys()
 
     def sound_first(self, replicas: Iterable[int]) -> tuple[int, ...]:
         """Return these ranks in the order of a shard's label, whose first rank writes it."""
@@ -148,19 +142,49 @@ class ReplicaVote:
             rank = exchange.rank()
             report_step(finished + 1, rank, group=self._training, value=int(rank in odd), heals=bool(odd))
 
-    def _name(self, keys: list[Key], marks: Mapping[Key, int], replicas: Mapping[int, set[int]]) -> None:
-        """The first of the replicas names the first of these tensors, and the smaller side."""
-        if (keys := [it for it in keys if it in marks]) and exchange.rank() == min(replicas):
-            same = [at for at, it in replicas.items() if marks[keys[0]] in it]
-            odd = [str(it) for it in min(sorted(replicas.keys() - same), same, key=len)]
-            who = f"rank{'s' * (len(odd) > 1)} {listed(odd)}"
-            self._difference = f"{spelled(keys[0][0])} of {who} is no longer that of the other ranks"
+    def _name(self, keys: list[Key], differences: Mapping[Key, str]) -> None:
+        if keys and differences.get(keys[0]):
+            self._difference = f"{spelled(keys[0][0])} of {differences[keys[0]]} is no longer that of the other ranks"
 
 
-def report_step(step: int, rank: int, **fields: int) -> None:
+def healable(tensors: Mapping[Key, Tensor], writes: Writes) -> dict[Key, int]:
+    """Return `Checksums.healable`. No update may be in progress."""
+    if not may_heal():
+        return {}
+    written = writes.addresses()
+    addresses = {key: _address(tensor) for key, tensor in tensors.items() if key[1] == WEIGHT}
+    return {key: address for key, address in addresses.items() if address not in written}
+
+
+def _minority(sums: list[int | None]) -> list[frozenset[int] | None]:
+    """Tell all ranks which ones differ from the majority. None: there is none, or a rank may not be healed."""
+    value, count = Counter(sums).most_common(1)[0]
+    is_decided = None not in sums and 2 * count > len(sums)
+    return [frozenset(rank for rank, own in enumerate(sums) if own != value) if is_decided else None] * len(sums)
+
+
+def _differences(rows: list[tuple[str, dict[Key, int]]]) -> list[dict[Key, str]]:
+    """Tell each rank which tensors differ within its group. Only the first of a group also gets the smaller side."""
+    groups = defaultdict(list)
+    for rank, (group, _) in enumerate(rows):
+        groups[group].append(rank)
+    answers: list[dict[Key, str]] = [{} for _ in rows]
+    for members in groups.values():
+        sides = answers[members[0]]
+        for key, mark in rows[members[0]][1].items():
+            same = [rank for rank in members if rows[rank][1].get(key) == mark]
+            if len(same) < len(members):
+                odd = [str(rank) for rank in min(sorted({*members} - {*same}), same, key=len)]
+                sides[key] = f"ranks {listed(odd)}" if len(odd) > 1 else f"rank {odd[0]}"
+        for rank in members[1:]:
+            answers[rank] = dict.fromkeys(sides, "")
+    return answers
+
+
+def report_step(step: int, rank: int, *, group: int = 0, value: int = 0, heals: bool = False) -> None:
     """Show the daemon that a retry has passed. An earlier training that a round repeats proves nothing."""
     if (page := mine.page()) is not None and not page.words[Word.IS_RETRY]:
-        launcher_link.report("sum", "", rank=rank, step=step, **fields)
+        launcher_link.send(messages.ReplicaSum(rank=rank, step=step, group=group, value=value, heals=heals))
 
 
 def _declared() -> set[int]:
@@ -173,7 +197,7 @@ def _address(tensor: Tensor) -> int:
     return int(torch_private.local(tensor).data_ptr())
 
 
-def _may_heal() -> bool:
+def may_heal() -> bool:
     return (page := mine.page()) is not None and page.words[Word.BAD_NUMBERS] == BadNumbers.RETRY
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from rdzv.rescue import launcher_link
+from rdzv.rescue import launcher_link, messages
 from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.files.writer import Contents
 from rdzv.state import exchange
@@ -28,6 +28,20 @@ class FinishedStep(Snapshot[Contents]):
     target: Path
     made_at: float = field(default_factory=time.monotonic)
     why_not: Callable[[], str] = str  # returns why it must not replace its target; empty: it may
+
+
+def gather_rows(
+    ranks: Exchange, read: Callable[[bool], Any], is_flagged: Callable[[], bool] = bool, more: Sequence[int] = ()
+) -> RankStates:
+    """`Exchange.gather`, with a line when the buffers no longer fit."""
+    had_buffers = ranks.has_optional
+    rows = ranks.gather(read, is_flagged, more)
+    if had_buffers and not ranks.has_optional:
+        launcher_link.log_on_rank_0(
+            f"the small state of {len(rows)} ranks has more than {exchange.TABLE_BYTES >> 20} MB, so a rescue "
+            "gives all of them the buffers of one rank, such as the statistics of BatchNorm"
+        )
+    return rows
 
 
 class StepStore(ABC):
@@ -49,16 +63,7 @@ class StepStore(ABC):
     def gather(self, read: Callable[[bool], Any], is_flagged: Callable[[], bool] = bool) -> RankStates:
         """Return what `read` returns on all ranks. Its argument is False if it must leave out the buffers of its rank.
         Raises Refused on all ranks."""
-        return self._gather(read, is_flagged, ())
-
-    def _gather(self, read: Callable[[bool], Any], is_flagged: Callable[[], bool], more: Sequence[int]) -> RankStates:
-        had_buffers, ranks = self._ranks.has_optional, self._ranks.gather(read, is_flagged, more)
-        if had_buffers and not self._ranks.has_optional:
-            launcher_link.log_on_rank_0(
-                f"the small state of {len(ranks)} ranks has more than {exchange.TABLE_BYTES >> 20} MB, so a rescue "
-                "gives all of them the buffers of one rank, such as the statistics of BatchNorm"
-            )
-        return ranks
+        return gather_rows(self._ranks, read, is_flagged)
 
     def begin_update(self, read: Callable[[bool], Any], is_flagged: Callable[[], bool] = bool) -> RankStates | None:
         """`gather`, and lock the state until `end_update`. None: the training is not followed."""
@@ -77,11 +82,16 @@ class StepStore(ABC):
         self._ranks.collectives.confirm()  # the script may have made a collective since the update
         if not self.guard.is_updating:
             self.guard.begin_update()
-        if step is not None and not self._has_advanced:
-            self._has_advanced = True
-            launcher_link.send("advanced")
+        if step is not None:
+            self.note_advance()
         self.last = step
         self.guard.finish_step()
+
+    def note_advance(self) -> None:
+        """Tell the launcher once that this round has finished a new step."""
+        if not self._has_advanced:
+            self._has_advanced = True
+            launcher_link.send(messages.Advanced())
 
     def release_weights(self, *, is_update: bool = False) -> None:
         """Return when the weights may change outside of `begin_update`, as for an evaluation."""

@@ -9,11 +9,16 @@ import torch
 import torch.distributed as dist
 
 from rdzv.rescue.stores.slots import pace
+from tests.e2e.workers.large_job import as_large_job
 from tests.e2e.workers.rescued.common import Case
 
 folder = Path(sys.argv[1])
 plans = json.loads((folder / "plans.json").read_text())
 trainings = {it["kind"]: importlib.import_module(f"{__package__}.with_{it['kind']}") for it in plans}
+if plans[0].get("large_job"):
+    as_large_job()
+if plans[0].get("large_state"):
+    pace.SMALL_BYTES = 0
 torch.set_num_threads(1)
 dist.init_process_group("gloo")
 for plan in plans:

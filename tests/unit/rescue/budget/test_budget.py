@@ -107,5 +107,6 @@ def test_a_loop_with_a_slow_value_says_so_and_resumes_exactly(job, caplog, monke
     assert result in caplog.text
     assert ("`notes` (too many changes) is not carried" in caplog.text) == (seconds > PAUSE_S)
     assert last.state.step == 50
-    assert ("the snapshot of step 32" in caplog.text) == (seconds < PAUSE_S)
+    assert ("A failure repeats up to 33 steps" in caplog.text) == (seconds < PAUSE_S)
+    assert f"the snapshot of step {14 if seconds < PAUSE_S else 40} " in caplog.text
     assert "the same as before the failure" in job.said("checked")[0]

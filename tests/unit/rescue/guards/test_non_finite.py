@@ -24,7 +24,6 @@ from rdzv.rescue import launcher_link, messages
 from rdzv.rescue.guards import divergence, last_weights, non_finite, replicas, speed_probe
 from rdzv.rescue.guards.late_checks import LateChecks
 from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard
-from rdzv.rescue.tensor_keys import WEIGHT
 from rdzv.state import finite, tensors
 from rdzv.state.changes import checksums
 from rdzv.state.guard import StepGuard
@@ -282,46 +281,6 @@ def test_the_last_weights_are_checked_once(value, kinds, is_freed, monkeypatch):
     assert found == kinds
 
 
-def voting(monkeypatch, mode=BadNumbers.RETRY, *, is_written=False):
-    """Return a vote, its one weight, and the texts of its alerts."""
-    monkeypatch.setattr(mine, "page", lambda: SimpleNamespace(words={Word.BAD_NUMBERS: mode, Word.IS_RETRY: 1}))
-    vote, weight, texts = replicas.ReplicaVote(), torch.ones(2), []
-    monkeypatch.setattr(launcher_link, "alert", lambda _, text: texts.append(text))
-    for _ in range(2):
-        vote.writes.before_update("optimizer")
-        vote.writes.after_update("optimizer", [weight.add_(1)])
-    if is_written:
-        weight.add_(1)
-    return vote, {KEY: weight}, texts
-
-
-KEY = "w", WEIGHT
-
-
-@pytest.mark.parametrize(
-    ("history", "how", "odd", "named"),
-    [
-        (["111", "222", "334", "556"], "", {2}, ""),
-        (["111", "222", "334"], "turned off", set(), "rank 2"),
-        (["111", "222", "334", "556"], "an expert", set(), "rank 2"),
-        (["111", "222", "433"], "written", set(), "rank 0"),
-        (["111", "222", "345"], "no majority", set(), "rank 0"),
-        (["11", "22", "34"], "two", set(), "rank 1"),
-        (["111", "111", "112"], "one rank trains it alone", set(), ""),
-    ],
-)
-def test_only_a_minority_in_a_weight_of_ddp_is_outvoted(monkeypatch, history, how, odd, named):
-    mode = BadNumbers.WARN if how == "turned off" else BadNumbers.RETRY
-    vote, found, texts = voting(monkeypatch, mode, is_written=how == "written")
-    monkeypatch.setattr(replicas, "_declared", lambda: set() if how == "an expert" else {found[KEY].data_ptr()})
-    for marks in ([int(it) for it in row] for row in history):
-        ranks = SimpleNamespace(values=lambda own, marks=marks: [own if it == marks[0] else it for it in marks])
-        vote.count(found, {KEY: marks[0]}, [{it} for it in marks], ranks)
-        vote.report(9)
-    assert vote.odd == odd
-    assert [f"`w` of {named} is no longer" in it for it in texts] == [True] * bool(named)
-
-
 @pytest.mark.parametrize(("value", "is_sound"), [(-math.inf, True), (math.inf, True), (math.nan, False)])
 def test_a_mask_in_the_weights_is_no_bad_number(value, is_sound):
     weight = torch.tensor([1.0, -math.inf, value])
@@ -352,26 +311,3 @@ def test_a_late_check_is_read_before_a_checkpoint_is_touched(tmp_path, save):
         assert pickle.loads(pickle.dumps([stock, torch.save])) == [open, torch.save]
         assert os.unlink in os.supports_dir_fd
     assert (open, check.is_finite.call_count) == (stock, 2)
-
-
-@pytest.mark.parametrize(
-    ("history", "is_written", "odd", "alerts"),
-    [
-        (["aaa", "bcc"], False, {0}, 0),
-        (["aaa", "bcc", "dee"], True, set(), 1),
-        (["abb", "cdd"], False, set(), 0),
-        (["aaa", "bcd"], False, set(), 1),
-        (["aa", "bc"], False, set(), 1),
-        (["aaa", "Bbb"], False, set(), 0),
-    ],
-    ids=["odd", "written", "never equal", "no majority", "two", "only an average differs"],
-)
-def test_only_a_minority_in_trained_shards_is_outvoted(monkeypatch, history, is_written, odd, alerts):
-    vote, found, texts = voting(monkeypatch, is_written=is_written)
-    for row in history:
-        ranks = SimpleNamespace(values=lambda own, row=row: [(own[0], (it.lower(), it), *own[2:]) for it in row])
-        marks = [ord(it.lower()) for it in row]
-        vote.count_shards(found, {KEY: marks[0]}, [{it} for it in marks], ((), ()), ranks)
-        vote.report(9)
-    assert (vote.odd_shards, vote.shards == "c", len(texts)) == (odd, bool(odd), alerts)
-    assert vote.sound_first([0, 1]) == ((1, 0) if odd else (0, 1))

@@ -6,35 +6,46 @@ import random
 import pytest
 
 from rdzv.rescue.stores.slots import pace
+from rdzv.rescue.stores.slots.plan import Vote, decide, first_plan
+
+
+class Pacer:
+    """A plan with one rank, whose copies all succeed."""
+
+    def __init__(self):
+        self.plan = first_plan(slot_count=3, tickets_max=1, resumed_step=None)
 
 
 def run(pacer, steps, *, step_s, costs_s, copy_s, noise_s=0.0):
-    """Return the intervals that the pacer has chosen, and the number of copies."""
-    chance, costs, since, chosen, copies = random.Random(0), itertools.cycle(costs_s), 0, [], 0
+    """Return the intervals that the plan has chosen, and the number of copies."""
+    chance, costs, chosen, copies = random.Random(0), itertools.cycle(costs_s), [], 0
     for _ in range(steps):
-        is_copied = pacer.is_due(since := since + 1)
-        since, copies = since * (not is_copied), copies + is_copied
-        if pacer.note(chance.gauss(step_s, noise_s) + (next(costs) if is_copied else 0), copy_s * is_copied):
-            chosen.append(pacer.interval)
+        before = pacer.plan
+        is_copied = before.tickets[0].slot is not None
+        copies += is_copied
+        took_s = chance.gauss(step_s, noise_s) + (next(costs) if is_copied else 0)
+        pacer.plan = decide(before, [Vote(step_us=int(1e6 * took_s), copy_us=int(1e6 * copy_s * is_copied))]).plan
+        if pacer.plan.pace.interval != before.pace.interval:
+            chosen.append(pacer.plan.pace.interval)
     return chosen, copies
 
 
 def test_a_short_copy_is_made_in_each_step_without_a_trial():
-    assert run(pace.Pacer(), 500, step_s=1, costs_s=[0.01], copy_s=0.015, noise_s=0.2) == ([], 500)
+    assert run(Pacer(), 500, step_s=1, costs_s=[0.01], copy_s=0.015, noise_s=0.2) == ([], 500)
 
 
 def test_a_long_copy_that_slows_no_step_is_left_out_only_in_its_trial():
-    assert run(pace.Pacer(), 500, step_s=1, costs_s=[0], copy_s=0.4, noise_s=0.2) == ([], 500 - pace.TIMED_COPIES)
+    assert run(Pacer(), 500, step_s=1, costs_s=[0], copy_s=0.4, noise_s=0.2) == ([], 499 - pace.TIMED_COPIES)
 
 
 def test_copies_that_slow_their_steps_take_two_percent_of_the_time_until_they_are_cheap_again():
-    pacer = pace.Pacer()
+    pacer = Pacer()
     assert run(pacer, 2000, step_s=1, costs_s=[0.39], copy_s=0.4, noise_s=0.005)[0] == [20]
     assert run(pacer, 500, step_s=1, costs_s=[0], copy_s=0.01)[0] == [1]
 
 
 def test_costs_around_the_limit_do_not_switch_the_interval():
-    assert run(pace.Pacer(), 3000, step_s=0.1, costs_s=[0.012, 0.009, 0.014], copy_s=0.02)[0] == []
+    assert run(Pacer(), 3000, step_s=0.1, costs_s=[0.012, 0.009, 0.014], copy_s=0.02)[0] == []
 
 
 @pytest.mark.parametrize(

@@ -23,18 +23,19 @@ from rdzv.rescue.stores.slots import (
     finding,
     generations,
     image,
-    keeper,
     label,
     memory,
     pace,
     pressure,
     slots,
+    step_times,
     writes,
 )
 from rdzv.rescue.stores.slots.choice import Generations
 from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.keeper import SlotKeeper, Start
 from rdzv.rescue.stores.slots.parts import ShardTensors
+from rdzv.rescue.stores.slots.plan import Destination
 from rdzv.state.errors import NoRoom, Refused
 from rdzv.state.exchange import Exchange
 from tests.e2e.harness import until
@@ -49,6 +50,7 @@ class Rank:
         self.optimizer, self.files = torch.optim.AdamW(self.model.parameters()), Files(training)
         self.parts = ShardTensors(found=self.tensors())
         self.keeper = SlotKeeper(self.files, slots.of_this_worker(), self.parts, Exchange(), start or Start())
+        self.writes = self.keeper.voter.outlets[Destination.STORAGE]
         self.steps, self.states = 0, {}
 
     def tensors(self):
@@ -71,7 +73,7 @@ class Rank:
         self.keeper.wait()
         if (newest := finding.Search(self.files.training, Exchange()).newest) is None:
             return None
-        state = self.states[step := newest.plan.name.step]
+        state = self.states[step := newest.name.step]
         assert newest.own.table.keys() == state.keys()
         assert all(torch.equal(newest.own.tensor(key), it) for key, it in state.items())
         return step
@@ -106,7 +108,7 @@ def lose_host():
 
 def test_each_step_is_in_memory_and_an_earlier_one_in_the_folder(rank):
     rank.step(2)
-    rank.keeper._writes.wait()
+    rank.writes.wait()
     rank.step(2)
     assert rank.found() == 4
     lose_host()
@@ -125,7 +127,7 @@ def test_a_folder_that_hangs_holds_no_step_up(rank, monkeypatch):
     rank.step(8)
     assert rank.found() == 8
     answers.set()
-    rank.keeper._writes.wait()
+    rank.writes.wait()
     lose_host()
     assert rank.found() == 1
 
@@ -188,7 +190,7 @@ def test_a_full_folder_is_named_once_and_the_slots_go_on(rank, monkeypatch, capl
     monkeypatch.setattr(pace, "rest_s", lambda *_, **__: 0)
     for _ in range(9):
         rank.step()
-        rank.keeper._writes.wait()
+        rank.writes.wait()
     assert caplog.text.count("If a node dies or leaves, the job repeats") == 1
     assert (rank.found(), rank.files.labels()) == (9, [])
 
@@ -226,7 +228,8 @@ def test_the_shards_of_other_nodes_do_not_take_the_room_of_their_own_snapshot(ra
 
 def test_the_files_of_a_launcher_give_way_before_the_round_has_written_any(rank, monkeypatch):
     (rank.files.path / "1-1-step-1-0").mkdir(parents=True)
-    rank.step()
+    monkeypatch.setattr(Files, "write", lambda *_: None)
+    rank.step(2)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
     room.give_way()
     assert not rank.files.path.exists()
@@ -235,14 +238,14 @@ def test_the_files_of_a_launcher_give_way_before_the_round_has_written_any(rank,
 def test_without_memory_no_slot_is_filled(rank, monkeypatch):
     monkeypatch.setattr(memory, "free_bytes", lambda: 500_000)
     with pytest.raises(Refused, match="two copies of a node"):
-        rank.step()
+        rank.step(2)
     assert not any(it.allocated_bytes for it in slots.of_this_worker())
 
 
 def test_with_two_slots_a_write_only_delays_the_copies(rank, monkeypatch, caplog):
     monkeypatch.setattr(pace, "slots_that_fit", lambda *_: 2)
     rank.step(2)
-    rank.keeper._writes.wait()
+    rank.writes.wait()
     rank.step(3)
     assert rank.found() == 5
     assert not slots.of_this_worker()[2].allocated_bytes
@@ -272,7 +275,7 @@ def test_a_launcher_that_is_left_out_delivers_what_it_has_promised(rank, launche
 
 def test_a_promise_of_a_dead_launcher_costs_a_limited_time(rank, launcher, monkeypatch, caplog):
     rank.step(2)
-    rank.keeper._writes.wait()
+    rank.writes.wait()
     rank.step(2)
     rank.keeper.wait()
     asyncio.run(launcher.promise())
@@ -297,7 +300,7 @@ def test_a_replica_with_a_small_state_of_another_length_does_not_spoil_a_shard(r
 def test_a_round_waits_while_a_launcher_still_writes_its_older_shard(rank, launcher, monkeypatch):
     rank.step(4)
     rank.keeper.wait()
-    rank.keeper._writes.wait()
+    rank.writes.wait()
     asyncio.run(launcher.promise())
     slot, shard = next((it, own) for it in slots.of_this_worker() if (own := it.label()) and own.name.step == 4)
     (older := rank.files.path / "1-3-step-3-0" / "0.0.tmp").parent.mkdir()
@@ -320,7 +323,7 @@ def test_a_drop_erases_all_three_slots(rank, launcher, monkeypatch):
     rank.step(4)
     rank.keeper.wait()
     answers.set()
-    assert all(it.label() for it in slots.of_this_worker())
+    assert all(it.label() for it in slots.of_this_worker()[:3])
     asyncio.run(launcher.drop(rank.files.training))
     assert rank.found() is None
 
@@ -419,14 +422,14 @@ def test_a_copy_that_slows_its_step_without_a_wait_is_made_less_often(rank, monk
         return copy(*it)
 
     monkeypatch.setattr(pace, "FREE_S", 0.01)
-    monkeypatch.setattr(keeper, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(step_times, "time", SimpleNamespace(monotonic=lambda: clock.now))
     monkeypatch.setattr(copier.Copier, "copy", slow_copy)
     for _ in range(50):
         rank.step()
         rank.keeper.wait()
         clock.now += 1
     assert 46 < rank.found() <= 50
-    assert rank.keeper._copies < 30
+    assert clock.now < 50 + 30 * 0.07
     assert caplog.text.count("one step in 4 is copied") == caplog.text.count("is copied") == 1
 
 
@@ -435,20 +438,21 @@ def test_writes_keep_their_interval_and_one_line_names_it(rank, monkeypatch, cap
     monkeypatch.setenv(worker.RESCUE_JOB, f'{{"write_interval_s": {option}}}')
     for _ in range(8):
         rank.step()
-        rank.keeper._writes.wait()
+        rank.writes.wait()
     assert (rank.files.labels()[0].name.step == 1) == is_once
     assert caplog.text.count("is written every" + " 60 min" * (option == "3600")) == 1
 
 
 @pytest.mark.parametrize("copy_interval", [1, 20])
 def test_a_write_begins_in_each_interval_with_a_new_copy(rank, monkeypatch, copy_interval):
-    for module in (keeper, writes):
+    for module in (step_times, writes):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: rank.steps))
     monkeypatch.setenv(worker.RESCUE_JOB, '{"write_interval_s": 6}')
-    rank.keeper._pacer.interval, written = copy_interval, set()
+    voter, written = rank.keeper.voter, set()
+    voter.plan = replace(voter.plan, pace=pace.Pace(interval=copy_interval), next_copy=1 + copy_interval)
     for _ in range(23):
         rank.step()
-        rank.keeper._writes.wait()
+        rank.writes.wait()
         written |= {it.name.step for it in rank.files.labels()}
     assert written == ({1, 7, 13, 19} if copy_interval == 1 else {1, 9, 15, 21})
 

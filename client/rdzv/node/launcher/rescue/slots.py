@@ -14,11 +14,11 @@ import secrets
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 from rdzv.bare.wire import RESCUE_SLOTS
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.node.launcher.rescue.delivery import Delivery
@@ -98,7 +98,7 @@ class Slots:
         self._is_promised, self._agreed_step, self._began_with = False, None, self._allocated_bytes()
         with suppress(OSError):
             if local_rank not in self._slots:
-                self._slots[local_rank] = [Slot(memory_file("rdzv-slot")) for _ in range(pace.SLOTS)]
+                self._slots[local_rank] = [Slot(memory_file("rdzv-slot")) for _ in range(pace.SLOTS_MAX)]
         fds = tuple(it.fd for it in self._slots.get(local_rank, ()))
         env[RESCUE_SLOTS] = ",".join(f"{at}:{os.fstat(fd).st_ino}" for at, fd in enumerate(fds, PLACE + after))
         return fds
@@ -113,6 +113,7 @@ class Slots:
             try:
                 await run_blocking(partial(self._promise, training, shards), within_s=FILES_S)
             except (OSError, TimeoutError, Refused):  # without a promise, the next round does not wait for this node
+                log_swallowed()
                 self.is_stranded = True
 
     def _promise(self, training: str, shards: list[Label]) -> None:
@@ -168,11 +169,16 @@ class Slots:
         self._slots.clear()
 
     def _held(self) -> dict[str, list[tuple[Slot, Label]]]:
-        """Return the shards by training, the older ones first. Of a rank's two newest, one is complete on all ranks."""
+        """Return the shards by training, the older ones first.
+
+        The newest whole snapshot has one of a rank's last two confirmed shards, or one of its provisional ones.
+        """
         found = defaultdict(list)
         for slots in self._slots.values():
             held = [(slot, it) for slot in slots if (it := slot.label()) is not None]
-            for slot, it in sorted(held, key=lambda pair: pair[1].name)[-2:]:
+            confirmed = sorted((pair for pair in held if pair[1].seal is None), key=lambda pair: pair[1].name)
+            provisional = [pair for pair in held if pair[1].seal is not None]
+            for slot, it in confirmed[-2:] + provisional:
                 found[it.training].append((slot, it))
         return {training: sorted(held, key=lambda pair: pair[1].name) for training, held in found.items()}
 

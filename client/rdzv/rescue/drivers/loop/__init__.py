@@ -6,9 +6,9 @@ begins there. No step is replayed, and none makes a collective of ours in the sc
 calls.py         the two iterators: which training they belong to, and which wrappers around them are refused
 loop.py          the epochs and passes of one training, and its boundaries
 resumer.py       brings a loop back to a saved boundary; v05_resumer.py does so for a rescue of release 0.5
-run.py           agrees on each boundary with the other ranks, and stores it, in a thread
-channel.py       that thread, and its own process group
-backlog.py       how long the loop waits for that thread if another rank is late
+run.py           captures each boundary, and reads it beside the next step; boundary.py has these records
+agreement.py     copies it by the plan, and votes on it, without a wait for another rank
+channel.py       the process groups of those votes; side_thread.py is their thread
 steps.py         notices forward passes and updates, and keeps the order of DDP's buckets
 declared.py      finds the models and optimizers of the `rdzv.State`, and refuses those that cannot be rescued
 place.py         where a boundary is, and whether the script has loaded a later state; pure

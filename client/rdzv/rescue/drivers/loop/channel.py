@@ -1,31 +1,36 @@
-"""A thread with its own process group of gloo. Its exchanges never pair with a collective of the script, so ranks that
-make different steps cannot block each other through them."""
+"""Exchanges through groups of gloo that the script does not know. They never pair with a collective of the script, so
+ranks that make different steps cannot block each other through them.
+
+gloo connects all pairs of a group. So a large job has a tree of small groups for its votes, and one for each set of
+replicas.
+"""
 
 from __future__ import annotations
 
 import atexit
 import itertools
 import os
-import queue
-import threading
 import weakref
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
-from contextlib import suppress
 from datetime import timedelta
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from rdzv.compat import heap, torch_private
+from rdzv.compat.swallowed import suppress
+from rdzv.rescue import launcher_link
+from rdzv.rescue.drivers.loop.side_thread import SideThread
 from rdzv.state import exchange, nccl
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange, Gather
 
-T = TypeVar("T")
-
 CONNECT_S, CONNECT_RANK_S = 30.0, 0.1
+CHILDREN = 15  # of a rank in the tree, so that 16,384 ranks have four levels
+LAST_VOTES_S = 1.0  # after the script has ended. They may bring a line, or a replica's last rows
+SHORT_ROWS = 32  # in a row, after which the table gets narrower
 POLL = timedelta(seconds=0.1)
 NO_LIMIT = timedelta(days=365)  # the launcher finds hangs
 
@@ -43,76 +48,133 @@ class _SideGather(Gather):
     def __init__(self, send: Callable[[bytearray], torch.Tensor]) -> None:
         super().__init__(torch.device("cpu"), lambda: None)
         vars(self)["_send"] = send
+        self._short_rows = 0
+
+    def grow(self, longest: int) -> bool:
+        """Leave room to spare, because a second attempt puts the votes a step behind. Shrink after a long row, such
+        as the first of a pass."""
+        self._short_rows = self._short_rows + 1 if 2 * longest < self._width else 0
+        is_cut = longest + exchange.LENGTH_BYTES > self._width
+        if is_cut or self._short_rows >= SHORT_ROWS:
+            self._width = 0
+            super().grow(longest + longest // 8)
+        return is_cut
+
+
+class _AwayStore:
+    """The store is on another host, and a thread of the script may occupy its connection."""
+
+    def __init__(self, store: Any, thread: SideThread) -> None:
+        self._store = store
+        self._thread = thread
+
+    def __getattr__(self, name: str) -> Any:
+        return self._thread.away()(getattr(self._store, name))
 
 
 class SideChannel(Exchange):
-    """Runs exchanges between the ranks in a background thread.
-
-    Calls of `submit` run in their order. Its exchanges raise ConnectionError if a rank has gone.
-    """
+    """The exchanges of `thread`. They raise ConnectionError if a rank has gone, and outlive the script's group."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.collectives, self._size, self._numbers = _Unconfirmed(), exchange.size(), itertools.count()
-        self._group: Any = None
-        self._calls: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = queue.SimpleQueue()
-        self._is_ending = False
-        self._thread = threading.Thread(target=self._run, name="rdzv-points", daemon=True)
-        self._thread.start()
+        self.thread = SideThread()
+        self.collectives = _Unconfirmed()
+        self._rank = exchange.rank()
+        self._size = exchange.size()
+        self._numbers = itertools.count()
+        self._tree: list[Any] = []  # this rank's groups, first the one with its children. A small job has one in all
+        self._of_peers: Any = None
+        self._round_store: Any = None
+        self._is_connecting = False
         atexit.register(self._end)  # a thread that returns from torch while Python exits aborts the process
 
     def connect(self) -> None:
-        if self._size > 1:
-            store = dist.PrefixStore(f"rdzv/points/{next(_groups)}", torch_private.default_store())
-            self._group = dist.ProcessGroupGloo(store, exchange.rank(), self._size, NO_LIMIT)
-            heap.keep_for_ever(self)  # the group's destructor waits for its collectives
-
-    def submit(self, call: Callable[[], T]) -> Future[T]:
-        self._calls.put((result := Future[T](), call))
-        return result
+        if self._size == 1:
+            return
+        self._round_store = dist.PrefixStore(f"rdzv/points/{next(_groups)}", torch_private.default_store())
+        self._tree = [self._group("tree", members) for members in self._families()]
+        heap.keep_for_ever(self)  # a group's destructor waits for its collectives
 
     def size(self) -> int:
         return self._size
 
+    def rank(self) -> int:
+        return self._rank
+
     def greatest(self, numbers: Sequence[int]) -> list[int]:
+        """In a large job, the numbers go up the tree, and the result comes down again."""
         found = torch.tensor(list(numbers), dtype=torch.int64, device="cpu")
-        if self._group is not None:
-            self._wait(self._group.allreduce([found], dist.ReduceOp.MAX), found)
+        if not self.is_large:
+            for group in self._tree:
+                self._wait(group.allreduce([found], dist.ReduceOp.MAX), found)
+            return list(found.tolist())
+        for group in self._tree:
+            rows = list(found.new_empty((group.size(), len(found)))) if group.rank() == 0 else []
+            self._wait(group.gather([rows] if rows else [], [found], dist.GatherOptions()), found, rows)
+            found = torch.stack(rows).amax(0) if rows else found
+        for group in reversed(self._tree):
+            self._wait(group.broadcast([found], dist.BroadcastOptions()), found)
         return list(found.tolist())
+
+    def _families(self) -> list[list[int]]:
+        """Return the ranks of this rank's groups in the tree, each with the parent first."""
+        if not self.is_large:
+            return [list(range(self._size))]
+        parents = [self._rank, (self._rank - 1) // CHILDREN] if self._rank else [0]
+        children = {rank: range(self._size)[CHILDREN * rank + 1 :][:CHILDREN] for rank in parents}
+        return [[parent, *own] for parent, own in children.items() if own]
+
+    def _group(self, name: str, members: list[int]) -> Any:
+        store = dist.PrefixStore(f"{name}/{members[0]}", self._round_store)
+        self._is_connecting = True
+        with self.thread.away():
+            group = dist.ProcessGroupGloo(store, members.index(self._rank), len(members), NO_LIMIT)
+        self._is_connecting = False
+        return group
+
+    def _connect_peers(self) -> None:
+        name = f"peers-{self._next_number()}"
+        self._of_peers = self._group(name, sorted([self._rank, *self.peers])) if self.peers else None
+
+    def _rows_of(self, peers: Sequence[int], own: torch.Tensor) -> Sequence[torch.Tensor]:
+        rows = list(self._all_gather(self._of_peers, own))
+        del rows[self._of_peers.rank()]
+        return rows
+
+    def _store(self) -> Any:
+        return _AwayStore(self._round_store, self.thread)
 
     def _next_number(self) -> int:
         return next(self._numbers)
 
     def _gather(self, *, is_step: bool) -> Gather:
-        return self._gathers.setdefault(is_step, _SideGather(self._send))
+        assert not self.is_large, "no group has all ranks"
+        if is_step not in self._gathers:
+            self._gathers[is_step] = _SideGather(self._send)
+        return self._gathers[is_step]
 
     def _send(self, row: bytearray) -> torch.Tensor:
-        table = (sent := torch.frombuffer(row, dtype=torch.uint8)).new_empty((self._size, len(row)))
-        self._wait(self._group.allgather([rows := list(table.unbind())], [sent]), sent, rows)
+        return self._all_gather(self._tree[0], torch.frombuffer(row, dtype=torch.uint8))
+
+    def _all_gather(self, group: Any, own: torch.Tensor) -> torch.Tensor:
+        table = own.new_empty((group.size(), len(own)))
+        rows = list(table.unbind())
+        self._wait(group.allgather([rows], [own]), own, rows)
         return table
 
     def _wait(self, work: Any, *used: object) -> None:
         self._last = work, used  # a thread of gloo must not free them while Python exits
-        while not work.is_completed() and not self._is_ending:
-            with suppress(RuntimeError):
-                work.wait(POLL)
+        with self.thread.away(work.is_completed):
+            while not work.is_completed() and not self.thread.is_ending:
+                with suppress(RuntimeError):
+                    work.wait(POLL)
         try:
             work.wait(POLL)
         except RuntimeError as error:
             raise ConnectionError(reason(error)) from None
 
-    def _run(self) -> None:
-        while (job := self._calls.get()) is not None and not self._is_ending:
-            try:
-                job[0].set_result(job[1]())
-            except Exception as error:  # noqa: BLE001  the caller gets it
-                job[0].set_exception(error)
-            del job  # it has the tensors of a training
-
     def _end(self) -> None:
-        self._is_ending = True
-        self._calls.put(None)
-        self._thread.join(CONNECT_S if self._group is not None or self._size == 1 else 0)
+        self.thread.end(0 if self._is_connecting else CONNECT_S)
 
 
 def open_channel(ranks: Exchange) -> SideChannel:
@@ -120,13 +182,14 @@ def open_channel(ranks: Exchange) -> SideChannel:
     if (key := dist.group.WORLD if exchange.size() > 1 else SideChannel) not in _opened:
         channel, problem = SideChannel(), ""
         try:
-            channel.submit(channel.connect).result(CONNECT_S + CONNECT_RANK_S * exchange.size())
+            channel.thread.submit(channel.connect).result(CONNECT_S + CONNECT_RANK_S * exchange.size())
         except Exception as error:  # noqa: BLE001  gloo raises several kinds
             problem = reason(error)
-        if problem := next(filter(None, ranks.values(problem)), ""):
+        if problem := ranks.first(problem):
             raise Refused(
                 f"its workers cannot connect through gloo ({problem}). Set GLOO_SOCKET_IFNAME to an interface that all "
                 "nodes reach"
             )
         _opened[key] = channel
+        launcher_link.at_success.append(partial(channel.thread.wait, LAST_VOTES_S, for_others=True))
     return _opened[key]

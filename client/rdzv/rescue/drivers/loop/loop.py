@@ -194,18 +194,17 @@ class ResumableLoop:
             None if saved is None else (V05LoopResumer if saved.has_old_format else LoopResumer)(run, saved, declared)
         )
         wins = resumer is not None and is_later(loaded, resumer.place, resumer.step, has_epochs=has_epochs)
-        rows: list[tuple[Loaded, bool, bool]]
-        rows = Exchange().values((loaded, wins, resumer is not None and resumer.place.reads_model))
-        if any(is_ahead or (resumer is None and (it.step or it.updates or it.start)) for it, is_ahead, _ in rows):
+        ranks = Exchange()
+        if ranks.any(wins or (resumer is None and (loaded.step or loaded.updates or loaded.start))):
             torn_saves.require_whole(run.folder)
-        loaded, wins, _ = rows[0]
+        loaded, wins = ranks.of_rank_0((loaded, wins))
         self.steps.count, self.steps.updates = loaded.step or loaded.updates, loaded.updates
         if wins:
             run.forget_rescue("the script has loaded a later state")
         elif resumer is not None:
-            self.resumer, resumer.place.reads_model = resumer, any(it[2] for it in rows)
+            self.resumer, resumer.place.reads_model = resumer, ranks.any(resumer.place.reads_model)
             resumer.has_later_values = may_be_later(loaded, resumer.place, resumer.step)
-            self.steps.numbers_steps = not any(Exchange().values(run.record.fields.get("has_ended")))
+            self.steps.numbers_steps = not ranks.any(run.record.fields.get("has_ended"))
         return loaded
 
     def _drop_resumer(self) -> None:

@@ -1,29 +1,21 @@
-"""Agree on each boundary of a loop with the other ranks, and store it, beside the forward and the backward pass.
+"""Capture each boundary of a loop in the training thread, and read it beside the forward and the backward pass.
 
-    training thread   take → submit → forward, backward → before_update
-    side thread                       exchange → compare the places → copy → agree
+    take → submit → forward, backward → before_update
 
-The n-th boundary of each rank meets the n-th one of all others. If these are different places, no later boundary is
-used.
-
-An update waits for its boundary, also for one that is skipped. Otherwise the side thread could stay behind, and no
-further step would be stored. backlog.py limits the wait for a late rank.
+The n-th boundary of each rank meets the n-th one of all others; agreement.py arranges that. If these are different
+places, no later boundary is used.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-import threading
-import time
 import weakref
 import zlib
 from collections.abc import Callable, Container
-from concurrent.futures import Future, wait
-from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -31,58 +23,52 @@ from torch.utils.data import DataLoader
 
 from rdzv import worker
 from rdzv.compat import torch_private
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.observer import GraphPart
-from rdzv.rescue import launcher_link, resuming, run
+from rdzv.rescue import launcher_link, messages, resuming, run
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.capture.large_state import UPDATED
 from rdzv.rescue.check.carried import CarriedTensors
-from rdzv.rescue.drivers.loop.backlog import PATIENCE_S, Backlog
+from rdzv.rescue.drivers.loop.agreement import Agreement
+from rdzv.rescue.drivers.loop.boundary import Boundary, Reading
 from rdzv.rescue.drivers.loop.channel import SideChannel, open_channel
 from rdzv.rescue.guards import replicas
+from rdzv.rescue.replica_groups import Ballot
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
-from rdzv.rescue.stores.slots import slots
+from rdzv.rescue.sharing import Sharing
+from rdzv.rescue.stores.slots import pace, slots
 from rdzv.rescue.stores.slots.files import Files
+from rdzv.rescue.stores.slots.label import Seal
+from rdzv.rescue.stores.slots.plan import LOOP_TICKETS, Reason, Ticket
 from rdzv.rescue.stores.slots.store import SlotStore
 from rdzv.rescue.stores.store import FinishedStep
 from rdzv.rescue.tensor_keys import Key
-from rdzv.state import exchange, nccl, values
-from rdzv.state.changes import ElementProbe, Probe
+from rdzv.state import nccl, shards, values
+from rdzv.state.changes import ElementProbe
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import RankStates
 from rdzv.state.shards import locals_of
 
-ROUND_END_S = 60.0  # for the launcher to stop this worker, if a lost connection means that a peer has died
 CHECKED_STEPS = 2  # after a boundary, that a resume compares
-APART = "its ranks make different updates. Let all of them skip the same ones"
-LATE = (
-    f"ranks often wait {PATIENCE_S:g} s for another one to begin its step, so --rescue saves fewer steps or none, and "
-    "can slow the training. Let each rank begin its forward pass before the others update"
-)
+PROVING_STEPS = 3  # with collectives, after which all ranks are known to live. A GPU's queue may hold earlier ones
 PARTS = (GraphPart.OBJECTS, *UPDATED)
 
 
 @dataclass(kw_only=True)
-class Boundary:
-    """The state of one rank at the beginning of an iteration."""
+class _Loss:
+    """An exchange or a GPU has failed. The earlier boundaries stay valid, because the round is probably ending."""
 
-    step: int
-    places: tuple[object, object] = (None, None)  # one of these must be the same on all ranks
-    problem: str = ""
-    is_audit: bool = False
-    is_awaited: bool = False  # by the next update
-    has_frequent_timeouts: bool = False  # of this rank's waits for the others
-    small: dict[str, Any] | None = None  # None: the boundary cannot be used
-    large: dict[Key, Tensor] = field(default_factory=dict)
-    probe: Probe = field(default_factory=lambda: Probe((), ()))
-    position: dict[str, Any] = field(default_factory=dict)
-    began: dict[str, Any] = field(
-        default_factory=dict
-    )  # the part of that which all boundaries of a pass have in common
-    drawn: bytes | None = None  # by the processes of loaders
-    on_gpu: Any = None
-    has_met: threading.Event = field(default_factory=threading.Event)
-    is_read: threading.Event = field(default_factory=threading.Event)  # or its copy has begun
+    why: str
+    may_be_death: bool  # of another rank. Steps without a collective go on after that
+    collectives: int = 0  # of the script, at the last boundary
+    steps: int = 0  # that show that the round goes on
+
+
+class _CommonProbe(NamedTuple):
+    large: dict[Key, Tensor]
+    sharing: Sharing
+    probe: ElementProbe
 
 
 class LoopRun(run.Run):
@@ -91,45 +77,48 @@ class LoopRun(run.Run):
     def __init__(self, adapter: Adapter) -> None:
         super().__init__(adapter)
         self.taken: Boundary | None = None  # until it is submitted
-        self._submitted: tuple[Boundary, Future[None]] | None = None
-        self._backlog = Backlog()
-        self._began: tuple[object, bytes | None, RankStates | None] = (
-            None,
-            None,
-            None,
-        )  # of the pass: packed, and of all ranks
-        self._lost: tuple[int, str] | None = None  # the step at which the channel has failed, and how
-        self._gives_up_at = 0.0  # not before, because steps without a collective go on after a peer's death
+        self._agreement: Agreement | None = None  # from `begin` on, if the loop can be followed
+        self._began: tuple[object, bytes] = None, b""  # the last `Boundary.began`, and its bytes
+        self._common: _CommonProbe | None = None
+        self._loss: _Loss | None = None
         self._weights: list[weakref.ref[Tensor]] = []  # after the loop
-        self._common: tuple[object, object, ElementProbe] = (
-            None,
-            None,
-            ElementProbe([]),
-        )  # the tensors that all ranks have
         self._stored = 0  # the last step
-        self._skipped = 0  # boundaries in a row, for the sake of the budget
+        self._surveyed = 0  # the step of the last survey
+        self._skipped = 0  # boundaries in a row without a copy, for the sake of the budget
         self._was_own = False  # the restored boundary was of this job and size
 
     def take(self, step: int, place: tuple[int, ...], remade: Container[str], *, is_audit: bool) -> None:
         """Read the state at a boundary. `place` ends with the index of the batch. `remade`: the names of members that
         the next round gets by skipping to it."""
-        places = (step, *place), (step, *place[:-1], torch_private.collectives())
+        collectives = torch_private.collectives()
+        places = _checksum(step, place), _checksum(step, place[:-1], collectives)
         boundary = self.taken = Boundary(step=step, places=places, is_audit=is_audit)
         self._processes.mark()
-        self._has_skipped = step % self._interval > 0 and not (is_audit or self.must_compare_all or self._has_put_off)
-        self._skipped = self._skipped + 1 if self._has_skipped else 0
-        boundary.is_awaited = self._backlog.catch_up()  # otherwise the ranks are far apart, and states must not pile up
-        boundary.has_frequent_timeouts = self._backlog.has_frequent_timeouts
-        if self._has_skipped or not boundary.is_awaited:
+        voter = self._keeper.voter
+        is_needed = is_audit or self.must_compare_all or self._has_put_off or not self._may_skip_steps()
+        is_paced = voter.plan.capture_interval > 1 and not voter.plan.may_copy(voter.times.reached + 1)
+        self._has_skipped = is_paced and not is_needed
+        self._skipped = self._skipped + 1 if is_paced else 0
+        if self._has_skipped:
             self._carried.skip()
         else:
             self._read_boundary(boundary, remade)
+        voter.capture_interval = self._interval
         # DeepSpeed's CPU Adam rounds differently in a new process.
         self.check.note_changes(self._carried.take(), is_exact=self.state.objects.masters is None)
         if self._skipped < CHECKED_STEPS:
             self.check.begin_step(step + 1)
         else:  # its record would replace those of the steps after the last boundary
             self.check.note_pause(ends_step=True)
+        if self._loss is not None:
+            self._follow_loss(self._loss, collectives)
+
+    def _follow_loss(self, loss: _Loss, collectives: int) -> None:
+        """Give up once the training has shown that it goes on."""
+        loss.steps += not loss.may_be_death or collectives != loss.collectives
+        loss.collectives = collectives
+        if loss.steps > PROVING_STEPS:
+            self._give_up(f"its workers cannot exchange their state ({loss.why})")
 
     def _read_boundary(self, boundary: Boundary, remade: Container[str]) -> None:
         with self.disabling_on_error():
@@ -159,44 +148,43 @@ class LoopRun(run.Run):
                 self.taken.drawn = self._processes.position()
 
     def submit(self) -> None:
-        """Let the side thread store the boundary that was taken, if there is one."""
-        if (boundary := self.taken) is None or self.store is None:
+        """Begin to save the boundary that was taken, if there is one."""
+        boundary = self.taken
+        if boundary is None or self.store is None or self._agreement is None:
             return
         self.taken = None
         with self.disabling_on_error():
             boundary.position = self._adapter.position()
             boundary.began = boundary.position.pop("began")
-        boundary.problem = self.problem
         boundary.on_gpu = torch.cuda.current_stream().record_event() if torch.cuda.is_initialized() else None
-        self._submitted = boundary, self._channel.submit(partial(self._store_or_give_up, boundary))
-        self._backlog.add(boundary.is_read)
-        if not (isinstance(self.store, SlotStore) and self.store.keeper.may_overlap):
-            self.release_weights(is_update=True)
+        if boundary.small is not None:
+            self._stored = boundary.step
+        self._agreement.submit(boundary)
+        if not (self.is_copied and self._keeper.voter.may_overlap):
+            self._agreement.finish_copy()
 
     @meter.metered
     def before_update(self) -> None:
+        """Return when an optimizer may begin. This never returns while a survivor writes the boundary."""
         self.submit()
-        self.release_weights(is_update=True)
+        if self._agreement is not None:
+            self._agreement.close(is_updated=True)
         with self.disabling_on_error():
             self.state.large.before_update()
-        if (store := self.store) is not None and not self.is_copied:
-            store.end_update(None)  # this never returns while a survivor writes the boundary
+        if self.store is not None:
+            self.store.end_update(None)
 
     def release_weights(self, *, is_update: bool = False) -> None:
-        """Return when the large tensors may change."""
-        if self._submitted is not None and (boundary := self._submitted[0]).is_awaited:
-            if not self._backlog.wait_for_ranks(boundary.has_met):
-                boundary.small, boundary.is_awaited = None, False
-            if boundary.has_met.is_set():  # also just after a timeout, when the copy may have begun
-                boundary.is_read.wait()
-        if isinstance(store := self.store, SlotStore):
-            store.release_weights(is_update=is_update)
+        """Return when the large tensors may change. This waits only for the copy of this rank."""
+        if self._agreement is not None:
+            self._agreement.close(is_updated=False)
 
     def give_up(self, why: str) -> None:
-        """Follow the loop no further, on all ranks."""
-        if not self.problem:
+        """Follow the loop no further. The other ranks learn of it at their next vote."""
+        if not self.problem and self._agreement is not None:
             self.problem = why
-            wait([self._channel.submit(partial(self._store_or_give_up, Boundary(step=-1, problem=why)))], PATIENCE_S)
+            self._agreement.report_problem()
+            self.release_weights()
 
     def end_restore(self) -> None:
         assert self.resumed is not None
@@ -228,34 +216,32 @@ class LoopRun(run.Run):
         self.check.close()
         self._processes.close()
         self.release_weights()
-        if self._submitted is not None and self._submitted[0].has_met.is_set():
-            wait([self._submitted[1]], PATIENCE_S)
         self._weights = list(map(weakref.ref, self.model.parameters()))
         if has_run_out and self.is_armed:
             self._record_last_boundary()
-            launcher_link.send("advanced")
+            launcher_link.send(messages.Advanced())
             self.make_room(has_ended=True)
         if self.store is not None and (has_run_out or self.is_copied or not self.is_armed):
-            wait([self._channel.submit(self._let_go)], PATIENCE_S if has_run_out else 0)
+            self._let_go()
 
     def _let_go(self) -> None:
-        """The script may free its model."""
+        """The script may free its model. Votes that are still open need no tensor."""
         assert self.store is not None
-        self.store.last, self._submitted, self._copied.found = None, None, {}
-        del self.state, self._adapter, self.model, self._common, self._carried
-        if isinstance(self.store, SlotStore):
-            self.store.keeper.let_go()
+        assert self._agreement is not None
+        self._agreement.close(is_updated=True)
+        with self._channel.thread.turn:
+            self.store.last = None
+            self._copied.found = {}
+            self._common = None
+            del self.state, self._adapter, self.model, self._carried
+            self._keeper.let_go()
 
     def _finish(self) -> None:
         """Write the last boundary to the folder. All ranks are here, which was not certain after a `break`."""
-
-        def write() -> bool:
-            self._store_or_give_up(Boundary(step=-1))
-            return isinstance(self.store, SlotStore) and self.is_armed and self.store.keeper.file_now()
-
-        if self.is_armed:
+        if self._agreement is not None:
             self.taken = None
-            self._in_store(write)
+            self._agreement.together(lambda: self.is_copied and self._keeper.file_now(), has_ended=True)
+        if self.is_armed:
             self._record_last_boundary()
         self.close()
 
@@ -270,53 +256,35 @@ class LoopRun(run.Run):
     def _arm(self) -> None:
         self._channel: SideChannel = open_channel(self._ranks)
         self._ranks = self._channel
+        self._ranks.notice = self.left_out.notice
         self._carried = CarriedTensors(self.state.graph, only_averages=False)
         run.before_next.append(self._finish)
+        self._keeper = self._new_keeper(tickets=LOOP_TICKETS if self._size > 1 else 1)
         try:
-            self._copy_each_step()
+            self._copy_with(self._keeper)
         except NoRoom as why:
             self._do_without_copies(why)
+        if isinstance(self.store, SlotStore):
+            self.store.wait_for_copy = partial(self._channel.thread.wait, for_others=False)
+        self._agreement = Agreement(self, self._channel, self._keeper.voter)
 
     def _do_without_copies(self, why: NoRoom) -> None:
-        if not self.is_shared or (self.sharing is not None and not self.sharing.is_uniform):
+        if not self.is_shared or self._ranks.is_large or (self.sharing is not None and not self.sharing.is_uniform):
             raise why
         launcher_link.log_on_rank_0(
             f"{why}. So a survivor writes the state at a failure, and one after the update of a step goes back to the "
             "script's last checkpoint"
         )
+        self._no_room = str(why)
         self._write_at_failure()
+
+    def _copy_each_step(self) -> None:
+        """A loop has another store only if it has no room for copies."""
+        raise NoRoom(self._no_room)
 
     def _in_store(self, call: Callable[[], bool]) -> bool:
         self.submit()
-        with suppress(ConnectionError, Refused):
-            return self._channel.submit(lambda: self._lost is None and self._on_side_stream(call)).result()
-        return False
-
-    # ------------------------------------------------------------------------------------------- the side thread
-
-    def _on_side_stream(self, call: Callable[[], Any]) -> Any:
-        with self._gpu.beside_training(None):
-            return call()
-
-    def _store_or_give_up(self, boundary: Boundary) -> None:
-        try:
-            if self._lost is not None and boundary.step > self._lost[0] + 2 and time.monotonic() >= self._gives_up_at:
-                raise Refused(f"its workers cannot exchange their state ({self._lost[1]})")  # noqa: TRY301
-            if self.is_armed and self._lost is None:
-                try:
-                    self._on_side_stream(partial(self._store, boundary))
-                except NoRoom as why:
-                    self._do_without_copies(why)
-        except Refused as why:
-            self._give_up(str(why))
-        except Exception as error:  # noqa: BLE001  a peer has died, or a GPU; the earlier boundaries stay valid
-            self._lost = boundary.step, reason(error)
-            if isinstance(error, ConnectionError):
-                self._gives_up_at = time.monotonic() + ROUND_END_S
-            launcher_link.log.debug("rdzv: the boundary of step %d is lost", boundary.step, exc_info=True)
-        finally:
-            boundary.has_met.set()
-            boundary.is_read.set()
+        return self._agreement is not None and self._agreement.together(call)
 
     def _give_up(self, why: str) -> None:
         """Earlier boundaries would soon be older than the script's checkpoint."""
@@ -330,68 +298,124 @@ class LoopRun(run.Run):
                     Files(str(self.folder.stem)).drop(0)
                     self.folder.file(".pt").unlink()
 
-    def _store(self, boundary: Boundary) -> None:
-        """Raises Refused on all ranks."""
-        assert self.store is not None
+    # ------------------------------------------------------------------------- `Training`, beside the training thread
+
+    def guarded(self, call: Callable[[], object]) -> bool:
+        if not self.is_armed or self._loss is not None:
+            return False
+        try:
+            try:
+                with self._gpu.beside_training(None):
+                    call()
+            except NoRoom as why:
+                self._do_without_copies(why)
+        except Refused as why:
+            self._give_up(str(why))
+        except Exception as error:  # noqa: BLE001  a peer has died, or a GPU
+            log_swallowed()
+            self._loss = _Loss(why=reason(error), may_be_death=isinstance(error, ConnectionError))
+        return self.is_armed and self._loss is None
+
+    def read(self, boundary: Boundary, ticket: Ticket | None, *, must_survey: bool) -> Reading:
         if boundary.on_gpu is not None:
             boundary.on_gpu.synchronize()
             nccl.check_groups()
-        own, is_new_pass = RankRow(), boundary.began is not self._began[0]
-
-        def read(with_buffers: bool) -> Stored:
-            nonlocal own
-            if boundary.problem:
-                raise Refused(boundary.problem)
-            if (small := boundary.small) is not None:
-                own = RankRow(position=values.encode(boundary.position), drawn=boundary.drawn).with_small(small)
-            own = replace(own, began=values.encode(boundary.began) if is_new_pass else self._began[1])
-            return self._row(own if is_new_pass else replace(own, began=None), with_buffers)
-
-        is_due = boundary.is_audit or replicas.is_due(boundary.step)
-        rows = self.store.gather(read, lambda: is_due or self._needs_comparison(boundary.large))
-        boundary.has_met.set()
-        self.left_out.print_new(rows)
-        self._began = (boundary.began, own.began, rows) if is_new_pass else self._began
-        is_usable, has_drifted = self._agree_on(boundary)
-        if is_usable and (rows.is_flagged or has_drifted):
-            self._compare(boundary.large, boundary.step)
-            is_usable, _ = self._agree_on(boundary)
-        self.store.end_update(self._finished(boundary, rows, own) if is_usable else None, is_settled=True)
-        boundary.is_read.set()
         if isinstance(self.store, SlotStore):
-            self.store.agree()
-        self._stored = boundary.step if is_usable else self._stored
+            self.store.before_copy()
+        copies = ticket is not None and ticket.slot is not None
+        reading = Reading(step=boundary.step, places=boundary.places)
+        if boundary.small is not None and not self.problem:
+            with self.disabling_on_error():
+                found = self._reading_of(boundary, boundary.small, must_survey=must_survey, copies=copies)
+                if copies and found.division is not None:
+                    self._mark(boundary, found.sharing)
+                reading = found if boundary.probe.is_unchanged_quickly() else reading
+        if reading.row is not None and self.store is not None:
+            self.store.note_advance()
+        if ticket is not None:
+            self._answer(ticket, boundary, reading)
+        return reading
 
-    def _agree_on(self, boundary: Boundary) -> tuple[bool, bool]:
-        """Return whether the tensors of all ranks are still those of the boundary, and whether ranks have come to
-        differ in those that they had in common."""
-        common = 0
-        if (sharing := self.sharing) is not None and boundary.small is not None:
-            if isinstance(self.store, SlotStore):
-                self._copied.found = sharing.copied_here(boundary.large)
-                self.store.mark()
-            if self._common[0] is not boundary.large or self._common[1] is not sharing:
-                shared = boundary.large.keys() - sharing.own - set(self._vote.outvoted)
-                keys = sorted(shared) if exchange.size() > 1 else []
-                self._common = boundary.large, sharing, ElementProbe(locals_of(boundary.large[it] for it in keys))
-            common = self._common[2].take().digest()
-        is_void = boundary.small is None or not boundary.probe.is_unchanged_quickly()
-        numbers = [*(zlib.crc32(repr(it).encode()) for it in boundary.places), common]
-        flags = is_void, boundary.has_frequent_timeouts
-        any_void, any_late, *found = self._ranks.greatest([*flags, *numbers, *(-it for it in numbers)])
-        *have_other_places, has_drifted = (found[at] != -found[at + len(numbers)] for at in range(len(numbers)))
-        if all(have_other_places):
-            raise Refused(APART)
-        if any_late:
-            launcher_link.say_once(LATE)
-        return not any_void, has_drifted
+    def compare(self, reading: Reading, ballots: list[Ballot] | None) -> None:
+        """A small state is not divided, so that no copy of it depends on what the other ranks have."""
+        assert reading.survey is not None
+        self._adopt(reading.survey, reading.step, ballots, 0 if self._ranks.is_large else pace.SMALL_BYTES)
 
-    def _finished(self, boundary: Boundary, rows: RankStates, own: RankRow) -> FinishedStep:
-        began = self._began[2] or rows
+    def note_rows(self, rows: RankStates) -> None:
+        self.left_out.print_new(rows)
 
-        def row_of(rank: int) -> Stored:
-            row = own if rank == exchange.rank() else replace(own, began=RankRow.of(began[rank]).began)
-            return row.filled(rows[rank])
-
+    def offer(self, boundary: Boundary, row_of: Callable[[int], Stored]) -> None:
+        assert self.store is not None
+        self._mark(boundary, self.sharing)
         read = partial(self._contents, SavedStep(step=boundary.step), row_of, boundary.large)
-        return FinishedStep(step=boundary.step, target=self.folder.file(".pt"), probe=boundary.probe, read=read)
+        step = FinishedStep(step=boundary.step, target=self.folder.file(".pt"), probe=boundary.probe, read=read)
+        self.store.end_update(step)
+
+    def _reading_of(self, boundary: Boundary, small: dict[str, Any], *, must_survey: bool, copies: bool) -> Reading:
+        row = self._packed_row(boundary, small)
+        sent = self._row(row, with_buffers=True)
+        sharing = None if self._needs_comparison(boundary.large) else self.sharing
+        is_due = boundary.step // replicas.COMPARED_STEPS != self._surveyed // replicas.COMPARED_STEPS
+        survey = None
+        if sharing is None or must_survey or is_due or (boundary.is_audit and boundary.step != self._surveyed):
+            survey = self._survey(boundary.large)
+            self._surveyed = boundary.step
+        return Reading(
+            step=boundary.step,
+            places=boundary.places,
+            row=replace(row, left_out=self.left_out.stored()),
+            sent=sent,
+            sharing=sharing,
+            common=0 if sharing is None else self._common_checksum(boundary.large, sharing),
+            survey=survey,
+            division=self._division(boundary.large, sharing) if copies else 0,
+        )
+
+    def _packed_row(self, boundary: Boundary, small: dict[str, Any]) -> RankRow:
+        """Raises Refused."""
+        try:
+            if boundary.began is not self._began[0]:
+                self._began = boundary.began, values.encode(boundary.began)
+            position = values.encode(boundary.position)
+            return RankRow(position=position, began=self._began[1], drawn=boundary.drawn).with_small(small)
+        except Refused:
+            raise
+        except Exception as error:  # noqa: BLE001  the state has objects of the script
+            raise Refused(f"a part of its state cannot be copied ({error!r})") from None
+
+    def _common_checksum(self, large: dict[Key, Tensor], sharing: Sharing) -> int:
+        if self._common is None or self._common.large is not large or self._common.sharing is not sharing:
+            shared = large.keys() - sharing.own - set(self._vote.outvoted) if self._size > 1 else set()
+            self._common = _CommonProbe(large, sharing, ElementProbe(locals_of(large[key] for key in sorted(shared))))
+        return self._common.probe.take().digest()
+
+    def _division(self, large: dict[Key, Tensor], sharing: Sharing | None) -> int | None:
+        """Before a comparison, a rank copies all its tensors, unless a large part of them may turn out to be common."""
+        if sharing is not None:
+            return sharing.division
+        if self.sharing is not None and self.sharing.division:
+            return None
+        plain_bytes = sum(tensor.nbytes for tensor in large.values() if not shards.is_distributed(tensor))
+        return None if self._size > 1 and plain_bytes > pace.SMALL_BYTES else 0
+
+    def _mark(self, boundary: Boundary, sharing: Sharing | None) -> None:
+        if isinstance(self.store, SlotStore):
+            self._copied.found = boundary.large if sharing is None else sharing.copied_here(boundary.large)
+            self.store.mark()
+
+    def _answer(self, ticket: Ticket, boundary: Boundary, reading: Reading) -> None:
+        voter = self._keeper.voter
+        if ticket.slot is None:
+            voter.decline(ticket, boundary.step, ticket.reason)
+        elif reading.row is None:
+            voter.decline(ticket, boundary.step, Reason.UNREAD)
+        elif reading.division is None:
+            voter.decline(ticket, boundary.step, Reason.OTHER_TENSORS)
+        else:
+            small = self._shard_record(SavedStep(step=boundary.step), {self._ranks.rank(): reading.row.stored()})
+            common = _checksum(reading.division, reading.common) if reading.division else 0
+            self._keeper.copy_provisionally(ticket, boundary.step, small, Seal(*boundary.places, common))
+
+
+def _checksum(*parts: object) -> int:
+    return zlib.crc32(repr(parts).encode())

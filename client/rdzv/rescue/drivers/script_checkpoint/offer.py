@@ -12,7 +12,7 @@ import itertools
 import json
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -30,6 +30,7 @@ from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.saved_step import point_in
 from rdzv.rescue.stores.slots.finding import AWAIT_S, Resumed, Search
 from rdzv.state import exchange
+from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange
 from rendezvousd.common.text import listed
 
@@ -42,15 +43,29 @@ class _ThroughStore(Exchange):
 
     _numbers = itertools.count()
 
-    def values(self, mine: Any) -> list[Any]:
-        store, key = torch_private.default_store(), f"rdzv/rescue/offer/{next(self._numbers)}"
-        keys, limit = [f"{key}/{at}" for at in range(exchange.size())], timedelta(seconds=2 * AWAIT_S)
-        store.set(keys[exchange.rank()], json.dumps(mine))
+    def first(self, text: str) -> str:
+        return str(self.judged(text, lambda texts: [next(filter(None, texts), "")] * len(texts)))
+
+    def judged(self, mine: Any, judge: Callable[[list[Any]], Sequence[Any]]) -> Any:
+        store = torch_private.default_store()
+        prefix = f"rdzv/rescue/offer/{next(self._numbers)}"
+        limit = timedelta(seconds=2 * AWAIT_S)
+        own = f"{prefix}/{exchange.rank()}"
+        store.set(own, json.dumps(mine))
         if exchange.rank() == 0:
+            keys = [f"{prefix}/{rank}" for rank in range(exchange.size())]
             store.wait(keys, limit)
-            store.set(key, json.dumps([json.loads(store.get(it)) for it in keys]))
-        store.wait([key], limit)
-        return list(json.loads(store.get(key)))
+            try:
+                replies = [(answer, "") for answer in judge([json.loads(store.get(key)) for key in keys])]
+            except Exception as error:  # noqa: BLE001  the other ranks must learn of any failure
+                replies = [(None, reason(error))] * len(keys)
+            for key, reply in zip(keys, replies, strict=True):
+                store.set(f"{key}/answer", json.dumps(reply))
+        store.wait([f"{own}/answer"], limit)
+        answer, problem = json.loads(store.get(f"{own}/answer"))
+        if problem:
+            raise Refused(problem)
+        return answer
 
 
 @dataclass(kw_only=True)
@@ -86,15 +101,15 @@ def make(folder: Folder, loaders: Mapping[str, Callable[[Offer], None]]) -> None
     if _made or exchange.size() != int(os.environ.get("WORLD_SIZE", "1")):
         return
     _made.append(ranks := _ThroughStore())
-    is_local = any(ranks.values(places.is_first_on_node() and folder.read().get("is_local")))
+    is_local = ranks.any(places.is_first_on_node() and folder.read().get("is_local"))
     prepares = places.is_first_on_node() if is_local else exchange.rank() == 0
     _offers.append(offer := Offer(search=Search(str(folder.stem), ranks, is_local=is_local)))
     snapshot = offer.search.newest
     point = {} if snapshot is None else point_in(snapshot.saved)
-    if not all(ranks.values(not prepares or _prepare(folder, point))):
+    if not ranks.all(not prepares or _prepare(folder, point)):
         if prepares:
             folder.remove_placeholder()
-        ranks.values(None)  # no rank may find it
+        ranks.barrier()  # no rank may find it
         return
     offer.snapshot, path = snapshot, Path(point["path"])
     with suppress(OSError):

@@ -116,11 +116,11 @@ class ShardedCheckpoint:
             parts = self.kind.begin(stack, self._before_update)
         except Exception as error:  # noqa: BLE001  state_dict() is code of the script
             obstacle = reason(error)
-        obstacles, paths = zip(*self._ranks.values((obstacle, target.name)), strict=True)
+        obstacle = self._ranks.first(obstacle)
         offered = offer.withdraw()
-        if parts is None or any(obstacles):
-            raise Refused(next(filter(None, obstacles)))
-        if len(set(paths)) > 1:
+        if parts is None or obstacle:
+            raise Refused(obstacle)
+        if self._ranks.any(self._ranks.of_rank_0(target.name) != target.name):
             raise Refused("its ranks give different paths to rdzv.rescue_point()")
         self.kind.compare(self._ranks)
         self._parts = parts
@@ -129,7 +129,7 @@ class ShardedCheckpoint:
         files = Files(str(folder.stem), is_local=self._is_local)
         search = offered.search if offered else Search(files.training, self._ranks, is_local=files.is_local)
         self._search = search
-        resumes = all(self._ranks.values(offered is not None and offered.is_taken))
+        resumes = self._ranks.all(offered is not None and offered.is_taken)
         if search.newest is not None and (offered is None or offered.snapshot is not None):
             self._compare(point_in(search.newest.saved), position, is_taken=resumes)
             self._number = point_in(search.newest.saved)["number"] if resumes else 0
@@ -141,7 +141,9 @@ class ShardedCheckpoint:
         self._record(saved_after=0)
         start = search.start(resumes=resumes)
         self._keeper = SlotKeeper(files, slots.of_this_worker(), parts, self._ranks, start)
+        self._keeper.require_slots()
         self._store = SlotStore(folder, self._ranks, self._keeper)
+        self._ranks.meet(parts.replicas)
         return self._store
 
     def _agree_on_folder(self, target: Path) -> Folder:
@@ -149,7 +151,7 @@ class ShardedCheckpoint:
         present = job.present()
         name = job.POINTS + fingerprints.digest(present.lineage or present.uid)
         stems = [present.points, *(it and it / name for it in places.places_of(target.parent))]
-        was_local = any(self._ranks.values(present.points and Folder(present.points).read().get("is_local")))
+        was_local = self._ranks.any(present.points and Folder(present.points).read().get("is_local"))
         folder = None if was_local else places.agree(self._ranks, stems, takes_rank_0s=True)
         self._is_local = folder is None
         if (folder := folder or places.agree_on_own_disks(self._ranks, stems)) is None:
@@ -185,7 +187,7 @@ class ShardedCheckpoint:
                 if why := offer.in_the_way(point):
                     raise Refused(why)
             if is_due:
-                with self._keeper.timed():
+                with self._keeper.voter.times.reading():
                     self.kind.read(self._state, target)
             return self.kind.rank_state(with_buffers)
 
@@ -241,7 +243,7 @@ class ShardedCheckpoint:
                     new = publishing.enter_context(self._folder.publish(target, **vars(position)))
             except OSError as error:
                 name(reason(error))
-            path = self._ranks.values(new)[0]
+            path = self._ranks.of_rank_0(new)
             if path is None or not joint_save.succeeds(lambda: self.kind.save(state, path), name):
                 raise _Incomplete
             try:
@@ -251,7 +253,7 @@ class ShardedCheckpoint:
                 is_published = True
             except (OSError, Refused) as error:
                 name(reason(error))
-            is_published = all(self._ranks.values(is_published))
+            is_published = self._ranks.all(is_published)
         return is_published
 
 

@@ -80,7 +80,7 @@ class Loaders(Protocol):
 
     def gather(self, mine: Any) -> list[Any]:
         """Return a value of all ranks for a `SharedReader`, such as the seed of the epoch's order. Ranks whose shards
-        are elsewhere have None."""
+        are elsewhere have None. The list follows a change of those."""
 
 
 class Files(Protocol):

@@ -67,7 +67,7 @@ class TrainerFiles:
 
     def read_end(self) -> None:
         """All ranks call this if the saved step is the last one of its training."""
-        if self._ranks.values(self.folder.file(".end").exists())[0]:
+        if self._ranks.of_rank_0(self.folder.file(".end").exists()):
             self._end = reading.read(self.folder.file(".end"), mmap=True)
 
     def forget_end(self) -> None:

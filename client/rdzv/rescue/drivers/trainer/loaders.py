@@ -25,6 +25,8 @@ class TrainerLoaders:
     def __init__(self, run: Run, ranks: exchange.Exchange, processes: ProcessStates) -> None:
         self._run, self._ranks, self._processes = run, ranks, processes
         self._data: TrainerData | None = None
+        self._table: exchange.RankStates | None = None  # of the last `gather`
+        self._gathered: list[Any] = []
 
     @meter.metered
     def follow(self, loaders: list[Any], parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS) -> None:
@@ -57,9 +59,23 @@ class TrainerLoaders:
     def gather(self, mine: Any) -> list[Any]:
         if not self._run.is_armed:
             return []
-        table = self._ranks.table(mine)
-        sharing = self._run.sharing if self._run.is_copied else None  # each copy of a step would have all values
-        return [table[at] if sharing is None or at in sharing.replicas else None for at in range(len(table))]
+        self._table = self._ranks.table(mine)
+        self._gathered = []
+        self.note_replicas()
+        return self._gathered
+
+    def note_replicas(self) -> None:
+        """Give the last result of `gather` the values of the ranks that this one now saves. In the first epoch, those
+        are known only after a step."""
+        if self._table is None:
+            return
+        saved: Iterable[int] = range(len(self._table))
+        if self._run.is_copied:
+            saved = [exchange.rank()] if self._run.sharing is None else self._run.sharing.replicas
+        found = [None] * len(self._table)
+        for rank in saved:
+            found[rank] = self._table[rank]
+        self._gathered[:] = found
 
     def restore_made(self) -> None:
         """Put the data back as it was when its loaders were made."""

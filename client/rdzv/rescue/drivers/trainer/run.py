@@ -15,8 +15,9 @@ evaluation would see other values.
 from __future__ import annotations
 
 import os
+import pickle
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from enum import Enum, auto
@@ -264,7 +265,7 @@ class TrainerRun(Run):
         yield
         if can_resume and self.store is not None:
             self.store.note_checkpoint(time.monotonic() - began_at)
-        is_finite = all(self._ranks.values(are_finite(self.state.trained(), may_mask=True))) if self.is_copied else None
+        is_finite = self._ranks.all(are_finite(self.state.trained(), may_mask=True)) if self.is_copied else None
         if can_resume and self.is_shared and self.record.is_kept:
             trained = (it for it in self.model.parameters() if it.requires_grad)
             is_finite = are_finite(trained, may_mask=True) if is_finite is None else is_finite
@@ -340,7 +341,7 @@ class TrainerRun(Run):
             self._note_losses()
             self.resumed = self._restore = None
             self._stage, self._chosen = _Stage.REFRESHING, replace(self._chosen, search=None)
-            self._ranks.values(None)  # all ranks have read the file
+            self._ranks.barrier()  # all ranks have read the file
             self.make_room()
 
     def _read_row(self, fetch: Callable[[object], None], with_buffers: bool) -> Stored:
@@ -361,7 +362,17 @@ class TrainerRun(Run):
                 raise
             except Exception:  # noqa: BLE001  a hook of the script may need the first evaluation
                 log_swallowed()
-        return self._row(self._own, with_buffers)
+        encoded = values.encode(position)
+        sent = self._row(self._own, with_buffers, position_bytes=len(encoded))
+        if self._is_apart:  # the exchange does not copy it then
+            self._own = replace(self._own, position=pickle.loads(encoded))
+        return sent
+
+    def _compare(self, large: Mapping[Key, Tensor], step: int) -> None:
+        """Find out which tensors differ between the ranks after this step. Raises Refused on all ranks."""
+        before = self.sharing
+        if self._adopt(self._survey(large), step) is not before:
+            self.loaders.note_replicas()
 
     def _offer(self, *, is_first: bool) -> None:
         """Give the store the last update, with the large state of this moment."""

@@ -6,8 +6,9 @@ step into a *slot*: memory that its launcher holds. The shards of all ranks from
 Without torch, so that the launcher can use them:
 
 label.py        what a shard is of, and its format
-choice.py       which snapshot a round resumes from, and which slot may be overwritten; pure
-pace.py         the limits for memory and disk, how often a step is copied, and the time between two writes; pure
+plan.py         which steps are saved, where they go, which slots are free, and why; pure. Begin here
+pace.py         its arithmetic: the limits for memory and disk, the cost of a copy, the rest between writes; pure
+choice.py       which snapshot a round resumes from; pure
 slots.py        the memory of a slot
 files.py        snapshots in the shared folder
 generations.py  records which of them are dropped, for nodes that return with one
@@ -23,7 +24,10 @@ pressure.py     frees the slots when the node runs short of memory
 copier.py       copies them beside the next step, in the pieces of chunks.py
 samples.py      notices that they have changed meanwhile
 writes.py       writes a slot to the folder in the background
-keeper.py       lets all ranks agree on these, once in each step
+shelf.py        the slots of a rank, by the numbers of the plan
+voter.py        fills them, votes with the times of step_times.py, and carries the decisions out
+announcements.py  the lines and the log of these decisions
+keeper.py       gives the voter of a trainer its thread and its collective
 finding.py      finds, fetches and checks the snapshot that a round resumes from
 
 It may import all that rdzv.rescue.stores may.

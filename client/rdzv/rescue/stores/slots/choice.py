@@ -1,12 +1,13 @@
-"""Which snapshot a round resumes from, how its shards reach their ranks, and which slot may be overwritten. Pure."""
+"""Which snapshot a round resumes from, and how its shards reach their ranks. Pure."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
-from rdzv.rescue.stores.slots.label import Label, Name
+from rdzv.rescue.stores.slots.label import Label, Name, Seal
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,7 +51,7 @@ class Found:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class Sources:
     """A snapshot, and where each rank gets its part."""
 
     shards: Sequence[Label]
@@ -64,10 +65,14 @@ class Plan:
 
     def shard_of(self, rank: int) -> Label:
         """Return the shard of a rank. One that the snapshot does not have gets that of another rank."""
-        return next(it for it in self.shards if rank % it.world_size in it.ranks)
+        return self._by_rank[rank % self.shards[0].world_size]
+
+    @cached_property
+    def _by_rank(self) -> dict[int, Label]:
+        return {rank: shard for shard in self.shards for rank in shard.ranks}
 
 
-def choose(found: Found, rejected: Collection[Name] = ()) -> Plan | None:
+def choose(found: Found, rejected: Collection[Name] = ()) -> Sources | None:
     """Return how to resume. None: no snapshot is complete.
 
     Rule "One snapshot": A round resumes from the newest snapshot of which every shard is in a slot or in the folder.
@@ -84,7 +89,7 @@ def choose(found: Found, rejected: Collection[Name] = ()) -> Plan | None:
     return None
 
 
-def with_finished_step(found: Found, newest: Plan, updated: int, paused_in: int) -> Plan:
+def with_finished_step(found: Found, newest: Sources, updated: int, paused_in: int) -> Sources:
     """Return the snapshot of one step before the newest one, if only that has a finished step to compare after it.
 
     `updated`: the last step in which any rank has begun an update. `paused_in`: the last one that has also saved,
@@ -97,9 +102,19 @@ def with_finished_step(found: Found, newest: Plan, updated: int, paused_in: int)
     return older if is_last and older.shards[0].world_size == len(found.held) else newest
 
 
-def is_complete(shards: Sequence[Label]) -> bool:
-    """Return whether these different shards of one snapshot are all that it has."""
-    return sorted(rank for it in shards for rank in it.ranks) == list(range(shards[0].world_size))
+def different(labels: Sequence[Label]) -> list[Label]:
+    """Return one label for each shard of a snapshot. A provisional one counts only if no other has its rank."""
+    confirmed = {label.ranks[0]: label for label in labels if label.seal is None}
+    covered = {rank for label in confirmed.values() for rank in label.ranks}
+    shards = confirmed | {label.ranks[0]: label for label in labels if label.ranks[0] not in covered}
+    return [shards[first] for first in sorted(shards)]
+
+
+def is_complete(labels: Sequence[Label]) -> bool:
+    """Return whether these shards of one snapshot are all that it has, and fit together."""
+    shards = different(labels)
+    has_all = sorted(rank for shard in shards for rank in shard.ranks) == list(range(shards[0].world_size))
+    return has_all and Seal.agree([shard.seal for shard in shards if shard.seal is not None])
 
 
 def newest_complete(labels: Iterable[Label]) -> Label | None:
@@ -111,26 +126,18 @@ def last_generation(labels: Iterable[Label]) -> int:
     return max((it.name.generation for it in labels), default=0)
 
 
-def free_slot(count: int, *, safe: int | None, written: int | None) -> int | None:
-    """Return the slot for the next copy. None: there is none, so this step is not copied.
-
-    `safe` has the newest snapshot that all ranks are known to have, and `written` is being written to the folder.
-    """
-    return next((at for at in range(count) if at not in (safe, written)), None)
-
-
 def _by_name(labels: Iterable[Label]) -> dict[Name, list[Label]]:
-    found: dict[Name, dict[int, Label]] = defaultdict(dict)
+    found: dict[Name, list[Label]] = defaultdict(list)
     for it in labels:
-        found[it.name][it.ranks[0]] = it
-    return {name: [shards[first] for first in sorted(shards)] for name, shards in found.items()}
+        found[it.name].append(it)
+    return {name: different(shards) for name, shards in found.items()}
 
 
-def _plan(found: Found, shards: Sequence[Label]) -> Plan:
+def _plan(found: Found, shards: Sequence[Label]) -> Sources:
     name, is_resized = shards[0].name, shards[0].world_size != len(found.held)
     held = {rank: it for rank, row in enumerate(found.held) for it in row if it.name == name}
     in_memory = frozenset(() if is_resized else (rank for rank, it in held.items() if rank in it.ranks))
     filed = {it.ranks for it in found.filed if it.name == name}
     missing = {it.ranks: it for it in shards if not in_memory.issuperset(it.ranks) and it.ranks not in filed}
     writers = {rank: it for rank, it in held.items() if missing.pop(it.ranks, None) is not None}
-    return Plan(shards=shards, in_memory=in_memory, writers=writers, awaited=list(missing.values()))
+    return Sources(shards=shards, in_memory=in_memory, writers=writers, awaited=list(missing.values()))

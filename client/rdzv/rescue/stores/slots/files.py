@@ -1,6 +1,6 @@
 """The snapshots of one training in the shared folder. Workers and launchers write them.
 
-NAME.shards/SNAPSHOT/RANK.shard    one shard, by the first rank that has it
+NAME.shards/SNAPSHOT/RANK.shard    one shard, by the first rank that has it; RANK-provisional.shard if it has a seal
 NAME.shards/SNAPSHOT/*.tmp         a shard that is being written
 NAME.shards/SNAPSHOT/RANK.claim    one of the launchers with a replica of this shard writes it
 NAME.shards/*.promise              the heads of the slots that a launcher will write if it is left out of the next round
@@ -13,13 +13,14 @@ import secrets
 import shutil
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.publishing import flush
 from rdzv.rescue import job
 from rdzv.rescue.files import privacy
+from rdzv.rescue.files.folder import forget_cached
 from rdzv.rescue.files.room import SPARE_BYTES
 from rdzv.rescue.stores.slots import choice, generations, label, pace
 from rdzv.rescue.stores.slots.label import HEAD, Label, Name
@@ -44,11 +45,13 @@ class Files:
         return os.environ.get("LOCAL_RANK", "0") == "0" if self.is_local else rank == 0
 
     def of(self, shard: Label) -> Path:
-        return self.path / str(shard.name) / f"{shard.ranks[0]}.shard"
+        kind = "" if shard.seal is None else "-provisional"
+        return self.path / str(shard.name) / f"{shard.ranks[0]}{kind}.shard"
 
     def has(self, shard: Label) -> bool:
-        with suppress(OSError):  # unlike stat(), a listing makes NFS forget that the file was missing
-            return self.of(shard).name in os.listdir(self.of(shard).parent)
+        with suppress(OSError):
+            forget_cached(self.of(shard).parent)
+            return self.of(shard).exists()
         return False
 
     def labels(self, on_problem: Callable[[Path, str], object] = lambda *_: None) -> list[Label]:
@@ -58,6 +61,7 @@ class Files:
             try:
                 found.append(replace(self._label_in(path), training=self.training))
             except FileNotFoundError:
+                log_swallowed()
                 continue
             except (OSError, Refused) as error:
                 on_problem(path, str(error))
@@ -99,6 +103,7 @@ class Files:
         try:
             self.of(shard).with_suffix(".claim").touch(exist_ok=False)
         except FileExistsError:
+            log_swallowed()
             return False
         return True
 

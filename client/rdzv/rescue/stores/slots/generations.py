@@ -10,9 +10,9 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.stores.slots.choice import Generations
 
 TRIES = 5  # another node may rename the file first

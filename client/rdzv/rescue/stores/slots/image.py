@@ -3,6 +3,7 @@
 tensors   the elements of each, at a multiple of ALIGN
 table     JSON: a list of `Entry`
 small     `torch.save` of all other state, which is read with `weights_only=True`. Long bytes are tensors there
+rows      the same for the rows of a loop's other replicas, which arrive after the copy
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import torch
 from torch import Tensor
 
 from rdzv.rescue.files import reading
-from rdzv.rescue.saved_step import with_changed_rows
+from rdzv.rescue.saved_step import with_changed_rows, with_more_rows
 from rdzv.rescue.stores.slots.chunks import BYTES_MAX
 from rdzv.rescue.stores.slots.label import HEAD, Label
 from rdzv.rescue.tensor_keys import OTHER, Key
@@ -80,7 +81,13 @@ class Image:
         self.label, self._memory = label, torch.frombuffer(mapped, dtype=torch.uint8)
         entries = map(Entry._make, json.loads(mapped[label.table_at : label.small_at]))
         self.table = {(it.name, it.key): it for it in entries}
-        self.small = mapped[label.small_at : label.end]
+        self._small = mapped[label.small_at : label.rows_at or label.end]
+        self._rows = mapped[label.rows_at : label.end] if label.rows_at else b""
+
+    def small(self) -> dict[str, Any]:
+        """Return the record of the saved step, with the rows of this shard's ranks."""
+        saved = unpacked_small(self._small)
+        return with_more_rows(saved, unpacked_small(self._rows)) if self._rows else saved
 
     def tensor(self, key: Key) -> Tensor:
         return self.table[key].view(self._memory)

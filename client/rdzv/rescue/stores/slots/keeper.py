@@ -1,35 +1,34 @@
-"""Keep the newest snapshot of one training in the slots of all ranks, and an older one in the folder.
+"""Follow the plan where all ranks make the same calls anyway: in a trainer, at a rescue point, and in an agreed stop.
 
-    end of step N → mark → copy, beside step N + 1 → wait → agree → update N + 1
+    end of step N → copy, beside step N + 1 → wait for it → vote → update N + 1
 
-The agreement is one small all-reduce. After it each rank knows whether all have step N, and only then may it overwrite
-the snapshot before. All decisions use agreed values only, so all ranks copy and write the same steps.
+rdzv.rescue.drivers.loop.agreement does the same for the steps of a loop, in which no rank may wait for another.
 """
 
 from __future__ import annotations
 
 import secrets
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, TypeVar
 
-from rdzv.rescue import launcher_link
-from rdzv.rescue.files import room
-from rdzv.rescue.stores.slots import choice, image, pace, pressure
-from rdzv.rescue.stores.slots.copier import Copier, Mark
+from rdzv.rescue import launcher_link, messages
+from rdzv.rescue.stores.slots import pace
+from rdzv.rescue.stores.slots.copier import Mark
 from rdzv.rescue.stores.slots.files import Files
-from rdzv.rescue.stores.slots.label import Label, Name
+from rdzv.rescue.stores.slots.label import Label, Name, Seal
 from rdzv.rescue.stores.slots.parts import ShardTensors
+from rdzv.rescue.stores.slots.plan import Decision, Destination, Ticket, Vote, first_plan
+from rdzv.rescue.stores.slots.shelf import Shelf
 from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.rescue.stores.slots.voter import Voter
 from rdzv.rescue.stores.slots.writes import Writes
 from rdzv.state import exchange
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import Exchange
-from rendezvousd.common.text import size_text
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,328 +36,189 @@ class Start:
     """What a round has found."""
 
     seen: int = 0  # the last generation
-    safe: int | None = None  # the slot that this rank resumes from
+    step: int | None = None  # of the snapshot that it resumes from
+    safe: int | None = None  # the slot in which this rank has that
     filed_step: int = 0
 
 
-class _Status(NamedTuple):
-    """Of one rank, or the greatest values of all."""
-
-    has_error: int
-    is_changed: int  # the tensors have changed during the copy
-    is_spoiled: int
-    is_writing: int
-    is_resting: int
-    write_has_failed: int
-    is_short: int  # of memory, so the slots have given way
-    write_us: int
-    step_us: int  # of the last whole step; 0: it has been reported
-    copy_us: int  # of its copy; 0: it had none
-
-
-class _FilledSlot(NamedTuple):
-    slot: int
-    label: Label
-
-
 class SlotKeeper:
-    """Copies and writes the steps of one training. All ranks make the same calls, from one thread. Any thread may call
-    `wait`."""
+    """Gives a `Voter` a thread for its copies, and a collective for its votes.
 
-    def __init__(self, files: Files, slots: Sequence[Slot], parts: ShardTensors, ranks: Exchange, start: Start) -> None:
-        """Raises Refused on all ranks."""
-        self._files, self._slots, self._parts, self._ranks, self._start = files, slots, parts, ranks, start
-        counts, (self._token, *_) = zip(*ranks.values((len(slots), secrets.token_hex(4))), strict=True)
-        if min(counts) < pace.SLOTS:
-            raise NoRoom("a launcher has no memory for copies of its state")
-        self._generation = ranks.values(files.begin_generation(start.seen) if exchange.rank() == 0 else 0)[0]
-        self._copier, self._writes = Copier(parts), Writes(files, exchange.rank())
+    All ranks make the same calls, from one thread. Any thread may call `wait`. A method that votes raises Refused on
+    all ranks if the training can no longer be copied.
+    """
+
+    def __init__(
+        self, files: Files, slots: Sequence[Slot], parts: ShardTensors, ranks: Exchange, start: Start, tickets: int = 1
+    ) -> None:
+        """`tickets`: see `Plan.tickets_max`."""
+        self._files = files
+        self._ranks = ranks
+        self._start = start
         self._thread = ThreadPoolExecutor(1, "rdzv-shard-copy")
-        self._copy: tuple[int, Future[Label | None]] | None = None  # until the next agreement
-        self._mark: Mark | Exception = Refused("no step has ended")
-        self._safe: _FilledSlot | None = None
-        self._before: _FilledSlot | None = None  # the safe one before that, until the next copy needs its slot
-        self._written: _FilledSlot | None = None
-        self._wanted = 0  # the number of the copy that the next write waits for; 0: no write is due
-        self._filed: Name | None = None
-        self._filed_step = start.filed_step
-        self._count = self._snapshot_bytes = self._copies = self._skipped = 0
-        self._pacer, self.may_overlap = pace.Pacer(), True
-        self._step_at: float | None = None  # a step is timed from the beginning of its copy
-        self._copy_s = self._reading_s = 0.0
-        self._timed = 0.0, 0.0  # the last whole step and its copy, until the next agreement
-        self._memory = pressure.MemoryWatch(slots, partial(self._copier.slots.give_way, slots))
-        self._count_max = pace.SLOTS
-        self._has_warned = False
-        self.is_spoiled = False  # the weights of this rank are not finite, so no copy may replace the last one
-        self.is_due = True  # the next `end_step` begins a copy. No agreement changes that
+        self._copy: Future[None] | None = None
+        self._mark: Future[Mark] | None = None
 
-    @contextmanager
-    def timed(self) -> Iterator[None]:
-        """Count this block as a part of the next copy."""
-        began_at = time.monotonic()
-        yield
-        self._reading_s += time.monotonic() - began_at
+        rank = exchange.rank()
+        count = min(-ranks.greatest([-len(slots)])[0], pace.SLOTS_MAX)
+        plan = first_plan(slot_count=count if count >= pace.SLOTS else 0, tickets_max=tickets, resumed_step=start.step)
+        generation = files.begin_generation(start.seen) if rank == 0 and plan.slot_count else 0
+        name = ranks.of_rank_0(Name(generation=generation, number=0, step=0, token=secrets.token_hex(4)))
+        blank = Label(name=name, training=files.training, ranks=(rank,), world_size=exchange.size(), is_portable=False)
+        outlets = {Destination.STORAGE: Writes(files, rank, parts, filed_step=start.filed_step)}
+        self.voter = Voter(plan, blank, Shelf(slots, parts, resumed=start.safe), parts, outlets)
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the next `end_step` may begin a copy. No vote before that makes it true."""
+        return self.voter.plan.may_copy(self.voter.times.reached + 1)
+
+    def require_slots(self) -> None:
+        """Raises NoRoom on all ranks if a launcher has given its workers none."""
+        if not self.voter.plan.slot_count:
+            raise NoRoom("a launcher has no memory for copies of its state")
 
     def mark(self) -> None:
-        """Take the tensors as they are now for those of a finished step. No copy may be in progress."""
-        try:
-            self._mark = self._copier.mark()
-        except Exception as error:  # noqa: BLE001  a script may have any kind of tensor; all ranks must stop alike
-            self._mark = error
+        """Take the tensors as they are now for those of a finished step. A copy is void if they have changed since."""
+        self._mark = _result_of(self.voter.shelf.copier.mark)
 
     def end_step(self, step: int, read: Callable[[], dict[str, Any]]) -> None:
-        """Begin a copy of the mark if one is due. `read` returns the small state. Raises Refused on all ranks."""
-        self._skipped += 1
-        began_at, self._step_at = self._step_at, time.monotonic() - self._reading_s
-        self._timed = (0.0 if began_at is None else self._step_at - began_at), self._copy_s
-        self._copy_s = self._reading_s = 0.0
-        if self.is_due:
-            self._begin_copy(step, read)
-        self.is_due = self._copies < self._wanted or self._pacer.is_due(self._skipped + 1)
+        """Begin a copy of the last `mark`, if the plan has a slot for it. `read` returns the small state.
+
+        The tensors must not change until `wait` has returned. A second call before the next vote does nothing.
+        """
+        ticket = self.voter.plan.tickets[0]
+        if self.voter.times.reached >= ticket.boundary:
+            return
+        self.voter.reach_boundary(step)
+        if ticket.slot is None:
+            self.voter.decline(ticket, step, ticket.reason)
+            return
+        mark = self._mark
+        assert mark is not None
+        small = _result_of(read)
+        self._copy = self._thread.submit(self.voter.fill, ticket, step, lambda: (mark.result(), small.result()))
+        if not self.voter.may_overlap:
+            self.wait()
+
+    def copy_provisionally(self, ticket: Ticket, step: int, small: dict[str, Any], seal: Seal) -> None:
+        """Copy the last `mark` in this thread, for an owner that votes by itself."""
+        mark = self._mark
+        assert mark is not None
+        self.voter.fill(ticket, step, lambda: (mark.result(), small), seal)
 
     def wait(self, seconds: float | None = None) -> None:
-        """Return when the tensors may change, or after this long."""
-        if (copy := self._copy) is not None:
-            wait([copy[1]], seconds)
+        """Return when this rank's copy has ended, or after this long."""
+        if self._copy is not None:
+            wait([self._copy], seconds)
 
     def before_update(self, greatest: Callable[[Sequence[int]], list[int]] | None = None) -> None:
-        """`greatest` stands for that of the exchange. Raises Refused on all ranks."""
-        self.wait()
-        was_writing, status = self._written is not None, self._agree(greatest)
-        if status.is_changed and not status.is_short and not status.is_spoiled:
-            self._note_change()
-        self._set_interval(status)
-        if self._safe is None or was_writing or status.is_writing or status.is_resting:
-            return
-        if not self._wanted:  # the age of an older copy would add to the cost of a dead host
-            self._wanted, self._writes.due_at = self._copies + bool(self._skipped), time.monotonic()
-        if self._safe.label.name.number >= self._wanted:
-            self._begin_write()
+        """Wait for the copy, and vote. `greatest` stands for that of the exchange, and may send more with the vote."""
+        self._vote(greatest)
 
     def keep_now(self, step: int, read: Callable[[], dict[str, Any]]) -> bool:
-        """Return whether all ranks have this step in their slots. Raises Refused on all ranks."""
-        self.wait()
-        self._agree()
-        if self._free_slot() is None:
-            self._finish_write()
-        before = self._safe
-        self._begin_copy(step, read)
-        self.wait()
-        self._agree()
-        return self._safe is not None and self._safe is not before
+        """Copy this step whatever the pace is. Return whether all ranks have it in their slots."""
+        if self._vote(must_copy=True).plan.tickets[0].slot is None:
+            self._wait_for_outlets()
+            self._vote(must_copy=True)
+        self.end_step(step, read)
+        return self._vote().has_saved
 
     def can_be_filed(self) -> bool:
         """Return whether the folder has room for the newest snapshot, which launchers write if they leave."""
+        whole = self.voter.plan.whole
         why = ""
         try:
-            if self._safe is not None and exchange.rank() == 0:
-                self._files.require_room(self._safe.label)
+            if whole is not None and whole.boundary and exchange.rank() == 0:
+                self._files.require_room(self.voter.shelf.labels[whole.slot])
         except (OSError, Refused) as error:
             why = reason(error)
-        if why := self._first(why):
+        why = self._ranks.first(why)
+        if why:
             launcher_link.log_on_rank_0(f"a node that leaves cannot write its shards to {self._files.path}: {why}")
         return not why
 
     def file_now(self) -> bool:
-        """Return whether the folder has the newest snapshot. Raises Refused on all ranks."""
+        """Write the newest snapshot whatever the interval is. Return whether the folder has it."""
         self._finish_write()
-        if self._safe is None:
+        whole = self.voter.plan.whole
+        if whole is None or not whole.boundary:
             return self._file_resumed()
-        self._begin_write()
+        self._vote(must_store=True)
         self._finish_write()
-        return self._safe is not None and self._filed == self._safe.label.name
+        return self._is_filed()
 
     def let_go(self) -> None:
         """Keep no tensor alive, because no copy follows. The last one must have ended."""
-        self._mark = Refused("the training has ended")
-        self._copier.release()
+        self._mark = None
+        self.voter.shelf.copier.release()
 
     def close(self) -> None:
         """The slots keep their snapshot, unless the folder has it too."""
         self._thread.shutdown()
-        launcher_link.report_snapshots(None)
-        self._mark = Refused("the training has ended")
-        is_filed = self._safe is not None and self._filed == self._safe.label.name
-        self._copier.release(self._slots if is_filed else ())
+        self._mark = None
+        launcher_link.send(messages.SnapshotsEnd())
+        has_newer = any(self.voter.has_answered(ticket) for ticket in self.voter.plan.tickets)
+        shelf = self.voter.shelf
+        shelf.copier.release(shelf.slots if self._is_filed() and not has_newer else ())
 
-    # -------------------------------------------------------------------------------------------------- the copy
-
-    def _free_slot(self) -> int | None:
-        safe = self._start.safe if self._safe is None else self._safe.slot
-        written = None if self._written is None else self._written.slot
-        return choice.free_slot(self._count or pace.SLOTS, safe=safe, written=written)
-
-    def _begin_copy(self, step: int, read: Callable[[], dict[str, Any]]) -> None:
-        self._find_room()
-        if self._copy is not None or (slot := self._free_slot()) is None:
-            return
-        self._copies, self._skipped = self._copies + 1, 0
-        name = Name(generation=self._generation, number=self._copies, step=step, token=self._token)
-        label = Label(
-            name=name,
-            training=self._files.training,
-            ranks=self._parts.replicas,
-            world_size=exchange.size(),
-            is_portable=self._parts.is_portable,
-        )
-        try:
-            self._copy = slot, self._thread.submit(self._fill, self._mark, read(), self._slots[slot], label)
-        except Exception as error:  # noqa: BLE001  hooks of the script run too; the next agreement reports it
-            self._copy = slot, Future()
-            self._copy[1].set_exception(error)
-        if not self.may_overlap:
-            self.wait()
-
-    def _fill(self, mark: Mark | Exception, small: dict[str, Any], slot: Slot, label: Label) -> Label | None:
-        if not isinstance(mark, Mark):
-            raise mark
-        if self.is_spoiled:
-            return None
-        copied = self._copier.copy(mark, image.packed_small(small), slot, label)
-        self._copy_s = 0.0 if self._step_at is None else time.monotonic() - self._step_at
-        return copied
-
-    def _find_room(self) -> None:
-        """Decide on the number of slots, when the first step has taken its memory. Raises Refused on all ranks."""
-        if self._count:
-            return
-        size = self._parts.expected_bytes()
-        of_node, allowed = self._memory.workers * size, self._memory.room()
-        rows = self._ranks.values((pace.slots_that_fit(of_node, allowed, self._count_max), allowed, 2 * of_node, size))
-        self._count, allowed, needed, _ = min(rows)
-        self._snapshot_bytes = self._parts.shard_count * max(row[-1] for row in rows)
-        self._give_way()
-        if not self._count:
-            self._copier.release(self._slots)
-            spare = f"can spare {size_text(int(allowed))}" if 0 < allowed < needed else "has run short of memory"
-            raise NoRoom(f"two copies of a node's shards take {size_text(needed)}, and the node {spare}")
-        self._memory.guard(self._count * size)
-        if self._count < pace.SLOTS:
-            launcher_link.log_on_rank_0(
-                f"a node has memory for only {self._count} copies of its shards, so copies pause during a write to the "
-                "folder. A failure then also repeats the steps of that pause"
-            )
-
-    def _shrink(self) -> None:
-        """Begin again with fewer slots, because a rank has freed its own."""
-        self._copier.slots.release(self._slots)
-        self._copier.slots.have_given_way = False
-        self._safe, self._count, self._count_max = None, 0, (self._count or self._count_max) - 1
-        launcher_link.report_snapshots((0, self._filed_step))
-        launcher_link.log_on_rank_0(
-            "a node has run short of memory, so the slots with the copies of its shards are freed"
-        )
-
-    # --------------------------------------------------------------------------------------------- the agreement
-
-    def _agree(self, greatest: Callable[[Sequence[int]], list[int]] | None = None) -> _Status:
-        """The copy must have ended. Raises Refused on all ranks."""
-        copy, self._copy = self._copy, None
-        error = None if copy is None else copy[1].exception()
-        label = None if copy is None or error is not None else copy[1].result()
-        (step_s, copy_s), self._timed = self._timed, (0.0, 0.0)
-        mine = _Status(
-            has_error=error is not None,
-            is_changed=copy is not None and label is None,
-            is_spoiled=self.is_spoiled,
-            is_writing=self._writes.is_busy,  # first, because its thread sets its problem and its time
-            is_resting=self._writes.is_resting,
-            write_has_failed=bool(self._writes.problem),
-            is_short=self._copier.slots.have_given_way,
-            write_us=int(1e6 * self._writes.took_s),
-            step_us=int(1e6 * step_s),
-            copy_us=int(1e6 * copy_s),
-        )
+    def _vote(
+        self,
+        greatest: Callable[[Sequence[int]], list[int]] | None = None,
+        *,
+        must_copy: bool = False,
+        must_store: bool = False,
+    ) -> Decision:
+        self.wait()
+        vote = self.voter.vote()._replace(must_copy=must_copy, must_store=must_store)
         if greatest is None:
             self._ranks.collectives.confirm()  # after an abort of another group, the peers may never come
-        status = _Status(*(greatest or self._ranks.greatest)(mine))
-        if status.has_error:
-            why = self._first(reason(error) if isinstance(error, Exception) else "")
-            raise Refused(f"its shards cannot be copied ({why})")
-        if status.is_short:
-            self._shrink()
-        elif not status.is_changed and copy is not None and label is not None:
-            if self._safe is None:
-                launcher_link.send("copied")
-            self._before, self._safe = self._safe, _FilledSlot(copy[0], label)
-        if self._written is not None and not status.is_writing:
-            is_needed = not (self._files.is_local or self._parts.is_on_each_node)
-            took_s, has_failed = status.write_us / 1e6, bool(status.write_has_failed)
-            self._writes.rest(self._written.label, took_s, has_failed=has_failed, is_needed=is_needed)
-            self._end_write(self._written.label.name, has_failed=has_failed)
-        if self._safe is not None and copy is not None:
-            self._erase_others(self._safe)
-            launcher_link.report_snapshots((self._safe.label.name.step, self._filed_step))
-        return status
+            greatest = self._ranks.greatest
+        return self.voter.follow(Vote(*greatest(vote)), self._ranks)
 
-    def _erase_others(self, safe: _FilledSlot) -> None:
-        """A launcher promises all that its slots have. An earlier round may have used more slots than this one."""
-        for at, slot in enumerate(self._slots):
-            if at not in (it.slot for it in (safe, self._before, self._written) if it is not None):
-                slot.free() if at >= self._count and slot.allocated_bytes else slot.erase()
+    def _is_filed(self) -> bool:
+        plan = self.voter.plan
+        return plan.whole is not None and plan.delivered.get(Destination.STORAGE) == plan.whole
 
-    def _note_change(self) -> None:
-        if self.may_overlap:
-            self.may_overlap = False
-            launcher_link.log_on_rank_0(
-                "a hook has changed the weights during their copy, so that snapshot is not used. From now on, "
-                "each step waits for its copy"
-            )
+    def _wait_for_outlets(self) -> None:
+        for outlet in self.voter.outlets.values():
+            outlet.wait()
 
-    def _set_interval(self, status: _Status) -> None:
-        if status.step_us and (pacer := self._pacer).note(status.step_us / 1e6, status.copy_us / 1e6):
-            launcher_link.log_on_rank_0(
-                f"a copy of the shards holds a step of {1e3 * pacer.step_s:.0f} ms up for "
-                f"{max(0.0, 1e3 * pacer.cost_s):.0f} ms, so one step in {pacer.interval} is copied. A failure repeats "
-                f"up to {pacer.interval + 1} steps"
-            )
-
-    def _first(self, text: str) -> str:
-        return next(filter(None, self._ranks.values(text)), "")
-
-    # ------------------------------------------------------------------------------------------------- the write
-
-    def _begin_write(self) -> None:
-        self._wanted = 0
-        if self._safe is not None and self._safe.label.name != self._filed:
-            self._written = self._safe
-            self._writes.begin(self._slots[self._safe.slot], self._safe.label)
+    def _finish_write(self) -> None:
+        """Return when no write is in progress on any rank. The vote on a last copy may begin one."""
+        storage = self.voter.outlets[Destination.STORAGE]
+        storage.wait()
+        while Destination.STORAGE in self._vote().plan.sending:
+            storage.wait()
+        storage.wait()
 
     def _file_resumed(self) -> bool:
         """Write the snapshot that this round has resumed from. The folder has the shards that no slot has."""
-        slot = None if self._start.safe is None else self._slots[self._start.safe]
+        slot = None if self._start.safe is None else self.voter.shelf.slots[0]
         label = None if slot is None else slot.label()
-        holders = self._ranks.values(label is not None)
+        is_writer = self._ranks.judged(None if label is None else label.ranks, _first_holders)
         why = ""
-        if slot is not None and label is not None and exchange.rank() == min(it for it in label.ranks if holders[it]):
+        if slot is not None and label is not None and is_writer:
             try:
                 self._files.write(slot, label)
             except (OSError, Refused) as error:
                 why = reason(error)
-        if why := self._first(why):
+        why = self._ranks.first(why)
+        if why:
             launcher_link.log_on_rank_0(f"cannot write the shards to {self._files.path}: {why}")
-        return any(holders) and not why
+        return self._ranks.any(label is not None) and not why
 
-    def _give_way(self) -> None:
-        """Let the folder's snapshots give way to the script's files. Launchers and earlier rounds write some too."""
-        if self._files.is_tidied_by(exchange.rank()):
-            room.keep_free_of(self._files.path, pace.room_needed(self._snapshot_bytes) - self._snapshot_bytes)
 
-    def _finish_write(self) -> None:
-        self._writes.wait()
-        self._agree()
-        self._writes.wait()
+def _result_of(call: Callable[[], T]) -> Future[T]:
+    """Keep an exception for the copy, whose vote reports it to all ranks."""
+    result = Future[T]()
+    try:
+        result.set_result(call())
+    except Exception as error:  # noqa: BLE001  hooks of the script run too
+        result.set_exception(error)
+    return result
 
-    def _end_write(self, name: Name, *, has_failed: bool) -> None:
-        self._written = None
-        self._give_way()
-        if not has_failed:
-            self._filed, self._filed_step = name, name.step
-        elif (why := self._first(self._writes.problem)) and not self._has_warned:
-            launcher_link.log_on_rank_0(
-                f"cannot write the shards to {self._files.path}: {why}. If a node dies or leaves, the job repeats the "
-                "steps since its last write or checkpoint"
-            )
-        self._has_warned = has_failed
-        self._writes.tidy(name, is_complete=not has_failed)
+
+def _first_holders(shards: list[tuple[int, ...] | None]) -> list[bool]:
+    first: dict[object, int] = {}
+    return [first.setdefault(shard, rank) == rank for rank, shard in enumerate(shards)]

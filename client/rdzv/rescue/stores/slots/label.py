@@ -9,13 +9,14 @@ from __future__ import annotations
 import json
 import struct
 import zlib
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from rdzv.state.errors import Refused
 
 MAGIC = b"rdzvshrd"
-VERSION = 2  # 1 has no long bytes as tensors, and no chunks of dictionaries
+VERSION = 3  # 1 has no long bytes as tensors, and no chunks of dictionaries. 2 has no seals and attached rows
 HEAD = 1 << 16
 _PREFIX = struct.Struct("<8sIII")
 
@@ -25,12 +26,26 @@ class Name:
     """Names a snapshot. A greater one is newer, without any clock."""
 
     generation: int  # of its round; see `Generations`
-    number: int  # of the copy in this round
+    number: int  # of its boundary in this round
     step: int
     token: str  # random: a round that cannot record its generation may share it with another one
 
     def __str__(self) -> str:
         return f"{self.generation}-{self.number}-step-{self.step}-{self.token}"
+
+
+class Seal(NamedTuple):
+    """Checksums of what a rank of a loop has assumed when it has copied a step, before it has heard from the others."""
+
+    batch: int  # its place in the loop, by the index of its batch
+    collectives: int  # the same by the number of its collectives, because a rank may skip a batch
+    common: int  # how the common tensors are divided, and their elements; 0: it has copied all its tensors
+
+    @staticmethod
+    def agree(seals: Sequence[Seal]) -> bool:
+        """Return whether shards with these seals are of one state."""
+        is_one_place = len({seal.batch for seal in seals}) < 2 or len({seal.collectives for seal in seals}) < 2
+        return is_one_place and len({seal.common for seal in seals}) < 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,8 +59,10 @@ class Label:
     is_portable: bool  # another number of ranks can load the snapshot
     table_at: int = 0  # offsets from the beginning of the head
     small_at: int = 0
+    rows_at: int = 0  # 0: no rows are attached
     end: int = 0
     checksum: int | None = None  # CRC-32 of the body, in a file
+    seal: Seal | None = None  # until the ranks have voted. The label is then *provisional*, and has only its own rank
 
     @property
     def snapshot_bytes(self) -> int:
@@ -79,4 +96,5 @@ def to_fields(label: Label) -> dict[str, Any]:
 
 
 def from_fields(fields: dict[str, Any]) -> Label:
-    return Label(**fields | {"name": Name(**fields["name"]), "ranks": tuple(fields["ranks"])})
+    seal = Seal(*fields["seal"]) if fields.get("seal") else None
+    return Label(**fields | {"name": Name(**fields["name"]), "ranks": tuple(fields["ranks"]), "seal": seal})

@@ -1,11 +1,16 @@
-"""How many slots fit, and how often a copy and a write are made. Pure."""
+"""The arithmetic of plan.py: how many slots fit, what a copy costs, and how long writes rest. Pure."""
 
 from __future__ import annotations
 
 import math
 import statistics
+from dataclasses import dataclass, replace
 
 SLOTS = 3  # for each rank: the newest snapshot, the one being copied, and the one being written
+SLOTS_MIN = 2  # with one, a torn copy would leave nothing
+SLOTS_WITH_PARTNER = 4  # and the one that the partners have
+SLOTS_MAX = 8  # for a loop with small shards, whose steps may be quicker than a vote
+SMALL_BYTES = 16 << 20  # of such a shard
 MEMORY_SHARE = 0.5  # of the free memory; a script may gather its whole model for a save
 RESERVE_BYTES_MAX = 32 << 30
 ALLOCATED_BYTES_A_S = 8e9  # by one worker, at most
@@ -27,10 +32,17 @@ def room_for_slots(free_bytes: int, *, surge_bytes: float) -> float:
     return max(0, min(MEMORY_SHARE * free_bytes, (free_bytes - surge_bytes) / 1.5))
 
 
+def slots_wanted(shard_bytes: int, *, is_ahead: bool, has_partner: bool) -> int:
+    """Return how many slots a rank has a use for. `is_ahead`: it may copy a step before the vote on the last one."""
+    if is_ahead and shard_bytes <= SMALL_BYTES:
+        return SLOTS_MAX
+    return SLOTS_WITH_PARTNER if has_partner else SLOTS
+
+
 def slots_that_fit(copy_bytes: int, room_bytes: float, at_most: int) -> int:
-    """Return how many copies of its shards a node keeps. With one, a torn copy would leave nothing."""
+    """Return how many copies of its shards a node keeps."""
     count = int(min(at_most, room_bytes / max(1, copy_bytes)))
-    return count if count >= 2 else 0
+    return count if count >= SLOTS_MIN else 0
 
 
 def reserve(slot_bytes: int) -> int:
@@ -43,43 +55,49 @@ def look_again_s(spare_bytes: int, workers: int) -> float:
     return min(1.0, max(0.005, spare_bytes / (ALLOCATED_BYTES_A_S * workers)))
 
 
-class Pacer:
-    """Chooses the steps from one copy to the next, by the times of whole steps with and without one.
+@dataclass(frozen=True, kw_only=True)
+class Pace:
+    """The steps from one copy to the next, by the times of whole steps with and without one.
 
     A copy also slows a step that does not wait for it: they share cores, memory and the GPU's copy engine. If copies
-    take long enough to matter, a trial leaves out every second one for a while. All ranks give it the same times.
+    take long enough to matter, a *trial* leaves out every second one for a while.
     """
 
-    def __init__(self) -> None:
-        self.interval = 1
-        self.cost_s = self.step_s = 0.0  # of the last comparison
-        self._long_copies = self._until_trial = 0
-        self._copied_s: float | None = None  # the step before, if it had a copy
-        self._pairs: list[tuple[float, float]] = []
+    interval: int = 1
+    cost_s: float = 0.0  # of a copy, in the last comparison
+    step_s: float = 0.0
+    long_copies: int = 0
+    until_trial: int = 0  # steps
+    copied_s: float | None = None  # the time of the step before, if it had a copy
+    pairs: tuple[tuple[float, float], ...] = ()  # the cost of a copy, and the time of the next step
 
-    def is_due(self, steps: int) -> bool:
-        """Return whether a copy begins this many steps after the last one."""
-        return steps >= max(self.interval, 2 if self._long_copies >= TIMED_COPIES else 1)
+    @property
+    def is_on_trial(self) -> bool:
+        return self.long_copies >= TIMED_COPIES
 
-    def note(self, step_s: float, copy_s: float) -> bool:
-        """Add a step, and return whether the interval has changed. `copy_s`: the time of its copy; 0: it had none."""
-        before, self._copied_s = self._copied_s, step_s if copy_s else None
-        self._until_trial -= 1
-        if copy_s and self._until_trial < 0 and self._long_copies < TIMED_COPIES:
-            self._long_copies = max(0, self._long_copies + (1 if _needed(copy_s, step_s, FREE_S) > 1 else -1))
-        if not copy_s and before is not None:
-            self._pairs.append((before - step_s, step_s))
-        return len(self._pairs) == TIMED_COPIES and self._compare()
+    def after_step(self, step_s: float, copy_s: float) -> Pace:
+        """Return the pace after a step of this length. `copy_s`: the time of its copy; 0: it had none."""
+        long_copies = self.long_copies
+        if copy_s and self.until_trial <= 0 and not self.is_on_trial:
+            is_long = _needed(copy_s, step_s, FREE_S) > 1
+            long_copies = max(0, long_copies + (1 if is_long else -1))
+        pairs = self.pairs
+        if not copy_s and self.copied_s is not None:
+            pairs = (*pairs, (self.copied_s - step_s, step_s))
+        if len(pairs) == TIMED_COPIES:
+            return self._compared(pairs)
+        copied_s = step_s if copy_s else None
+        return replace(self, long_copies=long_copies, until_trial=self.until_trial - 1, copied_s=copied_s, pairs=pairs)
 
-    def _compare(self) -> bool:
+    def _compared(self, pairs: tuple[tuple[float, float], ...]) -> Pace:
         """The interval grows only if nearly all pairs call for that, and shrinks only by half or more."""
-        costs, steps = zip(*sorted(self._pairs), strict=True)
-        self._pairs, self._long_copies, self._until_trial = [], 0, TRIAL_STEPS
-        self.cost_s, self.step_s = statistics.median(costs), statistics.median(steps)
-        needed = _needed(self.cost_s, self.step_s, FREE_S / 2)
-        if changes := _needed(costs[1], self.step_s, FREE_S) > self.interval or 2 * needed <= self.interval:
-            self.interval = needed
-        return changes
+        costs, steps = zip(*sorted(pairs), strict=True)
+        cost_s = statistics.median(costs)
+        step_s = statistics.median(steps)
+        needed = _needed(cost_s, step_s, FREE_S / 2)
+        changes = _needed(costs[1], step_s, FREE_S) > self.interval or 2 * needed <= self.interval
+        interval = needed if changes else self.interval
+        return Pace(interval=interval, cost_s=cost_s, step_s=step_s, until_trial=TRIAL_STEPS)
 
 
 def _needed(cost_s: float, step_s: float, free_s: float) -> int:

@@ -19,9 +19,9 @@ class ShardTensors:
 
     found: dict[Key, Tensor] = field(default_factory=dict)
     replicas: tuple[int, ...] = (0,)  # the ranks with the same tensors
-    shard_count: int = 1
     is_portable: bool = False  # another number of ranks can load the shards
     is_on_each_node: bool = False  # each node has a whole snapshot
+    is_on_two_hosts: bool = False  # each shard has a replica on another host
     is_odd: bool = False  # they differ from those of its replicas, so no round may find their copy
     may_grow: bool = False  # the first step has overflowed, and made no moments
     verify: Callable[[], object] = bool  # the copy's thread calls it when the GPU has finished the step

@@ -9,8 +9,8 @@ import math
 import os
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.rescue import job
 from rdzv.rescue.stores.slots import memory, pace
 from rdzv.rescue.stores.slots.slots import Slot
@@ -70,6 +70,7 @@ class MemoryWatch:
             try:
                 reserve = self._expected and pace.reserve(self.workers * max(self._expected, self._allocated_bytes()))
             except OSError:  # the script has just closed them
+                log_swallowed()
                 return
             if free < reserve:
                 self._expected = 0

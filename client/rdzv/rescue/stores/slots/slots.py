@@ -8,9 +8,9 @@ from __future__ import annotations
 import mmap
 import os
 import threading
-from contextlib import suppress
 
 from rdzv.bare.wire import RESCUE_SLOTS
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.rescue.stores.slots import label
 from rdzv.rescue.stores.slots.label import Label
 from rdzv.state.errors import Refused
@@ -55,6 +55,7 @@ class Slot:
                     with mmap.mmap(self.fd, 0) as mapped:
                         mapped.madvise(mmap.MADV_REMOVE)
                 except OSError:  # gVisor lacks it
+                    log_swallowed()
                     os.ftruncate(self.fd, 0)
                     os.ftruncate(self.fd, size)
                 if os.fstat(self.fd).st_blocks:  # gVisor computes them from the size

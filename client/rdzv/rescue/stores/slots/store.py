@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Any
 
-from rdzv.rescue import launcher_link
+from rdzv.compat.swallowed import suppress
+from rdzv.rescue import launcher_link, messages
 from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.stores.slots.keeper import SlotKeeper
-from rdzv.rescue.stores.store import FinishedStep, StepStore
+from rdzv.rescue.stores.store import FinishedStep, StepStore, gather_rows
 from rdzv.state import exchange
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange, RankStates
@@ -22,37 +22,30 @@ class SlotStore(StepStore):
 
     def __init__(self, folder: Folder, ranks: Exchange, keeper: SlotKeeper) -> None:
         self.keeper = keeper
-        self.before_copy: Callable[[], object] = bool  # it never returns if the last update must not count
-        self._is_marked = self._has_agreed = False
+        self.before_copy: Callable[[], object] = lambda: None  # it never returns if the last update must not count
+        self.wait_for_copy: Callable[[float], object] = keeper.wait  # for at most this many seconds
+        self._is_marked = False
+        ranks.keep_to_peers()
         super().__init__(folder, ranks)
-        launcher_link.send("sharded")
+        launcher_link.send(messages.Sharded())
 
     def gather(self, read: Callable[[bool], Any], is_flagged: Callable[[], bool] = bool) -> RankStates:
         """The agreement travels with the small state, because each collective makes a step wait for the GPU."""
         found: list[RankStates] = []
 
         def greatest(numbers: Sequence[int]) -> list[int]:
-            found.append(self._gather(read, is_flagged, numbers))
+            found.append(gather_rows(self._ranks, read, is_flagged, numbers))
             return found[0].greatest
 
-        if self._has_agreed:
-            greatest(())
-        else:
-            self.keeper.before_update(greatest)
-        self._is_marked = self._has_agreed = False
+        self.keeper.before_update(greatest)
+        self._is_marked = False
         self.before_copy()
         return found[0]
-
-    def agree(self) -> None:
-        """Wait for the copy, and find out whether all ranks have theirs. Raises Refused on all ranks."""
-        if not self._has_agreed:
-            self._has_agreed = True
-            self.keeper.before_update()
 
     def end_update(self, step: FinishedStep | None, *, is_settled: bool = False) -> None:
         super().end_update(step)
         if step is not None and is_settled:
-            self.keeper.end_step(step.step, self._marked(step))
+            self.keeper.end_step(step.step, self._reader(step))
 
     def release_weights(self, *, is_update: bool = False) -> None:
         self.keeper.wait()
@@ -62,13 +55,13 @@ class SlotStore(StepStore):
         if not self.is_armed or (step := self.last) is None:
             return self.is_armed
         try:
-            is_copied = self.keeper.keep_now(step.step, self._marked(step))
+            is_copied = self.keeper.keep_now(step.step, self._reader(step))
             is_saved = is_copied and (self.keeper.file_now() if is_final else self.keeper.can_be_filed())
         except Refused as why:
             self.give_up(str(why))
             return False
         if is_saved and exchange.rank() == 0:
-            launcher_link.send("saved", step.step, "" if is_final else f"all ranks have copied step {step.step}")
+            launcher_link.send(messages.Saved(step.step, "" if is_final else f"all ranks have copied step {step.step}"))
         return is_saved
 
     def answer(self, order: str) -> None:
@@ -76,8 +69,8 @@ class SlotStore(StepStore):
         with suppress(Exception):  # such as a sticky error of CUDA
             self.guard.freeze()
             self.compare_skipped()
-            self.keeper.wait(LAST_COPY_S)
-        launcher_link.send("holds nothing")
+            self.wait_for_copy(LAST_COPY_S)
+        launcher_link.send(messages.HoldsNothing())
 
     def close(self) -> None:
         self.keeper.close()
@@ -88,7 +81,7 @@ class SlotStore(StepStore):
         self._is_marked = True
         self.keeper.mark()
 
-    def _marked(self, step: FinishedStep) -> Callable[[], dict[str, Any]]:
+    def _reader(self, step: FinishedStep) -> Callable[[], dict[str, Any]]:
         self.before_copy()
         if not self._is_marked:
             self.mark()

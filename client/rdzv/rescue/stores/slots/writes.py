@@ -10,66 +10,110 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from rdzv.rescue import job, launcher_link
+from rdzv.rescue.files import room
 from rdzv.rescue.stores.slots import pace
 from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.image import Image
-from rdzv.rescue.stores.slots.label import Label, Name
+from rdzv.rescue.stores.slots.label import Label
+from rdzv.rescue.stores.slots.parts import ShardTensors
+from rdzv.rescue.stores.slots.plan import Sender
 from rdzv.rescue.stores.slots.slots import IN_USE, Slot
 from rdzv.state.errors import Refused, reason
 from rendezvousd.common.text import size_text
 
 
 class Writes:
-    """The writes of one rank, one at a time. Their threads do not keep a process alive whose folder hangs."""
+    """The `Outlet` to the folder. Its threads do not keep a process alive whose folder hangs."""
 
-    def __init__(self, files: Files, rank: int) -> None:
-        self._files, self._rank = files, rank
+    def __init__(self, files: Files, rank: int, parts: ShardTensors, *, filed_step: int) -> None:
+        self.problem = ""
+        self.took_s = 0.0
+        self.step = filed_step
+        self.outlives_host = not files.is_local
+        self.promised_s: float | None = None
+        self._files = files
+        self._rank = rank
+        self._parts = parts
         self._thread: threading.Thread | None = None
+        self._label: Label | None = None  # from `begin` to `end`
         self._rests_until = -math.inf
-        self.due_at = time.monotonic()  # of the last write; the interval counts from there
-        self.problem, self.took_s = "", 0.0  # of the last write
+        self._due_at: float | None = None  # of the next or present write. The interval counts from there
         self._printed_s = math.nan
+        self._has_warned = False
 
-    @property
-    def is_busy(self) -> bool:
-        return self._thread is not None and self._thread.is_alive()
-
-    @property
-    def is_resting(self) -> bool:
-        return time.monotonic() < self._rests_until
+    def state(self) -> Sender:
+        if self._thread is not None and self._thread.is_alive():
+            return Sender.BUSY
+        if self._label is not None:
+            return Sender.FAILED if self.problem else Sender.RESTING
+        if time.monotonic() < self._rests_until:
+            return Sender.RESTING
+        if self._due_at is None and self._rests_until > -math.inf:
+            self._due_at = time.monotonic()
+        return Sender.READY
 
     def begin(self, slot: Slot, label: Label) -> None:
         """Of several replicas, the first one writes."""
         self.problem = ""
+        self._label = label
+        self._due_at = self._due_at or time.monotonic()
+        self._give_way(label)
         if label.ranks[0] == self._rank:
             self._start(threading.Thread(target=self._write, args=(slot, label)))
 
-    def rest(self, label: Label, took_s: float, *, has_failed: bool, is_needed: bool) -> None:
+    def end(self, took_s: float, problem: str) -> None:
+        """Rest, and remove what the write has made useless."""
+        label = self._label
+        assert label is not None
+        self._label = None
+        self._give_way(label)
+        self.rest(label, took_s, has_failed=bool(problem))
+        if not problem:
+            self.step = label.name.step
+        elif not self._has_warned:
+            launcher_link.log_on_rank_0(
+                f"cannot write the shards to {self._files.path}: {problem}. If a node dies or leaves, the job repeats "
+                "the steps since its last write or checkpoint"
+            )
+        self._has_warned = bool(problem)
+        if self._files.is_tidied_by(self._rank):
+            remove = self._files.discard if problem else self._files.remove_before
+            self._start(threading.Thread(target=remove, args=(label.name,)))
+
+    def rest(self, label: Label, took_s: float, *, has_failed: bool) -> None:
         """Pause after a write that has taken this long on the slowest rank. A line names the first pause, and one that
         has doubled or halved, if the job needs these writes to survive a host."""
-        if (rest_s := job.present().write_interval_s) is None:
+        rest_s = job.present().write_interval_s
+        if rest_s is None:
             rest_s = pace.rest_s(took_s, int(os.environ.get("GROUP_WORLD_SIZE", "1")))
-        self._rests_until = time.monotonic() + max(rest_s, pace.RETRY_S) if has_failed else self.due_at + rest_s
-        if is_needed and not has_failed and not self._printed_s / 2 <= rest_s <= 2 * self._printed_s:
-            self._printed_s, every_s = rest_s, max(rest_s, took_s)
+        due_at = self._due_at or time.monotonic()
+        self._due_at = None
+        self._rests_until = time.monotonic() + max(rest_s, pace.RETRY_S) if has_failed else due_at + rest_s
+        if has_failed or self._files.is_local:
+            return
+        every_s = max(rest_s, took_s)
+        self.promised_s = every_s + took_s
+        if not self._parts.is_on_each_node and not self._printed_s / 2 <= rest_s <= 2 * self._printed_s:
+            self._printed_s = rest_s
             launcher_link.log_on_rank_0(
                 f"a snapshot of {size_text(label.snapshot_bytes)} is written every {_duration(every_s)}, so a "
-                f"host that dies with the only copy of a shard costs up to {_duration(every_s + took_s)} "
+                f"host that dies with the only copy of a shard costs up to {_duration(self.promised_s)} "
                 "(--rescue-write-interval)"
             )
-
-    def tidy(self, name: Name, *, is_complete: bool) -> None:
-        """Remove what the write of this snapshot has made useless, after it has ended on all ranks."""
-        if self._files.is_tidied_by(self._rank):
-            remove = self._files.remove_before if is_complete else self._files.discard
-            self._start(threading.Thread(target=remove, args=(name,)))
 
     def wait(self) -> None:
         if self._thread is not None:
             self._thread.join()
 
+    def _give_way(self, label: Label) -> None:
+        """Let the folder's snapshots give way to the script's files. Launchers and earlier rounds write some too."""
+        if self._files.is_tidied_by(self._rank):
+            room.keep_free_of(self._files.path, pace.room_needed(label.snapshot_bytes) - label.snapshot_bytes)
+
     def _start(self, thread: threading.Thread) -> None:
-        self._thread, thread.name, thread.daemon = thread, "rdzv-shard-write", True
+        thread.name = "rdzv-shard-write"
+        thread.daemon = True
+        self._thread = thread
         thread.start()
 
     def _write(self, slot: Slot, label: Label) -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import suppress
 
 from rdzv import worker
 from rdzv.compat import torch_private
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.publishing import wait_for_gpu
-from rdzv.rescue import launcher_link
+from rdzv.rescue import launcher_link, messages
 from rdzv.rescue.files import writer
 from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.stores.gpu import Gpu
@@ -79,6 +79,7 @@ class SurvivorStore(StepStore):
         try:
             return bool(self._round_store.add(RAISED, 1) > 1)
         except RuntimeError:  # the round has broken already
+            log_swallowed()
             return True
 
     def answer(self, order: str) -> None:
@@ -88,9 +89,9 @@ class SurvivorStore(StepStore):
         try:
             rescue = self._freeze()
         except Exception as error:  # noqa: BLE001  such as a sticky error of CUDA
-            launcher_link.send("holds nothing", text=f"on {writer.who()}, {reason(error)}")
+            launcher_link.send(messages.HoldsNothing(f"on {writer.who()}, {reason(error)}"))
         else:
-            launcher_link.send("holds nothing" if rescue is None else "holds", 0 if rescue is None else rescue.step)
+            launcher_link.send(messages.HoldsNothing() if rescue is None else messages.Holds(rescue.step))
 
     def _write(self, *, is_quiet: bool) -> Exception | None:
         rescue = self.last
@@ -102,9 +103,9 @@ class SurvivorStore(StepStore):
                     text = writer.write(self.folder, rescue.target, rescue)
             except Exception as error:  # noqa: BLE001  hooks of the script run too
                 text = f"{writer.who()} rescues nothing: {reason(error)}"
-                launcher_link.send("failed", int(isinstance(error, Hopeless)), text)
+                launcher_link.send(messages.Failed(text, is_hopeless=isinstance(error, Hopeless)))
                 return error
-            launcher_link.send("saved", rescue.step, "" if is_quiet else text)
+            launcher_link.send(messages.Saved(rescue.step, "" if is_quiet else text))
             return None
 
     def _freeze(self) -> FinishedStep | None:

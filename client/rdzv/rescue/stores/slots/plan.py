@@ -1,0 +1,330 @@
+"""Which steps are saved, where they go, and which slots are free. Pure: `decide` makes all these decisions.
+
+A *boundary* is the moment between two steps of a rank. Boundaries are numbered from 1 in each round. All ranks have
+the same `Plan`, because all give the same votes to `decide`:
+
+    the plan has a ticket for a boundary → each rank copies that boundary, or cannot → each one votes → `decide`
+
+A ticket comes before its boundary, so a rank never has to wait for the others. If ranks copied first and agreed
+afterwards, those that are some steps apart could be left with no step in common.
+
+A step is saved only if its ticket has a slot and all ranks have filled that. So there are three ways to miss one:
+
+- its ticket has no slot: see `_ticket_for`
+- a rank has not filled the slot: see `Vote.failure`
+- its boundary gets no ticket, because the ranks are far apart: see `_open_tickets`
+
+`Reason` lists all causes, and `rdzvrun --log-level=debug` prints each `Decision`. tests/sim/test_plan.py checks that
+no ticket has the slot of the last whole snapshot, and that this snapshot is no older than the job has said.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from enum import Enum, IntEnum
+from typing import NamedTuple
+
+from rdzv.rescue.stores.slots.pace import SLOTS_MAX, SLOTS_MIN, SLOTS_WITH_PARTNER, Pace
+
+LOOP_TICKETS = 6  # that are open at once. Ranks that are fewer steps apart miss none, if they have a slot for each
+PUNCTUAL_VOTES = 16  # in a row, after which the stride is halved
+
+
+class Reason(IntEnum):
+    """Why a step is not saved. Of those that ranks report, the greatest counts."""
+
+    NONE = 0
+
+    # The ticket has no slot.
+    SLOW_COPY = 1  # a copy holds its step up, so only one step in `Pace.interval` is copied
+    TRIAL = 2  # for a few steps, each second one has no copy, to measure what a copy costs
+    SLOW_CAPTURE = 3  # the small state exceeds the budget of a step, so only one in `capture_interval` is read
+    NO_FREE_SLOT = 4  # all slots have the last whole snapshot, or one that is being sent
+
+    # A rank has not filled the slot of the ticket.
+    UNREAD = 5  # a loop has changed a tensor before its copy could begin, or has not captured this boundary
+    OTHER_TENSORS = 6  # the ranks divide their common tensors, and it is not yet known which ones are common now
+    LATE_TICKET = 7  # it had passed the boundary when it got the ticket, because another rank's vote was behind
+    CHANGED = 8  # the script has changed a tensor before its copy had ended
+    NOT_FINITE = 9  # its weights are not finite, and must not replace good ones
+    NO_MEMORY = 10  # its node has no room for the slot, or has freed it for the script. Also: the plan has no slots
+    ERROR = 11  # the copy has raised an exception, which ends the rescue
+
+
+class Destination(Enum):
+    """Where a whole snapshot is sent, so that it outlives a host."""
+
+    STORAGE = "storage"
+    PARTNER = "partner"
+
+
+class Sender(IntEnum):
+    """The state of a rank's way to a destination. The greatest of all ranks counts."""
+
+    READY = 0
+    RESTING = 1  # until its interval has passed, or for ever if there is no such destination
+    FAILED = 2
+    BUSY = 3
+
+
+class Vote(NamedTuple):
+    """What one rank knows. Each field is a number of which the greatest counts, so one all-reduce tallies any job."""
+
+    reached: int = 0  # its newest boundary
+    is_early: int = False  # it has not reached the oldest ticket, which therefore stays open
+    failure: int = Reason.NONE  # why it has not filled the slot of that ticket
+    step: int = 0  # that it has copied there
+    lacking_slots: int = 0  # of SLOTS_MAX, for which its node has no room or no use
+    has_given_way: int = False  # it has freed its slots, because the script needs the memory
+    capture_interval: int = 1  # see rdzv.rescue.budget.costly_values
+    step_us: int = 0  # the time of the step before the ticket; 0: unknown
+    copy_us: int = 0  # of that step's copy; 0: it had none
+    storage: int = Sender.RESTING
+    storage_us: int = 0  # the time of its last write
+    partner: int = Sender.RESTING
+    partner_us: int = 0
+    must_copy: int = False  # the job stops, so the next boundary is copied at any cost
+    must_store: int = False  # the same for a write of the last whole snapshot
+
+    def sender(self, destination: Destination) -> Sender:
+        return Sender(self.storage if destination is Destination.STORAGE else self.partner)
+
+    def sending_s(self, destination: Destination) -> float:
+        return (self.storage_us if destination is Destination.STORAGE else self.partner_us) / 1e6
+
+
+class Ticket(NamedTuple):
+    """The order to copy a boundary into a slot, or only to vote there."""
+
+    boundary: int
+    slot: int | None
+    reason: Reason = Reason.NONE  # why it has no slot
+
+
+class Snapshot(NamedTuple):
+    """A step that all ranks have copied. The one that the round has resumed from has the boundary 0."""
+
+    boundary: int
+    step: int
+    slot: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Stride:
+    """The boundaries from one ticket to the next. It grows until the open tickets reach the fastest rank."""
+
+    boundaries: int = 1
+    punctual_votes: int = PUNCTUAL_VOTES
+    since: int = 0  # tickets up to this boundary are older than the last change, and say nothing about it
+
+    def after(self, ticket: Ticket, *, is_late: bool, last_ticket: int) -> Stride:
+        """A single delay, such as a checkpoint on one rank, changes nothing. A second one soon after doubles it."""
+        if ticket.boundary <= self.since:
+            return self
+        if is_late:
+            factor = 2 if self.punctual_votes < PUNCTUAL_VOTES else 1
+            return Stride(boundaries=factor * self.boundaries, punctual_votes=0, since=last_ticket)
+        if self.punctual_votes + 1 >= PUNCTUAL_VOTES and self.boundaries > 1:
+            return Stride(boundaries=self.boundaries // 2, punctual_votes=0, since=last_ticket)
+        return replace(self, punctual_votes=self.punctual_votes + 1)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """What all ranks have agreed on."""
+
+    tickets: tuple[Ticket, ...] = ()  # the open ones, the oldest first. There is always one
+    tickets_max: int = 1  # one is enough for a trainer, whose ranks vote before each update
+    last_ticket: int = 0  # the boundary of the newest one
+    next_copy: int = 1  # no new ticket before this boundary has a slot
+    slot_count: int = SLOTS_MAX  # of each rank. It only shrinks
+    whole: Snapshot | None = None  # the newest one
+    sending: Mapping[Destination, Snapshot] = field(default_factory=dict)
+    delivered: Mapping[Destination, Snapshot] = field(default_factory=dict)
+    pace: Pace = field(default_factory=Pace)
+    capture_interval: int = 1
+    planned_interval: int = 1  # a longer one that still has an effect, until a boundary after `planned_until` is saved
+    planned_until: int = 0
+    stride: Stride = field(default_factory=Stride)
+
+    @property
+    def lasting_interval(self) -> int:
+        """The steps from one copy to the next, outside of a trial."""
+        return max(self.pace.interval, self.capture_interval)
+
+    @property
+    def interval(self) -> int:
+        return max(self.lasting_interval, 2 if self.pace.is_on_trial else 1)
+
+    @property
+    def promised_steps(self) -> int:
+        """The most steps that a dead worker repeats if the ranks keep in step, with the interrupted one."""
+        return max(self.interval, self.planned_interval) + 1
+
+    def ticket_of(self, boundary: int) -> Ticket | None:
+        return next((ticket for ticket in self.tickets if ticket.boundary == boundary), None)
+
+    def may_copy(self, boundary: int) -> bool:
+        """Return False if a rank need not read its state for this boundary, whatever the next vote is."""
+        if boundary > self.last_ticket:
+            return boundary >= self.next_copy
+        ticket = self.ticket_of(boundary)
+        return ticket is not None and ticket.slot is not None
+
+    def pinned(self) -> set[Snapshot]:
+        """Return the snapshots that are being sent, and that of the partners: all go back to it if a host dies."""
+        of_partners = self.delivered.get(Destination.PARTNER)
+        return {*self.sending.values(), *([] if of_partners is None else [of_partners])}
+
+    def kept(self) -> set[Snapshot]:
+        """Return the snapshots that no copy may overwrite."""
+        return self.pinned() if self.whole is None else self.pinned() | {self.whole}
+
+    def free_slots(self) -> list[int]:
+        taken = {snapshot.slot for snapshot in self.kept()} | {ticket.slot for ticket in self.tickets}
+        return [slot for slot in range(self.slot_count) if slot not in taken]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Decision:
+    """The next plan, and how it has come about."""
+
+    plan: Plan
+    tally: Vote
+    closed: Ticket | None  # the ticket that the ranks have voted on
+    reason: Reason  # why its step is not saved
+    ended: Mapping[Destination, Snapshot]  # transfers that have ended on all ranks
+    begun: Mapping[Destination, Snapshot]  # those that each rank must now begin
+
+    @property
+    def has_saved(self) -> bool:
+        return self.closed is not None and self.reason is Reason.NONE
+
+
+def first_plan(*, slot_count: int, tickets_max: int, resumed_step: int | None) -> Plan:
+    """Return the plan of a new round. The snapshot that it has resumed from counts as that of slot 0."""
+    whole = None if resumed_step is None or not slot_count else Snapshot(boundary=0, step=resumed_step, slot=0)
+    return _open_tickets(Plan(slot_count=slot_count, tickets_max=tickets_max, whole=whole), reached=0)
+
+
+def decide(plan: Plan, votes: Iterable[Vote]) -> Decision:
+    """Return what follows from the votes of all ranks on the oldest ticket. Their tally alone gives the same result."""
+    tally = Vote(*map(max, zip(*votes, strict=True)))
+    closed = None if tally.is_early else plan.tickets[0]
+    reason = Reason.NONE
+    if closed is not None:
+        reason = Reason.NO_MEMORY if tally.has_given_way else closed.reason or Reason(tally.failure)
+        plan = _close_ticket(plan, tally, reason)
+    is_fresh = closed is not None and reason is Reason.NONE
+
+    ended = {place: snapshot for place, snapshot in plan.sending.items() if tally.sender(place) is not Sender.BUSY}
+    plan = _fit_memory(_end_transfers(plan, tally, ended), tally)
+    begun = _transfers_to_begin(plan, tally, is_fresh=is_fresh)
+    plan = replace(plan, sending={**plan.sending, **begun})
+
+    if tally.must_copy:
+        plan = replace(plan, tickets=(), last_ticket=tally.reached, next_copy=0, stride=Stride())
+    plan = _open_tickets(plan, tally.reached)
+
+    # This changes only later tickets, so that `may_copy` holds.
+    has_failed = closed is not None and closed.slot is not None and not is_fresh
+    plan = _set_pace(plan, tally, has_failed=has_failed)
+    return Decision(plan=plan, tally=tally, closed=closed, reason=reason, ended=ended, begun=begun)
+
+
+def _close_ticket(plan: Plan, tally: Vote, reason: Reason) -> Plan:
+    """The slot of the snapshot before becomes free only here, when all ranks are known to have a newer one."""
+    ticket = plan.tickets[0]
+    whole = plan.whole
+    if reason is Reason.NONE and ticket.slot is not None:
+        whole = Snapshot(ticket.boundary, tally.step, ticket.slot)
+    stride = plan.stride.after(ticket, is_late=tally.failure == Reason.LATE_TICKET, last_ticket=plan.last_ticket)
+    return replace(plan, tickets=plan.tickets[1:], whole=whole, stride=stride)
+
+
+def _end_transfers(plan: Plan, tally: Vote, ended: Mapping[Destination, Snapshot]) -> Plan:
+    if not ended:
+        return plan
+    sending = {place: snapshot for place, snapshot in plan.sending.items() if place not in ended}
+    arrived = {place: snapshot for place, snapshot in ended.items() if tally.sender(place) is not Sender.FAILED}
+    if plan.slot_count < SLOTS_WITH_PARTNER:
+        arrived.pop(Destination.PARTNER, None)
+    return replace(plan, sending=sending, delivered={**plan.delivered, **arrived})
+
+
+def _fit_memory(plan: Plan, tally: Vote) -> Plan:
+    """Use only as many slots as each rank has. If one has given way, all free theirs, and go on with fewer."""
+    count = min(plan.slot_count, SLOTS_MAX - tally.lacking_slots)
+    if tally.has_given_way:
+        count = min(count, SLOTS_WITH_PARTNER) - 1
+    if count < SLOTS_MIN:
+        count = 0
+    if count == plan.slot_count:
+        return plan
+
+    if tally.has_given_way or not count:
+        plan = replace(plan, whole=None)
+    if count < SLOTS_WITH_PARTNER:
+        delivered = dict(plan.delivered)
+        delivered.pop(Destination.PARTNER, None)
+        plan = replace(plan, delivered=delivered)
+    for index, ticket in enumerate(plan.tickets):
+        if ticket.slot is not None and (tally.has_given_way or ticket.slot >= count):
+            plan = replace(plan, tickets=plan.tickets[:index], last_ticket=ticket.boundary - 1, next_copy=0)
+            break
+    return replace(plan, slot_count=count)
+
+
+def _transfers_to_begin(plan: Plan, tally: Vote, *, is_fresh: bool) -> dict[Destination, Snapshot]:
+    """Send the newest whole snapshot wherever all ranks are ready to, if two slots stay for the copies.
+
+    With two slots in all, a write begins anyway, and the copies pause. Storage gets only a snapshot that `is_fresh`,
+    because the age of an older one would add to the cost of a dead host until the next write.
+    """
+    whole = plan.whole
+    if whole is None or not whole.boundary:
+        return {}
+    has_room = len(plan.kept()) <= max(1, plan.slot_count - SLOTS_MIN)
+    is_wanted = {
+        Destination.STORAGE: tally.must_store or (has_room and is_fresh and tally.storage == Sender.READY),
+        Destination.PARTNER: has_room and plan.slot_count >= SLOTS_WITH_PARTNER and tally.partner == Sender.READY,
+    }
+    idle = (place for place in Destination if place not in plan.sending and plan.delivered.get(place) != whole)
+    return {place: whole for place in idle if is_wanted[place]}
+
+
+def _open_tickets(plan: Plan, reached: int) -> Plan:
+    """Add tickets up to the limit. Boundaries that a rank has left behind, or that the stride skips, get none."""
+    while len(plan.tickets) < plan.tickets_max:
+        ticket = _ticket_for(plan, max(plan.last_ticket + plan.stride.boundaries, reached))
+        if ticket.reason is Reason.NO_FREE_SLOT and plan.tickets:
+            break  # the next vote may free one in time
+        next_copy = plan.next_copy if ticket.slot is None else ticket.boundary + plan.interval
+        plan = replace(plan, tickets=(*plan.tickets, ticket), last_ticket=ticket.boundary, next_copy=next_copy)
+    return plan
+
+
+def _ticket_for(plan: Plan, boundary: int) -> Ticket:
+    if not plan.slot_count:
+        return Ticket(boundary, None, Reason.NO_MEMORY)
+    if boundary < plan.next_copy:
+        if plan.capture_interval > plan.pace.interval:
+            return Ticket(boundary, None, Reason.SLOW_CAPTURE)
+        return Ticket(boundary, None, Reason.SLOW_COPY if plan.pace.interval > 1 else Reason.TRIAL)
+    free = plan.free_slots()
+    return Ticket(boundary, free[0]) if free else Ticket(boundary, None, Reason.NO_FREE_SLOT)
+
+
+def _set_pace(plan: Plan, tally: Vote, *, has_failed: bool) -> Plan:
+    """Follow the measured costs. A copy that has failed, or that a write waits for, does not wait for the interval."""
+    pace = plan.pace.after_step(tally.step_us / 1e6, tally.copy_us / 1e6) if tally.step_us else plan.pace
+    is_awaited = tally.storage == Sender.READY and Destination.STORAGE not in plan.sending
+    is_planned = any(ticket.slot is not None for ticket in plan.tickets)
+    next_copy = plan.last_ticket + 1 if (has_failed or is_awaited) and not is_planned else plan.next_copy
+    paced = replace(plan, pace=pace, capture_interval=tally.capture_interval, next_copy=next_copy)
+    if paced.interval < plan.interval:
+        return replace(paced, planned_interval=plan.promised_steps - 1, planned_until=next_copy - 1)
+    if paced.planned_interval > 1 and paced.whole is not None and paced.whole.boundary > paced.planned_until:
+        return replace(paced, planned_interval=1)
+    return paced

@@ -1,0 +1,100 @@
+"""The slots of one rank, by the numbers that the plan has for them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Container, Sequence
+from dataclasses import replace
+from functools import partial
+
+from rdzv.rescue.stores.slots import pace, pressure
+from rdzv.rescue.stores.slots.copier import Copier, Mark
+from rdzv.rescue.stores.slots.label import Label
+from rdzv.rescue.stores.slots.parts import ShardTensors
+from rdzv.rescue.stores.slots.slots import Slot
+from rendezvousd.common.text import size_text
+
+
+class Shelf:
+    """Fills, erases and frees slots, and measures how many fit. It decides nothing, and knows no other rank.
+
+    One thread at a time may call it. Its own thread frees all slots when the script needs their memory.
+    """
+
+    def __init__(self, slots: Sequence[Slot], parts: ShardTensors, *, resumed: int | None) -> None:
+        """`resumed`: the slot that this rank has resumed from. It gets the number 0, and others with memory follow."""
+        order = sorted(range(len(slots)), key=lambda index: (index != resumed, not slots[index].allocated_bytes))
+        self.slots = [slots[index] for index in order]
+        self.labels: dict[int, Label] = {}  # of this round's copies, by slot
+        self.copier = Copier(parts)
+        self.fitting: int | None = None  # the number of slots; None: it is not measured yet
+        self.shard_bytes = 0  # as expected at that time
+        self.lack = ""  # why none fit
+        self._parts = parts
+        self._earlier = set(range(len(slots)))  # they may have the shards of an earlier round
+        self._memory = pressure.MemoryWatch(slots, partial(self.copier.slots.give_way, slots))
+
+    @property
+    def has_given_way(self) -> bool:
+        return self.copier.slots.have_given_way
+
+    def measure(self, wanted: int) -> int:
+        """Return how many of the wanted slots fit. The first call must come when a step has taken its memory."""
+        if self.fitting is None:
+            self.shard_bytes = self._parts.expected_bytes()
+            of_node = self._memory.workers * self.shard_bytes
+            room = self._memory.room()
+            self.fitting = pace.slots_that_fit(of_node, room, wanted)
+            self._memory.guard(self.fitting * self.shard_bytes)
+            spare = f"can spare {size_text(int(room))}" if 0 < room < 2 * of_node else "has run short of memory"
+            self.lack = f"two copies of a node's shards take {size_text(2 * of_node)}, and the node {spare}"
+        self.fitting = min(self.fitting, wanted)
+        return self.fitting
+
+    def fill(self, slot: int, mark: Mark, small: bytes, label: Label) -> bool:
+        """Copy a shard. Return False if its tensors have changed, or the slots have given way. Raises OSError and
+        Refused."""
+        self._earlier.discard(slot)
+        self.labels.pop(slot, None)
+        filled = self.copier.copy(mark, small, self.slots[slot], label)
+        if filled is not None:
+            self.labels[slot] = filled
+        return filled is not None
+
+    def confirm(self, slot: int, ranks: tuple[int, ...], rows: bytes) -> None:
+        """Replace a provisional label with one for these replicas, and attach the rows of the others.
+
+        The rows go behind the shard, so that a kill at any moment leaves a valid one. Raises OSError.
+        """
+        old = self.labels[slot]
+        new = replace(old, ranks=ranks, seal=None, is_portable=self._parts.is_portable)
+        new = self.labels[slot] = replace(new, rows_at=old.end if rows else 0, end=old.end + len(rows))
+        with self.copier.slots.lock:
+            if self.has_given_way or self._parts.is_odd:
+                self.slots[slot].erase()
+                return
+            os.pwrite(self.slots[slot].fd, rows, old.end)
+            self.slots[slot].commit(new)
+
+    def keep_only(self, boundaries: Container[int], slot_count: int) -> None:
+        """Erase all other copies, and free their slots beyond this count. The boundary 0 stands for earlier rounds.
+
+        A launcher promises all that its slots have, and the next round would consider it.
+        """
+        unused = {slot for slot, label in self.labels.items() if label.name.number not in boundaries}
+        if 0 not in boundaries:
+            unused |= self._earlier
+        self._earlier -= unused
+        for slot in unused:
+            self.labels.pop(slot, None)
+            if slot >= slot_count and self.slots[slot].allocated_bytes:
+                self.copier.slots.release([self.slots[slot]])
+            else:
+                self.slots[slot].erase()
+
+    def free(self) -> None:
+        """Give the memory of all slots back. The next copy measures again."""
+        self.copier.slots.release(self.slots)
+        self.copier.slots.have_given_way = False
+        self.labels.clear()
+        self.fitting = None

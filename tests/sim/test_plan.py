@@ -1,0 +1,244 @@
+"""Random histories of ranks that follow the real plan: late, slow and dead ones, with scarce memory, in several rounds.
+
+Invariants:
+
+- Never overwritten: each rank has the last whole snapshot of each rank's plan, or all have a newer one.
+- Pinned: a slot keeps its shard while it is sent, and while the partners have no newer one.
+- As said: ranks that keep in step lose no more steps than the plan promises, unless it has said that memory is short.
+- Saves again: ranks that are far apart still have a recent step in common.
+"""
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from rdzv.rescue.stores.slots import choice, plan
+from rdzv.rescue.stores.slots.announcements import REASONS, describe
+from rdzv.rescue.stores.slots.label import Label, Name, Seal
+from rdzv.rescue.stores.slots.pace import SLOTS_MAX, Pace
+from rdzv.rescue.stores.slots.plan import LOOP_TICKETS, Destination, Reason, Sender, Vote, decide, first_plan
+from tests.mutations import mutated
+from tests.slow import HUNT, SEED
+
+RANKS, ROUNDS = 3, 3
+
+
+class Rank:
+    def __init__(self, number, slots, first, fitting):
+        self.number, self.slots, self.plan, self.fitting = number, slots, first, fitting
+        self.reached = self.followed = 0
+        self.answers, self.sending = {}, {}
+        self.has_given_way = False
+
+    def holds(self, slot, step):
+        return self.slots[slot] is not None and self.slots[slot].name.step == step
+
+
+class Round:
+    def __init__(self, chance, generation, slots, resumed):
+        self.chance, self.generation, self.first_step = chance, generation, resumed or 0
+        self.distance = chance.choice((0, 0, 2, 12))  # between the fastest and the slowest rank. 0: votes are in time
+        self.copy_s = chance.choice((0.001, 0.001, 0.1))
+        self.capture_interval = 1
+        self.has_partner = chance.random() < 0.5
+        self.has_lost_memory = False
+        fitting = [SLOTS_MAX] * (RANKS - 1) + [chance.choice((2, 3, 3, 4, 8))]
+        first = first_plan(slot_count=SLOTS_MAX, tickets_max=chance.choice((1, LOOP_TICKETS)), resumed_step=resumed)
+        self.ranks = [Rank(number, slots[number], first, fitting[number]) for number in range(RANKS)]
+        self.votes, self.decisions, self.copied = [{}], [], set()
+
+    def run(self):
+        """It ends with the death of a rank, at any moment."""
+        for _ in range(self.chance.choice((5, 100, 500))):
+            if self.chance.random() < 0.01:
+                self.capture_interval = self.chance.choice((1, 4, 8))
+            if self.chance.random() < 0.001:
+                self.give_way(self.chance.choice(self.ranks))
+            if self.distance:
+                self.drift()
+            else:
+                self.keep_in_step()
+        if self.ranks[0].plan.slot_count > 2 and not self.has_lost_memory:
+            assert self.lost_steps() < 90, "Saves again"
+
+    def keep_in_step(self):
+        rank = min(self.ranks, key=lambda rank: rank.reached)
+        self.step(rank)
+        for other in 2 * self.ranks:
+            self.talk(other)
+
+    def drift(self):
+        rank = self.chance.choices(self.ranks, (6, 2, 2))[0]
+        if rank.reached < self.slowest() + self.distance:
+            self.step(rank)
+        for other in self.chance.choices(self.ranks, k=3):
+            self.talk(other)
+
+    def slowest(self):
+        return min(rank.reached for rank in self.ranks)
+
+    def whole_step(self):
+        names = set.intersection(*({label.name for label in rank.slots if label} for rank in self.ranks))
+        return max(names).step if names else 0
+
+    def lost_steps(self):
+        return self.first_step + self.slowest() + 1 - self.whole_step()
+
+    def give_way(self, rank):
+        rank.slots[:] = [None] * SLOTS_MAX
+        rank.has_given_way = self.has_lost_memory = True
+
+    def step(self, rank):
+        rank.reached += 1
+        if not (self.distance or self.has_lost_memory) and rank.plan.slot_count > 2:
+            assert self.lost_steps() <= rank.plan.promised_steps, "As said"
+        self.answer(rank)
+
+    def answer(self, rank):
+        ticket = rank.plan.ticket_of(rank.reached)
+        if ticket is None or ticket in rank.answers:
+            return
+        rank.answers[ticket] = ticket.reason
+        if ticket.slot is None:
+            return
+        if ticket.slot >= rank.fitting or rank.has_given_way:
+            rank.answers[ticket] = Reason.NO_MEMORY
+            return
+        rank.slots[ticket.slot] = None
+        self.check(rank)
+        name = Name(generation=self.generation, number=rank.reached, step=self.first_step + rank.reached, token="")
+        rank.slots[ticket.slot] = Label(
+            name=name, training="", ranks=(rank.number,), world_size=RANKS, is_portable=False
+        )
+        self.copied.add(rank.reached)
+
+    def check(self, rank):
+        if self.has_lost_memory:
+            return
+        said = max(other.plan.whole.step if other.plan.whole else 0 for other in self.ranks)
+        assert self.whole_step() >= said, "Never overwritten"
+        for snapshot in filter(None, (*rank.sending.values(), rank.plan.delivered.get(Destination.PARTNER))):
+            assert rank.holds(snapshot.slot, snapshot.step), "Pinned"
+
+    def talk(self, rank):
+        if rank.followed < len(self.decisions):
+            self.follow(rank, self.decisions[rank.followed])
+        elif rank.number not in self.votes[-1] and rank.plan.tickets[0].boundary <= rank.reached:
+            self.votes[-1][rank.number] = self.vote(rank)
+            if len(self.votes[-1]) == RANKS:
+                self.decisions.append(decide(rank.plan, self.votes[-1].values()))
+                self.votes.append({})
+                self.talk(rank)
+
+    def vote(self, rank):
+        ticket = rank.plan.tickets[0]
+        copy_s = self.copy_s * (ticket.boundary - 1 in self.copied)
+        return Vote(
+            reached=rank.reached,
+            failure=rank.answers.get(ticket, Reason.LATE_TICKET),
+            step=self.first_step + ticket.boundary,
+            lacking_slots=SLOTS_MAX - rank.fitting,
+            has_given_way=rank.has_given_way,
+            capture_interval=self.capture_interval,
+            step_us=int(1e6 * (1 + copy_s)),
+            copy_us=int(1e6 * copy_s),
+            storage=self.sender(rank, Destination.STORAGE),
+            partner=self.sender(rank, Destination.PARTNER) if self.has_partner else Sender.RESTING,
+        )
+
+    def sender(self, rank, place):
+        if place in rank.sending and self.chance.random() < 0.6:
+            return Sender.BUSY
+        if rank.sending.pop(place, None) and self.chance.random() < 0.1:
+            return Sender.FAILED
+        return self.chance.choice((Sender.READY, Sender.RESTING))
+
+    def follow(self, rank, decision):
+        rank.plan = decision.plan
+        rank.followed += 1
+        rank.sending |= decision.begun
+        if decision.tally.has_given_way:
+            rank.slots[:] = [None] * SLOTS_MAX
+            rank.answers, rank.has_given_way = {}, False
+        elif decision.has_saved and not any(other.has_given_way for other in self.ranks):
+            self.has_lost_memory &= bool(decision.plan.sending.keys() - decision.begun.keys())
+        rank.answers = {ticket: answer for ticket, answer in rank.answers.items() if ticket in rank.plan.tickets}
+        self.answer(rank)
+
+
+def run_history(seed):
+    chance, slots, resumed = random.Random(seed), [[None] * SLOTS_MAX for _ in range(RANKS)], None
+    for generation in range(1, ROUNDS + 1):
+        present = Round(chance, generation, slots, resumed)
+        present.run()
+        sources = choice.choose(choice.Found(held=[list(filter(None, own)) for own in slots]))
+        resumed = sources and sources.name.step
+        assert (resumed or 0) == present.whole_step(), "Never overwritten"
+        for own in slots if sources else ():
+            own.sort(key=lambda label, name=sources.name: label is None or label.name != name)
+
+
+def complaints(seeds):
+    for seed in seeds:
+        try:
+            run_history(seed)
+        except AssertionError as error:
+            yield str(error).partition("\n")[0], seed
+
+
+def test_no_invariant_is_broken():
+    assert list(complaints(range(SEED, SEED + (HUNT or 60)))) == []
+
+
+BUGS = {
+    "a copy takes the last whole snapshot": ((plan.Plan.kept, " | {self.whole}", ""), "Never overwritten"),
+    "a step counts that one rank lacks": ((plan._close_ticket, "reason is Reason.NONE and ", ""), "Never overwritten"),
+    "a copy takes what is being written": ((plan.Plan.pinned, "*self.sending.values(), ", ""), "Pinned"),
+    "a copy takes the step of the partners": ((plan.Plan.pinned, "[of_partners]", "[]"), "Pinned"),
+    "two intervals multiply": ((plan._open_tickets, "plan.interval", "plan.interval * plan.pace.interval"), "As said"),
+    "a shorter interval counts at once": ((plan._set_pace, "plan.promised_steps - 1", "1"), "As said"),
+    "transfers take all slots": ((plan._transfers_to_begin, "plan.slot_count - SLOTS_MIN", "9"), "As said"),
+    "the stride never grows": ((plan.Stride.after, "factor * ", ""), "Saves again"),
+}
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_a_planted_bug_is_found(name):
+    mutation, invariant = BUGS[name]
+    with mutated(*mutation):
+        assert invariant in (text for text, _ in complaints(range(200)))
+
+
+def test_a_stop_copies_the_next_step_whatever_the_pace_is():
+    slow = replace(first_plan(slot_count=3, tickets_max=1, resumed_step=None), pace=Pace(interval=50), next_copy=50)
+    decision = decide(slow, [Vote(reached=1, step=11)])
+    assert describe(slow, decision) == (
+        "boundary 1 (step 11) is saved; boundary 2 gets no slot: a copy holds its step up (SLOW_COPY); "
+        "2 of 3 slots are free"
+    )
+    assert decide(decision.plan, [Vote(reached=1, is_early=True, must_copy=True)]).plan.tickets == (plan.Ticket(2, 1),)
+
+
+def test_each_reason_has_words():
+    assert set(REASONS) == set(Reason)
+
+
+def shard(*ranks, seal=None):
+    name = Name(generation=1, number=1, step=1, token="")
+    return Label(name=name, training="", ranks=ranks, world_size=2, is_portable=True, seal=seal and Seal(*seal))
+
+
+@pytest.mark.parametrize(
+    ("other", "fits"), [((1, 2, 3), True), ((9, 2, 3), True), ((1, 9, 3), True), ((9, 9, 3), False), ((1, 2, 9), False)]
+)
+def test_provisional_shards_are_used_only_if_their_ranks_have_assumed_the_same(other, fits):
+    found = choice.Found(held=[[shard(0, seal=(1, 2, 3))], [shard(1, seal=other)]])
+    assert (choice.choose(found) is not None) == fits
+
+
+def test_only_a_confirmed_shard_stands_in_for_a_replica():
+    provisional = shard(0, seal=(1, 2, 3))
+    assert choice.choose(choice.Found(held=[[provisional], []])) is None
+    assert choice.choose(choice.Found(held=[[provisional], [shard(0, 1)]])).in_memory == {0, 1}
+    assert choice.choose(choice.Found(held=[[], [shard(0, 1)]])).writers == {1: shard(0, 1)}
