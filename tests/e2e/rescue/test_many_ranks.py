@@ -15,7 +15,7 @@ def repeated_steps(jobs, size, *words):
 
 
 def test_a_loop_with_hsdp_resumes_without_an_all_gather(jobs):
-    assert repeated_steps(jobs, 4, "hsdp", "large") <= 6  # its first comparison takes longer than several steps
+    assert repeated_steps(jobs, 4, "hsdp", "large") <= 2
 
 
 @SLOW
@@ -27,7 +27,8 @@ def test_32_ranks_with_fsdp2_resume_bit_equal(jobs):
 @SLOW
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    ("kind", "way"), [("trainer", "large_job"), ("lightning", "large_job"), ("batches", "large_state")]
+    ("kind", "way"),
+    [("trainer", "large_job"), ("lightning", "large_job"), ("batches", "large_job"), ("batches", "large_state")],
 )
 def test_replicas_that_divide_their_tensors_survive_a_worker_a_host_and_a_drain(jobs, kind, way):
     jobs.daemon()

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 from rdzv.rescue.stores.slots import pace
-from tests.e2e.workers.large_job import as_large_job
+from tests.e2e.workers.large_job import as_large_job, with_long_steps
 from tests.e2e.workers.rescued.common import Case
 
 folder = Path(sys.argv[1])
@@ -18,6 +18,7 @@ trainings = {it["kind"]: importlib.import_module(f"{__package__}.with_{it['kind'
 if plans[0].get("large_job"):
     as_large_job()
 if plans[0].get("large_state"):
+    with_long_steps()
     pace.SMALL_BYTES = 0
 torch.set_num_threads(1)
 dist.init_process_group("gloo")
