@@ -13,11 +13,13 @@ of the replicas. The shard is then *confirmed*, and stands in for those replicas
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.drivers.loop.boundary import Boundary, Reading
 from rdzv.rescue.drivers.loop.channel import SideChannel
 from rdzv.rescue.replica_groups import Ballot
@@ -84,6 +86,7 @@ class Agreement:
         self._training = training
         self._channel = channel
         self._voter = voter
+        self._pid = os.getpid()
         self._reader = ThreadPoolExecutor(1, "rdzv-shard-copy")  # while the side thread waits for a vote
         self._boundary: Boundary | None = None  # from `submit` until its update
         self._readings: dict[Ticket, Reading] = {}
@@ -97,7 +100,8 @@ class Agreement:
         self._boundary = boundary
         self._voter.reach_boundary(boundary.step)
         if not self._channel.thread.is_idle and self._unanswered() is not None:
-            self._reader.submit(self.finish_copy)
+            with suppress(RuntimeError):  # the main thread has ended, and the loop has another one. `close` then copies
+                self._reader.submit(self.finish_copy)
         if not self._is_called:
             self._is_called = True
             self._channel.thread.submit(self._catch_up)
@@ -112,6 +116,8 @@ class Agreement:
 
         `is_updated`: they will change, so no store may offer them any more.
         """
+        if os.getpid() != self._pid:  # a loader's process has the hooks of the model, but not our threads
+            return
         with self._channel.thread.settled():
             if self._unanswered() is not None:  # no other thread has come to it
                 self._training.guarded(self._answer_ticket)
