@@ -19,6 +19,10 @@ ALLOWED = {
     *((f"client/rdzv/inprocess/{name}.py", "pickle") for name in ("transfer", "own", "sharing")),
     ("client/rdzv/inprocess/tracker.py", "pickle"),
     *((f"client/rdzv/state/{name}.py", "pickle") for name in ("exchange", "values")),
+    # The same through the store, signed with a secret from a collective.
+    ("client/rdzv/state/judging.py", "pickle"),
+    # A rank copies its own position.
+    ("client/rdzv/rescue/drivers/trainer/run.py", "pickle"),
     # Its unpickler makes only tensors and plain values.
     ("client/rdzv/observer/decoding.py", "pickle"),
     # Its unpickler finds only the types of tables, and what makes them. It reads what workers of the job have written.

@@ -10,6 +10,7 @@ import rdzv
 from rdzv.rescue.check.left_out import LeftOutValues
 from rdzv.rescue.guards.unseen_updates import UNSEEN
 from rdzv.rescue.run import Run
+from rdzv.rescue.saved_step import RankRow
 from rdzv.state import exchange, generators
 from tests.unit.rescue.loop_job import BATCHES, Script
 
@@ -63,7 +64,7 @@ def test_a_random_state_that_a_plugin_does_not_offer_is_named(monkeypatch, caplo
     weights = [SimpleNamespace(device=torch.device(kind)) for kind in ("cpu", "hpu")]
     run = SimpleNamespace(model=SimpleNamespace(parameters=lambda: weights), left_out=LeftOutValues())
     Run._name_unread_generators(run)
-    run.left_out.print_new([])
+    run.left_out.print_new([RankRow(left_out=run.left_out.stored()).stored()])
     assert "rdzv: the random state of hpu (torch cannot read it) is not carried" in caplog.text
 
 

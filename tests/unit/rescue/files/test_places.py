@@ -33,7 +33,7 @@ def test_the_files_are_beside_the_output_folder(tmp_path):
 
 
 def test_no_place_is_used_if_another_node_does_not_see_it(tmp_path):
-    ranks = SimpleNamespace(values=lambda mine: [mine, False])
+    ranks = SimpleNamespace(of_rank_0=lambda mine: mine, all=lambda _: False)
     stems = [it and it / "training" for it in places.places_of(tmp_path / "out")]
     assert places.agree(ranks, stems, takes_rank_0s=True) is None
     assert list(tmp_path.rglob("*.json")) == []
