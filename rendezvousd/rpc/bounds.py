@@ -54,6 +54,8 @@ _CONTROLS = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]
 
 def cut(text: str, limit: int, *, one_line: bool = False) -> str:
     """Return the text, cut in the middle to at most `limit` bytes. A note has the number of bytes that were cut."""
+    if not text:  # as most texts of a report are
+        return text
     if one_line:
         text = _CONTROLS.sub(lambda found: ascii(found[0])[1:-1], " ".join(text.splitlines()))
     raw = text.encode(errors="replace")

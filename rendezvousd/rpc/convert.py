@@ -261,7 +261,7 @@ def _check_assignment(assigned: pb.Assigned, limits: Limits) -> None:
     check_number("worker_group.assignment.host_seat", assigned.host_seat, COUNT_MAX)
 
 
-def _failure(failure: pb.Failure, limits: Limits) -> Failure:
+def _check_failure(failure: pb.Failure) -> None:
     check_number("worker_group.failures.rank", failure.rank, COUNT_MAX)
     check_number("worker_group.failures.local_rank", failure.local_rank, COUNT_MAX)
     check_number("worker_group.failures.exit_code", failure.exit_code, EXIT_CODE_MAX)
@@ -269,6 +269,17 @@ def _failure(failure: pb.Failure, limits: Limits) -> Failure:
     check_number("worker_group.failures.age_ms", failure.age_ms, NUMBER_MAX)
     check_number("worker_group.failures.pid", failure.pid, COUNT_MAX)
     check_number("worker_group.failures.ended_unix_ms", failure.ended_unix_ms, NUMBER_MAX)
+
+
+def _failure(failure: pb.Failure, limits: Limits) -> Failure:
+    is_usual = (
+        failure.rank | failure.local_rank | failure.pid <= COUNT_MAX
+        and failure.age_ms | failure.ended_unix_ms <= NUMBER_MAX
+        and 0 <= failure.exit_code <= EXIT_CODE_MAX
+        and failure.signal <= SIGNAL_MAX
+    )
+    if not is_usual:  # each report of a broken round repeats the failures of all its workers
+        _check_failure(failure)
     return Failure(
         rank=failure.rank,
         local_rank=failure.local_rank,
@@ -368,7 +379,14 @@ def _evidence_text(text: str) -> str:
 
 
 def _health(health: pb.Health) -> Health:
-    """Return the health of a node, with texts cut to their limits."""
+    """Return the health of a node, with texts cut to their limits. Most nodes of a job report the same one."""
+    data = health.SerializeToString()
+    return (_cached_health if len(data) <= HEALTH_BYTES else _cached_health.__wrapped__)(data)
+
+
+@functools.lru_cache(maxsize=256)
+def _cached_health(data: bytes) -> Health:
+    health = pb.Health.FromString(data)
     texts = {cut(it.check, CHECK_BYTES, one_line=True): it.text for it in health.findings[:FINDINGS_MAX]}
     return Health(
         findings=tuple(
@@ -411,7 +429,7 @@ def _work(it: pb.Work) -> Work:
         ),
         has_shards=it.has_shards,
         late_seat=_late_seat(it.late_seat) if it.HasField("late_seat") else None,
-        trainings=trainings.remember((), it.trainings[-trainings.COUNT_MAX :]),
+        trainings=trainings.remember((), it.trainings[-trainings.COUNT_MAX :]) if it.trainings else (),
         lineage=cut(it.lineage, LINEAGE_BYTES, one_line=True),
         continues=it.continues,
         rescued=Rescued(
@@ -474,7 +492,7 @@ def _peer_replies(replies: pb.PeerReplies) -> Map[str, bool]:
     """Return whether the node has reached each offer. Raises BadRequest."""
     if (size := replies.ByteSize()) > REPLIES_BYTES:
         raise BadRequest(f"peers has {size} bytes, more than {REPLIES_BYTES}")
-    return Map(dict(replies.reached))
+    return Map(dict(replies.reached)) if size else Map()
 
 
 def read_end(data: bytes) -> tuple[Progress | None, bytes]:

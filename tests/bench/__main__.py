@@ -110,7 +110,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
         "--side",
         action="append",
         default=[],
-        choices=[*failure.SIDES, "echo", *measure.SIDES],
+        choices=[*failure.SIDES, "echo", scale.RELEASE, *measure.SIDES],
         help="measure only this side; may be repeated. The side rescue alone is compared with the last plain run",
     )
     parser.add_argument(

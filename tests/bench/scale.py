@@ -11,8 +11,10 @@ from tests.bench.harness import BenchFailed, scenario, start_daemon, start_serve
 from tests.bench.report import median
 from tests.paths import ROOT
 from tests.ports import free_port
+from tests.releases import check_out
 
 SWARM_BOUND_S = 600.0
+RELEASE = "0.7"  # measured only if --side names it
 
 Figures = dict[str, float]  # swarm.Figures
 
@@ -26,12 +28,8 @@ ROWS = (
     ("first_down", "messages to a node, first round", ""),
     ("next_up", "messages from a node, next round", ""),
     ("next_down", "messages to a node, next round", ""),
-    ("first_work_cpu_us", "until quiet: CPU a node, first round", "us"),
-    ("next_work_cpu_us", "until quiet: CPU a node, next round", "us"),
-    ("first_work_up", "until quiet: from a node, first round", ""),
-    ("first_work_down", "until quiet: to a node, first round", ""),
-    ("next_work_up", "until quiet: from a node, next round", ""),
-    ("next_work_down", "until quiet: to a node, next round", ""),
+    ("reports", "reports in a restart, but heartbeats", ""),
+    ("reports_kb", "these reports", "KB"),
     ("view_s", "GetJob", "s"),
     ("view_mb", "GetJob", "MB"),
     ("rss_mb", "server memory", "MB"),
@@ -42,19 +40,30 @@ ROWS = (
 
 
 def measure(kind: str, nodes: int, idle_s: float, options: Sequence[str] = (), http_port: int = 0) -> Figures:
-    """Return the figures of one run with a new server of this kind ("daemon" or "echo"; the daemon with these options).
-    `http_port`: where the daemon serves the page, to measure also while the job is watched. Raises BenchFailed."""
+    """Return the figures of one run with a new server. Raises BenchFailed.
+
+    `kind` is "daemon", which gets the `options`, "echo", or RELEASE for the daemon and the launchers of that release.
+    `http_port`: where the daemon serves the page, to measure also while the job is watched.
+    """
     with scenario() as scene:
         port = free_port()
+        variables = check_out(RELEASE, scene.folder / "release") if kind == RELEASE else {"PYTHONSAFEPATH": "1"}
+        python = ["env", f"--chdir={scene.folder}", *(f"{name}={value}" for name, value in variables.items())]
+        python.append(sys.executable)
+        recording = subprocess.check_output([*python, ROOT / "tests/bench/recording.py"], text=True)
         if kind == "daemon":
             server = start_daemon(scene, port, *options)
+        elif kind == RELEASE:
+            server = start_server(scene, "release", [*python, "-m", "rendezvousd", f"--listen=127.0.0.1:{port}"], port)
         else:
             command = [sys.executable, "-m", "tests.bench.echo_server", str(port)]
             server = start_server(scene, "echo", command, port)
         numbers = map(str, (port, server.pid, nodes, idle_s, http_port))
-        swarm = [sys.executable, "-m", "tests.bench.swarm", kind, *numbers]
+        swarm = [sys.executable, "-m", "tests.bench.swarm", "echo" if kind == "echo" else "daemon", *numbers]
         try:
-            done = subprocess.run(swarm, cwd=ROOT, capture_output=True, text=True, timeout=SWARM_BOUND_S, check=False)
+            done = subprocess.run(
+                swarm, cwd=ROOT, input=recording, capture_output=True, text=True, timeout=SWARM_BOUND_S, check=False
+            )
         except subprocess.TimeoutExpired:
             raise BenchFailed(f"{nodes} nodes, {kind}: not done after {SWARM_BOUND_S:.0f} s") from None
         if done.returncode != 0:
@@ -67,6 +76,8 @@ def run(sizes: Sequence[int], repeat: int, idle_s: float, only: Sequence[str]) -
     """Measure each size, with daemon and echo in turns, and print a table for each. Return all figures, by size and
     kind."""
     kinds = [kind for kind, side in (("echo", "echo"), ("daemon", "ours")) if not only or side in only]
+    if RELEASE in only:
+        kinds.append(RELEASE)
     found: dict[str, dict[str, list[Figures]]] = {}
     for size in sizes:
         runs: dict[str, list[Figures]] = {kind: [] for kind in kinds}
@@ -90,17 +101,8 @@ def table(size: int, runs: dict[str, list[Figures]]) -> list[str]:
     for key, title, unit in ROWS:
         cells = "".join(f"{middles[kind][key]:>14.3f}" for kind in runs)
         lines.append(f"  {title + (f' ({unit})' if unit else ''):<44}{cells}")
-    if {"daemon", "echo"} <= middles.keys():
-        ours, echo = middles["daemon"], middles["echo"]
-        pair_us = echo["next_cpu_us"] / echo["next_up"]
-        bare_first_us = echo["first_cpu_us"] + (ours["first_up"] - 1) * pair_us
-        bare_work_us = echo["first_cpu_us"] + (ours["first_work_up"] - 1) * pair_us
-        lines += [
-            f"  one message and its echo, bare: {pair_us:.1f} us; on a new stream: {echo['first_cpu_us']:.1f} us",
-            f"  first round: {ours['first_cpu_us'] / bare_first_us:.2f} x bare streams with as many messages",
-            f"  next round:  {ours['next_cpu_us'] / ours['next_up'] / pair_us:.2f} x a bare message and its echo, "
-            f"for each message from a node",
-            f"  until quiet, without the heartbeats that follow: first {ours['first_work_cpu_us'] / bare_work_us:.2f}, "
-            f"next {ours['next_work_cpu_us'] / ours['next_work_up'] / pair_us:.2f}",
-        ]
+    for peer in ("echo", RELEASE):
+        if {"daemon", peer} <= middles.keys():
+            first, restart = (middles["daemon"][key] / middles[peer][key] for key in ("first_cpu_us", "next_cpu_us"))
+            lines.append(f"  CPU time, as a multiple of that of {peer}: first round {first:.2f}, restart {restart:.2f}")
     return lines

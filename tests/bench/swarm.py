@@ -2,8 +2,8 @@
 
     python -m tests.bench.swarm daemon|echo PORT SERVER_PID NODES IDLE_S HTTP_PORT
 
-Prints `Figures` as one JSON object. Each node follows the protocol and has one worker, which starts and stops at once.
-The echo server gets the same bytes on the same streams, and its nodes only count the echoes.
+Reads a `Recording` of recording.py from stdin, and prints `Figures` as one JSON object. Each node sends the recorded
+reports with its own name and seat. The echo server gets a survivor's reports, and its nodes only count the echoes.
 
 The load must cost less CPU than the server under test. Therefore the streams are our own (tests/bench/streams.py), some
 bytes are serialised by hand, and a heartbeat is the last message with another sequence number in its last 8 bytes.
@@ -12,6 +12,7 @@ bytes are serialised by hand, and a heartbeat is the last message with another s
 from __future__ import annotations
 
 import asyncio
+import functools
 import gc
 import heapq
 import json
@@ -24,12 +25,15 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 import grpc
+import msgspec
 import psutil
 import uvloop
 
 from rendezvousd.common import aio
+from rendezvousd.common.releases import RESCUE_WIRE
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.bench.harness import BenchFailed
+from tests.bench.recording import WORKERS, Recording, Stage, restart_of
 from tests.bench.streams import Http2Connection, connect
 
 CONNECTIONS = 16
@@ -38,33 +42,24 @@ SEQ_TAG = bytes.fromhex("f901")  # field 31, fixed64
 SEQ = struct.Struct("<Q")
 TICK_S = 0.001  # the pacer runs this often, so that heartbeats arrive one by one, like those of a thousand launchers
 PHASE_BOUND_S = 120.0
-QUIET_S, QUIET_SHARE = 0.3, 0.1  # a server has done its work if it uses less of a core for this long
 OPEN_AT_ONCE = 50  # streams; the open ones send heartbeats between these portions
-DESCRIPTION = pb.Description(traits=[pb.Trait(name=f"package{it}", value="2.10.0") for it in range(12)])
-PATH = pb.Path(library="gloo", interface="eth0", address="127.0.0.1", port=1)
 
 
 @dataclass
 class Figures:
     """The results of one run. CPU is the server's, user and system. Messages are per node."""
 
-    first_s: float = 0.0  # first message sent -> every node has its assignment (echo: its echo)
+    first_s: float = 0.0  # first message sent -> every node has its assignment (echo: its echoes)
     stop_received_s: float = 0.0  # a node reports a failure -> every node has received the request to stop
-    next_s: float = 0.0  # the same -> every node has its next assignment (echo: one more echo)
-    first_cpu_us: float = 0.0  # per node, until the daemon has replied to every node's report that it runs
+    next_s: float = 0.0  # the same -> every node has its next assignment (echo: its echoes)
+    first_cpu_us: float = 0.0  # per node, until the daemon has replied to every node's first heartbeat in the round
     next_cpu_us: float = 0.0
+    reports: float = 0.0  # of a survivor in the restart, outside of heartbeats
+    reports_kb: float = 0.0
     first_up: float = 0.0
     first_down: float = 0.0
     next_up: float = 0.0
     next_down: float = 0.0
-    # The same until the daemon has done its work. It may reply to a report with the next heartbeat, and these cheap
-    # messages would lower the cost of each.
-    first_work_cpu_us: float = 0.0
-    next_work_cpu_us: float = 0.0
-    first_work_up: float = 0.0
-    first_work_down: float = 0.0
-    next_work_up: float = 0.0
-    next_work_down: float = 0.0
     view_s: float = 0.0  # GetJob, which shows all nodes
     view_mb: float = 0.0
     rss_mb: float = 0.0  # the server's, at the end
@@ -151,8 +146,7 @@ class SwarmStream:
 
     def _on_message(self, message: bytes) -> None:
         self.swarm.down += 1
-        if self.received(message):
-            self.send_state()
+        self.received(message)
 
     def _on_end(self, why: str) -> None:
         self.swarm.fail(f"node {self.index}: the stream ended: {why}")
@@ -161,131 +155,139 @@ class SwarmStream:
         """Return when it must send next."""
         return self.spoke_at + self.heartbeat_s
 
-    def received(self, message: bytes) -> bool:
-        """Receive a message. Return whether there is something to send now."""
+    def received(self, message: bytes) -> None:
+        """Receive a message, and send what follows from it."""
         raise NotImplementedError
 
 
 class EchoNode(SwarmStream):
     """Sends the messages of a node, and counts the echoes."""
 
-    def __init__(self, swarm: Swarm, index: int) -> None:
+    def __init__(self, swarm: Swarm, index: int, stages: dict[str, Stage]) -> None:
         super().__init__(swarm, index)
-        self.body = first_state(swarm.size, index).SerializeToString()
+        self._stages = stages
+        self._awaited = (1, "echo 0")  # a seq, and its milestone
+        self.body = stages["joins"].heartbeat + first_fields(swarm.size, index)
         self.heartbeat_s, self.replied_to = max(1.0, swarm.size / 1_000), True  # as the daemon sends it to its nodes
 
-    def received(self, message: bytes) -> bool:
-        """Count every echo. Only the first two are waited for."""
-        (seq,) = SEQ.unpack(message[-SEQ.size :])
-        if seq <= 2:
-            self.swarm.milestones.reach(f"echo {seq}")
-        return False
+    def play(self, number: int) -> None:
+        """Send what a node sends until this round trains, and one heartbeat."""
+        last = self._stages[f"round {number}"]
+        for message in (*(last.reports if number == 1 else restart_of(self._stages)), last.heartbeat):
+            self.body = message
+            self.send_state()
+        self._awaited = (self.seq, f"echo {number}")
+
+    def received(self, message: bytes) -> None:
+        seq, milestone = self._awaited
+        if message.endswith(SEQ.pack(seq)):
+            self.swarm.milestones.reach(milestone)
+
+
+@dataclass(frozen=True)
+class Template:
+    """A recorded report without the fields that differ between nodes or runs."""
+
+    data: bytes
+    has_offer: bool
+    has_tally: bool
+
+
+@functools.cache
+def template(recorded: bytes) -> Template:
+    report = pb.NodeReport.FromString(recorded)
+    for name in ("run_id", "node_uid", "node_name", "observed", "watermark", "lease_ms", "seq"):
+        report.ClearField(name)
+    if report.HasField("worker_group"):
+        report.worker_group.ClearField("assignment")
+    return Template(report.SerializeToString(), report.HasField("offer"), report.HasField("tally"))
 
 
 class SwarmNode(SwarmStream):
-    """A node whose worker starts and stops at once.
+    """Sends each recorded stage when the daemon's reply calls for it.
 
-    Concatenated protobuf messages merge, so its report is built from parts. Each part is serialised only when it
-    changes.
+    Concatenated protobuf messages merge, so a report is its template with this node's parts behind it.
     """
 
-    def __init__(self, swarm: Swarm, index: int) -> None:
+    def __init__(self, swarm: Swarm, index: int, stages: dict[str, Stage]) -> None:
         super().__init__(swarm, index)
-        state = first_state(swarm.size, index)
-        self.body = state.SerializeToString()
-        self._standing = b""  # worker group and offer
-        self._last_reply = b""  # observed revision, watermark and lease
-        self._apply_worker_group = pb.WorkerGroupStatus()
-        self._running = False
-        self._answer_due = 0  # the seq of our report that we run, until there is a reply
-        self._obeyed = -1  # revision
-        self._lease_ms = 0
-        state.ClearField("spec")
-        state.ClearField("uptime_ms")
-        self._survey = pb.NodeReport(description=state.description, paths=state.paths).SerializeToString()
-        self._first_offer = pb.NodeReport(offer=state.offer).SerializeToString() + self._survey
-        for name in ("offer", "description", "paths"):
-            state.ClearField(name)
-        self._identity = state.SerializeToString()
+        self._stages = stages
+        self._stage = "joins"
+        self._identity = identity(index).SerializeToString()
+        self._seat = pb.Assigned()
+        self._of_seat = b""
+        self._of_offer = self._offer()
+        self._of_tally = b""
+        self._of_reply = b""  # observed revision, watermark and lease
+        self._applied = (-1, 0)  # revision and lease
+        self._answer_due = 0  # the seq of the first heartbeat in a round, until there is a reply
+        self.body = self._filled(stages["joins"].heartbeat) + first_fields(swarm.size, index)
 
-    def received(self, message: bytes) -> bool:
-        """Change to the desired state."""
-        desired_state = pb.DesiredState.FromString(message)
-        self.heartbeat_s, self.replied_to = desired_state.heartbeat_ms / 1_000, True
-        if desired_state.HasField("ended") or desired_state.HasField("removed"):
-            self.swarm.fail(f"node {self.index} was sent away: {desired_state.explain or desired_state}")
-        if self._answer_due and desired_state.ack_seq >= self._answer_due:
+    def received(self, message: bytes) -> None:
+        desired = pb.DesiredState.FromString(message)
+        self.heartbeat_s, self.replied_to = desired.heartbeat_ms / 1_000, True
+        if desired.HasField("ended") or desired.HasField("removed"):
+            self.swarm.fail(f"node {self.index} was sent away: {desired.explain or desired}")
+        if self._answer_due and desired.ack_seq >= self._answer_due:
             self._answer_due = 0
-            self.swarm.milestones.reach(f"running in round {self._apply_worker_group.assignment.round}")
-        if desired_state.revision == self._obeyed and desired_state.lease_ms == self._lease_ms:
-            return False
-        self._obeyed, self._lease_ms = desired_state.revision, desired_state.lease_ms
-        observed = pb.Observed(term=desired_state.term, revision=desired_state.revision)
-        self._last_reply = pb.NodeReport(
-            observed=observed, watermark=desired_state.watermark, lease_ms=desired_state.lease_ms
-        ).SerializeToString()
-        return self._execute(desired_state)
+            self.swarm.milestones.reach(f"running in round {self._seat.round}")
+        if (desired.revision, desired.lease_ms) != self._applied:
+            self._applied = (desired.revision, desired.lease_ms)
+            observed = pb.Observed(term=desired.term, revision=desired.revision)
+            reply = pb.NodeReport(observed=observed, watermark=desired.watermark, lease_ms=desired.lease_ms)
+            self._of_reply = reply.SerializeToString()
+            self.body = self._filled(self._stages[self._stage].heartbeat)
+        self._follow(desired)
 
-    def fail(self) -> None:
-        """Let the worker die. Report it, and that the node is ready for the next round."""
-        self._apply_worker_group.failures.add(
-            rank=self._apply_worker_group.assignment.first_rank, exit_code=1, text="asked to fail by the benchmark"
-        )
-        self._end(pb.FAILED)
-        self.send_state()
+    def play(self, stage: str) -> None:
+        """Send the reports of a stage."""
+        self._stage = stage
+        for report in self._stages[stage].reports:
+            self.body = self._filled(report)
+            self.send_state()
+        self.body = self._filled(self._stages[stage].heartbeat)
 
-    def _execute(self, desired_state: pb.DesiredState) -> bool:
-        ours = self._apply_worker_group.assignment.round_uid
-        if self._running and desired_state.active_round_uid != ours:
-            self._end(pb.STOPPED)
-            return True
-        if desired_state.HasField("assigned") and desired_state.assigned.round_uid != ours:
-            self._start(desired_state.assigned)
-            return True
-        self._compose(self._standing or self._first_offer)  # the confirmation is part of the next heartbeat
-        return False
+    def _follow(self, desired: pb.DesiredState) -> None:
+        plan = desired.work.rescue
+        if desired.HasField("assigned") and desired.assigned.round_uid != self._seat.round_uid:
+            self._start(desired.assigned)
+        elif self._stage == "fails" and not desired.active_round_uid:
+            self.swarm.milestones.reach("asked to stop round 1")
+            self.play("holds")
+        elif self._stage in ("holds", "writes") and plan.outcome:
+            self.play("offers")
+        elif self._stage == "holds" and plan.writer_uid and "writes" in self._stages:
+            self.play("writes")
 
-    def _start(self, assignment: pb.Assigned) -> None:
-        self._apply_worker_group = pb.WorkerGroupStatus(assignment=assignment, phase=pb.RUNNING, alive=1)
-        self._running = True
+    def _start(self, seat: pb.Assigned) -> None:
+        self._seat = seat
+        self._of_seat = pb.NodeReport(worker_group=pb.WorkerGroupStatus(assignment=seat)).SerializeToString()
+        self._of_tally = pb.NodeReport(tally=pb.Tally(round_uid=seat.round_uid)).SerializeToString()
+        self._of_offer = self._offer()
+        self.play(f"round {seat.round}")
         self._answer_due = self.seq + 1
-        self._compose(pb.NodeReport(worker_group=self._apply_worker_group).SerializeToString())
-        self.swarm.milestones.reach(f"assigned to round {assignment.round}")
+        self.swarm.milestones.reach(f"assigned to round {seat.round}")
 
-    def _end(self, phase: pb.WorkerGroupPhase.ValueType) -> None:
-        over = self._apply_worker_group.assignment
-        self._apply_worker_group.phase, self._apply_worker_group.alive = phase, 0
-        self._running = False
-        offer = make_offer(f"{self.index}-after-{over.round_uid}", over.round_uid)
-        self._compose(
-            pb.NodeReport(worker_group=self._apply_worker_group, offer=offer).SerializeToString() + self._survey
-        )
-        self.swarm.milestones.reach(f"asked to stop round {over.round}")
+    def _offer(self) -> bytes:
+        offer = pb.Offer(offer_id=f"{self.index}-{self._seat.round}", after_round_uid=self._seat.round_uid)
+        return pb.NodeReport(offer=offer).SerializeToString()
 
-    def _compose(self, report: bytes) -> None:
-        self._standing = report
-        self.body = self._identity + report + self._last_reply
+    def _filled(self, recorded: bytes) -> bytes:
+        found = template(recorded)
+        offer = self._of_offer if found.has_offer else b""
+        tally = self._of_tally if found.has_tally else b""
+        return b"".join((found.data, self._identity, self._of_seat, offer, tally, self._of_reply))
 
 
-def make_offer(offer_id: str, after_round_uid: str) -> pb.Offer:
-    """Return an offer with an address to which no worker connects."""
-    return pb.Offer(offer_id=offer_id, after_round_uid=after_round_uid, address="127.0.0.1", port=1)
+def identity(index: int) -> pb.NodeReport:
+    return pb.NodeReport(run_id="swarm", node_uid=f"uid-{index:06}", node_name=f"sim-{index:06}", stream_no=1)
 
 
-def first_state(nodes: int, index: int) -> pb.NodeReport:
-    """Return the first message of node `index`: a job that starts when all nodes are there, and survives any number of
-    failures."""
-    return pb.NodeReport(
-        run_id="swarm",
-        node_uid=f"uid-{index:06}",
-        node_name=f"sim-{index:06}",
-        uptime_ms=1_000,
-        stream_no=1,
-        spec=pb.Spec(min_nodes=nodes, max_nodes=nodes, max_restarts=100, slots=1, role="default", stop_grace_ms=1_000),
-        offer=make_offer(f"{index}-first", ""),
-        description=DESCRIPTION,
-        paths=pb.Paths(node_name=f"sim-{index:06}", key=f"{index:016}", paths=[PATH]),
-    )
+def first_fields(nodes: int, index: int) -> bytes:
+    """Return what only the first message has: a job that starts when all nodes are there."""
+    spec = pb.Spec(min_nodes=nodes, max_nodes=nodes, max_restarts=100, slots=WORKERS, role="default")
+    spec.MergeFrom(pb.Spec(stop_grace_ms=30_000, rescue_wire=RESCUE_WIRE))
+    return pb.NodeReport(uptime_ms=1_000, spec=spec, paths=pb.Paths(key=f"{index:016}")).SerializeToString()
 
 
 class ServerProcess:
@@ -316,16 +318,6 @@ class Meter:
         before, self._last = self._last, self._look()
         return self._between(before, self._last)
 
-    async def work(self, milestone: str) -> tuple[float, float, float]:
-        """Return what `read` would at this milestone, or earlier if the server has become quiet."""
-        reached = asyncio.ensure_future(self._swarm.milestones.wait(milestone))
-        while True:
-            cpu_s = self._server.cpu_s()
-            await asyncio.wait([reached], timeout=QUIET_S)
-            if reached.done() or self._server.cpu_s() - cpu_s < QUIET_SHARE * QUIET_S:
-                reached.cancel()
-                return self._between(self._last, self._look())
-
     def _between(self, before: tuple[float, ...], after: tuple[float, ...]) -> tuple[float, float, float]:
         cpu_s, up, down = (now - then for now, then in zip(after, before, strict=True))
         size = self._swarm.size
@@ -352,7 +344,11 @@ async def keep_speaking(nodes: list[Any]) -> None:
 async def measure(kind: str, port: int, server: ServerProcess, size: int, idle_s: float, http_port: int = 0) -> Figures:
     """Open all streams, run both rounds, then idle. `http_port`: idle again while the job is watched; 0: do not."""
     swarm, figures = Swarm(size), Figures()
-    nodes = [(SwarmNode if kind == "daemon" else EchoNode)(swarm, index) for index in range(size)]
+    recording = msgspec.json.decode(sys.stdin.buffer.read(), type=Recording)
+    make = SwarmNode if kind == "daemon" else EchoNode
+    nodes = [make(swarm, index, recording.survivor if index else recording.writer) for index in range(size)]
+    figures.reports = len(restart_of(recording.survivor))
+    figures.reports_kb = sum(map(len, restart_of(recording.survivor))) / 1000
     connections = [await connect("127.0.0.1", port) for _ in range(CONNECTIONS)]
     gc.collect()
     gc.freeze()
@@ -375,7 +371,7 @@ async def measure(kind: str, port: int, server: ServerProcess, size: int, idle_s
         figures.swarm_cpu_s = time.process_time() - own_cpu_s
         await idle(swarm, server, figures, idle_s)
         if kind == "daemon":
-            await view(port, first_state(size, 0).run_id, figures)
+            await view(port, identity(0).run_id, figures)
         if http_port:
             await watched(port, http_port, server, figures, idle_s)
         for task in tasks:
@@ -392,27 +388,29 @@ async def until(failed: asyncio.Future[None]) -> None:
 
 
 async def play_rounds(swarm: Swarm, nodes: list[Any], meter: Meter, figures: Figures, began: float) -> None:
-    """Let all nodes get an assignment. Then one node fails, all stop, and all get another assignment."""
+    """Let all nodes get an assignment. Then a worker dies, its step is rescued, and all get another assignment."""
     figures.first_s = await swarm.milestones.wait("assigned to round 1") - began
-    figures.first_work_cpu_us, figures.first_work_up, figures.first_work_down = await meter.work("running in round 1")
     await swarm.milestones.wait("running in round 1")
     figures.first_cpu_us, figures.first_up, figures.first_down = meter.read()
     began = time.perf_counter()
-    nodes[0].fail()
+    for node in nodes:
+        node.play("fails")
     figures.stop_received_s = await swarm.milestones.wait("asked to stop round 1") - began
     figures.next_s = await swarm.milestones.wait("assigned to round 2") - began
-    figures.next_work_cpu_us, figures.next_work_up, figures.next_work_down = await meter.work("running in round 2")
     await swarm.milestones.wait("running in round 2")
     figures.next_cpu_us, figures.next_up, figures.next_down = meter.read()
 
 
 async def play_echoes(swarm: Swarm, nodes: list[Any], meter: Meter, figures: Figures, began: float) -> None:
-    """Let all nodes receive their first echo. Then all send one more message."""
+    """Let all nodes receive the echoes of their first round, and then those of a restart."""
+    await swarm.milestones.wait("echo 0")
+    for node in nodes:
+        node.play(1)
     figures.first_s = await swarm.milestones.wait("echo 1") - began
     figures.first_cpu_us, figures.first_up, figures.first_down = meter.read()
     began = time.perf_counter()
     for node in nodes:
-        node.send_state()
+        node.play(2)
     figures.next_s = await swarm.milestones.wait("echo 2") - began
     figures.next_cpu_us, figures.next_up, figures.next_down = meter.read()
 

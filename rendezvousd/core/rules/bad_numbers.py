@@ -128,7 +128,10 @@ def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...])
     Checked in tests/unit/daemon/core/rules/test_vitals.py.
     """
     step, known = sums[0].step, alerts.of_round(job)
-    is_same_step = next(iter(known.sums.values()), sums)[0].step == step
+    collected = next(iter(known.sums.values()), sums)[0]
+    is_same_step = collected.step == step
+    if step < collected.step and collected.heals and not sums[0].heals:
+        return job  # equal checksums wait for a heartbeat, so those of a later step may overtake them
     found = known.sums.set(node.uid, sums) if is_same_step else Map({str(node.uid): sums})
     if len(found) < len(round_.seats):
         return alerts.measured(job, sums=found)

@@ -26,6 +26,8 @@ def add_cause(job: Job, cause: Cause, now: float) -> Job:
     round_ = job.round
     if job.ending is not None or round_ is None or round_.final:
         return job
+    if len(round_.causes) >= CAUSES_MAX and _order(cause) >= _order(round_.causes[-1]):
+        return job  # thousands of victims must not sort the causes again
     causes = tuple(sorted((*round_.causes, cause), key=_order)[:CAUSES_MAX])
     if round_.broken_at is not None:
         return replace(job, round=replace(round_, causes=causes))

@@ -332,11 +332,3 @@ def _health(agent: Agent) -> Health:
         domain=gate.domain if agent.config.reports_domain else "",
         is_degraded=bool(agent.config.listing) or (bool(gate.doubts) and GPU in agent.config.enforced_checks),
     )
-
-
-def material(node_report: NodeReport) -> NodeReport:
-    """Return the parts of a report that the daemon acts on. A change of any other part can wait for the next
-    heartbeat."""
-    return replace(
-        node_report, observed_term="", observed_revision=0, lease_s=0.0, watermark=JobWatermark(), resumed=False
-    )

@@ -34,6 +34,7 @@ from rdzv.node.agent import (
     round_facts,
     survivors,
     trainings,
+    urgency,
     verdicts,
     vitals,
 )
@@ -75,7 +76,7 @@ from rdzv.node.agent.rules import (
     wakes_at,
     watchdog_ends_at,
 )
-from rdzv.node.agent.state import Agent, Away, Config, StoreTrouble, material, report
+from rdzv.node.agent.state import Agent, Away, Config, StoreTrouble, report
 from rendezvousd.common.backports import assert_never
 from rendezvousd.common.model import HOPELESS, NOT_FINITE, SPAWN, JobWatermark, WaitReason, WorkerGroupPhase
 from rendezvousd.common.verdicts import OUTAGE
@@ -123,7 +124,7 @@ def step(agent: Agent, fact: Fact, now: float) -> Step:
     if after == before:
         return agent, [*logged, *orders]
     # The report comes first: other nodes must learn of a failure before this node spends time on it.
-    return agent, [SendReport(report=after, at_once=material(after) != material(before)), *logged, *orders]
+    return agent, [SendReport(report=after, at_once=urgency.is_urgent(agent, before, after)), *logged, *orders]
 
 
 # ------------------------------------------------------------------------------------------------ facts

@@ -214,6 +214,10 @@ def node_state(
         state.stop_promise.CopyFrom(pb.StopPromise(call=promise.call, refusal=promise.refusal))
     if report.work is not None:
         state.work.CopyFrom(_work_pb(report.work))
+        if state.worker_group.phase in (pb.FAILED, pb.STOPPING, pb.STOPPED) and state.work.HasField("vitals"):
+            # The daemon compares these only in a running round.
+            state.work.vitals.ClearField("sums")
+            state.work.vitals.ClearField("speeds")
     return state
 
 

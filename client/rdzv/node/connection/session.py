@@ -1,7 +1,7 @@
 """The connection to the daemon: one Join stream at a time, to one of the endpoints.
 
     report ──→ writer ──→ stream ──→ reader ──→ on_desired_state
-                 │ sends at once if something changed, and after the first reply at every heartbeat
+                 │ sends at once if a change is urgent, and after the first reply at every heartbeat
                  └ the first message of the next stream has the whole state again
 
 The writer and the reader wait only for the stream and the clock.
@@ -36,6 +36,7 @@ from rdzv.node.connection.convert import Identity
 from rdzv.node.connection.leader_watch import LeaderWatch
 from rdzv.node.connection.split_brain import LeaderIdentity, foreign_daemon, get_daemon
 from rdzv.node.connection.tls_check import find_tls_problem
+from rdzv.node.connection.tracebacks import SentTracebacks
 from rendezvousd.common import aio
 from rendezvousd.common.calls import JOIN, connection_error
 from rendezvousd.common.clock import boottime
@@ -164,6 +165,8 @@ class Session:
         self._sent_heartbeats: SentHeartbeats | None = None  # only if the worker lease is counted from them
         self._body: tuple[int, bytes] | None = None  # a version and its bytes
         self._ages: dict[tuple[int, int, float], int] = {}  # ages of failures, as they were first sent
+        self._tracebacks = SentTracebacks()
+        self._has_traceback = False  # the last message has one that the next must leave out
         self._sent: tuple[int, int] = (-1, 0)  # the newest version sent, and the first seq with it
         self._acknowledged = -1  # the newest version that the daemon has acknowledged
         self._progress = asyncio.Condition()  # notifies of _acknowledged, and of the stream's end
@@ -261,6 +264,7 @@ class Session:
         channel = await self._channel_to(endpoint)
         call = channel.stream_stream(JOIN)(metadata=credentials.metadata())
         self._stream_no += 1
+        self._tracebacks = SentTracebacks()
         self._open, self._seq, self._body, self._ages, self._sent = True, 0, None, {}, (-1, 0)
         if self._has_worker_lease:
             self._sent_heartbeats = SentHeartbeats()
@@ -397,6 +401,7 @@ class Session:
             self._serve(desired_state)
 
     def _serve(self, desired_state: DesiredState) -> None:
+        self._tracebacks.received(desired_state, self._report.worker_group)
         if self._watch is not None:
             self._watch.served(desired_state)
         self._on_desired_state(desired_state)
@@ -445,7 +450,7 @@ class Session:
         if self._seq == 1:
             self._sent_startup = None
             return self._serialize(first=True) + _SEQ_KEY + _SEQ.pack(self._seq)
-        if self._body is None or self._body[0] != self._version:
+        if self._body is None or self._body[0] != self._version or self._has_traceback:
             self._body = (self._version, self._serialize(first=False))
             return self._body[1] + _SEQ_KEY + _SEQ.pack(self._seq)
         return self._body[1] + self._progress_bytes() + _SEQ_KEY + _SEQ.pack(self._seq)
@@ -473,6 +478,7 @@ class Session:
 
         state = convert.node_state(self._identity, self._report, address=self._address, age_ms=age_ms)
         state.stream_no = self._stream_no
+        self._has_traceback = self._tracebacks.leave_out(state.worker_group)
         if (tally := self._read_tally()) is not None:
             state.tally.CopyFrom(tally_pb(tally))
         if first:

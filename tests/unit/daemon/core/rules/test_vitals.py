@@ -166,6 +166,16 @@ def test_odd_replica_is_healed_once_and_its_node_is_not_blamed():
     assert (sim.job.running.number, sim.roster(), standing(sim)) == (2, list("abc"), ["replica"])
 
 
+def test_odd_replica_is_named_although_a_heartbeat_brings_an_earlier_step():
+    sim = running()
+    a, b, c = members(sim)
+    measures(sim, a, sums=(ReplicaSum(rank=0, step=16, value=1, heals=True),))
+    measures(sim, b, sums=(ReplicaSum(rank=1, step=8),))
+    for rank, node in enumerate((b, c), 1):
+        measures(sim, node, sums=(ReplicaSum(rank=rank, step=16, heals=True),))
+    assert "the weights of rank 0 on a differ" in texts(sim)[0]
+
+
 def test_retry_numbers_that_follow_from_a_crash_are_not_the_cause():
     sim = running("ab")
     a, b = members(sim)

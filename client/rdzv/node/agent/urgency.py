@@ -1,0 +1,137 @@
+"""Decide whether a changed report is sent at once, or with the next heartbeat (Few reports)."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rdzv.node.agent import vitals
+from rdzv.node.agent.model import NodeReport, Work, WorkerGroup
+from rdzv.node.agent.state import Agent
+from rendezvousd.common.model import JobWatermark, Rescue, Rescued, RescueState, WorkerGroupPhase
+from rendezvousd.common.vitals import ReplicaSum
+
+_NO_WORK = Work()
+
+
+def is_urgent(agent: Agent, before: NodeReport, after: NodeReport) -> bool:
+    """Return whether the daemon needs the change from `before` to `after` now. `after` is the report of `agent`.
+
+    Rule "Few reports": A node reports at once only what another node may wait for. In a restart, these are its first
+    failure, the step that it holds, its offer, and the start of its workers. The writer of a rescue adds its result.
+    Other changes go with the next report or heartbeat.
+    Why: The daemon's time for a restart grows with the number of reports.
+    Checked in tests/unit/node/agent/test_urgency.py.
+
+    A field of the report that this module does not name is urgent. The worker group is the exception, because most of
+    its fields are not sent.
+    """
+    if (before.leaving, before.drain, before.outcome_seen) != (after.leaving, after.drain, after.outcome_seen):
+        return True
+    if _takes_another_seat(before.worker_group, after.worker_group):
+        return False  # the start of its workers follows
+    if _is_work_urgent(agent, before.work or _NO_WORK, after.work or _NO_WORK):
+        return True
+    if _prepares_offer(agent, before, after):
+        return False
+    return _is_group_urgent(agent, before.worker_group, after.worker_group) or _rest(before) != _rest(after)
+
+
+def _takes_another_seat(before: WorkerGroup | None, after: WorkerGroup | None) -> bool:
+    """The first seat is confirmed at once, because the daemon measures the round trip by it."""
+    if before is None or after is None:
+        return False
+    return before.round_uid != after.round_uid and after.phase is WorkerGroupPhase.STARTING
+
+
+def _prepares_offer(agent: Agent, before: NodeReport, after: NodeReport) -> bool:
+    """Return whether the node opens its store or checks its health, after a round that the daemon knows as broken."""
+    if before.worker_group is None or agent.offer is None or before.offer is not None or after.offer is not None:
+        return False
+    return not agent.is_current or before.worker_group.phase is WorkerGroupPhase.FAILED
+
+
+def _rest(report: NodeReport) -> NodeReport:
+    """Return a report without the parts that can wait, and those that have their own function."""
+    if report.offer is None:  # only an offer carries these
+        report = replace(report, description=frozenset(), paths=None)
+    report = replace(report, observed_term="", observed_revision=0, lease_s=0.0, watermark=JobWatermark())
+    return replace(report, resumed=False, worker_group=None, work=None)
+
+
+# ---------------------------------------------------------------------------------------------------- the workers
+
+
+def _is_group_urgent(agent: Agent, before: WorkerGroup | None, after: WorkerGroup | None) -> bool:
+    if before is None or after is None:
+        return before is not after
+    if _troubles(before) != _troubles(after) or _may_change_cause(agent, before, after):
+        return True
+    return after.phase is not before.phase and after.phase not in (WorkerGroupPhase.STOPPING, WorkerGroupPhase.FAILED)
+
+
+def _troubles(group: WorkerGroup) -> tuple[object, ...]:
+    return group.round_uid, group.terminated, group.master_unreachable, group.store_lost, group.hang, group.promise
+
+
+def _may_change_cause(agent: Agent, before: WorkerGroup, after: WorkerGroup) -> bool:
+    """Return whether a new failure may break the round, or explain it better than the known ones."""
+    new = [failure for failure in after.failures if failure not in before.failures]
+    cause = agent.desired_state.cause if agent.desired_state is not None and agent.break_kind else None
+    is_explained = cause is not None and (cause.failure is None or not cause.failure.victim)
+    if is_explained or before.failures:
+        new = [failure for failure in new if not failure.victim]
+    reported = {failure.kind for failure in before.failures if not failure.victim}
+    return any(failure.kind not in reported for failure in new)
+
+
+# ---------------------------------------------------------------------------------------------------- their work
+
+
+def _is_work_urgent(agent: Agent, before: Work, after: Work) -> bool:
+    return (
+        _is_rescue_urgent(agent, before.rescue, after.rescue)
+        or _are_sums_urgent(agent, before.vitals.sums, after.vitals.sums)
+        or not set(after.trainings) <= set(before.trainings)
+        or _rest_of_work(before) != _rest_of_work(after)
+    )
+
+
+def _is_rescue_urgent(agent: Agent, before: Rescue, after: Rescue) -> bool:
+    """Return whether the daemon's choice of a writer, or the other holders, wait for this change."""
+    if after == before or after.state is RescueState.ARMED:
+        return False
+    if after.state is RescueState.WRITES:
+        return before.state is not RescueState.HOLDS  # otherwise the daemon has ordered the write
+    if after.state is not RescueState.NONE:
+        return True
+    plan = agent.desired_state.work.rescue if agent.desired_state is not None else None
+    group = agent.worker_group
+    is_over = plan is not None and group is not None and plan.round_uid == group.round_uid and bool(plan.outcome)
+    return not is_over and not agent.trials.has_shards  # snapshots have no writer
+
+
+def _are_sums_urgent(agent: Agent, before: tuple[ReplicaSum, ...], after: tuple[ReplicaSum, ...]) -> bool:
+    """Return whether the daemon must see this very step on all nodes. Workers whose replicas are equal send 0."""
+    if after == before:
+        return False
+    return bool(vitals.retried_step(agent)) or any(checksum.value or checksum.heals for checksum in (*before, *after))
+
+
+def _rest_of_work(work: Work) -> Work:
+    """Return the work without what the daemon reads only after the end of the workers, or shows to people."""
+    waits_for_holders = work.rescue.state in (RescueState.ARMED, RescueState.WRITES) and not work.answers
+    return replace(
+        work,
+        busy="" if waits_for_holders else work.busy,
+        saves=work.saves and work.answers,
+        reached=None,
+        world_sizes=None,
+        rescue=Rescue(),
+        has_shards=False,
+        trainings=(),
+        rescued=Rescued(),
+        has_resumed=False,
+        ended_round=0,
+        vitals=replace(work.vitals, sums=()),
+        recap=None,
+    )
