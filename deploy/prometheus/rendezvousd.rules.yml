@@ -58,6 +58,13 @@ groups:
           summary: '{{ $value }} hosts are bad'
           description: '`rdzvctl events` names them, with the reason.'
 
+      - alert: RendezvousdJobAtRisk
+        expr: max(rendezvousd_jobs_at_risk) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value }} jobs would lose more steps than promised'
+          description: '`rdzvctl events` names them, and `rdzvctl status JOB` shows the cost of a failure and the reason.'
+
       - alert: RendezvousdRoundsBreak
         expr: sum by (cause) (increase(rendezvousd_round_breaks_total{cause!~"growth|operator|restart requested"}[1h])) > 10
         labels: {severity: warning}

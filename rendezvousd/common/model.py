@@ -15,6 +15,8 @@ from typing import NewType
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from rendezvousd.common.risk import Risk
+
 RoundUid = NewType("RoundUid", str)
 JobUid = NewType("JobUid", str)
 
@@ -243,6 +245,15 @@ class Snapshots(Struct, frozen=True, kw_only=True):
     in_folder: int = 0
 
 
+class Resumed(Struct, frozen=True, kw_only=True):
+    """Where the workers of a round have continued, and what the check has found. Only for people."""
+
+    step: int = 0  # 0: at the beginning, or unknown
+    check: str = ""  # empty: it has no result yet
+    differs: bool = False
+    compared: int = 0  # grows with what the check has found equal; 0 on a node without records
+
+
 class Progress(Struct, frozen=True, kw_only=True):
     """What the workers of one node have reported of their training. It decides nothing: people see it."""
 
@@ -259,6 +270,7 @@ class Progress(Struct, frozen=True, kw_only=True):
     facts: Mapping[str, str] = field(default_factory=dict)  # of the first worker that reports
     tally: Tally | None = None  # only as the daemon has read it
     snapshots: Snapshots | None = None  # None: the model is not sharded
+    risk: Risk | None = None  # only from the first node of a round
 
 
 class Finding(Struct, frozen=True):

@@ -28,8 +28,9 @@ BAD_NODE = "bad-node"
 NETWORK = "network"
 NODES_DIFFER = "nodes-differ"
 SET_UP = "set-up"
+AT_RISK = "at-risk"
 KINDS = (
-    *(NO_FIRST_STEP, NO_EXIT, LOADER, SHARED_MEMORY, CHECKPOINT, JOB_SIZE, SET_UP, RESUME_DIFFERS),
+    *(NO_FIRST_STEP, NO_EXIT, LOADER, SHARED_MEMORY, CHECKPOINT, JOB_SIZE, SET_UP, RESUME_DIFFERS, AT_RISK),
     *(GRADIENTS, HEALED, WEIGHTS, SCALER, REPLICA, SLOW_RANK, BAD_NODE, NETWORK, NODES_DIFFER),
 )
 ALERTS_MAX = 4  # in one message between a node and the daemon
@@ -98,3 +99,4 @@ class Vitals(Struct, frozen=True, kw_only=True):
     speeds: tuple[RankSpeed, ...] = ()
     refused: tuple[RefusedUpdate, ...] = ()
     sums: tuple[ReplicaSum, ...] = ()  # all of one step
+    is_at_risk: bool = False  # the alert AT_RISK of this node applies

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from msgspec import Struct
 
-from rendezvousd.common.model import JobUid, Tally
+from rendezvousd.common.model import JobUid, Resumed, Tally
 from rendezvousd.core import goodput
 from rendezvousd.core.events import Event
 from rendezvousd.core.goodput import Doing, Ledger, Spent
@@ -169,10 +169,11 @@ class History:
         elif step is not None:
             history.ledger = goodput.add_step(history.ledger, step, age_s)
 
-    def started(self, run_id: str, number: int, phases_ms: dict[str, int]) -> None:
-        """Note how long the phases of a round's start took on one node."""
+    def started(self, run_id: str, number: int, phases_ms: dict[str, int], resumed: Resumed) -> None:
+        """Note how long the phases of a round's start took on one node, and where its workers have resumed."""
         if (history := self._jobs.get(run_id)) is not None:
             history.timeline.add_start(number, phases_ms)
+            history.timeline.add_resume(number, resumed)
 
     def timeline(self, job: Job) -> Timeline:
         """Return what this daemon has seen of a job's steps and rounds."""

@@ -8,7 +8,9 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from rendezvousd.common.model import Outcome
+from msgspec.structs import replace
+
+from rendezvousd.common.model import Outcome, Resumed
 from rendezvousd.core.model import Cause, CauseKind, Job, Round
 from rendezvousd.core.rules import hangs, rescued
 
@@ -36,6 +38,7 @@ class RoundRecord:
     phases_ms: dict[str, int] = field(default_factory=dict)  # of its start, each in its slowest node
     went_back: tuple[int, int] | None = None  # from which step, and to which
     rescue: str = ""  # what was rescued of it, for people; empty: not known yet, or the job has no --rescue
+    resumed: Resumed = field(default_factory=Resumed)
 
 
 @dataclass(slots=True)
@@ -87,6 +90,12 @@ class Timeline:
         if (record := self.rounds.get(number)) is not None:
             record.phases_ms |= {name: max(ms, record.phases_ms.get(name, 0)) for name, ms in phases_ms.items()}
 
+    def add_resume(self, number: int, resumed: Resumed) -> None:
+        """Note the resume of one node. A difference on any node counts, and otherwise a check that has passed."""
+        if (record := self.rounds.get(number)) is not None:
+            telling = max(record.resumed, resumed, key=_weight)
+            record.resumed = replace(telling, step=resumed.step or record.resumed.step)
+
     def _note_last_step(self, job: Job) -> None:
         reached = job.work.reached
         record = None if reached is None else self.rounds.get(reached.round)
@@ -102,6 +111,10 @@ class Timeline:
             self._gap_s = max(self._gap_s, 2 * (point[0] - points[0][0]) / POINTS_MAX)
             ends = {it[1]: it for it in points if it[1] in self.rounds}
             self.points = [it for at, it in enumerate(points) if at % 2 == 0 or ends.get(it[1]) is it]
+
+
+def _weight(resumed: Resumed) -> tuple[bool, int, bool]:
+    return resumed.differs, resumed.compared, bool(resumed.check)
 
 
 def _places(job: Job, round_: Round) -> tuple[Place, ...]:

@@ -19,12 +19,13 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 import rendezvousd
-from rendezvousd.common.model import Outcome
-from rendezvousd.common.vitals import KINDS
+from rendezvousd.common.model import Outcome, Progress
+from rendezvousd.common.vitals import AT_RISK, KINDS
 from rendezvousd.core import goodput
 from rendezvousd.core.health import BUILT_IN, CONSEQUENCES
 from rendezvousd.core.history import Activity, JobEventKind
 from rendezvousd.core.model import CauseKind, Job, OfferState
+from rendezvousd.core.rules import alerts
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import LeaderGate
@@ -132,7 +133,11 @@ class Metrics:
         unmeasured = sum(engine is not None and not engine.history.is_measured(job) for job in jobs if job.running)
         text = "Running jobs that have reported no steps, so that their time in training is an upper bound."
         yield _gauge("jobs_without_steps", text, unmeasured)
-        yield _steps_at_risk(engine, jobs)
+        reports = [] if engine is None else list(_progress_of_first_nodes(engine, jobs))
+        yield _steps_since_snapshot(reports)
+        yield _steps_at_risk(reports)
+        at_risk = sum(alert.kind == AT_RISK for job in jobs for alert in alerts.standing(job))
+        yield _gauge("jobs_at_risk", "Jobs in which a failure would cost more than --rescue has promised.", at_risk)
 
     def _time_spent(self, engine: Engine | None) -> Metric:
         text = "Time that jobs have spent on each activity, by the kind of the cause that broke the round before."
@@ -221,16 +226,31 @@ def _nodes(jobs: Iterable[Job]) -> Count[str]:
     return found
 
 
-def _steps_at_risk(engine: Engine | None, jobs: Iterable[Job]) -> Metric:
-    text = "Steps since the newest snapshot of a sharded model, in memory or in the folder; the most of all jobs."
+def _progress_of_first_nodes(engine: Engine, jobs: Iterable[Job]) -> Iterator[Progress]:
+    for job in jobs:
+        if job.running is not None:
+            _, progress = engine.last_report(job.run_id, job.running.seats[0].uid)
+            if progress is not None:
+                yield progress
+
+
+def _steps_at_risk(reports: Iterable[Progress]) -> Metric:
+    text = "Steps that a dead worker or host would cost now under --rescue; the most of all jobs."
+    found = GaugeMetricFamily(f"{PREFIX}_steps_at_risk", text, labels=["failure"])
+    risks = [report.risk for report in reports if report.risk is not None]
+    found.add_metric(["worker"], max((risk.worker.steps for risk in risks), default=0))
+    found.add_metric(["host"], max((risk.host.steps for risk in risks), default=0))
+    return found
+
+
+def _steps_since_snapshot(reports: Iterable[Progress]) -> Metric:
+    text = "Steps since the newest snapshot, in memory or in the folder; the most of all jobs."
     found = GaugeMetricFamily(f"{PREFIX}_steps_since_snapshot", text, labels=["place"])
     memory = folder = 0
-    for job in jobs:
-        seat = None if job.running is None else job.running.seats[0]
-        it = None if engine is None or seat is None else engine.last_report(job.run_id, seat.uid)[1]
-        if it is not None and it.snapshots is not None and it.step is not None:
-            memory = max(memory, it.step - it.snapshots.in_memory)
-            folder = max(folder, it.step - it.snapshots.in_folder)
+    for report in reports:
+        if report.snapshots is not None and report.step is not None:
+            memory = max(memory, report.step - report.snapshots.in_memory)
+            folder = max(folder, report.step - report.snapshots.in_folder)
     found.add_metric(["memory"], memory)
     found.add_metric(["folder"], folder)
     return found

@@ -47,4 +47,7 @@ def _round(number: int, record: RoundRecord) -> dict[str, Any]:
         "phases": {name: ms / 1000 for name, ms in record.phases_ms.items()},
         "wentBack": record.went_back,
         "rescue": record.rescue,
+        "resumedStep": record.resumed.step,
+        "check": record.resumed.check,
+        "differs": record.resumed.differs,
     }

@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from rendezvousd.common.risk import loss_text
 from rendezvousd.common.text import listed, snapshots
 from rendezvousd.core.goodput import Spent
 from rendezvousd.engine.history import Recorded
@@ -115,6 +116,7 @@ def progress(view: pb.JobView) -> dict[str, str]:
         **({"Step": str(min(steps))} if steps else {}),
         **({"Time per step": f"{step_us / 1e6:.3g} s"} if step_us else {}),
         **({"Snapshots": snapshots(kept.in_memory, kept.in_folder)} if kept is not None else {}),
+        **next((_risk(report.risk) for report in reports if report.HasField("risk")), {}),
         **(dict(sorted(reports[0].facts.items())) if reports else {}),
         **(
             {"Slowest": f"rank {slow.rank} on {slow.node_name}, {slow.ratio:.2f} times the median"}
@@ -122,6 +124,16 @@ def progress(view: pb.JobView) -> dict[str, str]:
             else {}
         ),
     }
+
+
+def _risk(risk: pb.Risk) -> dict[str, str]:
+    losses = {"A dead worker costs": risk.worker, "A dead host costs": risk.host}
+    found = {
+        name: loss_text(loss.steps, loss.ms / 1000, to_checkpoint=loss.to_checkpoint) for name, loss in losses.items()
+    }
+    if risk.why:
+        found["Not saved because"] = risk.why
+    return found
 
 
 def spent(found: Spent) -> list[list[Any]]:

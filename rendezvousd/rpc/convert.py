@@ -30,6 +30,7 @@ from rendezvousd.common.model import (
     WorkerEvidence,
 )
 from rendezvousd.common.paths import PATHS_BYTES
+from rendezvousd.common.risk import Loss, Risk
 from rendezvousd.common.verdicts import Recap
 from rendezvousd.common.vitals import (
     ALERT_BYTES,
@@ -470,6 +471,7 @@ def _vitals(vitals: pb.Vitals) -> Vitals:
         speeds=tuple(_bounded(RankSpeed, it) for it in vitals.speeds[:SLOTS_MAX]),
         refused=tuple(_bounded(RefusedUpdate, it) for it in vitals.refused[:SLOTS_MAX]),
         sums=tuple(_bounded(ReplicaSum, it) for it in vitals.sums[:SLOTS_MAX]),
+        is_at_risk=vitals.is_at_risk,
     )
 
 
@@ -529,7 +531,13 @@ def read_progress(it: pb.Progress) -> Progress:
         },
         tally=read_tally(it.tally) if it.HasField("tally") else None,
         snapshots=_snapshots(it.snapshots) if it.HasField("snapshots") else None,
+        risk=_risk(it.risk) if it.HasField("risk") else None,
     )
+
+
+def _risk(risk: pb.Risk) -> Risk:
+    why = cut(risk.why, RESCUE_BYTES, one_line=True)
+    return Risk(worker=_bounded(Loss, risk.worker), host=_bounded(Loss, risk.host), why=why)
 
 
 def _snapshots(it: pb.Snapshots) -> Snapshots:

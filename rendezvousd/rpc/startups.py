@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import heapq
 
+from rendezvousd.common.model import Resumed
 from rendezvousd.engine.actor import Engine
 from rendezvousd.rpc.bounds import NUMBER_MAX, cut
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 NODES_MAX = 100
 TEXT_BYTES = 256
+CHECK_BYTES = 1024
 
 
 def get_startups(engine: Engine, run_id: str) -> pb.GetStartupsReply:
@@ -19,6 +21,7 @@ def get_startups(engine: Engine, run_id: str) -> pb.GetStartupsReply:
     reply = pb.GetStartupsReply(node_count=len(found))
     for startup, name in heapq.nlargest(NODES_MAX, found, key=lambda it: (it[0].round, _own_ms(it[0]))):
         startup.learning = cut(startup.learning, TEXT_BYTES, one_line=True)
+        startup.check = cut(startup.check, CHECK_BYTES, one_line=True)
         for it in startup.not_preloaded:
             it.package, it.reason = (cut(text, TEXT_BYTES, one_line=True) for text in (it.package, it.reason))
         reply.nodes.add(node_name=name, startup=startup)
@@ -31,7 +34,11 @@ def note_startup(engine: Engine, run_id: str, data: bytes) -> None:
     phases = {
         it.name.removesuffix("_ms"): min(ms, NUMBER_MAX) for it, ms in startup.ListFields() if it.name.endswith("_ms")
     }
-    engine.history.started(run_id, startup.round, phases)
+    check = cut(startup.check, CHECK_BYTES, one_line=True)
+    resumed = Resumed(
+        step=min(startup.resumed_step, NUMBER_MAX), check=check, differs=startup.differs, compared=startup.compared
+    )
+    engine.history.started(run_id, startup.round, phases, resumed)
 
 
 def _own_ms(it: pb.Startup) -> int:

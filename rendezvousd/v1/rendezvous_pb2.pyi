@@ -11,8 +11,8 @@ How to write a client in another language:
 
   1. Choose a random `node_uid` for the life of the process. Open Join. Send a NodeReport with `spec`. Then send the
      same NodeReport with the next `seq` at least every `heartbeat_ms` of the last DesiredState, and at once when
-     anything in it changes. `stream_no` grows by one with each stream that you open, `seq` with each message of a
-     stream.
+     anything in it changes that other nodes may wait for. `stream_no` grows by one with each stream that you open,
+     `seq` with each message of a stream.
   2. Open a new bootstrap store that the peers of the node can reach, and put it into `offer`. The offer names the
      last round that you know to be over (empty at first). An offer is a promise that no process on this node acts in
      that round or an earlier one. After a stream has ended, repeat its offer on a new stream only when you have
@@ -807,6 +807,7 @@ class Progress(google.protobuf.message.Message):
     BUSIEST_OWN_FIELD_NUMBER: builtins.int
     BUSIEST_LOCAL_RANK_FIELD_NUMBER: builtins.int
     SNAPSHOTS_FIELD_NUMBER: builtins.int
+    RISK_FIELD_NUMBER: builtins.int
     workers: builtins.int
     """that have reported anything"""
     step: builtins.int
@@ -837,6 +838,10 @@ class Progress(google.protobuf.message.Message):
     def snapshots(self) -> global___Snapshots:
         """unset: the model is not sharded, or the job has no --rescue"""
 
+    @property
+    def risk(self) -> global___Risk:
+        """only from the first node of a round under --rescue, while it trains"""
+
     def __init__(
         self,
         *,
@@ -853,12 +858,66 @@ class Progress(google.protobuf.message.Message):
         busiest_own: builtins.float = ...,
         busiest_local_rank: builtins.int = ...,
         snapshots: global___Snapshots | None = ...,
+        risk: global___Risk | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_step", b"_step", "snapshots", b"snapshots", "step", b"step", "tally", b"tally"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_step", b"_step", "busiest_local_rank", b"busiest_local_rank", "busiest_own", b"busiest_own", "facts", b"facts", "idle_ms", b"idle_ms", "own", b"own", "phase", b"phase", "slowest_local_rank", b"slowest_local_rank", "slowest_step_us", b"slowest_step_us", "snapshots", b"snapshots", "step", b"step", "step_us", b"step_us", "tally", b"tally", "workers", b"workers"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_step", b"_step", "risk", b"risk", "snapshots", b"snapshots", "step", b"step", "tally", b"tally"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_step", b"_step", "busiest_local_rank", b"busiest_local_rank", "busiest_own", b"busiest_own", "facts", b"facts", "idle_ms", b"idle_ms", "own", b"own", "phase", b"phase", "risk", b"risk", "slowest_local_rank", b"slowest_local_rank", "slowest_step_us", b"slowest_step_us", "snapshots", b"snapshots", "step", b"step", "step_us", b"step_us", "tally", b"tally", "workers", b"workers"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
 
 global___Progress = Progress
+
+@typing.final
+class Risk(google.protobuf.message.Message):
+    """What the death of one worker, and of one host, would cost now."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    WORKER_FIELD_NUMBER: builtins.int
+    HOST_FIELD_NUMBER: builtins.int
+    WHY_FIELD_NUMBER: builtins.int
+    why: builtins.str
+    """the latest steps are not saved, for people; empty: they are"""
+    @property
+    def worker(self) -> global___Loss: ...
+    @property
+    def host(self) -> global___Loss: ...
+    def __init__(
+        self,
+        *,
+        worker: global___Loss | None = ...,
+        host: global___Loss | None = ...,
+        why: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["host", b"host", "worker", b"worker"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["host", b"host", "why", b"why", "worker", b"worker"]) -> None: ...
+
+global___Risk = Risk
+
+@typing.final
+class Loss(google.protobuf.message.Message):
+    """The training that the next round would repeat."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    STEPS_FIELD_NUMBER: builtins.int
+    MS_FIELD_NUMBER: builtins.int
+    TO_CHECKPOINT_FIELD_NUMBER: builtins.int
+    steps: builtins.int
+    """with the interrupted one"""
+    ms: builtins.int
+    """their usual time; 0: unknown"""
+    to_checkpoint: builtins.bool
+    """no saved step would survive, and `steps` counts only those of this round"""
+    def __init__(
+        self,
+        *,
+        steps: builtins.int = ...,
+        ms: builtins.int = ...,
+        to_checkpoint: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ms", b"ms", "steps", b"steps", "to_checkpoint", b"to_checkpoint"]) -> None: ...
+
+global___Loss = Loss
 
 @typing.final
 class Snapshots(google.protobuf.message.Message):
@@ -957,6 +1016,10 @@ class Startup(google.protobuf.message.Message):
     FIRST_STEP_MS_FIELD_NUMBER: builtins.int
     LEARNING_FIELD_NUMBER: builtins.int
     NOT_PRELOADED_FIELD_NUMBER: builtins.int
+    RESUMED_STEP_FIELD_NUMBER: builtins.int
+    CHECK_FIELD_NUMBER: builtins.int
+    DIFFERS_FIELD_NUMBER: builtins.int
+    COMPARED_FIELD_NUMBER: builtins.int
     round: builtins.int
     """0: the node has had no workers"""
     stop_ms: builtins.int
@@ -971,6 +1034,14 @@ class Startup(google.protobuf.message.Message):
     """the rest of the script, to the end of its first step"""
     learning: builtins.str
     """of the script's imports: "waiting", "learning", "learned", "off" or "ended, because ..." """
+    resumed_step: builtins.int
+    """after which the workers have continued; 0: none, or unknown"""
+    check: builtins.str
+    """the result of the check of that resume, for people; empty: it has none yet"""
+    differs: builtins.bool
+    """that check has found a difference"""
+    compared: builtins.int
+    """grows with what it has found equal; 0 on a node without records"""
     @property
     def not_preloaded(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NotPreloaded]:
         """the slowest first"""
@@ -986,9 +1057,13 @@ class Startup(google.protobuf.message.Message):
         first_step_ms: builtins.int | None = ...,
         learning: builtins.str = ...,
         not_preloaded: collections.abc.Iterable[global___NotPreloaded] | None = ...,
+        resumed_step: builtins.int = ...,
+        check: builtins.str = ...,
+        differs: builtins.bool = ...,
+        compared: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_first_step_ms", b"_first_step_ms", "_imports_ms", b"_imports_ms", "_rendezvous_ms", b"_rendezvous_ms", "_start_ms", b"_start_ms", "_stop_ms", b"_stop_ms", "first_step_ms", b"first_step_ms", "imports_ms", b"imports_ms", "rendezvous_ms", b"rendezvous_ms", "start_ms", b"start_ms", "stop_ms", b"stop_ms"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_first_step_ms", b"_first_step_ms", "_imports_ms", b"_imports_ms", "_rendezvous_ms", b"_rendezvous_ms", "_start_ms", b"_start_ms", "_stop_ms", b"_stop_ms", "first_step_ms", b"first_step_ms", "imports_ms", b"imports_ms", "learning", b"learning", "not_preloaded", b"not_preloaded", "rendezvous_ms", b"rendezvous_ms", "round", b"round", "start_ms", b"start_ms", "stop_ms", b"stop_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_first_step_ms", b"_first_step_ms", "_imports_ms", b"_imports_ms", "_rendezvous_ms", b"_rendezvous_ms", "_start_ms", b"_start_ms", "_stop_ms", b"_stop_ms", "check", b"check", "compared", b"compared", "differs", b"differs", "first_step_ms", b"first_step_ms", "imports_ms", b"imports_ms", "learning", b"learning", "not_preloaded", b"not_preloaded", "rendezvous_ms", b"rendezvous_ms", "resumed_step", b"resumed_step", "round", b"round", "start_ms", b"start_ms", "stop_ms", b"stop_ms"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_first_step_ms", b"_first_step_ms"]) -> typing.Literal["first_step_ms"] | None: ...
     @typing.overload
@@ -1276,6 +1351,9 @@ class Vitals(google.protobuf.message.Message):
     SPEEDS_FIELD_NUMBER: builtins.int
     REFUSED_FIELD_NUMBER: builtins.int
     SUMS_FIELD_NUMBER: builtins.int
+    IS_AT_RISK_FIELD_NUMBER: builtins.int
+    is_at_risk: builtins.bool
+    """the alert "at-risk" of this node applies"""
     @property
     def quiet(self) -> global___Quiet: ...
     @property
@@ -1295,9 +1373,10 @@ class Vitals(google.protobuf.message.Message):
         speeds: collections.abc.Iterable[global___RankSpeed] | None = ...,
         refused: collections.abc.Iterable[global___RefusedUpdate] | None = ...,
         sums: collections.abc.Iterable[global___ReplicaSum] | None = ...,
+        is_at_risk: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["quiet", b"quiet"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["quiet", b"quiet", "refused", b"refused", "speeds", b"speeds", "sums", b"sums"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["is_at_risk", b"is_at_risk", "quiet", b"quiet", "refused", b"refused", "speeds", b"speeds", "sums", b"sums"]) -> None: ...
 
 global___Vitals = Vitals
 
@@ -2164,7 +2243,9 @@ class Failure(google.protobuf.message.Message):
     signal: builtins.int
     """the signal that ended the process, or 0"""
     text: builtins.str
-    """message and traceback, cut to a few KB"""
+    """Message and traceback, cut to a few KB. A node may leave it and `preceding` out after it has sent them on this stream,
+    if it has got its seat in that round, or the round's `break_cause`, on this stream too.
+    """
     age_ms: builtins.int
     """time from the end of the process to the first message that reports it"""
     likely_secondary: builtins.bool

@@ -60,6 +60,7 @@ def progress_pb(it: Progress, age_s: float = 0.0) -> pb.Progress:
         phase=it.phase,
         facts=it.facts,
         snapshots=None if kept is None else pb.Snapshots(in_memory=kept.in_memory, in_folder=kept.in_folder),
+        risk=None if it.risk is None else pb.Risk(**to_builtins(it.risk)),
     )
 
 
@@ -119,6 +120,7 @@ def vitals_pb(vitals: Vitals) -> pb.Vitals:
         speeds=[pb.RankSpeed(**asdict(it)) for it in vitals.speeds],
         refused=[pb.RefusedUpdate(**asdict(it)) for it in vitals.refused],
         sums=[pb.ReplicaSum(**asdict(it)) for it in vitals.sums],
+        is_at_risk=vitals.is_at_risk,
     )
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rdzv.operator.durations import duration
-from rdzv.operator.records import Job, Node
+from rdzv.operator.records import Job, Node, Risk
+from rendezvousd.common.risk import loss_text
 from rendezvousd.common.text import snapshots
 
 
@@ -51,10 +52,21 @@ def training(job: Job) -> list[str]:
     lines = [", ".join(parts)] if parts else []
     if first.step_in_memory is not None:
         lines.append(f"snapshots: {snapshots(first.step_in_memory, first.step_in_folder or 0)}")
+    lines += next((_risk(report.risk) for report in reports if report.risk is not None), [])
     if (slow := job.straggler) is not None:
         lines.append(
             f"rank {slow.rank} on {slow.node} is the slowest: its steps take {slow.ratio:.2f} times the median"
         )
+    return lines
+
+
+def _risk(risk: Risk) -> list[str]:
+    lines = [
+        f"a dead {name} costs {loss_text(loss.steps, loss.seconds, to_checkpoint=loss.to_checkpoint)}"
+        for name, loss in (("worker", risk.worker), ("host", risk.host))
+    ]
+    if risk.why:
+        lines.append(f"the latest steps are not saved: {risk.why}")
     return lines
 
 

@@ -30,6 +30,22 @@ ACTIVITIES = {
 }
 
 
+class Loss(Struct, kw_only=True):
+    """The training that the next round would repeat."""
+
+    steps: int  # with the interrupted one
+    seconds: float  # their usual time; 0: unknown
+    to_checkpoint: bool  # no saved step would survive, and `steps` counts only those of this round
+
+
+class Risk(Struct, kw_only=True):
+    """What the death of one worker, and of one host, would cost now."""
+
+    worker: Loss
+    host: Loss
+    why: str  # the latest steps are not saved; empty: they are
+
+
 class Progress(Struct, kw_only=True):
     """What the workers of a node have reported with rdzv.progress()."""
 
@@ -41,6 +57,7 @@ class Progress(Struct, kw_only=True):
     facts: dict[str, str]
     step_in_memory: int | None = None  # of the newest snapshot of a sharded model; 0: there is none; null: not sharded
     step_in_folder: int | None = None  # the same, for the shared folder
+    risk: Risk | None = None  # only on the first node of a round under --rescue
 
 
 class Node(Struct, kw_only=True):
@@ -319,7 +336,16 @@ def _progress(it: pb.Progress) -> Progress:
         facts=dict(it.facts),
         step_in_memory=it.snapshots.in_memory if it.HasField("snapshots") else None,
         step_in_folder=it.snapshots.in_folder if it.HasField("snapshots") else None,
+        risk=_risk(it.risk) if it.HasField("risk") else None,
     )
+
+
+def _risk(risk: pb.Risk) -> Risk:
+    return Risk(worker=_loss(risk.worker), host=_loss(risk.host), why=risk.why)
+
+
+def _loss(loss: pb.Loss) -> Loss:
+    return Loss(steps=loss.steps, seconds=loss.ms / 1000, to_checkpoint=loss.to_checkpoint)
 
 
 def _straggler(it: pb.Straggler) -> Straggler:

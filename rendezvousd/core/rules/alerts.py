@@ -8,12 +8,12 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from rendezvousd.common.text import NAMES_MAX, listed
-from rendezvousd.common.vitals import ALERTS_MAX, NETWORK, NO_EXIT, NO_FIRST_STEP, SET_UP, SLOW_RANK, Alert
+from rendezvousd.common.vitals import ALERTS_MAX, AT_RISK, NETWORK, NO_EXIT, NO_FIRST_STEP, SET_UP, SLOW_RANK, Alert
 from rendezvousd.core.model import Job, Round, Seat
 from rendezvousd.core.vitals import RoundVitals
 
 KEPT = 32
-_OF_RUNNING_ROUND = (NO_FIRST_STEP, NO_EXIT, SET_UP, SLOW_RANK)
+_OF_RUNNING_ROUND = (NO_FIRST_STEP, NO_EXIT, SET_UP, SLOW_RANK, AT_RISK)
 _UNMEASURED = RoundVitals()
 
 
@@ -46,6 +46,11 @@ def _with(job: Job, alert: Alert) -> Job:
 def end(job: Job, kind: str) -> Job:
     """Return the job in which the last alert of this kind no longer applies."""
     return remember(job, over=job.vitals.over | {kind})
+
+
+def renew(job: Job, kind: str) -> Job:
+    """Return the job in which the last alert of this kind applies again."""
+    return remember(job, over=job.vitals.over - {kind})
 
 
 def standing(job: Job) -> list[Alert]:

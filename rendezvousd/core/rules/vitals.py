@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rendezvousd.common.vitals import AT_RISK
 from rendezvousd.core.model import Job, Node
 from rendezvousd.core.rules import alerts, bad_numbers, hangs, quiet, slow_ranks
 from rendezvousd.core.work import Work
@@ -21,6 +22,8 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
     if new.quiet != old.quiet:
         job = quiet.note(job, node, new.quiet)
         job = hangs.request(job, now) if alerts.of_round(job).wants_places else job
+    if new.is_at_risk != old.is_at_risk:
+        job = alerts.renew(job, AT_RISK) if new.is_at_risk else alerts.end(job, AT_RISK)
     if new.speeds and new.speeds != old.speeds:
         job = slow_ranks.note(job, round_, node, new.speeds, now)
     if new.sums and new.sums != old.sums:

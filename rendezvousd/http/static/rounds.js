@@ -37,9 +37,17 @@ function showTable() {
     const lost = wentBack ? `${wentBack[0] - wentBack[1]}, from step ${wentBack[0]} to ${wentBack[1]}` : "";
     const made = row(`${number}`, clock(from), startOf(round, longest), lost, to === null ? "" : duration(to - from), why);
     made.cells[5].className = "why";
+    made.cells[2].append(...resumeOf(round));
     if (rescue) made.cells[5].append(element("div", rescue));
     return made;
   }));
+}
+
+function resumeOf({ resumedStep, check, differs }) {
+  const lines = [];
+  if (resumedStep) lines.push(element("div", `resumed from step ${resumedStep}`, "resume"));
+  if (check) lines.push(element("div", check, differs ? "resume differs" : "resume"));
+  return lines;
 }
 
 function startOf(round, longest) {

@@ -149,11 +149,17 @@ class CollectiveFailed(Struct, frozen=True, kw_only=True):
     kind: str = COLLECTIVE  # as in Failure
 
 
+class AtRisk(Struct, frozen=True):
+    """Whether a failure would cost more than the job has promised."""
+
+    applies: bool
+
+
 class Measured(Struct, frozen=True):
     """A new part of the workers' Vitals. None: their silence is over."""
 
     round_uid: str
-    value: Quiet | tuple[RankSpeed, ...] | RefusedUpdate | ReplicaSum | None
+    value: Quiet | tuple[RankSpeed, ...] | RefusedUpdate | ReplicaSum | AtRisk | None
     text: str = ""  # with a RefusedUpdate: where the script is
 
 

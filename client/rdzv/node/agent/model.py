@@ -23,6 +23,7 @@ from rendezvousd.common.model import (
     Rescue,
     Rescued,
     RescuePlan,
+    Resumed,
     StopPromise,
     WaitReason,
     WorkerGroupPhase,
@@ -112,6 +113,7 @@ class Startup(Struct, frozen=True, kw_only=True):
     phases: Mapping[str, float]  # seconds of those that are known, by their names in the protocol
     learning: str
     not_preloaded: tuple[tuple[str, str, float], ...]  # package, reason, seconds
+    resumed: Resumed = Resumed()
 
 
 class Waiting(Struct, frozen=True, kw_only=True):

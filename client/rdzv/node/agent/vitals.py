@@ -6,7 +6,7 @@ import re
 
 from msgspec.structs import replace
 
-from rdzv.node.agent.facts import Alerted, Measured
+from rdzv.node.agent.facts import Alerted, AtRisk, Measured
 from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.agent.orders import LogLine, Order, Topic
 from rdzv.node.agent.state import Agent
@@ -70,6 +70,8 @@ def measured(group: WorkerGroup, fact: Measured) -> WorkerGroup:
         return replace(group, sums=(), vitals=replace(vitals, sums=sums)) if is_whole else replace(group, sums=sums)
     if isinstance(value, RefusedUpdate):
         return replace(group, vitals=replace(vitals, refused=(*vitals.refused, value)))
+    if isinstance(value, AtRisk):
+        return replace(group, vitals=replace(vitals, is_at_risk=value.applies))
     if isinstance(value, tuple):
         return replace(group, vitals=replace(vitals, speeds=value))
     return replace(group, vitals=replace(vitals, quiet=value))

@@ -46,7 +46,7 @@ from rendezvousd.common.model import (
 )
 from rendezvousd.common.paths import Path, Paths
 from rendezvousd.common.releases import RESCUE_WIRE
-from rendezvousd.common.text import one_line
+from rendezvousd.common.text import cut, one_line
 from rendezvousd.common.trainings import remember
 from rendezvousd.common.verdicts import Recap, Resume, Verdict
 from rendezvousd.common.vitals import Alert, Vitals
@@ -67,6 +67,7 @@ from rendezvousd.v1.values import (
 )
 
 STARTUP_BYTES = 4096
+CHECK_BYTES = 512
 NEIGHBOURS_MAX = 8
 PORT_MAX = 65535
 
@@ -420,6 +421,10 @@ def _failure_pb(failure: Failure, age_ms: int) -> pb.Failure:
 def startup_pb(startup: Startup) -> pb.Startup:
     """Return the message, with the slowest packages that fit into the protocol's limit."""
     message = pb.Startup(round=startup.round, learning=startup.learning)
+    message.resumed_step = startup.resumed.step
+    message.check = cut(startup.resumed.check, CHECK_BYTES)
+    message.compared = startup.resumed.compared
+    message.differs = startup.resumed.differs
     for name, seconds in startup.phases.items():
         setattr(message, f"{name}_ms", round(seconds * 1000))
     for package, reason, seconds in startup.not_preloaded:

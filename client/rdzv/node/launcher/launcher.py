@@ -233,12 +233,12 @@ class Launcher(NodeDriver):
             began_at=self._began_at,
             progress=self._workers.progress,
             tally=self._workers.pages.tally,
-            startup=partial(self._startup.report, self._workers.pages),
+            startup=partial(self._startup.report, self._workers.pages, rescues),
             local_addr=local_addr,
             watch=self._watch,
             retry_max_s=options.rdzv_conf.retry_max_s,
         )
-        config = replace(self._agent_config(), earlier_trainings=await rescues.start(self._tasks))
+        config = replace(self._agent_config(), earlier_trainings=await rescues.start(self._tasks, self._workers.pages))
         config = replace(config, listing=await self._notifier.start())
         self._begin(config, connect, partial(store_address, local_addr, self._endpoints))
         self._watcher = WorkerWatcher(

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
+from rendezvousd.common.model import Resumed
+
 if TYPE_CHECKING:
     from rdzv.node.agent import facts, orders
     from rdzv.node.agent.state import Agent
     from rdzv.node.cli.options import Options
+    from rdzv.node.launcher.watch.pages import Pages
     from rendezvousd.common.aio import TaskGroup
     from rendezvousd.common.model import Progress
     from rendezvousd.common.verdicts import Verdict
@@ -17,7 +20,7 @@ if TYPE_CHECKING:
 class Rescues(Protocol):
     """The calls are in the order of a node's life, and belong to its event loop. The defaults are idle."""
 
-    async def start(self, tasks: TaskGroup) -> tuple[str, ...]:
+    async def start(self, tasks: TaskGroup, pages: Pages) -> tuple[str, ...]:
         """Return the trainings of earlier jobs that this one continues. Background work runs in `tasks`."""
         return ()
 
@@ -55,6 +58,10 @@ class Rescues(Protocol):
     def with_saved_steps(self, progress: Progress | None) -> Progress | None:
         """Return the workers' progress, with what is saved of it."""
         return progress
+
+    def resumed(self, round_uid: str) -> Resumed:
+        """Return what the workers of this round have reported of their resume."""
+        return Resumed()
 
     def send(self, order: orders.AskHolders | orders.WriteRescue) -> None:
         """Pass an order on to the workers that it names."""

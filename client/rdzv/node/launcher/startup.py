@@ -7,13 +7,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from rdzv.node.agent import facts, messages
 from rdzv.node.agent.model import Startup, Waiting, WorkerGroup
 from rdzv.node.processes.facts import Learning, NotPreloaded, SlowImport, WorkerImports, ZygoteEnded
-from rendezvousd.common.model import WaitReason
+from rendezvousd.common.model import Resumed, WaitReason
 
 if TYPE_CHECKING:
     from rdzv.node.agent.state import Agent
+    from rdzv.node.launcher.rescues import Rescues
     from rdzv.node.launcher.watch.pages import Pages
     from rdzv.node.processes.supervisor import Supervisor
 
@@ -87,7 +90,7 @@ class StartupWatch:
         if it.gone_at is None and group.terminated:
             it.gone_at = now
 
-    def report(self, pages: Pages) -> Startup:
+    def report(self, pages: Pages, rescues: Rescues) -> Startup:
         """Return what is known so far."""
         first_step_at = pages.first_step_at()
         phases: dict[str, float | None] = {}
@@ -104,4 +107,12 @@ class StartupWatch:
             phases={name: round(max(0.0, seconds), 3) for name, seconds in phases.items() if seconds is not None},
             learning=self._learning.state,
             not_preloaded=self._learning.not_preloaded,
+            resumed=Resumed() if it is None else _resumed(it.uid, pages, rescues),
         )
+
+
+def _resumed(round_uid: str, pages: Pages, rescues: Rescues) -> Resumed:
+    """A script that loads its own checkpoint shows the step only by the first one that it reports."""
+    resumed = rescues.resumed(round_uid)
+    step, _ = pages.began_after(round_uid) or (0, 0)
+    return replace(resumed, step=resumed.step or step)

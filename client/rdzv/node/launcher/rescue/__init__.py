@@ -2,6 +2,8 @@
 
 active.py        implements that protocol
 news.py          turns the workers' messages into facts
+status.py        what people see of a round: its resume, its snapshots and its risk
+risk.py          what a dead worker and a dead host would cost now, and when that raises an alert. Pure
 hooks.py         the functions of torch and the frameworks that a worker hooks into
 slots.py         the memory that holds the workers' snapshots between rounds
 delivery.py      writes these snapshots to the shared folder

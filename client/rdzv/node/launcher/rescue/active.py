@@ -14,8 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from msgspec.structs import replace
-
 from rdzv.bare.wire import RESCUE_SOCKET
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
@@ -27,6 +25,7 @@ from rdzv.node.launcher.rescue.hooks import REHEARSAL_HOOKS, RESCUE_HOOKS
 from rdzv.node.launcher.rescue.lineage_file import LineageFile
 from rdzv.node.launcher.rescue.news import fact_of
 from rdzv.node.launcher.rescue.slots import Slots
+from rdzv.node.launcher.rescue.status import RoundStatus
 from rdzv.node.launcher.worker_links import WorkerLinks
 from rdzv.rescue import kept
 from rdzv.rescue import messages as sent
@@ -35,20 +34,23 @@ from rdzv.rescue.files.folder import HIDDEN, OF_REHEARSAL, PROBED, Folder
 from rdzv.rescue.job import POINTS
 from rdzv.worker import RESCUE_JOB
 from rendezvousd.common import aio
-from rendezvousd.common.model import Progress, Snapshots
+from rendezvousd.common.model import Progress, Resumed
 from rendezvousd.common.releases import REPORTS_WIRE, is_before
 from rendezvousd.common.trainings import remember
 from rendezvousd.common.verdicts import Resume, Verdict
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
+    from rdzv.node.agent.model import Assignment
     from rdzv.node.agent.state import Agent
     from rdzv.node.cli.options import Options
+    from rdzv.node.launcher.watch.pages import Pages
 
 T = TypeVar("T")
 
 FILES_S = 20.0  # the file system may hang; the daemon waits for a stop somewhat longer
 MOUNTS_S = 1.0
+RISK_POLL_S = 2.0
 RECORDERS = 3  # nodes that write the file of the lineage and the job's claim; one may have lost its mount
 
 
@@ -68,7 +70,9 @@ class ActiveRescues:
         self._on_fact, self._warn = on_fact, warn
         self._links = WorkerLinks(RESCUE_SOCKET)
         self._slots, self._checks = Slots(warn, inform), Checks(id if options.rehearse else inform)
-        self._snapshots: Snapshots | None = None  # of the present round
+        self._status: RoundStatus | None = None  # of the last workers
+        self._pages: Pages | None = None
+        self._seat: Assignment | None = None  # in the round that runs
         self._round_uid = ""  # of this node's last workers
         self._trainings: set[str] = set()  # that this node's workers have used, in all rounds
         self._of_job: tuple[str, ...] = ()
@@ -85,11 +89,20 @@ class ActiveRescues:
         self._unused: set[str] = set()  # trainings of earlier jobs that the success of this one must leave
         self._tasks: aio.TaskGroup | None = None
 
-    async def start(self, tasks: aio.TaskGroup) -> tuple[str, ...]:
+    async def start(self, tasks: aio.TaskGroup, pages: Pages) -> tuple[str, ...]:
+        self._pages = pages
         self._tasks = tasks
         trainings = await self.of_earlier_jobs()
         tasks.create_task(self._keep_claim())
+        tasks.create_task(self._watch_risk())
         return trainings
+
+    async def _watch_risk(self) -> None:
+        while True:
+            await asyncio.sleep(RISK_POLL_S)
+            if self._status is not None and self._status.seat == self._seat:
+                for fact in self._status.poll():
+                    self._on_fact(fact)
 
     def expect(self, verdict: Verdict) -> None:
         self.verdict = verdict
@@ -174,6 +187,7 @@ class ActiveRescues:
     def follow(self, agent: Agent) -> None:
         self._of_job, group = agent.trainings, agent.worker_group
         self._group_rank = self._group_rank if group is None else group.assignment.group_rank
+        self._seat = group.assignment if group is not None and agent.is_current else None
         self._job_uid = agent.watermark.job_uid
         self._has_aside = agent.verdict.has_aside or (
             agent.verdict != self.verdict and agent.verdict.resume is Resume.TAKE_BACK
@@ -195,14 +209,21 @@ class ActiveRescues:
 
     def connect(self, round_uid: str, local_rank: int, env: dict[str, str], *, after: int = 0) -> tuple[int, ...]:
         self.ended(local_rank)
-        self._snapshots, self._round_uid, self._has_begun = None, round_uid, False
+        self._round_uid = round_uid
+        self._has_begun = False
+        if self._seat is not None and self._pages is not None:
+            self._status = RoundStatus(self._seat, self._pages.of_workers.get(0))
         fds = self._links.connect(local_rank, env, partial(self._received, round_uid, local_rank), after=after)
         fds += self._slots.connect(local_rank, env, after=after + len(fds))
         env[RESCUE_JOB] = self.describe()
         return fds + self._checks.connect(local_rank, env, after=after + len(fds))
 
     def with_saved_steps(self, progress: Progress | None) -> Progress | None:
-        return progress if progress is None or self._snapshots is None else replace(progress, snapshots=self._snapshots)
+        return progress if progress is None or self._status is None else self._status.added_to(progress)
+
+    def resumed(self, round_uid: str) -> Resumed:
+        status = self._status
+        return status.resumed if status is not None and status.seat.round_uid == round_uid else Resumed()
 
     def connected(self) -> None:
         self._links.connected()
@@ -378,6 +399,8 @@ class ActiveRescues:
         if (message := sent.decode(body)) is None:
             return
         self._note(local_rank, message)
+        if self._status is not None:
+            self._status.note(local_rank, message)
         if (fact := fact_of(message, round_uid, local_rank)) is not None:
             self._on_fact(fact)
 
@@ -387,10 +410,7 @@ class ActiveRescues:
             self._has_new_training.set()
             self._has_begun = True
         elif isinstance(message, sent.Snapshots):
-            self._snapshots = Snapshots(in_memory=message.in_memory, in_folder=message.in_folder)
             self._slots.note_agreed(message.in_memory)
-        elif isinstance(message, sent.SnapshotsEnd):
-            self._snapshots = None
         elif isinstance(message, sent.Checked):
             is_try = self.verdict.is_try and self.verdict.was_free
             self._checks.note(local_rank, message.extent, message.line, is_try=is_try)

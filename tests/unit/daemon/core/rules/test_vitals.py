@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from rendezvousd.common.model import NOT_FINITE, Outcome, Progress
-from rendezvousd.common.vitals import NO_EXIT, NO_FIRST_STEP, Alert, Quiet, RefusedUpdate
+from rendezvousd.common.vitals import NO_EXIT, NO_FIRST_STEP, Alert, Quiet, RefusedUpdate, ReplicaSum
 from rendezvousd.core.history import what_happened
 from rendezvousd.core.progress import straggler
 from rendezvousd.core.rules import alerts
@@ -42,6 +42,16 @@ def test_alert_equal_ones_are_one_event_and_a_crowd_is_cut():
         sim.report(node)
     events = [(it.alert, it.text) for it in what_happened(before, sim.job, [])]
     assert events == [("job-size", "too small"), *(("loader", it) for it in "abc")]
+
+
+def test_the_alert_about_steps_at_risk_stands_while_its_node_reports_it():
+    sim = running()
+    node = members(sim)[0]
+    node.work = Work(alerts=(Alert("at-risk", "many steps", 1),))
+    sim.report(node)
+    for applies in (True, False, True):
+        measures(sim, node, is_at_risk=applies)
+        assert standing(sim) == (["at-risk"] if applies else [])
 
 
 def test_quiet_names_the_odd_rank_first_once_for_each_interval_and_breaks_nothing():
