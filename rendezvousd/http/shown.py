@@ -127,12 +127,12 @@ def progress(view: pb.JobView) -> dict[str, str]:
 
 
 def _risk(risk: pb.Risk) -> dict[str, str]:
-    losses = {"A dead worker costs": risk.worker, "A dead host costs": risk.host}
+    losses = {"Cost of a dead worker": risk.worker, "Cost of a dead host": risk.host}
     found = {
         name: loss_text(loss.steps, loss.ms / 1000, to_checkpoint=loss.to_checkpoint) for name, loss in losses.items()
     }
     if risk.why:
-        found["Not saved because"] = risk.why
+        found["Why steps are not saved"] = risk.why
     return found
 
 

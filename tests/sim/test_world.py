@@ -126,9 +126,9 @@ def test_without_faults_a_job_trains_in_one_round_and_succeeds() -> None:
 def test_a_deliberate_bug_is_found(name: str) -> None:
     bug = BUGS[name]
     with bug.planted():
-        found = next((seed for seed in bug.seeds if run(seed).failure), None)
+        found = next((seed for seed in bug.seeds if carry_out(bug.plan(seed)).failure), None)
     assert found is not None
-    assert not run(found).failure, "this seed fails without the bug too"
+    assert not carry_out(bug.plan(found)).failure, "this seed fails without the bug too"
 
 
 @pytest.mark.deep

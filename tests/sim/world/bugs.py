@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from rdzv.inprocess import newest
@@ -39,6 +39,8 @@ from rendezvousd.leader.election import Election
 from rendezvousd.rpc.durable import Durable
 from rendezvousd.rpc.render import Renderer
 from tests.mutations import Mutation, mutated
+from tests.sim.world import wide
+from tests.sim.world.plan import Plan
 
 MARGIN = 40
 
@@ -47,10 +49,14 @@ MARGIN = 40
 class Bug:
     changes: tuple[Mutation, ...]
     first: int  # a seed that finds it; when the code has changed, one near it may
+    faults_of: int | None = None  # a seed whose rare plan the bug needs; `seeds` then vary only the timing
 
     @property
     def seeds(self) -> range:
         return range(self.first, self.first + MARGIN)
+
+    def plan(self, seed: int) -> Plan:
+        return wide.plan(seed) if self.faults_of is None else replace(wide.plan(self.faults_of), seed=seed)
 
     def planted(self) -> ExitStack:
         """Return a scope in which the code has this bug."""
@@ -60,16 +66,17 @@ class Bug:
         return stack
 
 
-def _bug(first: int, function: Callable[..., Any], guard: str, instead: str) -> Bug:
-    return Bug(((function, guard, instead),), first)
+def _bug(first: int, function: Callable[..., Any], guard: str, instead: str, faults_of: int | None = None) -> Bug:
+    return Bug(((function, guard, instead),), first, faults_of)
 
 
 BUGS: dict[str, Bug] = {
     "the guard against news of an older round is dropped": _bug(
-        963,
+        15,
         report._apply_worker_group,
         "here = worker_group is not None and worker_group.round_uid == round_.uid",
         "here = worker_group is not None",
+        faults_of=963,
     ),
     "an offer counts whatever round it names as over": _bug(
         139, counts.offer_counts, " and node.offer.after == job.watermark.round_uid", ""
@@ -90,9 +97,9 @@ BUGS: dict[str, Bug] = {
     ),
     "the loss of a node is charged": _bug(
         18,
-        root_cause.fix_root_cause,
-        "round_.cause.kind.is_failure and round_.cause.uid",
-        "(round_.cause.kind.is_failure or round_.cause.kind is CauseKind.NODE_LOST) and round_.cause.uid",
+        root_cause._after_root_cause,
+        "round_.cause.kind.is_failure and not is_excused",
+        "(round_.cause.kind.is_failure or round_.cause.kind is CauseKind.NODE_LOST) and not is_excused",
     ),
     "a pause of the daemon is taken for silence": _bug(
         146, Clock.now, "min(self._time() - self._ticked_at, CREDIT_MAX_S)", "self._time() - self._ticked_at"
@@ -187,7 +194,11 @@ BUGS: dict[str, Bug] = {
         5431, agreed_stop._finish, "lost = any(", "lost = False and any("
     ),
     "a drained node waits for a daemon for too long": _bug(
-        4707, node_agreed_stop.given_up_at, "agent.drain_until + SLACK_S", "agent.drain_until + 100 * SLACK_S"
+        0,
+        node_agreed_stop.given_up_at,
+        "agent.drain_until + SLACK_S",
+        "agent.drain_until + 100 * SLACK_S",
+        faults_of=4707,
     ),
     # These need world/rescuers.py.
     "the survivor that is behind writes": _bug(2_000_392, rescue._preference, " it.step,", " -it.step,"),
@@ -211,7 +222,7 @@ BUGS: dict[str, Bug] = {
         1_000_085, state.report, "if agent.is_checking:", "if False:"
     ),
     "the root cause waits for no health check": _bug(
-        1_000_990, health.awaits_check, "node.health.is_checking", "False"
+        1_000_405, health.awaits_check, "node.health.is_checking", "False"
     ),
     # These need world/wide.py: other jobs, tokens and options, and its sequences.
     "a job whose nodes fell silent gives way at once": _bug(
@@ -251,7 +262,7 @@ BUGS: dict[str, Bug] = {
         110, Namespace.add, 'done = self._done(op_id, "add", key)', "done = None"
     ),
     "a record is written at once whatever its size": _bug(
-        234,
+        575,
         etcd._fits,
         "return len(parts) < OPERATIONS_MAX // 2 and sum(map(len, parts)) <= BYTES_MAX",
         "return True",

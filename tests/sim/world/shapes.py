@@ -74,6 +74,8 @@ class Gpus:
         trouble = "is lost" if shapes.is_broken(name) else ""
         return Reading(gpus={0: GpuReading(name="GPU 0", trouble=trouble, domain=shapes.rack(name))}, xids=xids)
 
+    read_afresh = read
+
 
 def patches(plan: Plan) -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""

@@ -113,6 +113,9 @@ class Supervisor:
     def skip_grace(self) -> None:
         self._hurried.set()
 
+    def reopen(self, _directory: str) -> None:
+        pass
+
     def withdraw(self) -> None:
         self._withdrawn = True
 

@@ -142,7 +142,7 @@ def test_a_rescue_that_has_given_up_is_shown_everywhere(tmp_path, monkeypatch):
     monkeypatch.setattr(risk, "LASTS_S", 0)
     message = asyncio.run(story())
     on_page = shown.progress(pb.JobView(nodes=[pb.NodeView(progress=message)]))
-    assert on_page["A dead host costs"] == "the steps since the last checkpoint"
+    assert on_page["Cost of a dead host"] == "the steps since the last checkpoint"
     assert node_table._risk(records._progress(message).risk)[-1].endswith("no memory")
     assert [sample.value for sample in metrics._steps_at_risk([read_progress(message)]).samples] == [10, 10]
 
