@@ -18,12 +18,11 @@ def as_large_job():
 
 
 def with_long_steps():
-    """Let a loop's step take longer than its vote, as that of a large model does."""
-    close = Agreement.close
+    """Let a loop's vote end early in its step, as it does with a large model."""
+    submit = Agreement.submit
 
-    def close_late(agreement, *, is_updated):
-        if is_updated:
-            agreement._channel.thread.wait(60, for_others=True)
-        close(agreement, is_updated=is_updated)
+    def submit_and_wait(agreement, boundary):
+        submit(agreement, boundary)
+        agreement._channel.thread.wait(60, for_others=True)
 
-    Agreement.close = close_late
+    Agreement.submit = submit_and_wait

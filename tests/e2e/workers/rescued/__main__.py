@@ -29,6 +29,7 @@ for plan in plans:
         case.guard()
         if case["no_memory"]:  # for this plan and all later ones
             pace.room_for_slots = lambda *_, **__: 0
+            with_long_steps()
         result = trainings[plan["kind"]].train(case)
         dist.barrier()
         if dist.get_rank() == 0:

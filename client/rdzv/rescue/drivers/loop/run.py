@@ -32,7 +32,7 @@ from rdzv.rescue.capture.large_state import UPDATED
 from rdzv.rescue.check.carried import CarriedTensors
 from rdzv.rescue.drivers.loop.agreement import Agreement
 from rdzv.rescue.drivers.loop.boundary import Boundary, Reading
-from rdzv.rescue.drivers.loop.channel import SideChannel, open_channel
+from rdzv.rescue.drivers.loop.channel import LAST_VOTES_S, SideChannel, open_channel
 from rdzv.rescue.guards import replicas
 from rdzv.rescue.replica_groups import Ballot
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
@@ -215,6 +215,8 @@ class LoopRun(run.Run):
         self.taken = None
         self.check.close()
         self._processes.close()
+        if self.is_armed and not (has_run_out or self.is_copied):  # a survivor needs this rank's row
+            self._channel.thread.wait(LAST_VOTES_S, for_others=True)
         self.release_weights()
         self._weights = list(map(weakref.ref, self.model.parameters()))
         if has_run_out and self.is_armed:
