@@ -523,16 +523,19 @@ class Run:
         """Begin to copy if no survivor could write the state of all. Raises Refused on all ranks."""
         if found.is_uniform or not self.is_shared or (self.is_copied and before is not None and not before.is_uniform):
             return
-        names = listed([spelled(name) for name, _ in found.own] or ["their small state"], 2)
+
+        def names() -> str:
+            return listed([spelled(name) for name, _ in found.own] or ["their small state"], 2)
+
         if not self.is_copied:
             try:
                 self._copy_each_step()
             except NoRoom as why:
-                raise Refused(f"its ranks differ in {names}, and {why}") from None
+                raise Refused(f"its ranks differ in {names()}, and {why}") from None
         is_sharded = self._has_masters or any(kind == WEIGHT for _, kind in found.own)
         if (before is None or before.is_uniform) and not is_sharded and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
             launcher_link.log_on_rank_0(
-                f"the ranks differ in {names}, so each one copies its own. A host that dies costs the steps since the "
+                f"the ranks differ in {names()}, so each one copies its own. A host that dies costs the steps since the "
                 "last write to the folder"
             )
 

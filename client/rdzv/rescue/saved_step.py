@@ -6,9 +6,11 @@ A new field needs a default for older files. A new meaning of an old one needs a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeAlias
+
+from torch import Tensor
 
 from rdzv.observer import unpacked
 from rdzv.rescue.tensor_keys import Key
@@ -29,7 +31,7 @@ class RankRow:
 
     state: bytes | None = None  # a result of `TrainingState.small`, without its `buffers`
     buffers: bytes | None = None
-    position: Any = None  # the result of `Adapter.position`
+    position: Any = None  # the result of `Adapter.position`, whose adapter has a record for it. A loop packs it
     began: bytes | None = None  # of a loop: the part of that which all steps of a pass have in common
     drawn: bytes | None = None  # the result of `ProcessStates.position`
     data: bytes | None = None  # of a trainer: the result of `TrainerData.at_update`
@@ -76,13 +78,14 @@ class SavedStep:
     place: str = ""  # see `resuming.Request`
     writer: str | None = None  # the uid of the job that has saved it
     round: str = ""  # the uid of that job's round
-    ranks: Any = ()  # the `RankRow.stored` of all ranks in a list. A shard has those of its ranks, by number
+    # The `RankRow.stored` of all ranks in a list. A shard has those of its ranks, by number.
+    ranks: Sequence[Stored] | Mapping[int, Stored] = ()
     updated: bytes | None = None  # the captures of the optimizers, unless each row has them
     shared: Any = None  # what the adapter knows for all ranks
     refreshes: int = 0  # how often the trainer's hooks had run since the update
-    tensors: Mapping[Key, Any] | None = None  # in a file: the large ones. A snapshot has them in its shards
+    tensors: Mapping[Key, Tensor] | None = None  # in a file: the large ones. A snapshot has them in its shards
     copiers: bytes | None = None  # of a snapshot: the rank whose shard has each tensor that all ranks share
-    placing: Any = None  # of a snapshot: see `sharing.placing_of`
+    placing: str | None = None  # of a snapshot: see `sharing.placing_of`
     whole: Mapping[str, Any] = field(default_factory=dict)  # as it was read, for rdzv.rescue.formats
 
     @staticmethod

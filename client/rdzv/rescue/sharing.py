@@ -9,10 +9,11 @@ other rank, and `conclude` needs the other ranks and no tensor. replica_groups.p
 
 from __future__ import annotations
 
+import hashlib
 import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 
 from torch import Tensor
 
@@ -25,6 +26,9 @@ from rdzv.state import exchange, shards
 from rdzv.state.changes import checksums
 from rdzv.state.exchange import Exchange
 from rdzv.state.shards import locals_of
+from rdzv.state.tensors import PLAIN
+
+MARK_PRIME = (1 << 48) - 59
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,10 +85,10 @@ def survey(large: Mapping[Key, Tensor], *, per_rank: Collection[str], is_apart: 
     sums = dict(zip(summed, checksums(locals_of(map(found.__getitem__, summed))), strict=True))
     places = {key: _place_of(tensor) for key, tensor in found.items()}
     marks = {
-        key: int(fingerprints.digest((key, place, sums.get(key), key[0].startswith(starts) and rank)), 16)
+        key: _mark(key, place, rank if key[0].startswith(starts) else None, sums.get(key, 0))
         for key, place in places.items()
     }
-    plain = {key: mark for key, mark in marks.items() if not shards.is_distributed(found[key])}
+    plain = {key: mark for key, mark in marks.items() if type(places[key]) is tuple}
     chunks = {key: mark for key, mark in marks.items() if key not in plain and _is_chunk(found[key], size)}
     other_shards = marks.keys() - plain.keys() - chunks.keys()
     healable = replicas.healable(found, writes) if size > 2 else {}
@@ -217,7 +221,21 @@ def placing_of(found: Mapping[Key, Tensor]) -> str:
     return fingerprints.digest(sorted(odd)) if odd else ""
 
 
-def _place_of(tensor: Tensor) -> object:
+def _mark(key: Key, place: Hashable, rank: int | None, checksum: int) -> int:
+    """Return a hash of all four. Each tensor has its own factor, so two changes do not cancel in a sum of marks."""
+    factor, offset = _coefficients(key, place, rank)
+    return (factor * checksum + offset) % MARK_PRIME
+
+
+@lru_cache(maxsize=1 << 17)
+def _coefficients(*description: Hashable) -> tuple[int, int]:
+    """Only the checksum of a tensor is new in each comparison."""
+    digest = hashlib.sha256(repr(description).encode()).digest()
+    return 1 + int.from_bytes(digest[:8], "little") % (MARK_PRIME - 1), int.from_bytes(digest[8:14], "little")
+
+
+def _place_of(tensor: Tensor) -> Hashable:
+    """Return the shape of a plain tensor as a tuple, and for a DTensor the number of this rank's shard."""
     if not shards.is_distributed(tensor):
         return tuple(tensor.shape)
     return tensor.device_mesh.get_coordinate()[-1] if _is_chunk(tensor, exchange.size()) else exchange.rank()
@@ -226,6 +244,8 @@ def _place_of(tensor: Tensor) -> object:
 def _without_lone(large: Mapping[Key, Tensor]) -> tuple[dict[Key, Tensor], dict[Key, None]]:
     """Return the tensors to compare, and the shards that no other rank has. These need no checksums, so the first one
     stands for all that are cut in the same way."""
+    if set(map(type, large.values())).issubset(PLAIN):
+        return dict(large), {}
     found, lone, are_lone = dict[Key, Tensor](), dict[Key, None](), dict[object, bool]()
     for key, it in large.items():
         form = shards.is_distributed(it) and (shards.placing(it), key[1])

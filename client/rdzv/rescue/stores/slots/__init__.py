@@ -21,7 +21,7 @@ store.py        the store itself
 parts.py        the tensors that a rank copies
 image.py        where these tensors are in a slot
 pressure.py     frees the slots when the node runs short of memory
-copier.py       copies them beside the next step, in the pieces of chunks.py
+copier.py       copies them beside the next step, in the pieces of chunks.py or gathered.py; stamps.py shows changes
 samples.py      notices that they have changed meanwhile
 writes.py       writes a slot to the folder in the background
 shelf.py        the slots of a rank, by the numbers of the plan
