@@ -535,8 +535,8 @@ class Run:
         is_sharded = self._has_masters or any(kind == WEIGHT for _, kind in found.own)
         if (before is None or before.is_uniform) and not is_sharded and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
             launcher_link.log_on_rank_0(
-                f"the ranks differ in {names()}, so each one copies its own. A host that dies costs the steps since the "
-                "last write to the folder"
+                f"the ranks differ in {names()}, so each one copies its own. A host that dies costs the steps since "
+                "the last write to the folder"
             )
 
     def _contents(self, step: SavedStep, row_of: Callable[[int], Stored], large: dict[Key, Tensor]) -> Contents:

@@ -25,10 +25,10 @@ from rdzv.rescue.drivers.loop.channel import SideChannel
 from rdzv.rescue.replica_groups import Ballot
 from rdzv.rescue.saved_step import Stored, of_rows
 from rdzv.rescue.sharing import Sharing
-from rdzv.rescue.stores.slots import image
 from rdzv.rescue.stores.slots.plan import Reason, Ticket, Vote
 from rdzv.rescue.stores.slots.voter import Voter
 from rdzv.rescue.stores.store import gather_rows
+from rdzv.state import values
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import RankStates
 
@@ -264,7 +264,7 @@ class Agreement:
         sharing = self._training.sharing
         replicas = sharing.replicas if sharing is not None and meeting.is_described else (rank,)
         rows = {replica: meeting.row_of(replica) for replica in replicas if replica != rank}
-        self._voter.shelf.confirm(slot, replicas, image.packed_small(of_rows(rows)) if rows else b"")
+        self._voter.shelf.confirm(slot, replicas, values.encode(of_rows(rows)) if rows else b"")
 
 
 def _row_in(rows: RankStates, first_of_pass: RankStates, rank: int) -> Stored:

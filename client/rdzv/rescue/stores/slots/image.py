@@ -3,7 +3,7 @@
 tensors   the elements of each, at a multiple of ALIGN
 table     JSON: a list of `Entry`
 small     `torch.save` of all other state, which is read with `weights_only=True`. Long bytes are tensors there
-rows      the same for the rows of a loop's other replicas, which arrive after the copy
+rows      `values.encode` of the rows of a loop's other replicas, which arrive after the copy
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from rdzv.observer import unpacked
 from rdzv.rescue.files import reading
 from rdzv.rescue.saved_step import with_changed_rows, with_more_rows
 from rdzv.rescue.stores.slots.chunks import BYTES_MAX
@@ -87,7 +88,7 @@ class Image:
     def small(self) -> dict[str, Any]:
         """Return the record of the saved step, with the rows of this shard's ranks."""
         saved = unpacked_small(self._small)
-        return with_more_rows(saved, unpacked_small(self._rows)) if self._rows else saved
+        return with_more_rows(saved, unpacked(self._rows)) if self._rows else saved
 
     def tensor(self, key: Key) -> Tensor:
         return self.table[key].view(self._memory)
