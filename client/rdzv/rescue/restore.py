@@ -195,7 +195,7 @@ class Restore:
         saved, declared = self._saved, self._state.objects.declared
         if not (wanted := self._resized()):
             return
-        rows = dict(enumerate(saved.ranks))
+        rows = {rank: saved.ranks[rank] for rank in range(saved.size)}
         for it in () if saved.snapshot is None else saved.snapshot.images():
             rows |= rows_in(it.small())
         found = [RankRow.of(rows[at]).small()["resized"] for at in range(saved.size)]
