@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections import deque
 from collections.abc import Callable
 from typing import cast
 
@@ -18,6 +17,7 @@ DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6
 ACK, END_STREAM, END_HEADERS = 1, 1, 4
 INITIAL_WINDOW = 4  # the setting
 WINDOW = 65_535  # bytes a side may send before the other side permits more, by default
+FRAME_MAX = 16_384  # bytes of a body that each server accepts
 WINDOW_MAX = 2**31 - 1
 FRAME_HEAD = 9
 MESSAGE_HEAD = struct.Struct(">BI")  # compressed or not, length
@@ -59,7 +59,7 @@ class Http2Connection(asyncio.Protocol):
         self._windows: dict[int, int] = {}  # the bytes that we may send: on each stream, and (0) on all together
         self._stream_window = WINDOW
         self._next = 1
-        self._waiting: deque[tuple[int, bytes]] = deque()  # frames that exceed the window
+        self._waiting: dict[int, bytes] = {}  # by stream: the bytes that exceed a window
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's transport does not inherit from it
@@ -81,11 +81,8 @@ class Http2Connection(asyncio.Protocol):
 
     def send(self, stream: int, message: bytes) -> None:
         """Send a message now, or when the server accepts more."""
-        data = frame(DATA, 0, stream, MESSAGE_HEAD.pack(0, len(message)) + message)
-        if self._waiting or not self._may_send(stream, len(data)):
-            self._waiting.append((stream, data))
-        else:
-            self._write(data)
+        self._waiting[stream] = self._waiting.get(stream, b"") + MESSAGE_HEAD.pack(0, len(message)) + message
+        self._flush(stream)
 
     def close(self) -> None:
         """Close the connection."""
@@ -110,7 +107,10 @@ class Http2Connection(asyncio.Protocol):
             self._data(stream, body)
         elif kind == WINDOW_UPDATE:
             self._windows[stream] = self._windows.get(stream, 0) + U32.unpack(body)[0]
-            self._resume()
+            if stream:
+                self._flush(stream)
+            else:
+                self._resume()
         elif kind == PING and not flags & ACK:
             self._write(frame(PING, ACK, 0, body))
         elif kind == SETTINGS and not flags & ACK:
@@ -141,18 +141,22 @@ class Http2Connection(asyncio.Protocol):
         self._write(frame(SETTINGS, ACK, 0))
         self._resume()
 
-    def _may_send(self, stream: int, size: int) -> bool:
-        """Subtract a frame of `size` bytes, with its header, from the windows, if they are large enough."""
-        size -= FRAME_HEAD
-        if min(self._windows[0], self._windows[stream]) < size:
-            return False
-        self._windows[0] -= size
-        self._windows[stream] -= size
-        return True
+    def _flush(self, stream: int) -> None:
+        """Send what the windows allow. A report with tracebacks may exceed a window or a frame."""
+        data = self._waiting.pop(stream, b"")
+        while (size := min(len(data), FRAME_MAX, self._windows[0], self._windows[stream])) > 0:
+            self._windows[0] -= size
+            self._windows[stream] -= size
+            self._write(frame(DATA, 0, stream, data[:size]))
+            data = data[size:]
+        if data:
+            self._waiting[stream] = data
 
     def _resume(self) -> None:
-        while self._waiting and self._may_send(self._waiting[0][0], len(self._waiting[0][1])):
-            self._write(self._waiting.popleft()[1])
+        for stream in list(self._waiting):
+            if self._windows[0] <= 0:
+                return
+            self._flush(stream)
 
     def _write(self, data: bytes) -> None:
         assert self._transport is not None
