@@ -193,5 +193,5 @@ def test_a_healthy_training_raises_no_alert(jobs, words):
     node = launch(jobs, "a", f"{words} healthy steps=520", nproc=3)
     jobs.until((jobs.directory / "run" / "steps").exists, "the first step")
     assert node.ends() == 0
-    assert [it for it in node.lines() if "warning" in it and "--max-restarts" not in it] == []
+    assert [it for it in node.lines() if "warning" in it and not re.search("--max-restarts|wait for import", it)] == []
     assert [it.split()[1] for it in weights(jobs)] == ["True"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -15,6 +16,7 @@ from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange, RankStates
 
 LAST_COPY_S = 2.0  # at a break; the launcher waits 10 s for an answer
+LATE_CHECK_S = 0.5
 
 
 class SlotStore(StepStore):
@@ -68,6 +70,7 @@ class SlotStore(StepStore):
         """Let the last copy end, because the step counts only if all ranks have it."""
         with suppress(Exception):  # such as a sticky error of CUDA
             self.guard.freeze()
+            self._read_late_checks()
             self.compare_skipped()
             self.wait_for_copy(LAST_COPY_S)
         launcher_link.send(messages.HoldsNothing())
@@ -80,6 +83,17 @@ class SlotStore(StepStore):
         """Take the tensors as they are now for those of the step."""
         self._is_marked = True
         self.keeper.mark()
+
+    def _read_late_checks(self) -> None:
+        """A faster rank may have refused the last update. The daemon finds the origin only if this one reports too."""
+
+        def read() -> None:
+            with suppress(Exception):
+                self.before_copy()
+
+        thread = threading.Thread(target=read, name="rdzv-late-check", daemon=True)
+        thread.start()
+        thread.join(LATE_CHECK_S)
 
     def _reader(self, step: FinishedStep) -> Callable[[], dict[str, Any]]:
         self.before_copy()
