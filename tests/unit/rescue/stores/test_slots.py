@@ -406,6 +406,13 @@ def test_a_frozen_host_removes_no_snapshot_of_a_later_round(rank):
     assert rank.files.labels() == [shard]
 
 
+def test_a_snapshot_of_an_earlier_round_is_removed_once_its_step_is_reached(rank):
+    for name in ("1-5-step-5-ab12cd34", "1-9-step-9-ab12cd34"):
+        (rank.files.path / name).mkdir(parents=True)
+    rank.files.remove_before(label.Name(generation=2, number=1, step=6, token="ef"))
+    assert os.listdir(rank.files.path) == ["1-9-step-9-ab12cd34"]
+
+
 def test_another_shape_is_refused(rank):
     rank.step()
     rank.keeper.wait()

@@ -162,7 +162,7 @@ class Files:
         """
         for path in self._glob("*-*-step-*"):
             with suppress(ValueError):
-                generation, number, *_, step = path.name.split("-")
+                generation, number, _, step, *_ = path.name.split("-")
                 is_ahead = int(generation) < name.generation and int(step) > name.step
                 if (int(generation), int(number)) < (name.generation, name.number) and not is_ahead:
                     shutil.rmtree(path, ignore_errors=True)
