@@ -4,10 +4,11 @@ import functools
 import io
 import os
 import random
-import resource
 import tempfile
+import zlib
 from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -55,6 +56,31 @@ class Entries:
         return next(self._entries)
 
 
+class SharedSlot(slots.Slot):
+    """All ranks use one descriptor in turn, because a process may not have one for each."""
+
+    descriptor = owner = None
+
+    def __init__(self):
+        self.content = b""
+
+    @property
+    def fd(self):
+        fd, owner = SharedSlot.descriptor, SharedSlot.owner
+        if owner is not self:
+            if owner is not None:
+                owner.content = zlib.compress(os.pread(fd, os.fstat(fd).st_size, 0), 1)
+            os.ftruncate(fd, 0)
+            os.pwrite(fd, self.content and zlib.decompress(self.content), 0)
+            SharedSlot.owner = self
+        return fd
+
+
+def read_whole(fd, size, access):
+    """Stands for `mmap`, which keeps a descriptor."""
+    return bytearray(os.pread(fd, size, 0))
+
+
 def count_files(count):
     getattr(mine, "counts", Counter())["file operations"] += count
 
@@ -89,7 +115,7 @@ def train_and_resume(stem, kind, ranks):
     small = image.packed_small(of_rows({replica: rows[replica] for replica in found.replicas}))
     mine.counts["bytes in a slot"] = len(small)
     label = Label(name=NAME, training=str(stem), ranks=found.replicas, world_size=ranks.size(), is_portable=False)
-    copier, mine.slot = Copier(ShardTensors(found=tensors)), slots.Slot(memory_file("slot"))
+    copier, mine.slot = Copier(ShardTensors(found=tensors)), SharedSlot()
     label = copier.copy(copier.mark(), small, mine.slot, label)
     copier.release()
     if kind == "sharded":
@@ -101,16 +127,12 @@ def train_and_resume(stem, kind, ranks):
     resumed = Search(str(stem), ranks).newest
     assert (resumed.name, resumed.saved["ranks"][rank]) == (NAME, row)
     assert all(torch.equal(resumed.own.tensor(key), tensor) for key, tensor in tensors.items())
-    os.close(mine.slot.fd)
     return step, start + take_counts()
 
 
 @functools.cache
 def most_work(size, kind):
     """Return the greatest counts of any rank in a step, and of any but rank 0 at the start of a round."""
-    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if limits[1] < 5 * size:
-        pytest.skip("the limit of open files is too low")
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
         for name in (worker.JOB_UID, worker.ROUND_UID):
             patch.setenv(name, "1")
@@ -119,11 +141,12 @@ def most_work(size, kind):
         patch.setattr(os, "fsync", id)
         for module, name in ((io, "open"), (os, "open"), (os, "stat"), (os, "listdir"), (os, "scandir")):
             patch.setattr(module, name, counted(getattr(module, name)))
-        resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 5 * size), limits[1]))
+        patch.setattr(image, "mmap", SimpleNamespace(mmap=read_whole, ACCESS_COPY=None))
+        patch.setattr(SharedSlot, "descriptor", memory_file("slot"))
         try:
             results = run_ranks(size, functools.partial(train_and_resume, Path(folder, "rescue", "training"), kind))
         finally:
-            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+            os.close(SharedSlot.descriptor)
     steps, resumes = zip(*results, strict=True)
     return functools.reduce(Counter.__or__, steps), functools.reduce(Counter.__or__, resumes[1:])
 
