@@ -234,11 +234,18 @@ class ReportRecords:
             outlived = before.round is not None and event.uid in before.round.ends
             outlived = outlived or any(it.uid == event.uid for it in causes)
             silent_since = max((silent_since, *(it.at for it in causes))) if outlived else silent_since - LONG_AGO_S
-        if self.record is not None and event.uid in self.record.drained - self.record.ended:
+        is_drained = self.record is not None and event.uid in self.record.drained - self.record.ended
+        if is_drained or self._leaves_after_failure(event.uid):  # it may have been dead by then
             self._evidence(before, Evidence(False, silent_since, CauseKind.NODE_LOST, event.uid))
         self._gone(before, event.uid, CauseKind.NODE_LOST, silent_since, now)
         self.words.pop(event.uid, None)
         self.busy_since.pop(event.uid, None)
+
+    def _leaves_after_failure(self, uid: NodeUid) -> bool:
+        record = self.record
+        if record is None or not record.causes or uid not in (record.members & self.barred) - record.ended:
+            return False
+        return min(record.causes, key=lambda cause: (not cause.hopeless, cause.victim, cause.at)).kind.is_failure
 
     def _removed(self, before: Job, event: NodeRemoved, now: float) -> None:
         if event.uid in self.words:

@@ -43,16 +43,29 @@ def lose(job: Job, event: NodeLost, limits: Limits, now: float) -> Job:
     job = worker_lease.wait_for_lost(job, event, now)
     if event.step is not None and node.worker_group is not None:
         job = work.note_reached(job, Reached(node.worker_group.round, is_exact=False, step=event.step))
-    if node.leaving is not None and node.drain is None:  # it does not return
-        return report.depart(job, event.uid, MembershipEnd.LOST, limits)
-    if job.ending is None and is_missed(job, node.uid):
-        job = notifier.note_loss(job, node, event.why, now)
     text = f"node {node.name} was lost: {event.why}"
     at = _lost_at(job, node, now - event.silent_s)
     cause = Cause(kind=CauseKind.NODE_LOST, at=at, text=text, uid=event.uid, name=node.name)
+    if node.leaving is not None and node.drain is None:  # it does not return
+        if _may_explain_failure(job, node):
+            job = add_cause(job, cause, now)
+        return report.depart(job, event.uid, MembershipEnd.LOST, limits)
+    if job.ending is None and is_missed(job, node.uid):
+        job = notifier.note_loss(job, node, event.why, now)
     if node.drain is not None:
         return agreed_stop.lose(job, node, cause, limits, now)
     return remove_lost(job, event.uid, MembershipEnd.LOST, cause, now)
+
+
+def _may_explain_failure(job: Job, node: Node) -> bool:
+    """Return whether a leaving member may have died before the failure that broke its round.
+
+    An operator can remove a node that is dead, but still has its lease.
+    """
+    round_ = job.round
+    if round_ is None or round_.cause is None or not round_.cause.kind.is_failure:
+        return False
+    return node.uid in round_.index and node.uid not in round_.ends
 
 
 def _lost_at(job: Job, node: Node, silent_since: float) -> float:

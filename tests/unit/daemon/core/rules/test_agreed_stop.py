@@ -147,6 +147,25 @@ def test_a_drained_node_that_was_lost_meanwhile_does_not_return() -> None:
     assert c.outcome.exit_code == DRAINED
 
 
+@pytest.mark.parametrize("take_out", ["drain", "remove"])
+@pytest.mark.parametrize("outlives_failure", [False, True])
+def test_a_dead_node_is_the_root_cause_though_an_operator_takes_it_out(take_out: str, outlives_failure: bool) -> None:
+    sim = JobSim("2:3", max_restarts=1)
+    a, _, c = at_calls(sim, a=1, b=1, c=1)
+    sim.wait(1)
+    a.fail(sim.now, failure())
+    sim.report(a)
+    sim.wait(1)
+    if outlives_failure:
+        sim.report(c)
+    c.cut_off = True
+    getattr(sim, take_out)(c)
+    sim.lose(c, silent_s=2)
+    sim.exchange()
+    assert sim.roster() == ["a", "b"]
+    assert sim.job.watermark.restarts_used == int(outlives_failure)
+
+
 def test_no_overlap_the_next_round_waits_for_the_workers_of_a_drained_node_that_was_lost_and_returned() -> None:
     sim = JobSim("2:3")
     a, b, c = at_calls(sim, a=1, b=1, c=1)
