@@ -4,6 +4,7 @@ import asyncio
 import mmap
 import os
 import threading
+from dataclasses import replace
 
 import pytest
 
@@ -11,7 +12,7 @@ from rdzv.node.launcher.rescue import delivery
 from rdzv.node.launcher.rescue.slots import Slots
 from rdzv.rescue.stores.slots import leaving, memory
 from rdzv.rescue.stores.slots.files import Files
-from rdzv.rescue.stores.slots.label import Label, Name
+from rdzv.rescue.stores.slots.label import Label, Name, Seal
 from rdzv.rescue.stores.slots.slots import Slot
 
 SIZE = 1 << 20
@@ -54,6 +55,13 @@ class Node:
 def test_a_node_writes_the_newest_snapshot_that_all_ranks_have(agreed, promised, written):
     others = [shard(step, (rank,)) for rank, steps in promised.items() for step in steps]
     assert [it.step for it in leaving.to_write([shard(4, (0,)), shard(5, (0,))], agreed, others)] == written
+
+
+@pytest.mark.parametrize(("common", "written"), [(7, [5]), (8, [4])])
+def test_provisional_shards_that_do_not_fit_together_do_not_replace_the_agreed_step(common, written):
+    own = [shard(4, (0,)), replace(shard(5, (0,)), seal=Seal(1, 1, 7))]
+    others = [replace(shard(5, (rank,)), seal=Seal(1, 1, common)) for rank in (1, 2)]
+    assert [name.step for name in leaving.to_write(own, 4, others)] == written
 
 
 def test_its_shards_are_written_in_parallel(tmp_path, monkeypatch):

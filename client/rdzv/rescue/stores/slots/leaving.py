@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rdzv.rescue.stores.slots.label import Label, Name
+from rdzv.rescue.stores.slots.label import Label, Name, Seal
 
 
 def to_write(own: Sequence[Label], agreed_step: int | None, promised: Sequence[Label]) -> list[Name]:
@@ -17,6 +17,8 @@ def to_write(own: Sequence[Label], agreed_step: int | None, promised: Sequence[L
     found: list[Name] = []
     for name in names:
         shards = [it for it in known if it.name == name]
+        if not Seal.agree([shard.seal for shard in shards if shard.seal is not None]):
+            continue  # no round resumes from it
         have = {rank for it in shards for rank in it.ranks}
         alone = {it.ranks[0] for it in known if len(it.ranks) == 1 and it.name.token == name.token}
         if len(have) == shards[0].world_size or name.step == agreed_step:
