@@ -444,10 +444,10 @@ class Run:
         if is_sharded or has_snapshot or not self.is_shared or self._ranks.is_large:
             self._copy_each_step()
         else:
-            self._write_at_failure()
+            self._write_at_failure(self.state.state_bytes())
 
-    def _write_at_failure(self) -> None:
-        self._replace_store(lambda: SurvivorStore(self.folder, self._ranks, self.state.state_bytes(), self._gpu))
+    def _write_at_failure(self, state_bytes: int) -> None:
+        self._replace_store(lambda: SurvivorStore(self.folder, self._ranks, state_bytes, self._gpu))
 
     def _new_keeper(self, tickets: int = 1) -> SlotKeeper:
         files = Files(str(self.folder.stem), is_local=not self.is_shared)

@@ -278,7 +278,8 @@ class LoopRun(run.Run):
             "script's last checkpoint"
         )
         self._no_room = str(why)
-        self._write_at_failure()
+        has_state = hasattr(self, "state")  # a late vote comes after `_let_go`
+        self._write_at_failure(self.state.state_bytes() if has_state else 0)
 
     def _copy_each_step(self) -> None:
         """A loop has another store only if it has no room for copies."""
