@@ -29,7 +29,7 @@ from rdzv.rescue.stores.slots.plan import Reason, Ticket, Vote
 from rdzv.rescue.stores.slots.voter import Voter
 from rdzv.rescue.stores.store import gather_rows
 from rdzv.state import values
-from rdzv.state.errors import Refused
+from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import RankStates
 
 MEETINGS_MAX = 3  # on one boundary: one finds a difference, one compares the tensors, and one votes on the new copy
@@ -162,7 +162,10 @@ class Agreement:
         if ticket.slot is not None and not tally.failure and not meeting.copies_fit:
             tally = tally._replace(failure=Reason.OTHER_TENSORS)
         if ticket.slot is not None and not tally.failure:
-            self._confirm(ticket.slot, meeting)
+            try:
+                self._confirm(ticket.slot, meeting)
+            except OSError as error:  # the next vote ends the rescue on all ranks
+                self._training.problem = f"its shards cannot be copied ({reason(error)})"
         self._voter.follow(tally, self._channel)
         self._readings = {ticket: own for ticket, own in self._readings.items() if self._voter.has_answered(ticket)}
 

@@ -20,7 +20,6 @@ import torch
 import torch.distributed as dist
 
 from rdzv.compat import heap, torch_private
-from rdzv.compat.swallowed import suppress
 from rdzv.rescue import launcher_link
 from rdzv.rescue.drivers.loop.side_thread import SideThread
 from rdzv.state import exchange, nccl
@@ -166,8 +165,11 @@ class SideChannel(Exchange):
         self._last = work, used  # a thread of gloo must not free them while Python exits
         with self.thread.away(work.is_completed):
             while not work.is_completed() and not self.thread.is_ending:
-                with suppress(RuntimeError):
+                try:
                     work.wait(POLL)
+                except RuntimeError as error:
+                    if work.is_completed():  # otherwise it is only the timeout
+                        launcher_link.log.debug("rdzv: an exchange has ended: %s", error)
         try:
             work.wait(POLL)
         except RuntimeError as error:

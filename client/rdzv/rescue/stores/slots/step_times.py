@@ -16,7 +16,7 @@ class StepTimes:
 
     def __init__(self) -> None:
         self.reached = 0  # the newest boundary
-        self._times: dict[int, list[float]] = {}  # by boundary: when it was reached, and when its copy has ended
+        self._times: dict[int, list[float]] = {}  # by boundary: when it was reached, and the seconds of its copy
         self._reading_s = 0.0
 
     @contextmanager
@@ -28,12 +28,14 @@ class StepTimes:
 
     def note_boundary(self) -> None:
         self._times.pop(self.reached - KEPT, None)
-        self._times[self.reached + 1] = [time.monotonic() - self._reading_s]
+        self._times[self.reached + 1] = [time.monotonic() - self._reading_s, 0.0]
         self._reading_s = 0.0
         self.reached += 1
 
-    def note_copy(self, boundary: int) -> None:
-        self._times.get(boundary, []).append(time.monotonic())
+    def note_copy(self, boundary: int, began_at: float | None) -> None:
+        """`began_at`: None if the copy has begun at the boundary. That of a loop may have waited for its ticket."""
+        if (times := self._times.get(boundary)) is not None:
+            times[1] = time.monotonic() - (times[0] if began_at is None else began_at)
 
     def before(self, boundary: int) -> tuple[float, float]:
         """Return the seconds of the step that has ended at this boundary, and of its copy. 0: unknown, or none."""
@@ -41,4 +43,4 @@ class StepTimes:
         following = self._times.get(boundary)
         if step is None or following is None:
             return 0.0, 0.0
-        return following[0] - step[0], step[-1] - step[0]
+        return following[0] - step[0], step[1]

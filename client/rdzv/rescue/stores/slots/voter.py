@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
@@ -157,6 +158,7 @@ class Voter:
     def _fill(
         self, boundary: int, slot: int, step: int, read: Callable[[], tuple[Mark, dict[str, Any]]], seal: Seal | None
     ) -> Reason:
+        began_at = None if seal is None else time.monotonic()
         mark, small = read()
         if slot >= self.shelf.measure(self._wanted_slots(mark.layout.table_at)):
             return Reason.NO_MEMORY
@@ -166,7 +168,7 @@ class Voter:
         replicas = self._parts.replicas if seal is None else self._blank.ranks
         label = replace(self._blank, name=name, ranks=replicas, is_portable=self._parts.is_portable, seal=seal)
         is_filled = self.shelf.fill(slot, mark, image.packed_small(small), label)
-        self.times.note_copy(boundary)
+        self.times.note_copy(boundary, began_at)
         if is_filled:
             return Reason.NONE
         return Reason.NO_MEMORY if self.shelf.has_given_way else Reason.CHANGED

@@ -3,6 +3,7 @@
 import itertools
 import threading
 import time
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -95,3 +96,9 @@ def test_a_failed_exchange_that_ends_no_round_gets_a_line(job, caplog, monkeypat
     fail_vote(monkeypatch, 10, kind("broken"))
     train(Script())
     assert "its workers cannot exchange their state" in caplog.text
+
+
+def test_rows_that_cannot_be_attached_end_the_rescue_through_a_vote(job, caplog, monkeypatch):
+    monkeypatch.setattr(Agreement, "_confirm", Mock(side_effect=OSError("no memory")))
+    train(Script())
+    assert "cannot save this training: its shards cannot be copied" in caplog.text
