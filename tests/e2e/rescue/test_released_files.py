@@ -38,6 +38,7 @@ def test_a_job_resumes_from_the_files_of_a_release(jobs, version, kinds):
             assert now["values"] == expected(version, then["values"]), kind
 
 
+@pytest.mark.xdist_group("requeued")  # the rescue points of all releases have one path
 @pytest.mark.parametrize("version", [*map(slow, RELEASES[1:-1]), RELEASES[-1]])
 @pytest.mark.parametrize("kind", [it if it == "loop_tail" else slow(it) for it in REQUEUED])
 def test_a_requeued_job_resumes_from_the_files_of_a_release(jobs, version, kind):
