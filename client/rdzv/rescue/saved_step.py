@@ -126,7 +126,10 @@ def rows_in(stored: Mapping[str, Any]) -> dict[int, Stored]:
 
 def with_all_rows(stored: Stored, size: int) -> Stored:
     """Return the record of a shard as that of a whole step. The rows of other shards are empty."""
-    return stored | {"ranks": [stored["ranks"].get(at, {}) for at in range(size)]}
+    rows: list[Stored] = [{}] * size
+    for rank, row in stored["ranks"].items():
+        rows[rank] = row
+    return stored | {"ranks": rows}
 
 
 def of_rows(rows: Mapping[int, Stored]) -> Stored:

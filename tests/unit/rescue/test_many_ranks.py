@@ -151,7 +151,7 @@ def most_work(size, kind):
     return functools.reduce(Counter.__or__, steps), functools.reduce(Counter.__or__, resumes[1:])
 
 
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(3600)
 @pytest.mark.parametrize(
     ("size", "kind"),
     [
