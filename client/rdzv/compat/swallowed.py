@@ -15,8 +15,6 @@ _package_log = logging.getLogger("rdzv")
 class suppress:  # noqa: N801  it replaces contextlib.suppress
     """Ignore the given exceptions in a `with` block, and log each one with its place."""
 
-    __slots__ = ("_kinds",)
-
     def __init__(self, *kinds: type[BaseException]) -> None:
         self._kinds = kinds
 
