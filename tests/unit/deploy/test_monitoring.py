@@ -29,8 +29,8 @@ RAISED_BY = {
     "RendezvousdJobNotServed": {'rendezvousd_jobs{state="unserved"}': "1x60"},
     "RendezvousdJobWaits": {"rendezvousd_longest_wait_seconds": "0+60x60"},
     "RendezvousdJobFailed": {'rendezvousd_jobs_ended_total{outcome="failed"}': "0x55 1x5"},
-    "RendezvousdJobAtRisk": {"rendezvousd_jobs_at_risk": "1x60"},
     "RendezvousdBadHost": {"rendezvousd_bad_hosts": "1x60"},
+    "RendezvousdJobAtRisk": {"rendezvousd_jobs_at_risk": "1x60"},
     "RendezvousdRoundsBreak": {'rendezvousd_round_breaks_total{cause="node lost"}': "0+1x60"},
     "RendezvousdNodesLost": {"rendezvousd_nodes_lost_total": "0+1x60"},
     "RendezvousdSlow": {
