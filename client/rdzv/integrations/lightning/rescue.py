@@ -253,7 +253,8 @@ class LightningAdapter:
         self._note_place()
         for name, it in self._outputs().items():  # hooks may keep an average of the loss
             if _is_number(it) and name in own.outputs:
-                result, then = self._closure._result, own.outputs[name]
+                result = self._closure._result
+                then = own.outputs[name]
                 then = then.to(it.device, copy=True) if isinstance(then, Tensor) and isinstance(it, Tensor) else then
                 (vars(result) if name == "loss" else result.extra)[name] = then
         results, metrics = self._epoch._results, dict(self._metrics)
@@ -266,7 +267,8 @@ class LightningAdapter:
             self._replace(results, "update_metrics", self._log)
         logged = {name: it.to(device) for name, it in own.batch["metrics"].items()}
         trainer._logger_connector._callback_metrics.update(logged)
-        trainer.should_stop, self._has_validated = own.batch["should_stop"], own.has_validated
+        trainer.should_stop = own.batch["should_stop"]
+        self._has_validated = own.has_validated
 
     def _shared(self, *, is_copied: bool, is_dry_run: bool) -> dict[str, Any]:
         added = {}

@@ -66,10 +66,13 @@ class ActiveRescues:
         inform: Callable[[str], None] = lambda _: None,
     ) -> None:
         earlier = ended_launches.read(options.ended_launches) if options.ended_launches else []
-        self._options, self._node_uid = chain.numbered(options), node_uid
-        self._on_fact, self._warn = on_fact, warn
+        self._options = chain.numbered(options)
+        self._node_uid = node_uid
+        self._on_fact = on_fact
+        self._warn = warn
         self._links = WorkerLinks(RESCUE_SOCKET)
-        self._slots, self._checks = Slots(warn, inform), Checks(id if options.rehearse else inform)
+        self._slots = Slots(warn, inform)
+        self._checks = Checks(id if options.rehearse else inform)
         self._status: RoundStatus | None = None  # of the last workers
         self._pages: Pages | None = None
         self._seat: Assignment | None = None  # in the round that runs
@@ -78,10 +81,12 @@ class ActiveRescues:
         self._of_job: tuple[str, ...] = ()
         self._of_launches = [path for it in earlier for path in it.trainings]  # under --wrap
         self._recorded: tuple[str, ...] = ()
-        self._file, self._recording = LineageFile(self._options), asyncio.Lock()
+        self._file = LineageFile(self._options)
+        self._recording = asyncio.Lock()
         self._has_old_daemon = self._is_on_volume = self._has_ended = False
         self._adopted: dict[str, str] = {}  # the trainings of `--rescue-from`, and their jobs
-        self._group_rank, self._has_new_training = RECORDERS, asyncio.Event()
+        self._group_rank = RECORDERS
+        self._has_new_training = asyncio.Event()
         self._has_begun = False  # the present workers have come to a training
         self.verdict = Verdict()  # about the round before that of the present or next workers
         self._job_uid = ""
@@ -108,7 +113,8 @@ class ActiveRescues:
         self.verdict = verdict
 
     def served_by(self, release: str) -> None:
-        was_old, self._has_old_daemon = self._has_old_daemon, is_before(release, REPORTS_WIRE)
+        was_old = self._has_old_daemon
+        self._has_old_daemon = is_before(release, REPORTS_WIRE)
         if self._has_old_daemon and not was_old:
             self._warn(messages.old_daemon(release))
 
@@ -185,7 +191,8 @@ class ActiveRescues:
         return leftovers.JobClaim(command=command, trainings=self._known(), has_left=self._has_ended)
 
     def follow(self, agent: Agent) -> None:
-        self._of_job, group = agent.trainings, agent.worker_group
+        self._of_job = agent.trainings
+        group = agent.worker_group
         self._group_rank = self._group_rank if group is None else group.assignment.group_rank
         self._seat = group.assignment if group is not None and agent.is_current else None
         self._job_uid = agent.watermark.job_uid
@@ -309,7 +316,8 @@ class ActiveRescues:
                 self._warn(messages.torn_save(path))
 
     async def end(self, end: orders.Exit) -> list[str]:
-        has_succeeded, lines = end.is_outcome and not end.code, []
+        has_succeeded = end.is_outcome and not end.code
+        lines = []
         if not has_succeeded or self._options.ended_launches:
             await self._slots.leave(is_quiet=has_succeeded)
         if has_succeeded:

@@ -202,7 +202,8 @@ class ResumableLoop:
         if wins:
             run.forget_rescue("the script has loaded a later state")
         elif resumer is not None:
-            self.resumer, resumer.place.reads_model = resumer, ranks.any(resumer.place.reads_model)
+            self.resumer = resumer
+            resumer.place.reads_model = ranks.any(resumer.place.reads_model)
             resumer.has_later_values = may_be_later(loaded, resumer.place, resumer.step)
             self.steps.numbers_steps = not ranks.any(run.record.fields.get("has_ended"))
         return loaded

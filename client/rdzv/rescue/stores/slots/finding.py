@@ -258,7 +258,8 @@ class Search:
     def _await(self, awaited: Sequence[Label]) -> None:
         """Raises Refused."""
         began_at = grown_at = time.monotonic()
-        written, missing = -1, list(awaited)
+        written = -1
+        missing = list(awaited)
         while missing := [it for it in missing if not self._files.has(it)]:
             if (now := self._files.written_bytes()) != written:  # a launcher writes its older shards first
                 written, grown_at = now, time.monotonic()

@@ -28,7 +28,6 @@ class Shelf:
         self.labels: dict[int, Label] = {}  # of this round's copies, by slot
         self.copier = Copier(parts)
         self.fitting: int | None = None  # the number of slots; None: it is not measured yet
-        self.shard_bytes = 0  # as expected at that time
         self.lack = ""  # why none fit
         self._parts = parts
         self._earlier = set(range(len(slots)))  # they may have the shards of an earlier round
@@ -41,11 +40,11 @@ class Shelf:
     def measure(self, wanted: int) -> int:
         """Return how many of the wanted slots fit. The first call must come when a step has taken its memory."""
         if self.fitting is None:
-            self.shard_bytes = self._parts.expected_bytes()
-            of_node = self._memory.workers * self.shard_bytes
+            shard_bytes = self._parts.expected_bytes()
+            of_node = self._memory.workers * shard_bytes
             room = self._memory.room()
             self.fitting = pace.slots_that_fit(of_node, room, wanted)
-            self._memory.guard(self.fitting * self.shard_bytes)
+            self._memory.guard(self.fitting * shard_bytes)
             spare = f"can spare {size_text(int(room))}" if 0 < room < 2 * of_node else "has run short of memory"
             self.lack = f"two copies of a node's shards take {size_text(2 * of_node)}, and the node {spare}"
         self.fitting = min(self.fitting, wanted)
