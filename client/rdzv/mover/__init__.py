@@ -1,0 +1,31 @@
+"""The mover: a process of the launcher that takes snapshots off its node, and brings them back. It has no torch.
+
+It decides nothing about a training. Workers choose which snapshot is sent, and which one a round resumes from. Its death
+costs only the copies that it keeps for another node. See docs/dead-hosts.md.
+
+__main__.py    starts the process
+settings.py    what it gets from its launcher
+door.py        receives the calls of rdzv.rescue.stores.slots.mover_calls
+service.py     executes them
+
+What it has:
+
+shards.py      a shard as chunks with checksums, in a slot or in a copy
+copies.py      the copies of another node's shards, and their memory
+records.py     the small records that travel with the shards
+node.py        all of these, and the present round
+
+Between movers:
+
+wire.py        frames and messages
+handshake.py   the proof of the round's key, and TLS
+server.py      answers other movers
+sender.py      sends to the partner
+throttle.py    how fast it sends; pure
+fetching.py    reads from another mover
+
+Storage:
+
+storage.py     put, get, list and delete, for a bucket or a mount without rename
+bucket.py      the snapshots there
+"""

@@ -1,0 +1,116 @@
+"""The copies that a mover keeps of another node's shards. They give way before the node's own slots do."""
+
+from __future__ import annotations
+
+import math
+import mmap
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+
+from rdzv.mover import shards
+from rdzv.mover.shards import Copy
+from rdzv.rescue.stores.slots import memory, pace
+from rdzv.rescue.stores.slots.label import Label, Name
+from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES
+from rdzv.state.errors import NoRoom, Refused
+
+COUNT_MAX = 512
+SHORT_S = 600.0  # without copies, after they have given way
+NO_ROOM = "it has no memory to spare"
+
+
+class Copies:
+    """Any thread may call."""
+
+    def __init__(self, own_bytes: Callable[[], int], free_bytes: Callable[[], int | None] = memory.free_bytes) -> None:
+        """`own_bytes` returns the size of the node's own slots."""
+        self._own_bytes = own_bytes
+        self._free_bytes = free_bytes
+        self._lock = threading.RLock()
+        self._copies: list[Copy] = []
+        self._short_until = -math.inf
+
+    @property
+    def size(self) -> int:
+        return sum(len(copy.memory) for copy in self._copies)
+
+    def whole(self) -> list[Copy]:
+        return [copy for copy in self._copies if copy.is_whole]
+
+    def find(self, shard: Label) -> Copy | None:
+        return next((copy for copy in self.whole() if shards.is_same(copy.label, shard)), None)
+
+    @contextmanager
+    def filling(self, shard: Label, keep: Collection[Name | None] | None = None) -> Iterator[Copy]:
+        """Yield an empty copy, which stays if the block fills it. Raises Refused and OSError.
+
+        `keep`: the only other snapshots that are still needed. None: all.
+        """
+        shards.require_valid(shard)
+        with self._lock:
+            reused = None if keep is None else self._replace(shard, {shard.name, *keep})
+            if reused is None:
+                self.require_room(shard.end)
+            # The margin lets a later copy with a larger small state use the same memory.
+            new = Copy(shard, mmap.mmap(-1, shard.end + CHUNK_BYTES) if reused is None else reused)
+            self._copies = [*self._copies, new]
+        try:
+            yield new
+            if new.is_dropped:
+                raise Refused(NO_ROOM)
+        finally:
+            if not new.is_whole:
+                self.drop(lambda copy: copy is new)
+
+    def require_room(self, size: int) -> None:
+        """Raises NoRoom unless the node can spare this many more bytes."""
+        if time.monotonic() < self._short_until or len(self._copies) >= COUNT_MAX:
+            raise NoRoom(NO_ROOM)
+        free = self._free_bytes()
+        if free is None:
+            return
+        unfilled = sum(copy.label.end for copy in self._copies if not copy.is_whole)
+        total = self.size + size
+        if free - unfilled - size < max(total, 1.5 * self._reserve(total)):
+            raise NoRoom(NO_ROOM)
+
+    def drop(self, is_useless: Callable[[Copy], bool]) -> None:
+        with self._lock:
+            for copy in filter(is_useless, self._copies):
+                copy.is_dropped = True
+            self._copies = [copy for copy in self._copies if not copy.is_dropped]
+
+    def give_way(self, seconds: float = SHORT_S) -> None:
+        """Free all copies, and accept none for this long."""
+        self._short_until = max(self._short_until, time.monotonic() + seconds)
+        self.drop(lambda _: True)
+
+    def watch_memory(self, workers: int) -> float:
+        """Give way if the node is short of memory. Return the seconds until the next call."""
+        free = self._free_bytes() if self._copies else None
+        if free is None:
+            return 0.5
+        spare = free - self._reserve(self.size)
+        if spare < 0:
+            self.give_way()
+        return pace.look_again_s(spare, max(1, workers))
+
+    def _reserve(self, size: int) -> int:
+        """Return twice the free memory at which the workers would free their slots. These may not be filled yet."""
+        return 2 * pace.reserve(max(self._own_bytes(), 2 * size))
+
+    def _replace(self, shard: Label, keep: Collection[Name | None]) -> mmap.mmap | None:
+        """Drop the copies that this shard makes useless. Return the memory of one, because new pages are costly.
+
+        The other shards of its round stay until their own successors arrive.
+        """
+
+        def is_replaced(copy: Copy) -> bool:
+            is_sibling = copy.label.name.token == shard.name.token and set(copy.label.ranks).isdisjoint(shard.ranks)
+            return copy.label.name not in keep and not is_sibling
+
+        memories = [copy.memory for copy in self.whole() if is_replaced(copy)]
+        self.drop(is_replaced)
+        return next((found for found in memories if 0 <= len(found) - shard.end <= 2 * CHUNK_BYTES), None)

@@ -1,0 +1,98 @@
+"""Read from another mover, at full speed. All calls block, and raise OSError or Refused."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+from rdzv.mover import shards, wire
+from rdzv.mover.handshake import WrongKey
+from rdzv.mover.node import Node
+from rdzv.mover.records import Bundle
+from rdzv.mover.wire import Chunk, Connection
+from rdzv.rescue.stores.slots.label import Label
+from rdzv.rescue.stores.slots.mover_calls import Enter, Holding, RecordsLabel
+from rdzv.state.errors import Refused
+from rendezvousd.common.partners import Peer
+
+KEY_S = 3.0  # the peer may get the round's key later than this node, or have no free connection
+RETRY_S = 0.05
+
+
+@contextmanager
+def naming(peer: Peer) -> Iterator[None]:
+    """Turn the errors of this block into a Refused that names the peer."""
+    try:
+        yield
+    except OSError as error:
+        raise Refused(f"node {peer.node_name} at {peer.address} port {peer.port}: {error.strerror or error}") from None
+    except Refused as why:
+        raise Refused(f"node {peer.node_name}: {why}") from None
+
+
+def connect(node: Node, peer: Peer) -> Connection:
+    key = node.key
+    if not key:
+        raise Refused("the daemon has sent no key for this round")
+    ends_at = time.monotonic() + KEY_S
+    while True:
+        try:
+            return node.handshakes.connect(peer, key)
+        except WrongKey:
+            if time.monotonic() > ends_at or key != node.key:
+                raise
+        time.sleep(RETRY_S)
+
+
+class Pulled:
+    """A shard that a peer has begun to send. Only the chunks that were asked for can be read, and only once."""
+
+    def __init__(self, connection: Connection, wanted: Label, chunks: tuple[int, int] | None) -> None:
+        self._connection = connection
+        self.label = connection.ask(wire.Pull(wanted, chunks), wire.Serving).shard
+        shards.require_valid(self.label)
+        if not shards.is_same(self.label, wanted):
+            raise wire.Damaged("it sends another shard")
+
+    def read(self, chunks: range) -> Iterator[tuple[Chunk, int]]:
+        buffer = memoryview(bytearray(shards.length_of(self.label, 0)))
+        for number in chunks:
+            chunk = buffer[: shards.length_of(self.label, number)]
+            yield chunk, self._connection.receive_chunk(chunk)
+
+
+def holding_of(node: Node, peer: Peer) -> Holding:
+    with closing(connect(node, peer)) as connection:
+        found = connection.ask(wire.Inquire(), wire.Inventory)
+    for shard in found.shards:
+        shards.require_valid(shard)
+    return Holding(peer=peer, shards=found.shards, records=found.records)
+
+
+def records_of(node: Node, peer: Peer, label: RecordsLabel, rank: int) -> Bundle:
+    with closing(connect(node, peer)) as connection:
+        bundle = Bundle(connection.ask(wire.PullRecords(label, rank), wire.Index).index)
+        bundle.receive(connection, bundle.checksums())
+    return bundle
+
+
+def prefetch(node: Node, seat: Enter, holder: Peer) -> None:
+    """Copy the newest shards that a peer has of all ranks of this seat. The workers will probably ask for them."""
+    ranks = set(range(seat.first_rank, seat.first_rank + seat.workers))
+    found = [shard for shard in holding_of(node, holder).shards if shard.world_size == seat.world_size]
+    for name in sorted({shard.name for shard in found}, reverse=True):
+        wanted = [shard for shard in found if shard.name == name and ranks.intersection(shard.ranks)]
+        if ranks <= {rank for shard in wanted for rank in shard.ranks}:
+            for shard in wanted:
+                if node.find(shard) is None and node.seat.round_uid == seat.round_uid:
+                    _copy(node, holder, shard)
+            return
+
+
+def _copy(node: Node, holder: Peer, shard: Label) -> None:
+    with closing(connect(node, holder)) as connection:
+        label = Pulled(connection, shard, None).label
+        with node.copies.filling(label) as copy:
+            for number in shards.chunks_in(label):
+                copy.checksums.append(connection.receive_chunk(copy.view(number)))

@@ -1,0 +1,92 @@
+"""What the threads of a mover share."""
+
+from __future__ import annotations
+
+import os
+import threading
+
+from rdzv.mover import shards
+from rdzv.mover.copies import Copies
+from rdzv.mover.handshake import Handshakes
+from rdzv.mover.records import Bundle, Collector, Shelf
+from rdzv.mover.settings import Settings
+from rdzv.mover.shards import InSlot, Shard
+from rdzv.rescue.stores.slots.label import Label
+from rdzv.rescue.stores.slots.mover_calls import Enter, RecordsLabel, key_of, keyed
+from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.state.errors import Refused
+
+
+class Node:
+    """The present round, and the shards and records that are on this node."""
+
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        self.handshakes = Handshakes(uses_tls=settings.uses_tls)
+        self.seat = Enter()
+        self.copies = Copies(lambda: sum(slot.allocated_bytes for slot in self._slots))
+        self.shelf = Shelf()
+        self._slots: list[Slot] = []
+        self._step_files: dict[int, int] = {}  # by local rank
+        self._collectors: dict[bytes, Collector] = {}  # of the last round in which the node had a seat
+        self._changed = threading.Condition()
+
+    @property
+    def key(self) -> bytes:
+        """The key of the present round. Empty: there is none."""
+        partners = self.seat.partners
+        return b"" if partners is None else partners.key
+
+    def attach(self, local_rank: int, fds: list[int]) -> None:
+        """See `Attach`. The caller keeps its descriptors."""
+        if local_rank not in self._step_files:
+            steps, *slots = map(os.dup, fds)
+            self._step_files = {**self._step_files, local_rank: steps}
+            self._slots = [*self._slots, *map(Slot, slots)]
+
+    def enter(self, seat: Enter) -> None:
+        with self._changed:
+            if seat.round_uid != self.seat.round_uid and seat.workers:
+                self._collectors = {}
+            self.seat = seat
+            self._changed.notify_all()
+
+    def await_round(self, number: int, seconds: float) -> None:
+        """Raises Refused if the launcher does not announce this round in time."""
+        with self._changed:
+            if not self._changed.wait_for(lambda: self.seat.round >= number, seconds):
+                raise Refused("the node's mover does not know this round")
+
+    def in_slots(self) -> list[InSlot]:
+        found = ((slot, slot.label()) for slot in self._slots)
+        return [InSlot(slot, keyed(label)) for slot, label in found if label is not None]
+
+    def all_shards(self) -> list[Shard]:
+        return [*self.in_slots(), *self.copies.whole()]
+
+    def find(self, wanted: Label) -> Shard | None:
+        return next((shard for shard in self.all_shards() if shards.is_same(shard.label, wanted)), None)
+
+    def collector(self, stem: bytes) -> Collector:
+        with self._changed:
+            ranks = range(self.seat.first_rank, self.seat.first_rank + self.seat.workers)
+            return self._collectors.setdefault(stem, Collector(os.fsdecode(stem), self.seat.round_uid, ranks))
+
+    def records_of(self, stem: bytes) -> Bundle:
+        """Return the present records of a training. Raises OSError."""
+        return self.collector(stem).collect(self._step_files.values())
+
+    def shelve(self, stem: bytes, seat: Enter) -> tuple[RecordsLabel, Bundle]:
+        """The same with their label. This node keeps them too, because its own ranks go back with the others."""
+        label = RecordsLabel(
+            training=key_of(os.fsdecode(stem)),
+            round=seat.round,
+            launcher=self.settings.launcher,
+            first_rank=seat.first_rank,
+            workers=seat.workers,
+            has_files=self.collector(stem).with_files,
+        )
+        bundle = self.records_of(stem)
+        if bundle.index and seat.round_uid == self.seat.round_uid:
+            self.shelf.put(label, bundle)
+        return label, bundle

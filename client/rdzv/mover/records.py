@@ -1,0 +1,168 @@
+"""The small records of a training: its small files, and the records of steps with which a resume is checked.
+
+They are cut into chunks that their checksums name, so only the end of a growing file is sent again.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+from collections import deque
+from collections.abc import Container, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from rdzv.mover.wire import Connection, Damaged, checksum_of
+from rdzv.rescue.check import records
+from rdzv.rescue.check.records import StepRecord
+from rdzv.rescue.files import small_files
+from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES, RecordsLabel
+
+BYTES_MAX = 1 << 30  # of one node and training. Further files stay behind, and the check of a resume shows the loss
+SHELF_BYTES_MAX = 4 * BYTES_MAX
+SHELF_COUNT_MAX = 256
+KEPT_MAX = 6  # of one training: those of this node and of another one, from three rounds
+PINNED_MAX = 3  # snapshots: the one that is sent, and two that the partner has
+
+
+@dataclass
+class Bundle:
+    """Records by their endings. It does not change once it is on a shelf."""
+
+    index: dict[str, list[int]] = field(default_factory=dict)
+    chunks: dict[int, bytes] = field(default_factory=dict)  # by checksum
+
+    @property
+    def size(self) -> int:
+        return sum(map(len, self.chunks.values()))
+
+    def add(self, ending: str, content: bytes) -> None:
+        chunks = [content[at : at + CHUNK_BYTES] for at in range(0, len(content), CHUNK_BYTES)]
+        self.index[ending] = list(map(checksum_of, chunks))
+        self.chunks.update(zip(self.index[ending], chunks, strict=True))
+
+    def take(self, ending: str, other: Bundle) -> None:
+        self.index[ending] = other.index[ending]
+        self.chunks.update((checksum, other.chunks[checksum]) for checksum in other.index[ending])
+
+    def checksums(self) -> list[int]:
+        """Return those of all chunks in the index, once each."""
+        return list(dict.fromkeys(checksum for row in self.index.values() for checksum in row))
+
+    def part(self, ranks: Container[int]) -> Bundle:
+        found = Bundle()
+        for ending in self.index:
+            if small_files.is_needed_by(ending, ranks):
+                found.take(ending, self)
+        return found
+
+    def contents(self) -> dict[str, bytes]:
+        return {ending: b"".join(self.chunks[checksum] for checksum in row) for ending, row in self.index.items()}
+
+    def receive(self, connection: Connection, checksums: Iterable[int]) -> None:
+        """Add these chunks from a peer. Raises OSError."""
+        if sum(map(len, self.index.values())) > 2 * BYTES_MAX // CHUNK_BYTES:
+            raise Damaged("the records are too large")
+        for checksum in checksums:
+            self.chunks[checksum] = connection.receive_bytes()
+            if checksum_of(self.chunks[checksum]) != checksum:
+                raise Damaged("a chunk of the records is another one")
+
+
+class Shelf:
+    """The bundles of this node and of those whose partner it is or was. Any thread may call."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._bundles: dict[RecordsLabel, Bundle] = {}  # the oldest first
+
+    def labels(self) -> list[RecordsLabel]:
+        with self._lock:
+            return list(self._bundles)
+
+    def get(self, label: RecordsLabel) -> Bundle | None:
+        with self._lock:
+            return self._bundles.get(label)
+
+    def put(self, label: RecordsLabel, bundle: Bundle) -> None:
+        with self._lock:
+            kept = self._bundles
+            kept.pop(label, None)
+            kept[label] = bundle
+            same = [other for other in kept if other.training == label.training]
+            if len(same) > KEPT_MAX:
+                del kept[min(same, key=lambda other: other.worth)]
+            while len(kept) > SHELF_COUNT_MAX or sum(other.size for other in kept.values()) > SHELF_BYTES_MAX:
+                del kept[next(iter(kept))]
+
+    def forget(self, training: str) -> None:
+        with self._lock:
+            self._bundles = {label: bundle for label, bundle in self._bundles.items() if label.training != training}
+
+
+class Collector:
+    """Reads the records that this node's workers make of one training in one round. Any thread may call."""
+
+    def __init__(self, stem: str, round_uid: str, ranks: range) -> None:
+        self.with_files = False
+        self._stem = stem
+        self._round_uid = round_uid
+        self._ranks = ranks
+        self._lock = threading.Lock()
+        self._pinned: deque[int] = deque(maxlen=PINNED_MAX)
+        self._steps: dict[tuple[int, int], StepRecord] = {}  # by rank and step
+        self._stamps: dict[str, object] = {}
+        self._last = Bundle()
+
+    def pin(self, step: int) -> None:
+        """Keep the records with which a resume from this step is checked. The workers soon overwrite them."""
+        with self._lock:
+            if step not in self._pinned:
+                self._pinned.append(step)
+
+    def collect(self, fds: Iterable[int]) -> Bundle:
+        """Return the present records. `fds`: the workers' files with the records of their steps."""
+        with self._lock:
+            bundle = Bundle()
+            self._add_steps(bundle, fds)
+            if self.with_files:
+                self._add_files(bundle)
+            self._last = bundle
+            return bundle
+
+    def _add_steps(self, bundle: Bundle, fds: Iterable[int]) -> None:
+        needed = {step + later for step in self._pinned for later in (1, 2)}
+        self._steps = {key: record for key, record in self._steps.items() if record.step in needed}
+        for fd in fds:
+            for record in records.read_from(fd, self._stem):
+                if self._round_uid in record.rounds[:1]:
+                    self._steps[record.rank, record.step] = record
+        for rank in self._ranks:
+            own = [vars(self._steps[key]) for key in sorted(self._steps) if self._steps[key].rank == rank]
+            if own:
+                bundle.add(small_files.STEPS.format(rank=rank), json.dumps(own).encode())
+
+    def _add_files(self, bundle: Bundle) -> None:
+        stamps: dict[str, object] = {}
+        for ending, path in files_of(self._stem, self._ranks).items():
+            with suppress(FileNotFoundError):
+                status = path.stat()
+                if bundle.size + status.st_size > BYTES_MAX:
+                    continue
+                stamp = status.st_ino, status.st_mtime_ns, status.st_size
+                if self._stamps.get(ending) == stamp and not small_files.is_of_node(ending):
+                    bundle.take(ending, self._last)
+                else:
+                    bundle.add(ending, path.read_bytes())
+                stamps[ending] = stamp
+        self._stamps = stamps
+
+
+def files_of(stem: str, ranks: Container[int]) -> Mapping[str, Path]:
+    """Return the small files of these ranks by their endings, after those of their node. Raises OSError."""
+    folder, name = os.path.split(stem)
+    endings = [entry.removeprefix(name) for entry in os.listdir(folder) if entry.startswith(name)]
+    endings.sort(key=lambda ending: (not small_files.is_of_node(ending), ending))
+    return {ending: Path(stem + ending) for ending in endings if small_files.is_needed_by(ending, ranks)}

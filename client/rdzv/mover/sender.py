@@ -1,0 +1,210 @@
+"""Send this node's shards and records to its partner of one round."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from rdzv.mover import fetching, shards, wire
+from rdzv.mover.node import Node
+from rdzv.mover.records import Bundle
+from rdzv.mover.shards import Shard
+from rdzv.mover.throttle import Throttle
+from rdzv.mover.wire import Chunk, Connection
+from rdzv.net.interfaces import interface_of
+from rdzv.rescue.stores.slots.label import Name
+from rdzv.rescue.stores.slots.mover_calls import Enter, RecordsLabel
+from rdzv.state.errors import Refused
+from rendezvousd.common.partners import Peer
+
+log = logging.getLogger("rdzv.mover")
+
+MIRROR_S = 0.1  # between two looks at the records, at least
+MIRROR_CORE_SHARE = 0.005
+ALIVE_S = 2.0  # between two signs of life on an idle connection
+RETRY_S = 5.0  # of the mirror, after an error
+PAUSE_STEP_S = 0.05
+
+
+def _go_on() -> None:
+    pass
+
+
+class Sender:
+    """Has one connection, which its callers use in turn. `on_progress` may raise Refused to end a call."""
+
+    def __init__(self, node: Node, seat: Enter, partner: Peer) -> None:
+        self.partner = partner
+        self.seat = seat
+        self._node = node
+        self._lock = threading.Lock()
+        self._connection: Connection | None = None
+        self._used_at = 0.0
+        self._throttle: Throttle | None = None
+        self._pauses_until = 0.0
+        self._worked_s = 0.0
+        self._mirrored: dict[RecordsLabel, dict[str, list[int]]] = {}  # on the present connection
+        self._pledged: Sequence[Shard] = ()
+        self._is_training = True
+        self._has_ended = threading.Event()
+        threading.Thread(target=self._mirror, daemon=True).start()
+
+    def send(self, stem: bytes, shard: Shard | None, keep: Name | None, on_progress: Callable[[], None]) -> float:
+        """Return the seconds of work when the partner has the shard. Raises Refused.
+
+        The records go first, because a shard is useless without them.
+        """
+        with self._turn() as connection:
+            worked_s = self._worked_s
+            self._push_records(connection, *self._node.shelve(stem, self.seat))
+            if shard is not None:
+                self._push(connection, shard, keep, on_progress)
+            return self._worked_s - worked_s
+
+    def pledge(self, found: Sequence[Shard]) -> None:
+        """Send the last records, and let the partner wait for these shards. Raises Refused."""
+        self._is_training = False
+        with self._turn() as connection:
+            for stem in self.seat.trainings[-2:]:
+                self._push_records(connection, *self._node.shelve(stem, self.seat))
+            if found:
+                connection.ask(wire.Pledge(sum(shard.label.end for shard in found)), wire.Accepted)
+            self._pledged = found
+
+    def hand_over(self, on_progress: Callable[[], None]) -> bool:
+        """Send the pledged shards at full speed, and return whether there were any. Raises Refused."""
+        if not (pledged := self._pledged):
+            return False
+        with self._turn() as connection:
+            for shard in pledged:
+                self._push(connection, shard, None, on_progress)
+            self._disconnect()
+        return True
+
+    def end(self) -> None:
+        """Stop all transfers, and withdraw the pledge. This does not block."""
+        self._has_ended.set()
+
+    @contextmanager
+    def _turn(self) -> Iterator[Connection]:
+        with self._lock, fetching.naming(self.partner):
+            try:
+                self._require_round()
+                if time.monotonic() > self._used_at + wire.SILENCE_S - ALIVE_S and not self._pledged:
+                    self._disconnect()  # the partner may have given it up
+                if self._connection is None:
+                    self._connection = fetching.connect(self._node, self.partner)
+                yield self._connection
+                self._used_at = time.monotonic()
+            except BaseException:
+                self._disconnect()
+                raise
+
+    def _require_round(self) -> None:
+        if self._has_ended.is_set():
+            raise Refused("the round is over")
+
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+        self._connection = None
+        self._mirrored = {}
+        self._pledged = ()
+
+    def _push(self, connection: Connection, shard: Shard, keep: Name | None, on_progress: Callable[[], None]) -> None:
+        if not connection.ask(wire.Push(shard.label, keep), wire.Accepted).has_it:
+            chunks = shards.chunks_in(shard.label)
+            self._stream(connection, shard.read(chunks), len(chunks), on_progress)
+
+    def _push_records(self, connection: Connection, label: RecordsLabel, bundle: Bundle) -> None:
+        if not self._is_news(label, bundle):
+            return
+        lacking = connection.ask(wire.PushRecords(label, bundle.index), wire.Lacking).checksums
+        if not bundle.chunks.keys() >= set(lacking):
+            raise wire.Damaged("it asks for a chunk that was not offered")
+        self._stream(connection, ((bundle.chunks[checksum], checksum) for checksum in lacking), len(lacking), _go_on)
+        self._mirrored[label] = bundle.index
+
+    def _is_news(self, label: RecordsLabel, bundle: Bundle) -> bool:
+        return bool(bundle.index) and self._mirrored.get(label) != bundle.index
+
+    def _stream(
+        self, connection: Connection, chunks: Iterable[tuple[Chunk, int]], count: int, on_progress: Callable[[], None]
+    ) -> None:
+        """Send this many chunks in bursts, and return when the partner has accepted all."""
+        if not count:
+            connection.receive(wire.Accepted)
+        if self._throttle is None:
+            self._throttle = Throttle(self._node.settings.bandwidth, _link_speed(connection))
+        rest = iter(chunks)
+        while count:
+            self._pause(connection, on_progress)
+            began_at = time.monotonic()
+            cpu_at = time.thread_time()
+            size = 0
+            while count and size < self._throttle.burst_bytes:
+                chunk, checksum = next(rest)
+                connection.send_chunk(chunk, checksum)
+                size += len(chunk)
+                count -= 1
+            if count:
+                connection.sync()
+            else:
+                connection.receive(wire.Accepted)
+            self._used_at = time.monotonic()
+            took_s = self._used_at - began_at
+            self._worked_s += took_s
+            self._pauses_until = self._used_at + self._throttle.pause_s(size, took_s, time.thread_time() - cpu_at)
+
+    def _pause(self, connection: Connection, on_progress: Callable[[], None]) -> None:
+        while True:
+            on_progress()
+            self._require_round()
+            left_s = self._pauses_until - time.monotonic()
+            if left_s <= 0 or not self._is_training:
+                return
+            time.sleep(min(left_s, PAUSE_STEP_S))
+            if time.monotonic() > self._used_at + ALIVE_S:
+                connection.sync()
+                self._used_at = time.monotonic()
+
+    def _mirror(self) -> None:
+        """Send the records when they change, also between two snapshots, and keep the connection alive."""
+        pause_s = MIRROR_S
+        while not self._has_ended.wait(pause_s):
+            cpu_at = time.thread_time()
+            try:
+                self._mirror_once()
+                pause_s = min(max(MIRROR_S, (time.thread_time() - cpu_at) / MIRROR_CORE_SHARE), ALIVE_S)
+            except (OSError, Refused) as error:
+                log.debug("the records are not sent: %s", error)
+                pause_s = RETRY_S
+        with self._lock:
+            self._disconnect()
+
+    def _mirror_once(self) -> None:
+        for stem in self.seat.trainings[-2:] if self._is_training else ():
+            # This also keeps the pinned records while a long transfer has the connection.
+            if self._is_news(*self._node.shelve(stem, self.seat)) and not self._lock.locked():
+                with self._turn() as connection:
+                    self._push_records(connection, *self._node.shelve(stem, self.seat))
+        is_idle = self._connection is not None and not self._lock.locked()
+        if is_idle and time.monotonic() > self._used_at + ALIVE_S:
+            with self._turn() as connection:
+                connection.sync()
+
+
+def _link_speed(connection: Connection) -> float | None:
+    """Return the `reported` of a `Throttle`."""
+    address = connection.socket.getsockname()[0]
+    if address == connection.socket.getpeername()[0]:
+        return math.inf
+    with suppress(OSError, ValueError):
+        megabits = int(Path("/sys/class/net", interface_of(address), "speed").read_text())
+        return megabits * 1e6 / 8 if megabits > 0 else None
+    return None

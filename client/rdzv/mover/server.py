@@ -1,0 +1,182 @@
+"""Answer other movers. A connection gets a thread and a parser only after it has proved the round's key."""
+
+from __future__ import annotations
+
+import logging
+import selectors
+import socket
+import threading
+import time
+from contextlib import closing, suppress
+from dataclasses import dataclass
+
+from rdzv.mover import shards, wire
+from rdzv.mover.handshake import ANSWER_BYTES
+from rdzv.mover.node import Node
+from rdzv.mover.records import Bundle
+from rdzv.mover.wire import Connection
+from rdzv.state.errors import Refused
+
+log = logging.getLogger("rdzv.mover")
+
+STRANGERS_MAX = 128  # connections that have proved nothing yet; the oldest one makes room
+PEERS_MAX = 128
+PROOF_S = 5.0
+PLEDGE_S = 5.0  # that a round waits for a node that has pledged shards, and sends none
+HAND_OVER_S = 300.0  # in all; the ranks wait in a collective
+POLL_S = 0.01
+
+
+@dataclass
+class _Stranger:
+    greeting: bytes
+    ends_at: float
+    answer: bytes = b""
+
+
+class Server:
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._strangers: dict[socket.socket, _Stranger] = {}  # the oldest first
+        self._places = threading.Semaphore(PEERS_MAX)
+        self._pledges: dict[Connection, float] = {}  # when each has last sent a chunk
+
+    def run(self, listener: socket.socket) -> None:
+        """Accept connections until the listener is closed."""
+        listener.setblocking(False)
+        while listener.fileno() >= 0:
+            with selectors.PollSelector() as selector, suppress(ValueError):  # it has just been closed
+                for sock in (*self._strangers, listener):
+                    selector.register(sock, selectors.EVENT_READ, sock)
+                for ready, _ in selector.select(1.0):
+                    if ready.data is listener:
+                        self._greet(listener)
+                    else:
+                        self._read_answer(ready.data)
+            for sock, stranger in list(self._strangers.items()):
+                if len(self._strangers) > STRANGERS_MAX or time.monotonic() > stranger.ends_at:
+                    self._dismiss(sock)
+        for sock in list(self._strangers):
+            self._dismiss(sock)
+
+    def await_pledges(self) -> None:
+        """Return when the nodes that have pledged shards have sent them, have got a seat, or are given up."""
+        began_at = time.monotonic()
+        while pledges := list(self._pledges.values()):
+            if time.monotonic() > min(max(began_at, *pledges) + PLEDGE_S, began_at + HAND_OVER_S):
+                self._pledges.clear()
+            time.sleep(POLL_S)
+
+    def serve(self, connection: Connection) -> None:
+        """Answer the requests of a peer until it closes the connection or breaks the protocol."""
+        try:
+            while True:
+                self._answer(connection, connection.receive(wire.Message))
+        except Refused as why:
+            log.debug("a peer is declined: %s", why)
+            with suppress(OSError):
+                connection.send(wire.Declined(str(why)))
+        except OSError as error:
+            log.debug("the connection of a peer has ended: %s", error)
+        finally:
+            self._pledges.pop(connection, None)
+
+    def _greet(self, listener: socket.socket) -> None:
+        try:
+            sock, _ = listener.accept()
+        except OSError:
+            time.sleep(POLL_S)  # it may lack descriptors
+            return
+        stranger = self._strangers[sock] = _Stranger(self._node.handshakes.greeting(), time.monotonic() + PROOF_S)
+        sock.setblocking(False)
+        with suppress(OSError):  # the next read fails too
+            sock.send(stranger.greeting)
+
+    def _read_answer(self, sock: socket.socket) -> None:
+        stranger = self._strangers[sock]
+        data = b""
+        with suppress(OSError):
+            data = sock.recv(ANSWER_BYTES - len(stranger.answer))
+        stranger.answer += data
+        if data and len(stranger.answer) < ANSWER_BYTES:
+            return
+        key = self._node.key
+        is_proved = self._node.handshakes.is_proof(key, stranger.greeting, stranger.answer)
+        if is_proved and self._places.acquire(blocking=False):
+            del self._strangers[sock]
+            threading.Thread(target=self._admit, args=(sock, key, stranger), daemon=True).start()
+        else:
+            self._dismiss(sock)
+
+    def _dismiss(self, sock: socket.socket) -> None:
+        del self._strangers[sock]
+        sock.close()
+
+    def _admit(self, sock: socket.socket, key: bytes, stranger: _Stranger) -> None:
+        try:
+            with closing(self._node.handshakes.accept(sock, key, stranger.greeting, stranger.answer)) as connection:
+                self.serve(connection)
+        except OSError as error:
+            log.debug("a handshake has failed: %s", error)
+        finally:
+            self._places.release()
+
+    def _answer(self, connection: Connection, message: wire.Message) -> None:
+        node = self._node
+        if connection.key != node.key and connection not in self._pledges:
+            raise Refused("it is in a later round")
+        match message:
+            case wire.Push():
+                self._receive_shard(connection, message)
+            case wire.Pull():
+                self._send_shard(connection, message)
+            case wire.PushRecords():
+                self._receive_records(connection, message)
+            case wire.PullRecords():
+                self._send_records(connection, message)
+            case wire.Inquire():
+                connection.send(wire.Inventory([shard.label for shard in node.all_shards()], node.shelf.labels()))
+            case wire.Pledge():
+                node.copies.require_room(message.size)
+                self._pledges[connection] = time.monotonic()
+                connection.send(wire.Accepted())
+            case _:
+                raise wire.Damaged("a message is out of turn")
+
+    def _receive_shard(self, connection: Connection, push: wire.Push) -> None:
+        if self._node.copies.find(push.shard) is None:
+            keep = None if connection in self._pledges else [push.keep]
+            with self._node.copies.filling(push.shard, keep) as copy:
+                connection.send(wire.Accepted())
+                for number in shards.chunks_in(push.shard):
+                    copy.checksums.append(connection.receive_chunk(copy.view(number)))
+                    if connection in self._pledges:
+                        self._pledges[connection] = time.monotonic()
+        connection.send(wire.Accepted(has_it=True))
+
+    def _send_shard(self, connection: Connection, pull: wire.Pull) -> None:
+        shard = self._node.find(pull.shard)
+        if shard is None:
+            raise Refused("it no longer has the shard")
+        connection.send(wire.Serving(shard.label))
+        for chunk, checksum in shard.read(shards.chunks_in(shard.label, pull.chunks)):
+            connection.send_chunk(chunk, checksum)
+
+    def _receive_records(self, connection: Connection, push: wire.PushRecords) -> None:
+        last = self._node.shelf.get(push.label) or Bundle()
+        bundle = Bundle(push.index)
+        bundle.chunks = {checksum: last.chunks[checksum] for checksum in bundle.checksums() if checksum in last.chunks}
+        lacking = [checksum for checksum in bundle.checksums() if checksum not in bundle.chunks]
+        connection.send(wire.Lacking(lacking))
+        bundle.receive(connection, lacking)
+        self._node.shelf.put(push.label, bundle)
+        connection.send(wire.Accepted(has_it=True))
+
+    def _send_records(self, connection: Connection, pull: wire.PullRecords) -> None:
+        bundle = self._node.shelf.get(pull.label)
+        if bundle is None:
+            raise Refused("it no longer has the records")
+        part = bundle.part([pull.rank])
+        connection.send(wire.Index(part.index))
+        for checksum in part.checksums():
+            connection.send_chunk(part.chunks[checksum], checksum)

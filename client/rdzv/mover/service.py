@@ -1,0 +1,202 @@
+"""Execute the calls of rdzv.rescue.stores.slots.mover_calls, whose docstrings say what each one does."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
+from typing import Any
+
+from rdzv.mover import fetching, shards
+from rdzv.mover.bucket import Bucket
+from rdzv.mover.door import Call
+from rdzv.mover.node import Node
+from rdzv.mover.records import Bundle, files_of
+from rdzv.mover.sender import Sender
+from rdzv.mover.server import Server
+from rdzv.mover.settings import Settings
+from rdzv.mover.shards import InSlot, Shard
+from rdzv.mover.wire import checksum_of
+from rdzv.rescue.stores.slots import mover_calls as calls
+from rdzv.rescue.stores.slots.files import Files
+from rdzv.rescue.stores.slots.label import HEAD, Label
+from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES, Holding
+from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.state.errors import Refused
+from rendezvousd.common.partners import BYSTANDERS_MAX, Peer
+
+log = logging.getLogger("rdzv.mover")
+
+ROUND_S = 5.0  # a worker may call before its launcher has
+
+
+class Service:
+    """One mover. Each call has its own thread."""
+
+    def __init__(self, settings: Settings) -> None:
+        self.node = Node(settings)
+        self.server = Server(self.node)
+        self._bucket = Bucket(settings.bucket)
+        self._sender: Sender | None = None
+        self._prefetch: threading.Thread | None = None
+        self._handlers: dict[type, Callable[[Any, Call], object]] = {
+            calls.Ping: lambda *_: self.node.copies.size,
+            calls.Attach: lambda request, call: self.node.attach(request.local_rank, call.fds),
+            calls.Enter: self._enter,
+            calls.Send: self._send,
+            calls.Write: self._write,
+            calls.Tidy: self._tidy,
+            calls.Survey: self._survey,
+            calls.ListStored: lambda request, call: self._bucket.labels(request.training, call.note_progress),
+            calls.Fetch: self._fetch,
+            calls.FetchRecords: self._fetch_records,
+            calls.FetchStoredRecords: lambda request, _: self._bucket.open(request.shard).records().contents(),
+            calls.Promise: self._promise,
+            calls.HandOver: self._hand_over,
+            calls.Forget: self._forget,
+            calls.Recall: lambda *_: self._bucket.trainings(settings.continued),
+            calls.Remove: lambda request, _: self._bucket.remove(request.training),
+        }
+
+    def execute(self, envelope: calls.Envelope, call: Call) -> object:
+        """Return the result of a call. Raises Refused and OSError."""
+        self.node.await_round(envelope.round, ROUND_S)
+        return self._handlers[type(envelope.request)](envelope.request, call)
+
+    def _enter(self, seat: calls.Enter, _: Call) -> None:
+        """A node without a seat keeps its last sender, which may still hand over."""
+        if not seat.keeps_copies:
+            self.node.copies.give_way(math.inf)
+        is_new = bool(seat.workers) and seat.round_uid != self.node.seat.round_uid
+        if is_new:
+            if self._sender is not None:
+                self._sender.end()
+            partner = None if seat.partners is None else seat.partners.partner
+            self._sender = None if partner is None else Sender(self.node, seat, partner)
+        elif seat.workers and self._sender is not None:
+            self._sender.seat = seat
+        self.node.enter(seat)
+        if is_new and not seat.trainings and seat.partners is not None and seat.partners.holder is not None:
+            thread = threading.Thread(target=self._fetch_ahead, args=(seat, seat.partners.holder), daemon=True)
+            thread.start()
+            self._prefetch = thread
+
+    def _fetch_ahead(self, seat: calls.Enter, holder: Peer) -> None:
+        try:
+            fetching.prefetch(self.node, seat, holder)
+            log.debug("%d bytes are fetched ahead from node %s", self.node.copies.size, holder.node_name)
+        except (OSError, Refused) as error:
+            log.debug("nothing is fetched ahead: %s", error)
+
+    def _send(self, request: calls.Send, call: Call) -> float:
+        if self._sender is None:
+            raise Refused("the daemon has named no partner")
+        collector = self.node.collector(request.stem)
+        collector.with_files = request.is_local
+        collector.pin(request.shard.name.step)
+        shard = InSlot(Slot(call.fds[0]), request.shard) if request.with_tensors else None
+        return self._sender.send(request.stem, shard, request.keep, call.note_progress)
+
+    def _write(self, request: calls.Write, call: Call) -> None:
+        slot = Slot(call.fds[0])
+        stem = os.fsdecode(request.stem)
+        settings = self.node.settings
+        if not settings.bucket:
+            Files(stem).write(slot, replace(request.shard, training=stem), call.note_progress)
+            return
+        call.progress = lambda: self._bucket.uploaded
+        if 0 in request.shard.ranks:
+            job = self.node.seat.job_uid
+            self._bucket.announce(
+                calls.StoredTraining(stem=request.stem, job=job, lineage=settings.lineage, chain=settings.chain)
+            )
+        self.node.collector(request.stem).pin(request.shard.name.step)
+        records = self.node.records_of(request.stem).part(request.shard.ranks)
+        for ending, path in files_of(stem, request.shard.ranks).items():
+            if ending not in records.index:
+                records.add(ending, path.read_bytes())
+        self._bucket.write(InSlot(slot, request.shard), records, call.note_progress)
+
+    def _tidy(self, request: calls.Tidy, _: Call) -> None:
+        remove = self._bucket.remove_before if request.is_complete else self._bucket.discard
+        remove(request.training, request.name)
+
+    def _survey(self, _: calls.Survey, __: Call) -> list[Holding]:
+        def ask(peer: Peer) -> Holding | None:
+            try:
+                return fetching.holding_of(self.node, peer)
+            except (OSError, Refused) as error:
+                log.debug("node %s, which has no seat, does not reply: %s", peer.node_name, error)
+                return None
+
+        seat = self.node.seat
+        if seat.own is None or seat.partners is None:
+            return []
+        self.server.await_pledges()
+        copies = [copy.label for copy in self.node.copies.whole()]
+        own = Holding(peer=seat.own, shards=copies, records=self.node.shelf.labels())
+        with ThreadPoolExecutor(BYSTANDERS_MAX) as pool:
+            return [own, *filter(None, pool.map(ask, seat.partners.bystanders))]
+
+    def _fetch(self, request: calls.Fetch, call: Call) -> Label:
+        if request.source is None:
+            return _deliver(self._bucket.open(request.shard), request, call)
+        if self._prefetch is not None:
+            self._prefetch.join()
+        here = self.node.find(request.shard)
+        if here is not None and (request.chunks is None or here.label == request.shard):
+            try:
+                return _deliver(here, request, call)
+            except Refused:
+                self.node.copies.drop(lambda copy: copy is here)
+                if request.source == self.node.seat.own:
+                    raise
+        with fetching.naming(request.source), closing(fetching.connect(self.node, request.source)) as connection:
+            return _deliver(fetching.Pulled(connection, request.shard, request.chunks), request, call)
+
+    def _fetch_records(self, request: calls.FetchRecords, _: Call) -> dict[str, bytes]:
+        bundle: Bundle | None = self.node.shelf.get(request.records)
+        if bundle is None or request.source != self.node.seat.own:
+            with fetching.naming(request.source):
+                bundle = fetching.records_of(self.node, request.source, request.records, request.rank)
+        return bundle.part([request.rank]).contents()
+
+    def _promise(self, request: calls.Promise, _: Call) -> bool:
+        if self._sender is None:
+            return False
+        seat = self._sender.seat
+        ranks = set(range(seat.first_rank, seat.first_rank + seat.workers))
+        found = {
+            (name, shard.label.ranks): shard
+            for name in request.names
+            for shard in self.node.in_slots()
+            if shard.label.name == name and (len(shard.label.ranks) == 1 or ranks.issuperset(shard.label.ranks))
+        }
+        self._sender.pledge(list(found.values()))
+        return bool(found)
+
+    def _hand_over(self, _: calls.HandOver, call: Call) -> str:
+        sender = self._sender
+        return sender.partner.node_name if sender is not None and sender.hand_over(call.note_progress) else ""
+
+    def _forget(self, request: calls.Forget, _: Call) -> None:
+        self.node.copies.drop(lambda copy: copy.label.training == request.training)
+        self.node.shelf.forget(request.training)
+
+
+def _deliver(shard: Shard, request: calls.Fetch, call: Call) -> Label:
+    """Write the wanted chunks to the caller's file. Each is verified after its write, because a copy may change."""
+    fd = call.fds[0]
+    os.ftruncate(fd, max(os.fstat(fd).st_size, shard.label.end))
+    chunks = shards.chunks_in(shard.label, request.chunks)
+    for number, (chunk, checksum) in zip(chunks, shard.read(chunks), strict=True):
+        call.note_progress()
+        written = os.pwrite(fd, chunk, HEAD + number * CHUNK_BYTES)
+        if written != shards.length_of(shard.label, number) or checksum_of(chunk) != checksum:
+            raise Refused(f"a checksum of the shard of rank {shard.label.ranks[0]} is wrong")
+    return shard.label

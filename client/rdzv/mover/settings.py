@@ -1,0 +1,21 @@
+"""What a mover gets from its launcher at its start."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+VARIABLE = "RENDEZVOUSD_MOVER"  # has the settings as JSON
+DOOR_FD = 3
+PORT_FD = 4
+
+
+class Settings(Struct, frozen=True, kw_only=True):
+    launcher: str
+    has_port: bool = False
+    uses_tls: bool = False
+    bandwidth: float | None = None  # bytes a second; None: auto
+    bucket: str = ""  # a URL, or the path of a mount without rename
+    lineage: str = ""  # these two are as in rdzv.rescue.job
+    chain: str = ""
+    continued: str = ""  # the lineage, the chain or the key of the training that the job continues
+    is_verbose: bool = False

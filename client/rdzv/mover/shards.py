@@ -1,0 +1,95 @@
+"""The body of a shard as chunks with checksums, wherever it is."""
+
+from __future__ import annotations
+
+import mmap
+import os
+from collections.abc import Iterator
+from typing import Protocol
+
+from rdzv.mover.wire import Chunk, checksum_of
+from rdzv.rescue.stores.slots.label import HEAD, Label
+from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES, chunks_of, keyed
+from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.state.errors import Refused
+
+BYTES_MAX = 1 << 42
+
+
+class Shard(Protocol):
+    label: Label
+
+    def read(self, chunks: range) -> Iterator[tuple[Chunk, int]]:
+        """Yield these chunks with their checksums. Each is valid until the next one. Raises Refused and OSError."""
+
+
+def require_valid(shard: Label) -> None:
+    """Raises Refused if no worker could have made this label."""
+    has_offsets = HEAD <= shard.table_at <= shard.small_at < shard.end <= BYTES_MAX
+    has_ranks = bool(shard.ranks) and all(0 <= rank < shard.world_size for rank in shard.ranks)
+    if not has_offsets or not has_ranks:
+        raise Refused("the label of a shard is damaged")
+
+
+def is_same(one: Label, other: Label) -> bool:
+    """Return whether these are labels of the same shard. Replicas may differ in their offsets."""
+    return all(getattr(one, field) == getattr(other, field) for field in ("training", "name", "ranks", "world_size"))
+
+
+def chunks_in(shard: Label, wanted: tuple[int, int] | None = None) -> range:
+    """Return the numbers of all chunks of a shard, or of the wanted ones among them."""
+    chunks = chunks_of(HEAD, shard.end)
+    return chunks if wanted is None else chunks[slice(*wanted)]
+
+
+def length_of(shard: Label, chunk: int) -> int:
+    return min(CHUNK_BYTES, shard.end - HEAD - chunk * CHUNK_BYTES)
+
+
+class InSlot:
+    """A shard in a slot of this node. It is never mapped, because its worker may free the slot at any time."""
+
+    def __init__(self, slot: Slot, label: Label) -> None:
+        self.label = label
+        self._slot = slot
+
+    def read(self, chunks: range) -> Iterator[tuple[Chunk, int]]:
+        """A slot loses its label before it changes. So a label that is still there vouches for all earlier reads."""
+        buffer = memoryview(bytearray(length_of(self.label, 0)))
+        for number in chunks:
+            chunk = buffer[: length_of(self.label, number)]
+            is_whole = os.preadv(self._slot.fd, [chunk], HEAD + number * CHUNK_BYTES) == len(chunk)
+            if not is_whole or (number in (chunks[0], chunks[-1]) and not self._has_label()):
+                raise Refused("its slot has been overwritten or freed")
+            yield chunk, checksum_of(chunk)
+
+    def _has_label(self) -> bool:
+        found = self._slot.label()
+        return found is not None and keyed(found) == self.label
+
+
+class Copy:
+    """A shard of another node, in the memory of this process.
+
+    It keeps the checksums of its sender. So a reader notices if the memory has changed, or is used for a later copy.
+    """
+
+    def __init__(self, label: Label, memory: mmap.mmap) -> None:
+        self.label = label
+        self.memory = memory
+        self.checksums: list[int] = []  # of the chunks that have arrived
+        self.is_dropped = False
+
+    @property
+    def is_whole(self) -> bool:
+        return len(self.checksums) == len(chunks_in(self.label))
+
+    def view(self, chunk: int) -> memoryview:
+        """Raises Refused, so that a transfer does not keep the memory of a dropped copy."""
+        if self.is_dropped:
+            raise Refused("the copy has been freed")
+        return memoryview(self.memory)[chunk * CHUNK_BYTES :][: length_of(self.label, chunk)]
+
+    def read(self, chunks: range) -> Iterator[tuple[Chunk, int]]:
+        for number in chunks:
+            yield self.view(number), self.checksums[number]

@@ -1,0 +1,20 @@
+"""The small files of a training that a resume needs beside a snapshot. They travel if no folder is shared."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container
+
+STEPS = ".steps-{rank}"  # no file has this ending; the content is a JSON list of rdzv.rescue.check.records
+_OF_NODE = re.compile(r"\.(json|doubts|batch|generation-\d{1,18}-\d{1,18})")
+_OF_RANK = re.compile(r"\.(?:draws|steps)-(\d{1,9})(?:-[^/\0]{1,200})?")
+
+
+def is_of_node(ending: str) -> bool:
+    return _OF_NODE.fullmatch(ending) is not None
+
+
+def is_needed_by(ending: str, ranks: Container[int]) -> bool:
+    """Return whether a record belongs to one of these ranks, or to their node. No such ending leaves its folder."""
+    found = _OF_RANK.fullmatch(ending)
+    return is_of_node(ending) if found is None else int(found[1]) in ranks

@@ -1,0 +1,305 @@
+"""The calls of a worker or a launcher to the mover of its node; see rdzv.mover. It needs no torch.
+
+All callers share one socket, the *door*. A call sends a new socket through it, and uses that for its request and the
+reply. The launcher holds both ends of the door, so running workers also reach a mover that has replaced another.
+"""
+
+from __future__ import annotations
+
+import array
+import os
+import socket
+import struct
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Generic, TypeAlias, TypeVar
+
+from msgspec import Raw, Struct, msgpack
+
+from rdzv.rescue.job import ASIDE
+from rdzv.rescue.stores.slots.label import HEAD, Label, Name
+from rdzv.state.errors import Refused
+from rendezvousd.common.partners import Partners, Peer
+
+T = TypeVar("T")
+
+CHUNK_BYTES = 1 << 20  # of a shard's body; each has a checksum
+FRAME = struct.Struct("<QQ")  # the length of a message, or 0 for a heartbeat; a count of the call's progress
+BEAT_S = 1.0
+SILENT_BEATS = 10  # counted, and not timed, because a scheduler may suspend the whole node
+LISTING_S = 15.0  # without progress of a small call to a bucket
+TRANSFER_S = 150.0  # the same for a shard
+
+
+class NoMover(Refused):
+    """The mover has died, or does not reply."""
+
+
+def key_of(training: str) -> str:
+    """Return the name of a training for other nodes and for a bucket. Nodes may have its folder at different paths."""
+    stem = Path(training)
+    return stem.name + "-aside" * sum(folder.suffix == ASIDE for folder in stem.parents)
+
+
+def keyed(shard: Label) -> Label:
+    """Return a label as all calls have it, with the key in the place of its training."""
+    return replace(shard, training=key_of(shard.training))
+
+
+def chunks_of(begin: int, end: int) -> range:
+    """Return the numbers of the chunks with these offsets of a shard."""
+    return range((begin - HEAD) // CHUNK_BYTES, -(-(end - HEAD) // CHUNK_BYTES))
+
+
+class RecordsLabel(Struct, frozen=True, kw_only=True):
+    """Describes the small records that one node has made of a training in one round."""
+
+    training: str  # see `key_of`
+    round: int
+    launcher: str
+    first_rank: int
+    workers: int
+    has_files: bool  # False: the nodes share their folder, so there are only records of steps
+
+    @property
+    def ranks(self) -> range:
+        return range(self.first_rank, self.first_rank + self.workers)
+
+    @property
+    def worth(self) -> tuple[bool, int]:
+        """A sort key. The greatest records are those to resume with."""
+        return self.has_files, self.round
+
+
+class Holding(Struct, frozen=True, kw_only=True):
+    """What one mover can serve."""
+
+    peer: Peer
+    shards: list[Label] = []
+    records: list[RecordsLabel] = []
+
+
+class StoredTraining(Struct, frozen=True, kw_only=True):
+    """A training of which a bucket has snapshots."""
+
+    stem: bytes
+    job: str
+    lineage: str
+    chain: str
+
+
+class Request(Struct, Generic[T], frozen=True, kw_only=True, tag=True):
+    """A call whose result is a T."""
+
+
+class Ping(Request[int], frozen=True):
+    """Return the bytes of the copies that the mover keeps."""
+
+
+class Attach(Request[None], frozen=True):
+    """Take the descriptors of one worker: its records of steps, and then its slots."""
+
+    local_rank: int
+
+
+class Enter(Request[None], frozen=True, kw_only=True):
+    """Follow this round. The launcher repeats the call when a field changes."""
+
+    round: int = 0
+    round_uid: str = ""
+    job_uid: str = ""
+    own: Peer | None = None  # None: the mover has no port
+    partners: Partners | None = None
+    first_rank: int = 0
+    workers: int = 0  # 0: the node has no seat
+    world_size: int = 0
+    trainings: tuple[bytes, ...] = ()  # that the workers have used in this round, the newest last
+    keeps_copies: bool = True  # False: the node lacks the memory
+
+
+class Send(Request[float], frozen=True, kw_only=True):
+    """Send the shard in the attached slot to the partner. Return the seconds of work, without the pauses."""
+
+    stem: bytes
+    shard: Label
+    keep: Name | None  # the partner must not replace this snapshot
+    is_local: bool  # the nodes share no folder
+    with_tensors: bool  # False: another rank sends them, or another host has them
+
+
+class Write(Request[None], frozen=True, kw_only=True):
+    """Write the shard in the attached slot to the bucket, or else to the folder."""
+
+    stem: bytes
+    shard: Label
+
+
+class Tidy(Request[None], frozen=True, kw_only=True):
+    """Remove from the bucket what a complete snapshot replaces, or else the parts of this one."""
+
+    training: str
+    name: Name
+    is_complete: bool
+
+
+class Survey(Request[list[Holding]], frozen=True):
+    """Return the copies and records of this mover, and then all that the round's bystanders have."""
+
+
+class ListStored(Request[list[Label]], frozen=True):
+    """Return the shards in the bucket."""
+
+    training: str
+
+
+class Fetch(Request[Label], frozen=True, kw_only=True):
+    """Write a shard, or some chunks of it, to their offsets in the attached file. Return its label at the source."""
+
+    source: Peer | None  # None: the bucket
+    shard: Label
+    chunks: tuple[int, int] | None = None  # the first, and the one after the last
+
+
+class FetchRecords(Request[dict[str, bytes]], frozen=True, kw_only=True):
+    """Return the records of one rank and those of its node, by their endings."""
+
+    source: Peer
+    records: RecordsLabel
+    rank: int
+
+
+class FetchStoredRecords(Request[dict[str, bytes]], frozen=True):
+    """The same for the records that the bucket has beside a shard."""
+
+    shard: Label
+
+
+class Promise(Request[bool], frozen=True):
+    """Return whether the partner will take these snapshots, if the next round goes on without this node."""
+
+    names: list[Name]
+
+
+class HandOver(Request[str], frozen=True):
+    """Keep the promise, and return the name of the partner. Empty: there was nothing to send."""
+
+
+class Forget(Request[None], frozen=True):
+    """Free the copies and records of a training."""
+
+    training: str
+
+
+class Recall(Request[list[StoredTraining]], frozen=True):
+    """Return the trainings in the bucket that this job continues."""
+
+
+class Remove(Request[None], frozen=True):
+    """Remove a training from the bucket."""
+
+    training: str
+
+
+AnyRequest: TypeAlias = (
+    Ping
+    | Attach
+    | Enter
+    | Send
+    | Write
+    | Tidy
+    | Survey
+    | ListStored
+    | Fetch
+    | FetchRecords
+    | FetchStoredRecords
+    | Promise
+    | HandOver
+    | Forget
+    | Recall
+    | Remove
+)
+
+
+class Envelope(Struct, frozen=True):
+    request: AnyRequest
+    round: int  # the mover first waits until it follows this round
+
+
+class Reply(Struct, frozen=True):
+    result: Raw
+    problem: str = ""
+
+
+class Door:
+    """The callers' end of the door. It does not own its descriptor. Any thread may call."""
+
+    def __init__(self, fd: int, round_number: int = 0) -> None:
+        self._fd = fd
+        self._round = round_number
+
+    def call(self, request: Request[T], fds: Sequence[int] = (), *, stall_s: float | None = None) -> T:
+        """Block until the mover has the result.
+
+        Raises Refused if the call fails or makes no progress for `stall_s`, and NoMover. The mover abandons a call
+        whose caller has gone.
+        """
+        untyped: Any = request
+        data = msgpack.encode(Envelope(untyped, self._round))
+        try:
+            with self._open(fds) as line:
+                line.settimeout(BEAT_S * SILENT_BEATS)
+                line.sendall(FRAME.pack(len(data), 0) + data, socket.MSG_NOSIGNAL)
+                reply = msgpack.decode(receive(line, stall_s), type=Reply)
+        except OSError as error:
+            raise NoMover(f"the node's mover does not reply ({error.strerror or error})") from None
+        if reply.problem:
+            raise Refused(reply.problem)
+        result: T = msgpack.decode(reply.result, type=untyped.__orig_bases__[0].__args__[0])
+        return result
+
+    def _open(self, fds: Sequence[int]) -> socket.socket:
+        ours, theirs = socket.socketpair()
+        try:
+            with theirs, socket.socket(fileno=os.dup(self._fd)) as door:
+                rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [theirs.fileno(), *fds])
+                door.sendmsg([b"!"], [rights], socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+        except OSError:
+            ours.close()
+            raise
+        return ours
+
+
+def receive(line: socket.socket, stall_s: float | None = None) -> bytearray:
+    """Return the next message on the socket of a call. Raises OSError, and Refused after `stall_s` without progress."""
+    line.settimeout(BEAT_S)
+    last_progress = 0
+    progressed_at = time.monotonic()
+    while True:
+        length, progress = FRAME.unpack(_read(line, FRAME.size))
+        if length:
+            return _read(line, length)
+        if progress != last_progress:
+            last_progress = progress
+            progressed_at = time.monotonic()
+        elif stall_s is not None and time.monotonic() > progressed_at + stall_s:
+            raise Refused(f"it has made no progress for {stall_s:.0f} s")
+
+
+def _read(line: socket.socket, size: int) -> bytearray:
+    data = bytearray(size)
+    rest = memoryview(data)
+    silent = 0
+    while rest:
+        try:
+            count = line.recv_into(rest)
+        except TimeoutError:
+            silent += 1
+            if silent == SILENT_BEATS:
+                raise
+            continue
+        if not count:
+            raise ConnectionError("it has ended")
+        rest = rest[count:]
+    return data
