@@ -3,7 +3,7 @@
 It decides nothing about a training. Workers choose which snapshot is sent, and which one a round resumes from. Its death
 costs only the copies that it keeps for another node. See docs/dead-hosts.md.
 
-__main__.py    starts the process
+main.py        starts the process
 settings.py    what it gets from its launcher
 door.py        receives the calls of rdzv.rescue.stores.slots.mover_calls
 service.py     executes them

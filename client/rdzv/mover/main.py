@@ -39,7 +39,3 @@ def main() -> None:
 def _watch_memory(node: Node) -> None:
     while True:
         time.sleep(node.copies.watch_memory(node.seat.workers))
-
-
-if __name__ == "__main__":
-    main()

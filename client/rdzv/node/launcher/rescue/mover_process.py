@@ -1,0 +1,134 @@
+"""Keep the mover of this node running; see rdzv.mover.
+
+The launcher holds the mover's port and its door. So a new mover takes over where one has died or hangs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import socket
+import sys
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TypeVar
+
+from msgspec.structs import asdict, replace
+
+from rdzv.compat.swallowed import log_swallowed
+from rdzv.mover.settings import VARIABLE, Settings
+from rdzv.net import credentials
+from rdzv.net.run_blocking import run_blocking
+from rdzv.node.processes.spawner_process import SpawnError
+from rdzv.node.processes.supervisor import Supervisor
+from rdzv.rescue.stores.slots.mover_calls import Attach, Door, Enter, NoMover, Ping, Request
+from rdzv.state.errors import Refused
+from rdzv.worker import RESCUE_JOB
+from rendezvousd.common.text import one_line
+
+T = TypeVar("T")
+
+log = logging.getLogger("rdzv.mover")
+
+NAME = "mover"
+PING_S = 2.0
+STARTS_MAX = 3  # in a row without a reply
+RESTART_S = 0.5
+# Unlike -m, this does not let a file in the working directory stand in for a module.
+_PROGRAM = "import sys; sys.path[:] = filter(None, sys.path); from rdzv.mover.main import main; main()"
+
+
+class MoverProcess:
+    """All calls belong to the event loop of the launcher."""
+
+    def __init__(self, settings: Settings, listener: socket.socket | None, warn: Callable[[str], None]) -> None:
+        self.door, self._inside = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self.seat = Enter()
+        self.copy_bytes = 0  # as of the last ping
+        self.is_given_up = False
+        self._settings = replace(settings, has_port=listener is not None, is_verbose=log.isEnabledFor(logging.DEBUG))
+        self._listener = listener
+        self._warn = warn
+        self._files: dict[int, Sequence[int]] = {}  # see `Attach`
+        self._has_news = asyncio.Event()
+        self._failed_starts = 0
+        self._last_line = ""
+
+    def attach(self, local_rank: int, fds: Sequence[int]) -> None:
+        self._files[local_rank] = fds
+
+    def enter(self, seat: Enter) -> None:
+        if seat != self.seat:
+            self.seat = seat
+            self._has_news.set()
+
+    async def call(self, request: Request[T], fds: Sequence[int] = (), *, stall_s: float | None = None) -> T:
+        """See `Door.call`. Raises Refused."""
+        return await run_blocking(partial(Door(self.door.fileno()).call, request, fds, stall_s=stall_s), within_s=None)
+
+    async def keep(self, supervisor: Supervisor) -> None:
+        """Run one mover after the other, until the launcher ends. If none starts, all calls fail at once."""
+        while self._failed_starts < STARTS_MAX:
+            self._failed_starts += 1
+            try:
+                await self._run(supervisor)
+            except (SpawnError, OSError, Refused) as error:
+                log_swallowed()
+                self._last_line = str(error)
+            await supervisor.stop_helper(NAME)
+            self.copy_bytes = 0
+            await asyncio.sleep(RESTART_S)
+        self.is_given_up = True
+        self._warn(f"the mover does not start, so no snapshot goes to a partner or a bucket: {self._last_line}")
+        self._close_inside()
+
+    def close(self) -> None:
+        self.door.close()
+        self._close_inside()
+
+    def _close_inside(self) -> None:
+        self._inside.close()
+        if self._listener is not None:
+            self._listener.close()
+
+    async def _run(self, supervisor: Supervisor) -> None:
+        """Return when the mover has ended. Raises NoMover if it hangs, SpawnError and OSError."""
+        env = credentials.without_token(os.environ)
+        env[VARIABLE] = json.dumps(asdict(self._settings))
+        env[RESCUE_JOB] = json.dumps({"launcher": self._settings.launcher})
+        fds = [sock.fileno() for sock in (self._inside, self._listener) if sock is not None]
+        ours, theirs = socket.socketpair()
+        with ours:
+            with theirs:
+                await supervisor.start_helper(NAME, [sys.executable, "-c", _PROGRAM], env, fds, stderr=theirs.fileno())
+            tasks = [asyncio.create_task(self._read_log(ours)), asyncio.create_task(self._keep_informed())]
+            try:
+                await next(iter(asyncio.as_completed(tasks)))
+            finally:
+                for task in tasks:
+                    task.cancel()
+                await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _read_log(self, stderr: socket.socket) -> None:
+        stderr.setblocking(False)
+        while data := await asyncio.get_running_loop().sock_recv(stderr, 1 << 16):
+            for line in filter(None, data.decode(errors="replace").splitlines()):
+                self._last_line = one_line(line)
+                log.debug("mover: %s", self._last_line)
+
+    async def _keep_informed(self) -> None:
+        entered = None
+        while True:
+            self._has_news.clear()
+            if entered != self.seat:
+                entered = self.seat
+                for local_rank, fds in list(self._files.items()):
+                    await self.call(Attach(local_rank), fds)
+                await self.call(entered)
+            self.copy_bytes = await self.call(Ping())
+            self._failed_starts = 0
+            timer = asyncio.get_running_loop().call_later(PING_S, self._has_news.set)
+            await self._has_news.wait()
+            timer.cancel()

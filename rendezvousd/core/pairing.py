@@ -1,0 +1,41 @@
+"""Which member of a round keeps the snapshots of which other one (Partners)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from immutables import Map
+from msgspec import Struct
+
+from rendezvousd.common.partners import Partners, Peer
+
+
+class Pairing(Struct, frozen=True, kw_only=True):
+    """The movers of one round. All names are uids of nodes."""
+
+    key: bytes = b""
+    peers: Map[str, Peer] = Map()  # of the members and the bystanders
+    partners: Map[str, str] = Map()
+    holders: Map[str, str] = Map()
+    first: str = ""  # the member with the first seat
+    bystanders: tuple[str, ...] = ()
+
+    def __repr__(self) -> str:
+        return f"Pairing(partners={self.partners})"  # without the key
+
+    def of(self, uid: str) -> Partners | None:
+        """Return what this node must know. None: it has no part in the round."""
+        if uid not in self.peers:
+            return None
+        return Partners(
+            key=self.key,
+            partner=self.peers.get(self.partners.get(uid, "")),
+            holder=self.peers.get(self.holders.get(uid, "")),
+            bystanders=tuple(self.peers[other] for other in self.bystanders) if uid == self.first else (),
+        )
+
+
+def opposite(uids: Sequence[str]) -> Map[str, str]:
+    """Return the node that is half a circle after each one. A single node has none."""
+    half = len(uids) // 2
+    return Map(zip(uids, [*uids[half:], *uids[:half]], strict=True)) if half else Map()

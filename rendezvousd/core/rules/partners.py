@@ -1,0 +1,70 @@
+"""Choose the partners of a round when it is sealed (Partners)."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+
+from immutables import Map
+
+from rendezvousd.common.partners import BYSTANDERS_MAX, KEY_BYTES, Peer
+from rendezvousd.core.model import Job, Node
+from rendezvousd.core.pairing import Pairing, opposite
+from rendezvousd.core.ranks import natural
+
+
+def pair(job: Job, members: Sequence[Node], number: int) -> Pairing:
+    """Return the pairing of the next round, whose members are given by group rank.
+
+    Rule "Partners": The members are sorted by their topology label, their NVLink domain and their host. Each sends its
+    snapshots to the one that is half a circle away. Only the movers of this round get its key.
+    Why: A partner is then in another failure domain, unless one domain has over half of the members.
+    Checked in tests/unit/daemon/core/rules/test_partners.py.
+    """
+    if not all(map(_has_mover, members)):
+        return Pairing()
+    bystanders = _bystanders(job, members)
+    peers = Map[str, Peer]({node.uid: _peer(node) for node in (*members, *bystanders)})
+    partners = opposite([node.uid for node in sorted(members, key=_failure_domain)])
+    return Pairing(
+        key=hashlib.blake2b(f"movers {job.seed} {job.uid} {number}".encode(), digest_size=KEY_BYTES).digest(),
+        peers=peers,
+        partners=partners,
+        holders=_holders(job, members, partners),
+        first=members[0].uid,
+        bystanders=tuple(node.uid for node in bystanders),
+    )
+
+
+def _has_mover(node: Node) -> bool:
+    return node.offer is not None and bool(node.offer.mover_port)
+
+
+def _peer(node: Node) -> Peer:
+    assert node.offer is not None
+    return Peer(node_name=node.name, address=node.offer.address, port=node.offer.mover_port)
+
+
+def _failure_domain(node: Node) -> tuple[object, ...]:
+    return natural(node.spec.topology), node.domain, node.machine
+
+
+def _bystanders(job: Job, members: Sequence[Node]) -> list[Node]:
+    """Return the nodes that have lost their seats and are still there. They may have the only copy of a shard."""
+    if job.round is None:
+        return []
+    seated = {node.uid for node in members}
+    others = (job.nodes.get(seat.uid) for seat in job.round.seats if seat.uid not in seated)
+    return [node for node in others if node is not None and _has_mover(node) and not node.overdue][:BYSTANDERS_MAX]
+
+
+def _holders(job: Job, members: Sequence[Node], partners: Map[str, str]) -> Map[str, str]:
+    """Return where each newcomer probably finds the shards of its seat. A new leader does not know the last pairing."""
+    last = job.round
+    if last is None or len(last.seats) != len(members):
+        return Map()
+    found: dict[str, str] = {}
+    for seat, node in zip(last.seats, members, strict=True):
+        if seat.uid != node.uid:
+            found[node.uid] = last.pairing.partners.get(seat.uid) or partners.get(node.uid, "")
+    return Map(found)
