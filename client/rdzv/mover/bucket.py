@@ -55,7 +55,9 @@ class Stored:
         self._manifest = json.decode(storage.get(manifest_name), type=Manifest)
         self.label = self._manifest.shard
         if self._manifest.version != VERSION:
-            raise Refused(f"it has version {self._manifest.version} of the format, and this rendezvousd reads {VERSION}")
+            raise Refused(
+                f"it has version {self._manifest.version} of the format, and this rendezvousd reads {VERSION}"
+            )
         try:
             shards.require_valid(self.label)
         except Refused as why:

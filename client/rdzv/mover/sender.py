@@ -47,24 +47,21 @@ class Sender:
         self._used_at = 0.0
         self._throttle: Throttle | None = None
         self._pauses_until = 0.0
-        self._worked_s = 0.0
         self._mirrored: dict[RecordsLabel, dict[str, list[int]]] = {}  # on the present connection
         self._pledged: Sequence[Shard] = ()
         self._is_training = True
         self._has_ended = threading.Event()
         threading.Thread(target=self._mirror, daemon=True).start()
 
-    def send(self, stem: bytes, shard: Shard | None, keep: Name | None, on_progress: Callable[[], None]) -> float:
-        """Return the seconds of work when the partner has the shard. Raises Refused.
+    def send(self, stem: bytes, shard: Shard | None, keep: Name | None, on_progress: Callable[[], None]) -> None:
+        """Return when the partner has the shard. Raises Refused.
 
         The records go first, because a shard is useless without them.
         """
         with self._turn() as connection:
-            worked_s = self._worked_s
             self._push_records(connection, *self._node.shelve(stem, self.seat))
             if shard is not None:
                 self._push(connection, shard, keep, on_progress)
-            return self._worked_s - worked_s
 
     def pledge(self, found: Sequence[Shard]) -> None:
         """Send the last records, and let the partner wait for these shards. Raises Refused."""
@@ -158,7 +155,6 @@ class Sender:
                 connection.receive(wire.Accepted)
             self._used_at = time.monotonic()
             took_s = self._used_at - began_at
-            self._worked_s += took_s
             self._pauses_until = self._used_at + self._throttle.pause_s(size, took_s, time.thread_time() - cpu_at)
 
     def _pause(self, connection: Connection, on_progress: Callable[[], None]) -> None:

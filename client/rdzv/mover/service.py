@@ -93,14 +93,14 @@ class Service:
         except (OSError, Refused) as error:
             log.debug("nothing is fetched ahead: %s", error)
 
-    def _send(self, request: calls.Send, call: Call) -> float:
+    def _send(self, request: calls.Send, call: Call) -> None:
         if self._sender is None:
             raise Refused("the daemon has named no partner")
         collector = self.node.collector(request.stem)
         collector.with_files = request.is_local
         collector.pin(request.shard.name.step)
         shard = InSlot(Slot(call.fds[0]), request.shard) if request.with_tensors else None
-        return self._sender.send(request.stem, shard, request.keep, call.note_progress)
+        self._sender.send(request.stem, shard, request.keep, call.note_progress)
 
     def _write(self, request: calls.Write, call: Call) -> None:
         slot = Slot(call.fds[0])

@@ -119,8 +119,8 @@ class Enter(Request[None], frozen=True, kw_only=True):
     keeps_copies: bool = True  # False: the node lacks the memory
 
 
-class Send(Request[float], frozen=True, kw_only=True):
-    """Send the shard in the attached slot to the partner. Return the seconds of work, without the pauses."""
+class Send(Request[None], frozen=True, kw_only=True):
+    """Send the shard in the attached slot to the partner."""
 
     stem: bytes
     shard: Label

@@ -1,0 +1,95 @@
+"""Snapshots in a mount without rename. tests/e2e/rescue/test_bucket.py has a real store."""
+
+import os
+import threading
+
+import pytest
+
+from rdzv.mover import storage
+from rdzv.mover.bucket import Bucket
+from rdzv.rescue.stores.slots import mover_calls as calls
+from rdzv.state.errors import Refused
+from tests.unit.mover.movers import body_of, label_of
+
+
+@pytest.fixture
+def top(tmp_path):
+    return tmp_path / "bucket"
+
+
+@pytest.fixture
+def mover(start, top, monkeypatch):
+    found = start("a", bucket=str(top), lineage="task", chain="command")
+    found.enter(1)
+    found.stem.with_suffix(".json").write_text("{}")
+    for name in ("rename", "replace", "link"):
+        monkeypatch.setattr(os, name, None)
+    return found
+
+
+def stored_steps(mover):
+    return sorted(shard.name.step for shard in mover.call(calls.ListStored("abc")))
+
+
+@pytest.mark.parametrize("continued", ["task", "command", "abc"])
+def test_a_later_job_finds_the_training_its_shard_and_its_record(mover, start, top, continued):
+    mover.write(shard := label_of(1, size=storage.PART_BYTES + 50))
+    later = start("b", bucket=str(top), continued=continued)
+    assert [(found.stem, found.job) for found in later.call(calls.Recall())] == [(bytes(mover.stem), "job1")]
+    assert later.fetch(None, shard) == body_of(shard)
+    assert later.call(calls.FetchStoredRecords(shard)) == {".json": b"{}"}
+    assert Bucket(str(top)).trainings("another task") == []
+    later.call(calls.Remove("abc"))
+    assert not list(top.iterdir())
+
+
+def test_a_bucket_cannot_lead_a_job_out_of_the_folders_of_rescues(top):
+    Bucket(str(top)).announce(calls.StoredTraining(stem=b"/work/config", job="job1", lineage="task", chain=""))
+    assert Bucket(str(top)).trainings("task") == []
+
+
+def test_a_shard_counts_only_with_its_whole_manifest_and_is_written_once(mover, top):
+    for _ in range(2):
+        mover.write(label_of(1))
+    (manifest,) = top.rglob("*.json")
+    manifest.write_bytes(manifest.read_bytes()[:-9])
+    assert stored_steps(mover) == []
+    mover.write(label_of(1))
+    assert stored_steps(mover) == [1]
+
+
+@pytest.mark.parametrize("damage", [lambda data: data[:5000], lambda data: data[1:] + b"x"])
+def test_a_damaged_file_is_not_delivered(mover, top, damage):
+    mover.write(label_of(1))
+    (path,) = top.rglob("*.shard")
+    path.write_bytes(damage(path.read_bytes()))
+    with pytest.raises(Refused, match="checksum"):
+        mover.fetch(None, label_of(1))
+    with pytest.raises(Refused, match="checksum"):
+        mover.call(calls.FetchStoredRecords(label_of(1)))
+
+
+def test_a_complete_snapshot_replaces_only_earlier_steps(mover):
+    for shard in (label_of(1), label_of(9), label_of(5, generation=2), label_of(6, generation=2)):
+        mover.write(shard)
+    mover.call(calls.Tidy(training="abc", name=label_of(5, generation=2).name, is_complete=True))
+    assert stored_steps(mover) == [5, 6, 9]
+    mover.call(calls.Tidy(training="abc", name=label_of(6, generation=2).name, is_complete=False))
+    assert stored_steps(mover) == [5, 9]
+
+
+def test_a_store_that_hangs_is_given_up_and_blocks_no_other_call(mover, monkeypatch):
+    released = threading.Event()
+    mover.callback(released.set)
+    monkeypatch.setattr(storage.Mount, "put", lambda *_: released.wait())
+    with pytest.raises(Refused, match="no progress"):
+        mover.write(label_of(1), stall_s=0.01)
+    assert stored_steps(mover) == []
+
+
+def test_an_error_of_a_store_has_no_secret():
+    text = (
+        "PUT https://me:word@store/a?sig=signed failed for hunter2hunter2: 403: <Code>Denied</Code><T>token</T>\nmore"
+    )
+    line = storage.redacted(text, {"AWS_SECRET_ACCESS_KEY": "hunter2hunter2"})
+    assert line == "PUT https://store/a failed for ***: 403 (Denied)"

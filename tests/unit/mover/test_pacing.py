@@ -1,0 +1,58 @@
+"""How fast snapshots go to the partners."""
+
+import math
+import random
+
+import pytest
+
+from rdzv.mover.throttle import Throttle
+from rdzv.rescue.stores.slots.slowdown import Slowdown, Span, is_negligible
+
+GBIT = 1e9 / 8
+CPU_S_A_BYTE = 0.65e-9  # of a sender
+
+
+def rate_of(throttle, link):
+    """Return the bytes a second of a long transfer."""
+    sent = seconds = 0.0
+    for _ in range(500):
+        size = throttle.burst_bytes
+        took_s = max(size / link, size * CPU_S_A_BYTE)
+        seconds += took_s + throttle.pause_s(size, took_s, size * CPU_S_A_BYTE)
+        sent += size
+    return sent / seconds
+
+
+@pytest.mark.parametrize(("gbit", "reported"), [(0.2, 10), (1, None), (1, 1), (10, None), (25, 25)])
+def test_a_transfer_takes_a_twentieth_of_the_link_also_if_the_interface_overstates_it(gbit, reported):
+    assert rate_of(Throttle(None, reported and reported * GBIT), gbit * GBIT) == pytest.approx(0.05 * gbit * GBIT)
+
+
+@pytest.mark.parametrize("reported", [100 * GBIT, math.inf])
+def test_on_a_fast_link_the_sender_takes_a_quarter_of_a_core(reported):
+    assert rate_of(Throttle(None, reported), 100 * GBIT) * CPU_S_A_BYTE == pytest.approx(0.25)
+
+
+@pytest.mark.parametrize("bandwidth", [1e5, 1e9])
+def test_the_users_rate_replaces_both_limits(bandwidth):
+    assert rate_of(Throttle(bandwidth, 10 * GBIT), 10 * GBIT) == pytest.approx(bandwidth)
+
+
+@pytest.mark.parametrize("cost_s", [0.0, 0.1, 0.4])
+def test_transfers_rest_if_they_slow_the_steps_down_and_not_for_noise(cost_s):
+    rng = random.Random(0)
+    slowdown = Slowdown()
+    steps = 0
+    for _ in range(200):
+        during = Span(1, rng.gauss(1, 0.05) + cost_s)
+        count = max(1, math.ceil(slowdown.rest_s(during)))
+        slowdown.compare(during, Span(count, sum(rng.gauss(1, 0.05) for _ in range(count))))
+        steps += 1 + count
+    assert 200 * cost_s / steps < 0.022
+    assert steps / 200 < 2.5 + cost_s / 0.02
+
+
+def test_a_small_or_quick_transfer_needs_no_rest():
+    assert is_negligible(1 << 20, 0.5, Span(1, 0.5))
+    assert is_negligible(50 << 20, 0.05, Span(1, 5.0))
+    assert not is_negligible(50 << 20, 0.05, Span(1, 0.5))
