@@ -20,6 +20,7 @@ class Partners(Struct, frozen=True, kw_only=True):
     """The other movers of a round, as far as one node must know them."""
 
     key: bytes  # movers prove it to each other
+    own: Peer
     partner: Peer | None = None  # gets this node's snapshots
     holder: Peer | None = None  # for a newcomer: probably has the snapshots of its seat
     bystanders: tuple[Peer, ...] = ()  # for the first seat: members of the last round that now have no seat

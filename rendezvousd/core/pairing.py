@@ -29,6 +29,7 @@ class Pairing(Struct, frozen=True, kw_only=True):
             return None
         return Partners(
             key=self.key,
+            own=self.peers[uid],
             partner=self.peers.get(self.partners.get(uid, "")),
             holder=self.peers.get(self.holders.get(uid, "")),
             bystanders=tuple(self.peers[other] for other in self.bystanders) if uid == self.first else (),

@@ -16,7 +16,7 @@ from rdzv.bare import signal_state
 from rdzv.mover import door
 from rdzv.mover.node import Node
 from rdzv.mover.service import Service
-from rdzv.mover.settings import DOOR_FD, PORT_FD, VARIABLE, Settings
+from rdzv.mover.settings import DOOR_FD, VARIABLE, Settings
 
 
 def main() -> None:
@@ -29,9 +29,7 @@ def main() -> None:
     if settings.is_verbose:  # not for other libraries, which would log credentials
         logging.getLogger("rdzv.mover").setLevel(logging.DEBUG)
     service = Service(settings)
-    if settings.has_port:
-        threading.Thread(target=service.server.run, args=(socket.socket(fileno=PORT_FD),), daemon=True).start()
-        threading.Thread(target=_watch_memory, args=(service.node,), daemon=True).start()
+    threading.Thread(target=_watch_memory, args=(service.node,), daemon=True).start()
     door.serve(socket.socket(fileno=DOOR_FD), service.execute)
     os._exit(0)  # a call may hang in a file system
 

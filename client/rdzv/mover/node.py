@@ -15,6 +15,7 @@ from rdzv.rescue.stores.slots.label import Label
 from rdzv.rescue.stores.slots.mover_calls import Enter, RecordsLabel, key_of, keyed
 from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.state.errors import Refused
+from rendezvousd.common.partners import Peer
 
 
 class Node:
@@ -36,6 +37,10 @@ class Node:
         """The key of the present round. Empty: there is none."""
         partners = self.seat.partners
         return b"" if partners is None else partners.key
+
+    def is_own(self, peer: Peer) -> bool:
+        partners = self.seat.partners
+        return partners is not None and partners.own == peer
 
     def attach(self, local_rank: int, fds: list[int]) -> None:
         """See `Attach`. The caller keeps its descriptors."""

@@ -67,7 +67,7 @@ class Sender:
         """Send the last records, and let the partner wait for these shards. Raises Refused."""
         self._is_training = False
         with self._turn() as connection:
-            for stem in self.seat.trainings[-2:]:
+            for stem in self.seat.trainings:
                 self._push_records(connection, *self._node.shelve(stem, self.seat))
             if found:
                 connection.ask(wire.Pledge(sum(shard.label.end for shard in found)), wire.Accepted)
@@ -184,7 +184,7 @@ class Sender:
             self._disconnect()
 
     def _mirror_once(self) -> None:
-        for stem in self.seat.trainings[-2:] if self._is_training else ():
+        for stem in self.seat.trainings if self._is_training else ():
             # This also keeps the pinned records while a long transfer has the connection.
             if self._is_news(*self._node.shelve(stem, self.seat)) and not self._lock.locked():
                 with self._turn() as connection:

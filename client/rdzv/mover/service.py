@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+import socket
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -44,9 +45,11 @@ class Service:
         self._bucket = Bucket(settings.bucket)
         self._sender: Sender | None = None
         self._prefetch: threading.Thread | None = None
+        self._is_listening = threading.Lock()
         self._handlers: dict[type, Callable[[Any, Call], object]] = {
             calls.Ping: lambda *_: self.node.copies.size,
             calls.Attach: lambda request, call: self.node.attach(request.local_rank, call.fds),
+            calls.Listen: self._listen,
             calls.Enter: self._enter,
             calls.Send: self._send,
             calls.Write: self._write,
@@ -67,6 +70,11 @@ class Service:
         """Return the result of a call. Raises Refused and OSError."""
         self.node.await_round(envelope.round, ROUND_S)
         return self._handlers[type(envelope.request)](envelope.request, call)
+
+    def _listen(self, _: calls.Listen, call: Call) -> None:
+        if self._is_listening.acquire(blocking=False):  # a call for the last mover may have waited in the door
+            listener = socket.socket(fileno=os.dup(call.fds[0]))
+            threading.Thread(target=self.server.run, args=(listener,), daemon=True).start()
 
     def _enter(self, seat: calls.Enter, _: Call) -> None:
         """A node without a seat keeps its last sender, which may still hand over."""
@@ -135,11 +143,11 @@ class Service:
                 return None
 
         seat = self.node.seat
-        if seat.own is None or seat.partners is None:
+        if seat.partners is None:
             return []
         self.server.await_pledges()
         copies = [copy.label for copy in self.node.copies.whole()]
-        own = Holding(peer=seat.own, shards=copies, records=self.node.shelf.labels())
+        own = Holding(peer=seat.partners.own, shards=copies, records=self.node.shelf.labels())
         with ThreadPoolExecutor(BYSTANDERS_MAX) as pool:
             return [own, *filter(None, pool.map(ask, seat.partners.bystanders))]
 
@@ -154,22 +162,23 @@ class Service:
                 return _deliver(here, request, call)
             except Refused:
                 self.node.copies.drop(lambda copy: copy is here)
-                if request.source == self.node.seat.own:
+                if self.node.is_own(request.source):
                     raise
         with fetching.naming(request.source), closing(fetching.connect(self.node, request.source)) as connection:
             return _deliver(fetching.Pulled(connection, request.shard, request.chunks), request, call)
 
     def _fetch_records(self, request: calls.FetchRecords, _: Call) -> dict[str, bytes]:
         bundle: Bundle | None = self.node.shelf.get(request.records)
-        if bundle is None or request.source != self.node.seat.own:
+        if bundle is None or not self.node.is_own(request.source):
             with fetching.naming(request.source):
                 bundle = fetching.records_of(self.node, request.source, request.records, request.rank)
         return bundle.part([request.rank]).contents()
 
     def _promise(self, request: calls.Promise, _: Call) -> bool:
-        if self._sender is None:
+        sender = self._sender
+        if sender is None or sender.seat.round_uid != request.round_uid:
             return False
-        seat = self._sender.seat
+        seat = sender.seat
         ranks = set(range(seat.first_rank, seat.first_rank + seat.workers))
         found = {
             (name, shard.label.ranks): shard
@@ -177,7 +186,7 @@ class Service:
             for shard in self.node.in_slots()
             if shard.label.name == name and (len(shard.label.ranks) == 1 or ranks.issuperset(shard.label.ranks))
         }
-        self._sender.pledge(list(found.values()))
+        sender.pledge(list(found.values()))
         return bool(found)
 
     def _hand_over(self, _: calls.HandOver, call: Call) -> str:

@@ -6,12 +6,10 @@ from msgspec import Struct
 
 VARIABLE = "RENDEZVOUSD_MOVER"  # has the settings as JSON
 DOOR_FD = 3
-PORT_FD = 4
 
 
 class Settings(Struct, frozen=True, kw_only=True):
     launcher: str
-    has_port: bool = False
     uses_tls: bool = False
     bandwidth: float | None = None  # bytes a second; None: auto
     bucket: str = ""  # a URL, or the path of a mount without rename

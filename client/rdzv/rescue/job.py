@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from rdzv import worker
+from rendezvousd.common.partners import Peer
 
 ASIDE = ".aside"  # ends the name of the folder with a training's rescue that was set aside
 POINTS = "points-"  # begins the name of the stem of a sharded loop with `rdzv.rescue_point()`
@@ -34,6 +35,12 @@ class Job:
     chain: str = ""  # the same for all runs of this command
     takes_latest: bool = False  # `--rescue-from=latest`
     is_try: bool = False  # of an outage, so a failure of this round costs the job nothing
+    bucket: str = ""  # takes the snapshots in the place of the folder; see rdzv.mover
+    round: int = 0
+    peer: Peer | None = None  # this node's mover, if the other nodes of this round can fetch from it
+    has_partner: bool = False
+    has_fixed_bandwidth: bool = False  # by `--rescue-bandwidth`
+    copy_bytes: int = 0  # that the mover had of other nodes' shards when this worker started
 
     @property
     def points(self) -> Path | None:
@@ -67,6 +74,12 @@ def present() -> Job:
         chain=given.get("chain", ""),
         takes_latest=given.get("takes_latest", False),
         is_try=given.get("is_try", False),
+        bucket=given.get("bucket", ""),
+        round=given.get("round", 0),
+        peer=Peer(**given["peer"]) if given.get("peer") else None,
+        has_partner=given.get("has_partner", False),
+        has_fixed_bandwidth=given.get("has_fixed_bandwidth", False),
+        copy_bytes=given.get("copy_bytes", 0),
     )
 
 

@@ -70,9 +70,9 @@ class Mover(ExitStack):
         return fd
 
     def enter(self, number, rank=0, *, workers=1, trains=False, **peers):
-        seat = {"first_rank": rank, "workers": workers, "world_size": 2, "job_uid": "job1", "own": self.peer}
+        seat = {"first_rank": rank, "workers": workers, "world_size": 2, "job_uid": "job1"}
         trainings = (bytes(self.stem),) if trains else ()
-        partners = Partners(key=key_of_round(number), **peers)
+        partners = Partners(key=key_of_round(number), own=self.peer, **peers)
         self.call(calls.Enter(round=number, round_uid=f"round{number}", partners=partners, trainings=trainings, **seat))
 
     def fill(self, label):

@@ -103,7 +103,7 @@ def test_the_next_round_waits_for_a_hand_over(pair, monkeypatch):
     sender, partner = pair
     sender.send(label_of(1))
     sender.fill(last := label_of(2))
-    assert sender.call(calls.Promise([last.name]))
+    assert sender.call(calls.Promise("round1", [last.name]))
     partner.enter(2)
     with ThreadPoolExecutor(1) as pool:
         survey = pool.submit(partner.call, calls.Survey())
@@ -117,7 +117,7 @@ def test_a_promise_ends_with_a_seat_or_with_its_time(pair, monkeypatch, gets_sea
     monkeypatch.setattr(server, "HAND_OVER_S", 1000)
     sender, partner = pair
     sender.fill(label_of(2))
-    assert sender.call(calls.Promise([label_of(2).name]))
+    assert sender.call(calls.Promise("round1", [label_of(2).name]))
     if gets_seat:
         sender.enter(2)
     assert partner.call(calls.Survey())[0].shards == []
@@ -146,7 +146,7 @@ def test_the_records_that_check_a_snapshot_outlast_those_of_the_worker(pair):
     record(1, 2, 3)
     sender.send(label_of(1))
     record(*range(4, 21))
-    sender.call(calls.Promise([]))
+    sender.call(calls.Promise("round1", []))
     for mover in pair:
         assert [found["step"] for found in json.loads(records_at(mover)[".steps-0"])] == [2, 3, 17, 18, 19, 20]
 

@@ -9,6 +9,7 @@ from rdzv.node.cli.chaos import parse_chaos
 from rdzv.node.cli.rdzv_conf import parse_rdzv_conf
 from rdzv.node.cli.values import (
     as_address,
+    as_bandwidth,
     as_drain_notices,
     as_exit_codes,
     as_filters,
@@ -100,14 +101,14 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
     "rescue": (
         Argument(
             "rescue-dir",
-            "PATH",
-            "folder for the saved steps; they survive a dead host only if the nodes share it "
+            "PATH|URL",
+            "folder for the saved steps, or a bucket: s3://, gs:// or az:// "
             "(beside the output folder, or beside a loop's working directory)",
             ours=True,
         ),
         Argument(
             "rescue-from",
-            "PATH|latest",
+            "PATH|URL|latest",
             "resume from the rescue of an earlier job, which prints the path when it ends; latest: from the most "
             "recent run of this command, if there was one",
             ours=True,
@@ -115,8 +116,17 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "rescue-write-interval",
             "SECONDS|auto",
-            "time between two writes of a snapshot to the folder; a dead host can cost the steps since the last write "
+            "time between two writes of a snapshot to the folder or bucket, which a job needs if a host dies "
+            "with its partner "
             "(auto: depends on the duration of a write and the number of nodes)",
+            ours=True,
+        ),
+        Argument(
+            "rescue-bandwidth",
+            "MB/S|auto",
+            "rate at which each node sends its snapshots to another node's memory, in megabytes a second; 0: send none "
+            "(auto: at most a twentieth of the link and half a core, and less if steps slow down)",
+            read=as_bandwidth,
             ours=True,
         ),
         Argument(

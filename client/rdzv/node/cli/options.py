@@ -19,6 +19,7 @@ from rdzv.node.cli.devices import DeviceError, count_devices, has_plugin_backend
 from rdzv.node.cli.node_options import NodeOptions, complete
 from rdzv.node.cli.numa import worker_cpus
 from rdzv.node.cli.rendezvous import ETCD_BACKENDS, with_place
+from rdzv.node.cli.rescue_places import LATEST, rescue_places
 from rdzv.node.cli.scheduler import scheduler_lineage
 from rdzv.node.cli.several_addresses import CURE, addresses
 from rdzv.node.cli.values import as_name, as_nnodes, as_seconds_or_auto, as_timeout, as_timeout_or_auto
@@ -26,7 +27,6 @@ from rendezvousd.common.values import COUNT_MAX, choice, is_whole, number, secon
 
 __all__ = ["Options", "UsageError", "check_alone", "interpret", "parse"]
 
-_LATEST = "latest"
 _RETRY_MAX_S = 1.0  # the daemon assumes this if workers end with their lease
 _HOSTED_BACKENDS = ("c10d", "static")  # of torch, where one node hosts the rendezvous, as here
 # torchrun's variables besides PET_*, with their fields. An option overrides its variable.
@@ -87,6 +87,9 @@ class Options(NodeOptions):
     warns_of_size: bool = True
     rescue_dir: str = ""  # absolute; empty: the workers choose
     rescue_from: str = ""  # absolute
+    rescue_bucket: str = ""  # if one of these two names a bucket. That field is then empty
+    rescue_from_bucket: str = ""  # the name of the training there
+    rescue_bandwidth: float | None = None  # bytes a second; None: auto
     takes_latest: bool = False  # --rescue-from=latest
     chain: str = ""  # with --rescue, the same for all runs of this command
     rescue_inexact: bool = False
@@ -155,8 +158,7 @@ def check_alone(line: CommandLine, environ: Mapping[str, str]) -> None:
     line.take("nnodes", (1, 1), as_nnodes)
     line.take("rdzv_id", "", as_name)
     _late_seats(line, is_source=True)
-    _rescue_dir(line)
-    _rescue_from(line)
+    rescue_places(line)
     _write_interval_s(line)
     _outage_timeout_s(line)
     _hang_limits(line, environ, rescue=_rescue(line))
@@ -229,9 +231,8 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
         options,
         late_seats=_late_seats(line, is_source=forkable),
         rescue=rescue,
-        rescue_dir=_rescue_dir(line),
-        rescue_from=_rescue_from(line),
-        takes_latest=line.text("rescue_from") == _LATEST,
+        **rescue_places(line)._asdict(),
+        takes_latest=line.text("rescue_from") == LATEST,
         rescue_inexact=line.flag("rescue_inexact"),
         rescue_write_interval_s=_write_interval_s(line),
         outage_timeout_s=_outage_timeout_s(line),
@@ -257,22 +258,6 @@ def _late_seats(line: CommandLine, *, is_source: bool) -> bool:
     return True
 
 
-def _rescue_dir(line: CommandLine) -> str:
-    if not (path := line.text("rescue_dir")):
-        return ""
-    if "://" in path or os.path.isfile(path):
-        line.given["rescue_dir"].refuse("expected a folder on a mounted file system")
-    return os.path.abspath(path)
-
-
-def _rescue_from(line: CommandLine) -> str:
-    if (path := line.text("rescue_from")) == _LATEST:
-        return ""
-    if path and not os.path.isfile(f"{path}.json"):
-        line.given["rescue_from"].refuse("there is no such rescue; a job removes it when it succeeds")
-    return path and os.path.realpath(path)
-
-
 def _write_interval_s(line: CommandLine) -> float | None:
     is_auto = line.text("rescue_write_interval") in ("", "auto")
     return None if is_auto else line.given["rescue_write_interval"].read(as_timeout_or_auto)
@@ -288,7 +273,7 @@ def _with_lineage(options: Options, entry: Entry, environ: Mapping[str, str]) ->
     named = options.run_id if options.run_id_given else ""
     options = replace(options, rescue_command=entry.lineage(f"{job} {named}", working_directory()))
     # The tasks of an array often differ in nothing else.
-    chain = entry.lineage(f"{_LATEST} {environ.get('SLURM_ARRAY_TASK_ID', '')}", working_directory())
+    chain = entry.lineage(f"{LATEST} {environ.get('SLURM_ARRAY_TASK_ID', '')}", working_directory())
     options = replace(options, chain=chain)
     if options.takes_latest:
         return replace(options, lineage=chain, continues=True)
@@ -305,7 +290,14 @@ def _rescue(line: CommandLine) -> bool:
         raise UsageError(
             "--rescue and --recovery=inprocess exclude each other: survivors keep their state with the second"
         )
-    for name in ("rescue_dir", "rescue_from", "rescue_write_interval", "rescue_inexact", "rescue_budget"):
+    for name in (
+        "rescue_dir",
+        "rescue_from",
+        "rescue_write_interval",
+        "rescue_inexact",
+        "rescue_budget",
+        "rescue_bandwidth",
+    ):
         if (line.flag(name) if name == "rescue_inexact" else line.text(name)) and not rescue:
             line.given[name].refuse("it is for --rescue; add that option")
     return rescue

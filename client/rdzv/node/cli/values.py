@@ -60,6 +60,15 @@ def as_seconds_or_auto(text: str) -> float:
         raise ValueError(f"{error}, or auto") from None
 
 
+def as_bandwidth(text: str) -> float | None:
+    """Return the bytes a second of a rate in MB/s. None: auto."""
+    if text == "auto":
+        return None
+    if not re.fullmatch(r"[0-9]{1,7}(\.[0-9]{1,3})?", text):
+        raise ValueError("expected a number of megabytes a second, or auto")
+    return float(text) * 1e6
+
+
 def as_text(text: str) -> str:
     if not text:
         raise ValueError("expected a value")

@@ -238,7 +238,8 @@ class Launcher(NodeDriver):
             watch=self._watch,
             retry_max_s=options.rdzv_conf.retry_max_s,
         )
-        config = replace(self._agent_config(), earlier_trainings=await rescues.start(self._tasks, self._workers.pages))
+        earlier = await rescues.start(self._tasks, self._workers.pages, self._supervisor)
+        config = replace(self._agent_config(), earlier_trainings=earlier)
         config = replace(config, listing=await self._notifier.start())
         self._begin(config, connect, partial(store_address, local_addr, self._endpoints))
         self._watcher = WorkerWatcher(
@@ -557,6 +558,9 @@ class Launcher(NodeDriver):
         port = await self._open_any_store(offer_id, address)
         await surveyed()
         return port
+
+    def _mover_port(self, address: str) -> int:
+        return 0 if self._workers is None else self._workers.rescues.mover_port(address)
 
     async def _open_any_store(self, offer_id: str, address: str) -> int:
         ports = self._options.rdzv_conf.master_port_range

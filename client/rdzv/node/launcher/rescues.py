@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from rdzv.node.agent.state import Agent
     from rdzv.node.cli.options import Options
     from rdzv.node.launcher.watch.pages import Pages
+    from rdzv.node.processes.supervisor import Supervisor
     from rendezvousd.common.aio import TaskGroup
     from rendezvousd.common.model import Progress
     from rendezvousd.common.verdicts import Verdict
@@ -20,9 +21,13 @@ if TYPE_CHECKING:
 class Rescues(Protocol):
     """The calls are in the order of a node's life, and belong to its event loop. The defaults are idle."""
 
-    async def start(self, tasks: TaskGroup, pages: Pages) -> tuple[str, ...]:
+    async def start(self, tasks: TaskGroup, pages: Pages, supervisor: Supervisor) -> tuple[str, ...]:
         """Return the trainings of earlier jobs that this one continues. Background work runs in `tasks`."""
         return ()
+
+    def mover_port(self, address: str) -> int:
+        """Return the port of this node's mover, for an offer at this address. 0: it has none."""
+        return 0
 
     def follow(self, agent: Agent) -> None:
         """Note the state of the agent, after each of its steps."""

@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from rdzv.bare.wire import RESCUE_RECORDS, RESCUE_SLOTS, RESCUE_SOCKET
+from rdzv.bare.wire import RESCUE_MOVER, RESCUE_RECORDS, RESCUE_SLOTS, RESCUE_SOCKET
 from rdzv.bare.wrapped.variables import ASKED_NODES
 from rdzv.net import credentials
 from rdzv.node.agent.model import UNSERVED
@@ -135,7 +135,7 @@ VARIES = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK", "ROLE_WORLD_SIZE"),
     *("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS", _ERROR_FILE),
     *("RENDEZVOUSD_ROUND", "RENDEZVOUSD_ROUND_UID", "RENDEZVOUSD_STORE_GENERATION", PATH, RESCUE_SOCKET),
-    *(OLDEST_NODE, RESCUE_JOB, RESCUE_SLOTS, RESCUE_RECORDS),
+    *(OLDEST_NODE, RESCUE_JOB, RESCUE_SLOTS, RESCUE_RECORDS, RESCUE_MOVER),
 )
 # The nodes of a job begin to learn within this time for each node, because they may read from one file server.
 STAGGER_S, STAGGER_MAX_S = 0.05, 20.0

@@ -32,6 +32,9 @@ class StepRecord:
     changes: dict[str, Any] = field(default_factory=dict)  # see rdzv.rescue.check.carried
 
 
+_brought: dict[str, list[StepRecord]] = {}  # by training
+
+
 def of_this_worker() -> int | None:
     """Return the descriptor of the file. None: the launcher has passed none."""
     if (fd := inherited(os.environ.get(RESCUE_RECORDS, ""))) is not None:
@@ -51,9 +54,18 @@ def write_changes(fd: int, record: StepRecord) -> None:
 
 
 def read(training: str) -> list[StepRecord]:
-    """Return those of this training that earlier workers have left here."""
-    if (fd := of_this_worker()) is None:
-        return []
+    """Return those of this training that earlier workers have left here, and those of this rank that were brought."""
+    fd = of_this_worker()
+    found = [*_brought.get(training, ()), *([] if fd is None else read_from(fd, training))]
+    return list({(*record.rounds, record.rank, record.step): record for record in found}.values())
+
+
+def add_brought(training: str, found: list[StepRecord]) -> None:
+    """Add records from a mover. They may be of another node, or older than those in the file."""
+    _brought[training] = [*found, *_brought.get(training, ())]
+
+
+def read_from(fd: int, training: str) -> list[StepRecord]:
     found = []
     for at in range(STEPS):
         with suppress(OSError, ValueError, TypeError):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import json
 import os
 from collections.abc import Callable
@@ -23,6 +24,7 @@ from rdzv.node.launcher.rescue import chain, leftovers
 from rdzv.node.launcher.rescue.checks import Checks
 from rdzv.node.launcher.rescue.hooks import REHEARSAL_HOOKS, RESCUE_HOOKS
 from rdzv.node.launcher.rescue.lineage_file import LineageFile
+from rdzv.node.launcher.rescue.moving import Moving
 from rdzv.node.launcher.rescue.news import fact_of
 from rdzv.node.launcher.rescue.slots import Slots
 from rdzv.node.launcher.rescue.status import RoundStatus
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
     from rdzv.node.agent.state import Agent
     from rdzv.node.cli.options import Options
     from rdzv.node.launcher.watch.pages import Pages
+    from rdzv.node.processes.supervisor import Supervisor
 
 T = TypeVar("T")
 
@@ -71,11 +74,12 @@ class ActiveRescues:
         self._on_fact = on_fact
         self._warn = warn
         self._links = WorkerLinks(RESCUE_SOCKET)
-        self._slots = Slots(warn, inform)
-        self._checks = Checks(id if options.rehearse else inform)
         self._status: RoundStatus | None = None  # of the last workers
         self._pages: Pages | None = None
         self._seat: Assignment | None = None  # in the round that runs
+        self._moving = Moving(self._options, warn, inform)
+        self._slots = Slots(warn, inform, self._moving)
+        self._checks = Checks(id if options.rehearse else inform)
         self._round_uid = ""  # of this node's last workers
         self._trainings: set[str] = set()  # that this node's workers have used, in all rounds
         self._of_job: tuple[str, ...] = ()
@@ -85,6 +89,7 @@ class ActiveRescues:
         self._recording = asyncio.Lock()
         self._has_old_daemon = self._is_on_volume = self._has_ended = False
         self._adopted: dict[str, str] = {}  # the trainings of `--rescue-from`, and their jobs
+        self._adopted_in_bucket: list[str] = []  # the same jobs, if it names a bucket
         self._group_rank = RECORDERS
         self._has_new_training = asyncio.Event()
         self._has_begun = False  # the present workers have come to a training
@@ -94,13 +99,22 @@ class ActiveRescues:
         self._unused: set[str] = set()  # trainings of earlier jobs that the success of this one must leave
         self._tasks: aio.TaskGroup | None = None
 
-    async def start(self, tasks: aio.TaskGroup, pages: Pages) -> tuple[str, ...]:
+    async def start(self, tasks: aio.TaskGroup, pages: Pages, supervisor: Supervisor) -> tuple[str, ...]:
         self._pages = pages
         self._tasks = tasks
+        await self._moving.start(tasks, supervisor, self._node_uid)
+        if self._moving.bucket:
+            self._file = LineageFile(dataclasses.replace(self._options, rescue_dir=""))
         trainings = await self.of_earlier_jobs()
+        stored = await self._moving.of_earlier_jobs()
+        if self._options.rescue_from_bucket:
+            self._adopted_in_bucket = [training.job for training in stored]
         tasks.create_task(self._keep_claim())
         tasks.create_task(self._watch_risk())
-        return trainings
+        return remember(trainings, [os.fsdecode(training.stem) for training in stored])
+
+    def mover_port(self, address: str) -> int:
+        return self._moving.port(address)
 
     async def _watch_risk(self) -> None:
         while True:
@@ -121,15 +135,18 @@ class ActiveRescues:
     def describe(self) -> str:
         """Return the value of RESCUE_JOB for a new worker."""
         it = self._options
-        job = {"launcher": self._node_uid, "dir": it.rescue_dir, "lineage": it.lineage, "continues": it.continues}
-        job |= {"adopted": list(self._adopted.values()), "lacks_memory": self._slots.lacks_memory}
+        job = {"launcher": self._node_uid, "lineage": it.lineage, "continues": it.continues}
+        job |= {
+            "adopted": [*self._adopted.values(), *self._adopted_in_bucket],
+            "lacks_memory": self._slots.lacks_memory,
+        }
         job |= {"write_interval_s": it.rescue_write_interval_s, "is_inexact": it.rescue_inexact}
         job |= {"budget": it.rescue_budget, "chain": it.chain, "takes_latest": it.takes_latest}
         job |= {"is_probe": self.verdict.resume is Resume.PROBE, "is_try": self.verdict.is_try}
         # All ranks or none must know of rescue points, and an old daemon does not pass them to a new node.
         is_common = it.max_nodes == 1 or not self._has_old_daemon
         trainings = [path for path in self._of_job if is_common or not Path(path).name.startswith(POINTS)]
-        return json.dumps({**job, "trainings": trainings})
+        return json.dumps({**job, **self._moving.describe(), "trainings": trainings})
 
     def hooks(self) -> tuple[str, ...]:
         hooks: tuple[str, ...] = ()
@@ -199,8 +216,10 @@ class ActiveRescues:
         self._has_aside = agent.verdict.has_aside or (
             agent.verdict != self.verdict and agent.verdict.resume is Resume.TAKE_BACK
         )
+        self._moving.follow(agent)
         if sits_out(agent):
             self._slots.deliver()
+            self._moving.deliver()
         writes = self._options.lineage and group is not None and group.assignment.group_rank < RECORDERS
         if writes and not agent.exited and self._recorded != self._of_job and self._tasks is not None:
             self._recorded = self._of_job
@@ -221,9 +240,11 @@ class ActiveRescues:
         if self._seat is not None and self._pages is not None:
             self._status = RoundStatus(self._seat, self._pages.of_workers.get(0))
         fds = self._links.connect(local_rank, env, partial(self._received, round_uid, local_rank), after=after)
-        fds += self._slots.connect(local_rank, env, after=after + len(fds))
+        slots = self._slots.connect(local_rank, env, after=after + len(fds))
         env[RESCUE_JOB] = self.describe()
-        return fds + self._checks.connect(local_rank, env, after=after + len(fds))
+        records = self._checks.connect(local_rank, env, after=after + len(fds + slots))
+        fds += slots + records
+        return fds + self._moving.connect(local_rank, env, records and records + slots, after=after + len(fds))
 
     def with_saved_steps(self, progress: Progress | None) -> Progress | None:
         return progress if progress is None or self._status is None else self._status.added_to(progress)
@@ -242,10 +263,11 @@ class ActiveRescues:
         self._slots.note_kill(is_for_memory=is_for_memory, has_begun=self._has_begun)
 
     def is_stranded(self) -> bool:
-        return self._slots.is_stranded
+        return self._slots.is_stranded and not self._moving.has_promised
 
     def hurry(self) -> None:
         self._slots.hurry()
+        self._moving.hurry()
 
     def send(self, order: orders.AskHolders | orders.WriteRescue) -> None:
         asks = isinstance(order, orders.AskHolders)
@@ -255,6 +277,7 @@ class ActiveRescues:
 
     async def drop(self, order: orders.DropRescue) -> None:
         folder = _folder(order.training)
+        await self._moving.forget(order.training)
         if aside := await self._slots.drop(order.training):
             self._warn(f"the snapshots are now in {aside.parent}, until the job has succeeded")
         try:
@@ -298,6 +321,7 @@ class ActiveRescues:
 
     async def repair(self) -> None:
         await self._slots.promise()
+        await self._moving.promise(self._slots.to_hand_over(), is_only_way=self._slots.is_stranded)
         if self.verdict.resume is Resume.PROBE:
             await self._for_each(lambda folder: folder.undo_drop(PROBED), "take back")
         for training in sorted(self._trainings):
@@ -319,7 +343,11 @@ class ActiveRescues:
         has_succeeded = end.is_outcome and not end.code
         lines = []
         if not has_succeeded or self._options.ended_launches:
+            self._moving.deliver(to_partner=not end.is_outcome)
             await self._slots.leave(is_quiet=has_succeeded)
+            await self._moving.wait()
+        elif self._group_rank < RECORDERS:
+            await self._moving.remove(sorted(self._trainings))
         if has_succeeded:
             await self._note_success()
         elif end.has_failed and self._has_aside:
@@ -344,6 +372,8 @@ class ActiveRescues:
                 with suppress(TimeoutError):
                     if self._options.lineage:
                         await run_blocking(self._file.remove, within_s=FILES_S)
+            if not has_succeeded:
+                lines += self._moving.leftovers()
             return list(dict.fromkeys(filter(None, lines)))
 
     async def _note_success(self) -> None:
@@ -400,6 +430,7 @@ class ActiveRescues:
 
     def close(self) -> None:
         self._links.close()
+        self._moving.close()
         self._slots.close()
         self._checks.close()
 
@@ -415,10 +446,13 @@ class ActiveRescues:
     def _note(self, local_rank: int, message: sent.Message) -> None:
         if isinstance(message, sent.Uses):
             self._trainings.add(message.training)
+            self._moving.note_training(message.training)
             self._has_new_training.set()
             self._has_begun = True
         elif isinstance(message, sent.Snapshots):
             self._slots.note_agreed(message.in_memory)
+            if message.in_folder:
+                self._moving.note_stored()
         elif isinstance(message, sent.Checked):
             is_try = self.verdict.is_try and self.verdict.was_free
             self._checks.note(local_rank, message.extent, message.line, is_try=is_try)

@@ -23,9 +23,10 @@ from rdzv.net import credentials
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.node.processes.supervisor import Supervisor
-from rdzv.rescue.stores.slots.mover_calls import Attach, Door, Enter, Ping, Request
+from rdzv.rescue.stores.slots.mover_calls import Attach, Door, Enter, Listen, NoMover, Ping, Request
 from rdzv.state.errors import Refused
 from rdzv.worker import RESCUE_JOB
+from rendezvousd.common import aio
 from rendezvousd.common.text import one_line
 
 T = TypeVar("T")
@@ -43,21 +44,39 @@ _PROGRAM = "import sys; sys.path[:] = filter(None, sys.path); from rdzv.mover.ma
 class MoverProcess:
     """All calls belong to the event loop of the launcher."""
 
-    def __init__(self, settings: Settings, listener: socket.socket | None, warn: Callable[[str], None]) -> None:
-        self.door, self._inside = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    def __init__(self, warn: Callable[[str], None]) -> None:
         self.seat = Enter()
         self.copy_bytes = 0  # as of the last ping
-        self.is_given_up = False
-        self._settings = replace(settings, has_port=listener is not None, is_verbose=log.isEnabledFor(logging.DEBUG))
-        self._listener = listener
         self._warn = warn
-        self._files: dict[int, Sequence[int]] = {}  # see `Attach`
+        self._outside: socket.socket | None = None  # the two ends of the door
+        self._inside: socket.socket | None = None
+        self._listener: socket.socket | None = None
+        self._files: dict[Listen | Attach, Sequence[int]] = {}  # each mover gets these calls once
         self._has_news = asyncio.Event()
         self._failed_starts = 0
         self._last_line = ""
 
+    @property
+    def is_running(self) -> bool:
+        """Whether a mover runs, or is about to."""
+        return self._inside is not None
+
+    @property
+    def door(self) -> int | None:
+        return self._outside.fileno() if self._outside is not None and self.is_running else None
+
+    def start(self, tasks: aio.TaskGroup, supervisor: Supervisor, settings: Settings) -> None:
+        self._outside, self._inside = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        tasks.create_task(self._keep(supervisor, replace(settings, is_verbose=log.isEnabledFor(logging.DEBUG))))
+
+    def listen(self, listener: socket.socket) -> None:
+        self._listener = listener
+        self._files[Listen()] = [listener.fileno()]
+        self._has_news.set()
+
     def attach(self, local_rank: int, fds: Sequence[int]) -> None:
-        self._files[local_rank] = fds
+        self._files[Attach(local_rank)] = fds
+        self._has_news.set()
 
     def enter(self, seat: Enter) -> None:
         if seat != self.seat:
@@ -66,39 +85,42 @@ class MoverProcess:
 
     async def call(self, request: Request[T], fds: Sequence[int] = (), *, stall_s: float | None = None) -> T:
         """See `Door.call`. Raises Refused."""
-        return await run_blocking(partial(Door(self.door.fileno()).call, request, fds, stall_s=stall_s), within_s=None)
+        if self.door is None:
+            raise NoMover("the node has no mover")
+        return await run_blocking(partial(Door(self.door).call, request, fds, stall_s=stall_s), within_s=None)
 
-    async def keep(self, supervisor: Supervisor) -> None:
+    async def _keep(self, supervisor: Supervisor, settings: Settings) -> None:
         """Run one mover after the other, until the launcher ends. If none starts, all calls fail at once."""
         while self._failed_starts < STARTS_MAX:
             self._failed_starts += 1
             try:
-                await self._run(supervisor)
+                await self._run(supervisor, settings)
             except (SpawnError, OSError, Refused) as error:
                 log_swallowed()
                 self._last_line = str(error)
             await supervisor.stop_helper(NAME)
             self.copy_bytes = 0
             await asyncio.sleep(RESTART_S)
-        self.is_given_up = True
         self._warn(f"the mover does not start, so no snapshot goes to a partner or a bucket: {self._last_line}")
         self._close_inside()
 
     def close(self) -> None:
-        self.door.close()
+        if self._outside is not None:
+            self._outside.close()
         self._close_inside()
 
     def _close_inside(self) -> None:
-        self._inside.close()
-        if self._listener is not None:
-            self._listener.close()
+        for sock in filter(None, (self._inside, self._listener)):
+            sock.close()
+        self._inside = None
 
-    async def _run(self, supervisor: Supervisor) -> None:
+    async def _run(self, supervisor: Supervisor, settings: Settings) -> None:
         """Return when the mover has ended. Raises NoMover if it hangs, SpawnError and OSError."""
         env = credentials.without_token(os.environ)
-        env[VARIABLE] = json.dumps(asdict(self._settings))
-        env[RESCUE_JOB] = json.dumps({"launcher": self._settings.launcher})
-        fds = [sock.fileno() for sock in (self._inside, self._listener) if sock is not None]
+        env[VARIABLE] = json.dumps(asdict(settings))
+        env[RESCUE_JOB] = json.dumps({"launcher": settings.launcher})
+        assert self._inside is not None
+        fds = [self._inside.fileno()]
         ours, theirs = socket.socketpair()
         with ours:
             with theirs:
@@ -120,12 +142,14 @@ class MoverProcess:
 
     async def _keep_informed(self) -> None:
         entered = None
+        passed: set[Listen | Attach] = set()
         while True:
             self._has_news.clear()
+            for request in self._files.keys() - passed:
+                await self.call(request, self._files[request])
+                passed.add(request)
             if entered != self.seat:
                 entered = self.seat
-                for local_rank, fds in list(self._files.items()):
-                    await self.call(Attach(local_rank), fds)
                 await self.call(entered)
             self.copy_bytes = await self.call(Ping())
             self._failed_starts = 0

@@ -22,9 +22,10 @@ from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.node.launcher.rescue.delivery import Delivery
+from rdzv.node.launcher.rescue.moving import Moving
 from rdzv.node.launcher.worker_links import PLACE
 from rdzv.rescue.files.folder import Folder
-from rdzv.rescue.stores.slots import choice, memory, pace
+from rdzv.rescue.stores.slots import choice, leaving, memory, pace
 from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.label import Label
 from rdzv.rescue.stores.slots.slots import Slot
@@ -40,7 +41,11 @@ START_POLL_S = 0.1
 class Slots:
     """All calls belong to the event loop of the launcher."""
 
-    def __init__(self, warn: Callable[[str], None], inform: Callable[[str], None] = lambda _: None) -> None:
+    def __init__(
+        self, warn: Callable[[str], None], inform: Callable[[str], None] = lambda _: None, moving: Moving | None = None
+    ) -> None:
+        """`moving` has the copies of another node's shards, which give way before the slots."""
+        self._moving = moving
         self._warn, self._inform, self._name = warn, inform, secrets.token_hex(8)
         self._slots: dict[int, list[Slot]] = {}  # by local rank
         self._is_promised = self._is_hurried = False
@@ -57,6 +62,9 @@ class Slots:
 
     async def make_room(self) -> None:
         """Before new workers start, write the slots and free them if the workers would lack their memory."""
+        with_copies = self._allocated_bytes() + self._copy_bytes()
+        if self._moving is not None and with_copies + pace.reserve(with_copies) > self._room:
+            self._moving.free_copies()
         if (held := self._allocated_bytes()) and held + pace.reserve(held) > self._room and self._freeing is None:
             if self._room:
                 self._inform(messages.slots_in_the_way(held))
@@ -124,6 +132,14 @@ class Slots:
             raise Refused("the nodes share no folder")
         if not files.has(shards[-1]):
             files.require_room(shards[-1])
+
+    def to_hand_over(self) -> list[tuple[Slot, Label]]:
+        """Return the shards that the next round may need, those of the surest snapshot first."""
+        found = []
+        for held in self._held().values():
+            for name in leaving.to_write([shard for _, shard in held], self._agreed_step, ()):
+                found += [(slot, shard) for slot, shard in held if shard.name == name]
+        return found
 
     def deliver(self, *, is_quiet: bool = False) -> None:
         """Begin to write the promised shards, because the job goes on without this node."""
@@ -204,8 +220,11 @@ class Slots:
     def _allocated_bytes(self) -> int:
         return sum(it.allocated_bytes for it in self._all())
 
+    def _copy_bytes(self) -> int:
+        return 0 if self._moving is None else self._moving.copy_bytes
+
     def _watch_start(self) -> None:
         """Measure what the start of a round leaves for slots. Each rank may load the whole model first."""
         if (free := memory.free_bytes()) is not None:
-            self._room = min(self._room, free + self._allocated_bytes())
+            self._room = min(self._room, free + self._allocated_bytes() + self._copy_bytes())
             self._watch = asyncio.get_running_loop().call_later(START_POLL_S, self._watch_start)

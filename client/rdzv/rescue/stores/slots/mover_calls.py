@@ -104,18 +104,21 @@ class Attach(Request[None], frozen=True):
     local_rank: int
 
 
+class Listen(Request[None], frozen=True):
+    """Answer other movers at the attached socket."""
+
+
 class Enter(Request[None], frozen=True, kw_only=True):
     """Follow this round. The launcher repeats the call when a field changes."""
 
     round: int = 0
     round_uid: str = ""
     job_uid: str = ""
-    own: Peer | None = None  # None: the mover has no port
     partners: Partners | None = None
     first_rank: int = 0
     workers: int = 0  # 0: the node has no seat
     world_size: int = 0
-    trainings: tuple[bytes, ...] = ()  # that the workers have used in this round, the newest last
+    trainings: tuple[bytes, ...] = ()  # the last two that the workers have used in this round
     keeps_copies: bool = True  # False: the node lacks the memory
 
 
@@ -179,6 +182,7 @@ class FetchStoredRecords(Request[dict[str, bytes]], frozen=True):
 class Promise(Request[bool], frozen=True):
     """Return whether the partner will take these snapshots, if the next round goes on without this node."""
 
+    round_uid: str  # that has ended
     names: list[Name]
 
 
@@ -205,6 +209,7 @@ class Remove(Request[None], frozen=True):
 AnyRequest: TypeAlias = (
     Ping
     | Attach
+    | Listen
     | Enter
     | Send
     | Write

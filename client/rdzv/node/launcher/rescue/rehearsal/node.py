@@ -55,6 +55,8 @@ def for_rehearsal(options: Options) -> Options:
         rdzv_conf=replace(options.rdzv_conf, grow="never"),
         rescue_dir=options.rescue_dir and os.path.join(options.rescue_dir, "rehearsal"),
         rescue_from="",
+        rescue_bucket="",
+        rescue_from_bucket="",
         takes_latest=False,
         chain="",
         outage_timeout_s=0.0,
