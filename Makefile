@@ -57,7 +57,11 @@ test-deep: $(VENV)/.installed  ## run the further jobs and simulations that CI r
 	$(PYTEST) -n $(JOBS) -m 'deep and not slow and not system' $(FOLDERS) tests/chaos
 
 # Chaos has limits for pauses of the training, so it does not share the machine with other tests.
-test-system: $(VENV)/.installed  ## run the tests that need root or the programs that .ci/run installs
+WEED = build/seaweedfs/bin/weed
+$(WEED):
+	micromamba create --quiet --yes --prefix '$(abspath build/seaweedfs)' --channel conda-forge seaweedfs
+
+test-system: $(VENV)/.installed $(WEED)  ## run the tests that need root or the programs that .ci/run installs
 	$(PYTEST) -n 4 -m 'system and not slow' --no-skips $(FOLDERS)
 	$(PYTEST) -n 2 -m 'system and not slow' --no-skips tests/chaos
 
@@ -85,7 +89,7 @@ PARTS ?= rescue jobs others packages
 SLOW = $(PYTEST) -m slow -o faulthandler_timeout=0
 .PHONY: slow-rescue slow-jobs slow-others slow-packages
 test-slow: $(PARTS:%=slow-%)  ## run all slow cases, or those of some PARTS; takes hours, and needs root
-slow-rescue: $(VENV)/.installed-packages newest-torch
+slow-rescue: $(VENV)/.installed-packages newest-torch $(WEED)
 	$(SLOW) -n 3 tests/e2e/rescue
 slow-jobs: $(VENV)/.installed-packages
 	$(SLOW) -n 3 tests/e2e --ignore=tests/e2e/rescue

@@ -96,6 +96,7 @@ class Service:
 
     def _fetch_ahead(self, seat: calls.Enter, holder: Peer) -> None:
         try:
+            log.debug("fetching ahead from node %s", holder.node_name)
             fetching.prefetch(self.node, seat, holder)
             log.debug("%d bytes are fetched ahead from node %s", self.node.copies.size, holder.node_name)
         except (OSError, Refused) as error:

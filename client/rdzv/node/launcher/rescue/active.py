@@ -342,12 +342,7 @@ class ActiveRescues:
     async def end(self, end: orders.Exit) -> list[str]:
         has_succeeded = end.is_outcome and not end.code
         lines = []
-        if not has_succeeded or self._options.ended_launches:
-            self._moving.deliver(to_partner=not end.is_outcome)
-            await self._slots.leave(is_quiet=has_succeeded)
-            await self._moving.wait()
-        elif self._group_rank < RECORDERS:
-            await self._moving.remove(sorted(self._trainings))
+        await self._end_snapshots(end, has_succeeded=has_succeeded)
         if has_succeeded:
             await self._note_success()
         elif end.has_failed and self._has_aside:
@@ -372,9 +367,17 @@ class ActiveRescues:
                 with suppress(TimeoutError):
                     if self._options.lineage:
                         await run_blocking(self._file.remove, within_s=FILES_S)
-            if not has_succeeded:
-                lines += self._moving.leftovers()
+            lines += self._moving.leftovers()
             return list(dict.fromkeys(filter(None, lines)))
+
+    async def _end_snapshots(self, end: orders.Exit, *, has_succeeded: bool) -> None:
+        """Save those in this node's memory, or else remove those in the bucket."""
+        if has_succeeded and not self._options.ended_launches:
+            await self._moving.remove(sorted(self._trainings) if self._group_rank < RECORDERS else ())
+            return
+        self._moving.deliver(to_partner=not end.is_outcome)
+        await self._slots.leave(is_quiet=has_succeeded)
+        await self._moving.wait()
 
     async def _note_success(self) -> None:
         def if_unused(folder: Folder) -> str:

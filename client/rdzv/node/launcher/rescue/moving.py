@@ -211,6 +211,7 @@ class Moving:
         except Refused as why:
             if self._stored:
                 self._warn(f"cannot remove the job's snapshots from {self.bucket}: {why}")
+        self._stored = ""
 
     def leftovers(self) -> list[str]:
         """Return the line about what stays in the bucket, if anything."""

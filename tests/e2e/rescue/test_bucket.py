@@ -1,0 +1,79 @@
+"""A job whose hosts are all replaced continues from a bucket."""
+
+import os
+import signal
+
+import pytest
+
+from tests.chaos import sandbox
+from tests.e2e import seaweed
+from tests.e2e.lost_hosts import cluster_of
+from tests.e2e.seaweed import SECRET, URL
+from tests.e2e.sharded_jobs import SLOW
+
+pytestmark = pytest.mark.system(sandbox.missing() or seaweed.missing())
+
+IN_BUCKET = f"--rescue-dir={URL}"
+UPLOAD = """
+storage.put("large", (bytes([number % 256]) * (1 << 20) for number in range(700)))
+assert storage.get("large", range((600 << 20) - 1, (600 << 20) + 1)) == bytes([87, 88])
+print(open("/proc/self/status").read().split("VmHWM:")[1].split()[0])
+"""
+
+
+@pytest.fixture
+def cluster(jobs, monkeypatch):
+    for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    with cluster_of(jobs) as found:
+        yield found
+        assert SECRET not in found.text()
+
+
+@pytest.fixture
+def store(cluster):
+    with seaweed.seaweed(cluster.jobs, cluster.hosts["head"]) as found:
+        yield found
+
+
+def test_all_hosts_die_and_the_next_job_of_the_lineage_continues(cluster, store):
+    env = store.env | {"RENDEZVOUSD_LINEAGE": "task-1"}
+    cluster.start("ab", IN_BUCKET, "--rescue-write-interval=0.5", env=env)
+    step = cluster.delivers("storage")
+    cluster.kill("a", "b")
+    cluster.start("cd", IN_BUCKET, env=env, run_id="second")
+    assert cluster.trains(2) >= step
+    cluster.finish()
+    assert store.python("print(storage.names(''))") == "[]"
+
+
+@SLOW
+def test_all_hosts_get_notice_and_a_smaller_job_continues_from_the_printed_url(cluster, store):
+    cluster.start("ab", IN_BUCKET, env=store.env)
+    cluster.trains(1, steps=6)
+    nodes = [cluster.nodes.pop(name) for name in "ab"]
+    for node in nodes:
+        node.send(signal.SIGTERM)
+    for node in nodes:
+        node.ends()
+    cluster.start("c", nodes[0].printed(r"--rescue-from=s3\S+")[0], nnodes="1", env=store.env, run_id="second")
+    assert cluster.trains(2) == cluster.rounds()[0][-1].steps
+    cluster.finish()
+
+
+@SLOW
+@pytest.mark.parametrize("trouble", ["refuses", "is away", "hangs"])
+def test_a_store_in_trouble_gets_one_line_and_stops_no_step(cluster, store, trouble):
+    if trouble != "refuses":
+        store.server.send(signal.SIGKILL if trouble == "is away" else signal.SIGSTOP)
+    cluster.start("a", IN_BUCKET, nnodes="1", env=store.env | {"AWS_SECRET_ACCESS_KEY": f"{SECRET}-of-old"})
+    line = f"rdzv: cannot write the shards to {URL}"
+    cluster.jobs.until(lambda: line in cluster.text(), "the line")
+    cluster.trains(1, steps=cluster.rounds()[0][-1].steps + 5)
+    cluster.finish()
+    assert cluster.text().count(line) == 1
+
+
+@SLOW
+def test_an_upload_needs_at_most_200_mb(store):
+    assert int(store.python(UPLOAD)) * 1024 < 200e6

@@ -1,0 +1,146 @@
+"""A job whose nodes share no folder survives the death of a host, from the memory of its partner."""
+
+import os
+import random
+import signal
+
+import pytest
+
+from rendezvousd.common.exit_codes import DRAINED
+from tests.chaos import sandbox
+from tests.e2e.checks import assert_checked
+from tests.e2e.harness import RDZVRUN
+from tests.e2e.lost_hosts import TOKEN, cluster_of
+from tests.e2e.sharded_jobs import SLOW
+from tests.slow import slow
+
+pytestmark = pytest.mark.system(sandbox.missing())
+
+WIDE = "8000"  # a shard has several chunks
+NOT_SENT = "cannot send the snapshots to a partner"
+
+
+@pytest.fixture
+def cluster(jobs):
+    with cluster_of(jobs) as found:
+        yield found
+
+
+@pytest.mark.parametrize(("kind", "nproc"), [("fsdp2", 1), slow("ddp", 2)])
+def test_the_host_of_rank_0_dies(cluster, kind, nproc):
+    cluster.start("abc", words=[kind], nproc=nproc, conf={"master_port_range": "30000-30099"})
+    step = cluster.delivers()
+    (listener,) = (found for found in cluster.mover("a").net_connections() if found.status == "LISTEN")
+    assert (listener.laddr.ip, listener.laddr.port // 100) == (cluster.hosts["a"].address, 300)
+    cluster.kill(cluster.node_of(0))
+    assert cluster.trains(2) >= step - 1
+    cluster.finish()
+    assert_checked(cluster.text())
+    assert "is not checked" not in cluster.text()
+
+
+@SLOW
+@pytest.mark.parametrize("kind", ["fsdp2", "ddp"])
+def test_the_job_shrinks_after_a_death_and_a_drain_and_grows_again(cluster, kind):
+    options = {"nnodes": "1:3", "words": [kind, WIDE], "conf": {"last_call_timeout": "60"}}
+    cluster.start("abc", **options)
+    step = cluster.delivers()
+    cluster.kill(cluster.node_of(0))
+    assert cluster.trains(2) >= step
+    leaves = cluster.nodes.pop(cluster.node_of(0))
+    leaves.send(signal.SIGTERM)
+    assert leaves.ends() == DRAINED
+    assert cluster.trains(3) == cluster.rounds()[1][-1].steps
+    cluster.start("de", **options)
+    assert cluster.trains(4) >= cluster.rounds()[2][-1].steps - 1
+    cluster.finish()
+
+
+@SLOW
+def test_nodes_that_sit_out_with_their_partners_still_serve_their_shards(cluster):
+    cluster.start("abc", nnodes="1:3", conf={"last_call_timeout": "60"})
+    step = cluster.delivers()
+    control = f"{RDZVRUN.with_name('rdzvctl')} --endpoint=head:29400 scale job 1"
+    cluster.run("head", f"RENDEZVOUSD_TOKEN={TOKEN['RENDEZVOUSD_TOKEN']} {control}")
+    assert cluster.trains(2) >= step
+    cluster.finish()
+
+
+@SLOW
+def test_a_partner_that_cannot_be_reached_gets_one_line_and_a_dead_worker_costs_no_more(cluster):
+    cluster.start("ab")
+    cluster.delivers()
+    (port,) = (found.laddr.port for found in cluster.mover("b").net_connections() if found.status == "LISTEN")
+    chain = f"chain in {{ type filter hook input priority 0; tcp dport {port} drop; }}"
+    cluster.run("b", f"nft 'table inet closed {{ {chain}; }}'")
+    cluster.jobs.until(lambda: cluster.text().count("has not reached the partner") >= 6, "several failures")
+    assert cluster.text().count(f"rdzv: {NOT_SENT}") == 1
+    next(process for process in cluster.processes("b") if "RANK" in process.environ()).kill()
+    assert cluster.trains(2) >= cluster.rounds()[0][-1].steps - 2
+    cluster.finish()
+
+
+@SLOW
+def test_a_copy_that_cannot_be_fetched_leads_to_the_folder(cluster):
+    shared = f"--rescue-dir={cluster.jobs.directory}/shared"
+    cluster.start("ab", shared)
+    cluster.trains(1, steps=6)
+    cluster.jobs.until(lambda: cluster.arrived("storage"), "the first write")
+    (port,) = (found.laddr.port for found in cluster.mover("b").net_connections() if found.status == "LISTEN")
+    chain = f"chain out {{ type filter hook output priority 0; tcp dport {port} reject with tcp reset; }}"
+    cluster.run("c", f"nft 'table inet closed {{ {chain}; }}'")
+    cluster.kill("a")
+    step = cluster.arrived("storage")
+    cluster.start("c", shared)
+    assert cluster.trains(2) == step
+    cluster.finish()
+
+
+@SLOW
+def test_chaos_among_senders_partners_and_fetching_spares_changes_no_bit(cluster):
+    """The transfers take seconds, so each fault meets one."""
+    rng = random.Random(int(os.environ.get("SEED", "0")))
+    faults = ["host", "host", "spare", "worker, then host", signal.SIGKILL, signal.SIGSTOP]
+    rng.shuffle(faults)
+
+    def start(names):
+        cluster.start(names, "--rescue-bandwidth=2", nnodes="3", words=["fsdp2", WIDE])
+
+    start("abc")
+    for fault in faults:
+        step = cluster.delivers()
+        number = len(cluster.rounds())
+        victim = rng.choice("abc")
+        if isinstance(fault, signal.Signals):
+            (mover := cluster.mover(victim)).send_signal(fault)
+            cluster.jobs.until(lambda mover=mover: not mover.is_running(), "the mover has ended")
+            continue
+        if fault == "worker, then host":
+            next(process for process in cluster.processes(victim) if "RANK" in process.environ()).kill()
+            number += 1
+            cluster.trains(number, steps=2)
+        cluster.kill(victim)
+        if fault == "spare":
+            chain = "chain in { type filter hook input priority 0; limit rate over 200 kbytes/second drop; }"
+            cluster.run("d", f"nft 'table inet slow {{ {chain}; }}'")
+            start("d")
+            cluster.jobs.until(lambda: "fetching ahead" in cluster.nodes["d"].text(), "the spare fetches")
+            assert "fetched ahead" not in cluster.nodes["d"].text()
+            cluster.kill("d")
+        start(victim)
+        assert cluster.trains(number + 1, steps=1) >= step - 1
+    cluster.delivers()
+    cluster.finish()
+
+
+@SLOW
+@pytest.mark.timeout(1200)
+def test_gpt_2_survives_a_dead_host_over_a_limited_link(cluster, monkeypatch):
+    monkeypatch.setattr("tests.e2e.harness.LIMIT_S", 600)
+    for name in "abc":
+        cluster.limit(name, "1gbit")
+    cluster.start("abc", words=["gpt2"])
+    step = cluster.jobs.until(lambda: cluster.arrived("partner"), "a step reaches the partner")
+    cluster.kill(cluster.node_of(0))
+    assert cluster.trains(2, steps=1) >= step
+    cluster.finish()

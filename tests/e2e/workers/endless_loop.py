@@ -1,0 +1,72 @@
+"""A loop without checkpoints that trains until the order "finish". It notes a digest of its state around each step.
+
+Its words: fsdp2, ddp or gpt2, and the width of the small model.
+"""
+
+import os
+import sys
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import xxhash
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+import rdzv
+
+FOLDER = Path(os.environ["HARNESS_DIR"])
+
+
+def note(steps, model, optimizer, *, is_whole):
+    """`is_whole`: the digest is the same at any number of ranks."""
+    digest = xxhash.xxh3_64()
+    for weight in model.parameters():
+        for tensor in (weight, *(value for _, value in sorted(optimizer.state.get(weight, {}).items()))):
+            if hasattr(tensor, "to_local"):
+                tensor = tensor.full_tensor() if is_whole else tensor.to_local()
+            digest.update(tensor.detach().contiguous().numpy())
+    fields = os.environ["MASTER_PORT"], os.environ["HARNESS_NODE"], dist.get_rank(), dist.get_world_size(), steps
+    with (FOLDER / "digests").open("a") as file:
+        file.write(f"{' '.join(map(str, fields))} {digest.hexdigest()}\n")
+
+
+def must_finish():
+    asked = torch.tensor(int((FOLDER / "orders/finish").exists()))
+    dist.all_reduce(asked)
+    return bool(asked)
+
+
+def main(kind="fsdp2", width="64"):
+    dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    is_small = kind != "gpt2"
+    if is_small:
+        model = nn.Sequential(nn.Linear(64, int(width)), nn.Dropout(0.2), nn.Linear(int(width), 64))
+    else:
+        from transformers import GPT2Config, GPT2Model
+
+        model = GPT2Model(GPT2Config())
+    if kind == "ddp":
+        wrapped = nn.parallel.DistributedDataParallel(model)
+    else:
+        wrapped = fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+    optimizer = torch.optim.AdamW(model.parameters())
+    torch.manual_seed(1 + dist.get_rank())
+    for _, step in rdzv.batches(rdzv.State(model=model, optimizer=optimizer), range(100_000)):
+        note(step, model, optimizer, is_whole=is_small)
+        if must_finish():
+            break
+        optimizer.zero_grad()
+        output = wrapped(torch.rand(4, 64)) if is_small else wrapped(torch.randint(50000, (1, 8)))[0]
+        output.sin().mean().backward()
+        time.sleep(0.2 if is_small else 20)  # as if a GPU worked
+        optimizer.step()
+        note(step + 1, model, optimizer, is_whole=is_small)
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
