@@ -19,9 +19,9 @@ from tests.bench.report import machine
 from tests.bench.sides import Ours, Torchrun
 
 WORKER, NODE = FAULTS = ("a worker is killed", "a node is killed, with a spare")
-OPTIONS = {"ours": ("--rescue",), "often": ("--rescue", "--rescue-write-interval=2")}
+OPTIONS = {"ours": ("--rescue",), "unsent": ("--rescue", "--rescue-bandwidth=0")}
 SIDES = ("torchrun", *OPTIONS)
-SHARDED = ("torchtitan", "deepspeed")  # the interval counts only if one of these loses a node
+SHARDED = ("torchtitan", "deepspeed")  # our nodes share no folder with these. "unsent" shows what partners cost a step
 PARTS = ("noticing", "saving", "restarting", "repeating")
 SAVED_STEP = 2
 STEPS_PER_EPOCH = TEXTS // 4  # of TRL's scripts: two workers with batches of two
@@ -68,7 +68,7 @@ def run(programs, sides, period_s, results):
         for program in programs:
             with _noting(failures, program):
                 _write_checkpoint(program, inputs.folder)
-                for side in (it for it in sides if it != "often" or program in SHARDED):
+                for side in (it for it in sides if it != "unsent" or program in SHARDED):
                     with _noting(failures, f"{program}, {side}"):
                         _measure(program, side, inputs.folder, period_s, results)
     return not failures
@@ -136,15 +136,17 @@ def _measure(program, side_name, inputs, period_s, results):
     compete for two seats after the kill of a worker, and that can take minutes.
     """
     with scenario() as scene:
-        output, is_titan = scene.folder / "out", program == "torchtitan"  # which finds its checkpoint itself
+        output, is_titan = scene.folder / "disk/out", program == "torchtitan"  # which finds its checkpoint itself
         name = "checkpoint" if is_titan else f"checkpoint-{SAVED_STEP}"
         checkpoint = shutil.copytree(inputs / f"saved-{program}" / name, output / name)
         resumes = [] if is_titan else [f"--resume_from_checkpoint={checkpoint}"]
         worker = (*_command(program, inputs, output), *resumes)
         common = {"worker": worker, "env": environment(inputs), "has_events": False}
+        if side_name in OPTIONS and program in SHARDED:
+            common["own_disk"] = output.parent
         job = _Job(scene, Ours(options=OPTIONS[side_name], **common) if side_name in OPTIONS else Torchrun(**common))
         step_ms = job.train(period_s / 2)
-        for fault in (NODE,) if side_name == "often" else (NODE, WORKER):
+        for fault in (WORKER,) if side_name == "unsent" else (NODE, WORKER):
             if fault == WORKER:
                 job.settle()  # a worker that resumes has made new imports
             found = job.recover_from(fault, START_BOUND_S + period_s)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Protocol
 
 from tests.bench.harness import PROBE, Scenario, command_path, start_daemon
@@ -85,6 +87,7 @@ class Ours:
     orphans: bool = False
     port: int = 0
     endpoint: str = ""  # of an arbiter; empty: the daemon of `prepare`
+    own_disk: Path | None = None  # each node mounts its own copy of this folder in its place, which needs root
 
     def prepare(self, scene: Scenario) -> None:
         """Start the daemon and wait until it listens."""
@@ -112,6 +115,10 @@ class Ours:
     def _start(self, scene: Scenario, index: int, *options: str) -> subprocess.Popen[bytes]:
         common = [f"--max-restarts={MAX_RESTARTS}", f"--start-method={self.start_method}", *self.options]
         command = [command_path("rdzvrun"), *options, *common]
+        if self.own_disk is not None:
+            copy = shutil.copytree(self.own_disk, f"{self.own_disk}-{index}")
+            mount = 'mount --bind "$0" "$1" && shift && exec "$@"'
+            command = ["unshare", "--mount", "sh", "-c", mount, copy, str(self.own_disk), *command]
         return scene.launch(
             f"rdzvrun-{index}", [*command, *self.worker, *[str(scene.events_file)] * self.has_events], self.env
         )

@@ -70,7 +70,7 @@ spec:
       volumes:
         - name: shared-memory  # for data loaders and NCCL; containers have 64 MiB without it
           emptyDir: {medium: Memory}
-        # a rescue outlives its pod only on a shared volume (ReadWriteMany): docs/kubernetes.md
+        # for checkpoints, and for the loss of all pods at once (ReadWriteMany): docs/kubernetes.md
         # - name: output
         #   persistentVolumeClaim: {claimName: output}
         - name: tokens

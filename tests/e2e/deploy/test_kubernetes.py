@@ -11,7 +11,8 @@ import pytest
 
 from rendezvousd.common.exit_codes import DRAINED
 from tests.chaos import sandbox
-from tests.e2e.harness import WORKERS, JobHarness
+from tests.e2e.harness import RDZVRUN, WORKERS, JobHarness
+from tests.e2e.lost_hosts import Cluster
 from tests.e2e.named_hosts import named_hosts
 from tests.e2e.pods import Pod, manifest, pod_spec
 from tests.slow import slow
@@ -136,6 +137,41 @@ def test_the_pod_that_hosts_the_daemon_is_replaced_at_another_address(jobs: JobH
         assert jobs.world(2, after=world).nodes == world.nodes
         jobs.order("finish")
         assert [stays.ends(), replacement.ends()] == [0, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("path", "kind", "lost"),
+    [
+        ("jobset/jobset.yaml", "JobSet", 0),
+        ("trainer/runtime.yaml", "ClusterTrainingRuntime", 1),
+        ("job/job.yaml", "Job", 0),
+    ],
+)
+def test_a_lost_pod_needs_no_shared_volume(jobs: JobHarness, tmp_path: Path, path: str, kind: str, lost: int) -> None:
+    nodes = ("train-node-0-0", "train-node-0-1")
+    services = {"train-node-0-0.train": nodes[:1], "rendezvousd.rendezvousd": ("daemon",)}
+    (tmp_path / "tokens").write_text(f"{TOKEN}\n")
+    cluster = Cluster(jobs)
+
+    def start(index: int) -> None:
+        host = replace(hosts[index], inside=cluster.with_new_disk(hosts[index]))
+        spec = pod_spec(manifest(path, kind))
+        pod = Pod(host=host, spec=spec, metadata=metadata("train-node-0", index), volumes={"tokens": tmp_path})
+        variables = of_trainer(index) if kind == "ClusterTrainingRuntime" else ONE_WORKER
+        cluster.nodes[index] = pod.start(jobs, **variables, PET_LOG_LEVEL="debug", OMP_NUM_THREADS="1")
+
+    with named_hosts(tmp_path, (*nodes, "daemon"), services) as hosts:
+        options = f"--listen={hosts[2].address}:29400", f"--token-file={tmp_path}/tokens"
+        daemon = jobs.start("daemon", *hosts[2].inside, str(RDZVRUN.with_name("rendezvousd")), *options)
+        start(0)
+        start(1)
+        step = cluster.delivers()
+        cluster.kill(lost)
+        start(lost)
+        assert cluster.trains(2) >= step - 1
+        cluster.finish()
+        daemon.kill()
 
 
 def of_trainer(index: int) -> Mapping[str, str]:

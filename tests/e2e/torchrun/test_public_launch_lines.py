@@ -125,6 +125,8 @@ def test_the_task_for_skypilot(jobs: JobHarness, hosts: Sequence[NamedHost]) -> 
     run, (bucket,) = task["run"], task["file_mounts"]
     assert f'examples/digits_ddp.py --checkpoint="{bucket}/' in run, "the disk of a spot host is lost with it"
     env = {**PLATFORMS["SkyPilot"].env, "SKYPILOT_NUM_GPUS_PER_NODE": "1", "RENDEZVOUSD_TOKEN": "0123456789abcdef"}
+    env |= {"BUCKET": "bucket", "SKYPILOT_TASK_ID": "task-1", "AWS_ENDPOINT_URL": "http://127.0.0.1:9"}  # it is away
+    env |= {"AWS_ACCESS_KEY_ID": "dummy", "AWS_SECRET_ACCESS_KEY": "dummy"}
     nodes = [
         start(jobs, host, run.replace("examples/digits_ddp.py", "train.py"), {**env, "SKYPILOT_NODE_RANK": str(rank)})
         for rank, host in enumerate(hosts)
@@ -132,6 +134,7 @@ def test_the_task_for_skypilot(jobs: JobHarness, hosts: Sequence[NamedHost]) -> 
     assert jobs.world(2).nodes == HOSTS
     jobs.order("finish")
     assert [node.ends() for node in nodes] == [0, 0]
+    assert nodes[0].printed("cannot look for the rescues of earlier jobs in s3://bucket/rescues"), "it has a lineage"
 
 
 @pytest.mark.slow

@@ -25,7 +25,7 @@ from rdzv.integrations.lightning.private import NAMES, OF_SAVER
 from rdzv.integrations.lightning.reloads import Reloads
 from rdzv.integrations.lightning.validation import ValidationData
 from rdzv.observer import SanityChanges
-from rdzv.rescue import launcher_link
+from rdzv.rescue import job, launcher_link
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.drivers.trainer import AgreedStop, follow_framework, outermost, start_workers
 from rdzv.rescue.files.writer import WithoutCollectives
@@ -82,8 +82,8 @@ def _subclass(kind: type, base: type) -> Any:
 
 def _untested(trainer: Any, package: str) -> str:
     """Return why nothing of this module may be applied to the trainer. Empty: it may."""
-    if "://" in _folder_of(trainer):
-        return "its checkpoints are not on a mounted file system"
+    if "://" in _folder_of(trainer) and not (job.present().directory or job.present().bucket):
+        return "its checkpoints are not on a mounted file system. Give --rescue-dir"
     roots = {"trainer": trainer, "call": importlib.import_module(f"{package}.trainer.call")}
     return NAMES.obstacle("Lightning", importlib.import_module(package).__version__, roots)
 
@@ -103,10 +103,11 @@ def _describe(trainer: Any) -> Description:
     public = {name: it for name, it in vars(module).items() if name[0] != "_" and name != "training"}
     numbers = fingerprints.settings_of(public)
     data = trainer.fit_loop._data_source.instance
+    home = root if root != os.getcwd() and Path(os.path.abspath(output)).is_relative_to(root) else ""
     return Description(
         model=module,
         output=output,
-        home=root if root != os.getcwd() and Path(os.path.abspath(output)).is_relative_to(root) else "",
+        home="lightning_logs" if "://" in output else home,
         settings=settings | fingerprints.settings_of(getattr(trainer.datamodule, "hparams", {}), "datamodule."),
         details={f"values of {name}": it for name, it in (numbers | fingerprints.texts_of(module.hparams)).items()},
         data=None if data is module else data,
@@ -571,7 +572,9 @@ class LightningAdapter:
             return
         self.run.end_step()
         is_whole = not named.get("weights_only", more[0] if more else False)
-        can_resume = is_whole and not loaders.problem(self._trainer.train_dataloader)
+        can_resume = (
+            is_whole and "://" not in os.fspath(filepath) and not loaders.problem(self._trainer.train_dataloader)
+        )
         with self.run.saving(os.fspath(filepath), self._trainer.global_step, can_resume=can_resume):
             stock(filepath, *more, **named)
         self._void.discard(os.path.abspath(filepath))
