@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.bench.failure import FAULTS, PARTS
 
 NAMES = {"sft": "TRL SFT\nDDP", "torchtitan": "torchtitan\nFSDP2", "deepspeed": "TRL DPO\nDeepSpeed ZeRO-1"}
-SIDES = {"torchrun": "torchrun", "ours": "rdzvrun --rescue", "often": "with a write every 2 s"}
+SIDES = {"torchrun": "torchrun", "ours": "rdzvrun --rescue"}
 NEEDED = ("torchrun", "ours")
 COLOURS = ("#bf8700", "#2da44e", "#0969da", "#afb8c1")  # of PARTS
 GAP = 0.6  # between two programs, in rows

@@ -73,7 +73,7 @@ class Copies:
             return
         unfilled = sum(copy.label.end for copy in self._copies if not copy.is_whole)
         total = self.size + size
-        if free - unfilled - size < max(total, 1.5 * self._reserve(total)):
+        if free - unfilled - size < max(total, 1.2 * self._reserve(total)):
             raise NoRoom(NO_ROOM)
 
     def drop(self, is_useless: Callable[[Copy], bool]) -> None:
@@ -95,11 +95,11 @@ class Copies:
         spare = free - self._reserve(self.size)
         if spare < 0:
             self.give_way()
-        return pace.look_again_s(spare, max(1, workers))
+        return pace.look_again_s(int(spare), max(1, workers))
 
-    def _reserve(self, size: int) -> int:
-        """Return twice the free memory at which the workers would free their slots. These may not be filled yet."""
-        return 2 * pace.reserve(max(self._own_bytes(), 2 * size))
+    def _reserve(self, size: int) -> float:
+        """Return more than the free memory at which the workers free their slots, which may not all be filled yet."""
+        return 1.25 * pace.reserve(max(self._own_bytes(), (pace.SLOTS_WITH_PARTNER + 1) * size // 2))
 
     def _replace(self, shard: Label, keep: Collection[Name | None]) -> mmap.mmap | None:
         """Drop the copies that this shard makes useless. Return the memory of one, because new pages are costly.

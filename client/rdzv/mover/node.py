@@ -8,7 +8,7 @@ import threading
 from rdzv.mover import shards
 from rdzv.mover.copies import Copies
 from rdzv.mover.handshake import Handshakes
-from rdzv.mover.records import Bundle, Collector, Shelf
+from rdzv.mover.records import Bundle, Bundles, Collector
 from rdzv.mover.settings import Settings
 from rdzv.mover.shards import InSlot, Shard
 from rdzv.rescue.stores.slots.label import Label
@@ -26,7 +26,7 @@ class Node:
         self.handshakes = Handshakes(uses_tls=settings.uses_tls)
         self.seat = Enter()
         self.copies = Copies(lambda: sum(slot.allocated_bytes for slot in self._slots))
-        self.shelf = Shelf()
+        self.bundles = Bundles()
         self._slots: list[Slot] = []
         self._step_files: dict[int, int] = {}  # by local rank
         self._collectors: dict[bytes, Collector] = {}  # of the last round in which the node had a seat
@@ -81,7 +81,7 @@ class Node:
         """Return the present records of a training. Raises OSError."""
         return self.collector(stem).collect(self._step_files.values())
 
-    def shelve(self, stem: bytes, seat: Enter) -> tuple[RecordsLabel, Bundle]:
+    def keep_records(self, stem: bytes, seat: Enter) -> tuple[RecordsLabel, Bundle]:
         """The same with their label. This node keeps them too, because its own ranks go back with the others."""
         label = RecordsLabel(
             training=key_of(os.fsdecode(stem)),
@@ -93,5 +93,5 @@ class Node:
         )
         bundle = self.records_of(stem)
         if bundle.index and seat.round_uid == self.seat.round_uid:
-            self.shelf.put(label, bundle)
+            self.bundles.put(label, bundle)
         return label, bundle

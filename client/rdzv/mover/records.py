@@ -21,15 +21,15 @@ from rdzv.rescue.files import small_files
 from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES, RecordsLabel
 
 BYTES_MAX = 1 << 30  # of one node and training. Further files stay behind, and the check of a resume shows the loss
-SHELF_BYTES_MAX = 4 * BYTES_MAX
-SHELF_COUNT_MAX = 256
+ALL_BYTES_MAX = 4 * BYTES_MAX
+ALL_COUNT_MAX = 256
 KEPT_MAX = 6  # of one training: those of this node and of another one, from three rounds
 PINNED_MAX = 3  # snapshots: the one that is sent, and two that the partner has
 
 
 @dataclass
 class Bundle:
-    """Records by their endings. It does not change once it is on a shelf."""
+    """Records by their endings. It does not change once it is in `Bundles`."""
 
     index: dict[str, list[int]] = field(default_factory=dict)
     chunks: dict[int, bytes] = field(default_factory=dict)  # by checksum
@@ -71,7 +71,7 @@ class Bundle:
                 raise Damaged("a chunk of the records is another one")
 
 
-class Shelf:
+class Bundles:
     """The bundles of this node and of those whose partner it is or was. Any thread may call."""
 
     def __init__(self) -> None:
@@ -94,7 +94,7 @@ class Shelf:
             same = [other for other in kept if other.training == label.training]
             if len(same) > KEPT_MAX:
                 del kept[min(same, key=lambda other: other.worth)]
-            while len(kept) > SHELF_COUNT_MAX or sum(other.size for other in kept.values()) > SHELF_BYTES_MAX:
+            while len(kept) > ALL_COUNT_MAX or sum(other.size for other in kept.values()) > ALL_BYTES_MAX:
                 del kept[next(iter(kept))]
 
     def forget(self, training: str) -> None:

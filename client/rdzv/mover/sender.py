@@ -59,7 +59,7 @@ class Sender:
         The records go first, because a shard is useless without them.
         """
         with self._turn() as connection:
-            self._push_records(connection, *self._node.shelve(stem, self.seat))
+            self._push_records(connection, *self._node.keep_records(stem, self.seat))
             if shard is not None:
                 self._push(connection, shard, keep, on_progress)
 
@@ -68,7 +68,7 @@ class Sender:
         self._is_training = False
         with self._turn() as connection:
             for stem in self.seat.trainings:
-                self._push_records(connection, *self._node.shelve(stem, self.seat))
+                self._push_records(connection, *self._node.keep_records(stem, self.seat))
             if found:
                 connection.ask(wire.Pledge(sum(shard.label.end for shard in found)), wire.Accepted)
             self._pledged = found
@@ -186,9 +186,9 @@ class Sender:
     def _mirror_once(self) -> None:
         for stem in self.seat.trainings if self._is_training else ():
             # This also keeps the pinned records while a long transfer has the connection.
-            if self._is_news(*self._node.shelve(stem, self.seat)) and not self._lock.locked():
+            if self._is_news(*self._node.keep_records(stem, self.seat)) and not self._lock.locked():
                 with self._turn() as connection:
-                    self._push_records(connection, *self._node.shelve(stem, self.seat))
+                    self._push_records(connection, *self._node.keep_records(stem, self.seat))
         is_idle = self._connection is not None and not self._lock.locked()
         if is_idle and time.monotonic() > self._used_at + ALIVE_S:
             with self._turn() as connection:

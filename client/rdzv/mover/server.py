@@ -135,7 +135,7 @@ class Server:
             case wire.PullRecords():
                 self._send_records(connection, message)
             case wire.Inquire():
-                connection.send(wire.Inventory([shard.label for shard in node.all_shards()], node.shelf.labels()))
+                connection.send(wire.Inventory([shard.label for shard in node.all_shards()], node.bundles.labels()))
             case wire.Pledge():
                 node.copies.require_room(message.size)
                 self._pledges[connection] = time.monotonic()
@@ -163,17 +163,17 @@ class Server:
             connection.send_chunk(chunk, checksum)
 
     def _receive_records(self, connection: Connection, push: wire.PushRecords) -> None:
-        last = self._node.shelf.get(push.label) or Bundle()
+        last = self._node.bundles.get(push.label) or Bundle()
         bundle = Bundle(push.index)
         bundle.chunks = {checksum: last.chunks[checksum] for checksum in bundle.checksums() if checksum in last.chunks}
         lacking = [checksum for checksum in bundle.checksums() if checksum not in bundle.chunks]
         connection.send(wire.Lacking(lacking))
         bundle.receive(connection, lacking)
-        self._node.shelf.put(push.label, bundle)
+        self._node.bundles.put(push.label, bundle)
         connection.send(wire.Accepted(has_it=True))
 
     def _send_records(self, connection: Connection, pull: wire.PullRecords) -> None:
-        bundle = self._node.shelf.get(pull.label)
+        bundle = self._node.bundles.get(pull.label)
         if bundle is None:
             raise Refused("it no longer has the records")
         part = bundle.part([pull.rank])

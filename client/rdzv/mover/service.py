@@ -148,7 +148,7 @@ class Service:
             return []
         self.server.await_pledges()
         copies = [copy.label for copy in self.node.copies.whole()]
-        own = Holding(peer=seat.partners.own, shards=copies, records=self.node.shelf.labels())
+        own = Holding(peer=seat.partners.own, shards=copies, records=self.node.bundles.labels())
         with ThreadPoolExecutor(BYSTANDERS_MAX) as pool:
             return [own, *filter(None, pool.map(ask, seat.partners.bystanders))]
 
@@ -169,7 +169,7 @@ class Service:
             return _deliver(fetching.Pulled(connection, request.shard, request.chunks), request, call)
 
     def _fetch_records(self, request: calls.FetchRecords, _: Call) -> dict[str, bytes]:
-        bundle: Bundle | None = self.node.shelf.get(request.records)
+        bundle: Bundle | None = self.node.bundles.get(request.records)
         if bundle is None or not self.node.is_own(request.source):
             with fetching.naming(request.source):
                 bundle = fetching.records_of(self.node, request.source, request.records, request.rank)
@@ -196,7 +196,7 @@ class Service:
 
     def _forget(self, request: calls.Forget, _: Call) -> None:
         self.node.copies.drop(lambda copy: copy.label.training == request.training)
-        self.node.shelf.forget(request.training)
+        self.node.bundles.forget(request.training)
 
 
 def _deliver(shard: Shard, request: calls.Fetch, call: Call) -> Label:

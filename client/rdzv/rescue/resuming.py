@@ -26,6 +26,7 @@ from rdzv.rescue.identity.choice import Asked, Saved
 from rdzv.rescue.identity.recognition import Identity, Known, Match
 from rdzv.rescue.identity.record import checkpoints_in
 from rdzv.rescue.saved_step import SavedStep
+from rdzv.rescue.stores.slots.bringing import bring_records
 from rdzv.rescue.stores.slots.finding import Resumed, Search
 from rdzv.state import exchange
 from rdzv.state.errors import reason
@@ -79,6 +80,7 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
     """Return what this training resumes from. Only rank 0 calls `identify`."""
     if launcher_link.is_probe():
         return Chosen(folder=None, checkpoint=request.path)
+    bring_records(ranks)
     launchers = list[str]()  # on rank 0
 
     def note_launchers(of_ranks: list[str]) -> list[None]:
@@ -97,18 +99,25 @@ def _agree_on(ranks: Exchange, request: Request, found: _Found | None, launchers
     """Agree on the folder of this training, and choose one of its states. Only rank 0 has `found`."""
     told = None
     if found is not None:
-        told = found.stem, secrets.token_hex(6), list(found.fields), found.stem is None or found.match.is_own
+        told = (
+            found.stem,
+            secrets.token_hex(6),
+            list(found.fields),
+            found.stem is None or found.match.is_own,
+            _can_spread(found),
+        )
     told = ranks.of_rank_0(told)
     assert told is not None
-    known, name, fields, is_own = told
+    known, name, fields, is_own, can_spread = told
     has_shards, is_local, were_dropped = (it in fields for it in ("has_shards", "is_local", "is_refused"))
     stems = [None if it is None else it / name for it in places.places_of(request.home)]
     folder = None
-    if is_local:
-        folder = places.agree_on_own_disks(ranks, [known])
-    elif known is not None:  # another node may have mounted its place elsewhere
+    if known is not None and not is_local:  # another node may have mounted its place elsewhere
         mine = next((it for it in stems if it is not None and it.parent.name == known.parent.name), None)
         folder = places.agree(ranks, [mine if found is None else known], takes_rank_0s=True)
+        is_local = folder is None and can_spread
+    if is_local:
+        folder = places.agree_on_own_disks(ranks, [known])
     if folder is None:
         folder = places.agree(ranks, stems, takes_rank_0s=True)
         found = found and replace(found, stem=None, fields={})
@@ -127,6 +136,13 @@ def _agree_on(ranks: Exchange, request: Request, found: _Found | None, launchers
     if search is not None and chosen.is_void:
         search.void()
     return replace(chosen, folder=folder, is_local=is_local, search=search)
+
+
+def _can_spread(found: _Found) -> bool:
+    """Return whether a training can go on if its nodes now share no folder, as when a second node joins."""
+    present = job.present()
+    was_alone = present.peer is not None and len(found.fields.get("launchers", ())) == 1
+    return "has_shards" in found.fields and found.match.is_own and (was_alone or bool(present.bucket))
 
 
 def _recognise(request: Request, identity: Identity, launchers: Sequence[str]) -> _Found:
@@ -355,6 +371,8 @@ def _asked(request: Request, *, is_needed: bool) -> Asked:
     """`is_needed`: there is something else to resume from. Otherwise no checkpoint is read."""
     path, output = None if request.path is None else os.path.abspath(request.path), request.output
     is_newest, place = request.asks_newest, request.place if request.asks_newest else ""
+    if "://" in (request.path or ""):  # its age is unknown, so no rescue of another job counts as newer
+        return Asked(path=request.path, written_ns=sys.maxsize, is_newest=is_newest, place=place)
     if path is None or not is_needed:
         return Asked(path=path, is_newest=is_newest or latest.was_searched(output), place=place)
     step = _step(path)

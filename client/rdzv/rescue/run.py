@@ -441,7 +441,9 @@ class Run:
         is_sharded = self.state.objects.needs_copies or any(map(shards.is_distributed, self._copied.found.values()))
         has_snapshot = self.resumed is not None and self.resumed.snapshot is not None
         # In a large job, no survivor has the small state of all ranks.
-        if is_sharded or has_snapshot or not self.is_shared or self._ranks.is_large:
+        # A bucket is for the loss of all hosts, which leaves no survivor.
+        has_bucket = self._ranks.any(self._job.bucket)
+        if is_sharded or has_snapshot or has_bucket or not self.is_shared or self._ranks.is_large:
             self._copy_each_step()
         else:
             self._write_at_failure(self.state.state_bytes())
@@ -512,7 +514,7 @@ class Run:
         self._compared = survey.keys, survey.ballot.is_apart
         self._copiers = values.encode({key: (rank, survey.sizes[key]) for key, rank in found.copiers.items()})
         self._copied.replicas = found.replicas
-        self._copied.is_portable = found.is_portable and self.is_shared and self._is_portable
+        self._copied.is_portable = found.is_portable and self._is_portable
         self._copied.is_odd = self._ranks.rank() in self._vote.odd_shards
         self._copied.is_on_each_node = found.is_uniform
         self._copied.is_on_two_hosts = found.is_on_two_hosts
@@ -534,10 +536,10 @@ class Run:
                 raise Refused(f"its ranks differ in {names()}, and {why}") from None
         is_sharded = self._has_masters or any(kind == WEIGHT for _, kind in found.own)
         if (before is None or before.is_uniform) and not is_sharded and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
-            launcher_link.log_on_rank_0(
-                f"the ranks differ in {names()}, so each one copies its own. A host that dies costs the steps since "
-                "the last write to the folder"
-            )
+            line = f"the ranks differ in {names()}, so each one copies its own"
+            if not self._job.has_partner:
+                line += ". A host that dies costs the steps since the last write to the folder"
+            launcher_link.log_on_rank_0(line)
 
     def _contents(self, step: SavedStep, row_of: Callable[[int], Stored], large: dict[Key, Tensor]) -> Contents:
         """Return a step with all that this run knows of it."""

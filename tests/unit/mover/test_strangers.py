@@ -152,6 +152,6 @@ def test_fuzzed_input_raises_nothing_and_leaves_no_damaged_copy(start):
             stored += 1
             assert copy.view(0) == body_of(shard)
         mover.node.copies.drop(lambda copy: copy.is_whole)
-        mover.node.shelf.forget("abc")
+        mover.node.bundles.forget("abc")
         assert mover.node.copies.size == 0
     assert 1000 < stored < 2900

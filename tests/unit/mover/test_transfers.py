@@ -17,7 +17,7 @@ from tests.unit.mover.movers import SIZE, body_of, label_of, wait_until
 
 
 def records_at(mover):
-    label = max(mover.node.shelf.labels(), key=lambda label: label.worth)
+    label = max(mover.node.bundles.labels(), key=lambda label: label.worth)
     return mover.call(calls.FetchRecords(source=mover.peer, records=label, rank=0))
 
 
@@ -160,7 +160,7 @@ def test_copies_give_way_before_the_slots_of_the_node_and_stay_away():
     assert copies.size > SIZE
     with pytest.raises(NoRoom):
         copies.require_room(50 * SIZE)
-    free[0] = int(1.5 * pace.reserve(8 * SIZE))
+    free[0] = int(1.2 * pace.reserve(8 * SIZE))
     copies.watch_memory(1)
     assert copies.size == 0
     free[0] = 100 * SIZE

@@ -6,7 +6,7 @@ import os
 import re
 
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue import launcher_link
+from rdzv.rescue import job, launcher_link
 from rdzv.state import exchange
 from rdzv.state.exchange import Exchange
 from rendezvousd.common.text import listed
@@ -14,6 +14,14 @@ from rendezvousd.common.vitals import CHECKPOINT
 
 
 def name_cost() -> None:
+    if job.present().bucket:
+        return
+    if job.present().has_partner:
+        launcher_link.log_on_rank_0(
+            "the nodes share no folder, so a host that dies together with its partner costs the steps since the "
+            "script's last checkpoint. A shared --rescue-dir or a bucket covers that too"
+        )
+        return
     launcher_link.log_on_rank_0(
         "the nodes share no folder, so each one keeps its own part of the last step. A host that dies or "
         "leaves costs the steps since the script's last checkpoint. A shared --rescue-dir covers that too"

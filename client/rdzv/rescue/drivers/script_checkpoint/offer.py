@@ -28,6 +28,7 @@ from rdzv.rescue import launcher_link, messages, resuming
 from rdzv.rescue.files import places
 from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.saved_step import point_in
+from rdzv.rescue.stores.slots.bringing import bring_records
 from rdzv.rescue.stores.slots.finding import AWAIT_S, Resumed, Search
 from rdzv.state import exchange
 from rdzv.state.errors import Refused, reason
@@ -101,6 +102,7 @@ def make(folder: Folder, loaders: Mapping[str, Callable[[Offer], None]]) -> None
     if _made or exchange.size() != int(os.environ.get("WORLD_SIZE", "1")):
         return
     _made.append(ranks := _ThroughStore())
+    bring_records(ranks)
     is_local = ranks.any(places.is_first_on_node() and folder.read().get("is_local"))
     prepares = places.is_first_on_node() if is_local else exchange.rank() == 0
     _offers.append(offer := Offer(search=Search(str(folder.stem), ranks, is_local=is_local)))

@@ -14,6 +14,8 @@ files.py        snapshots in the shared folder
 generations.py  records which of them are dropped, for nodes that return with one
 leaving.py      which snapshots a launcher writes when it leaves; pure
 memory.py       the memory that is left on the node
+mover_calls.py  the calls to the node's mover, which takes snapshots to a partner or a bucket
+slowdown.py     how long those to the partner rest; pure
 
 In a worker:
 
@@ -23,12 +25,15 @@ image.py        where these tensors are in a slot
 pressure.py     frees the slots when the node runs short of memory
 copier.py       copies them beside the next step, in the pieces of chunks.py or gathered.py; stamps.py shows changes
 samples.py      notices that they have changed meanwhile
-writes.py       writes a slot to the folder in the background
+writes.py       writes a slot to the folder or the bucket in the background
+sends.py        the same for the partner
 shelf.py        the slots of a rank, by the numbers of the plan
 voter.py        fills them, votes with the times of step_times.py, and carries the decisions out
 announcements.py  the lines and the log of these decisions
 keeper.py       gives the voter of a trainer its thread and its collective
-finding.py      finds, fetches and checks the snapshot that a round resumes from
+finding.py      finds, fetches and checks the snapshot that a round resumes from; chooser.py is the part of rank 0
+remote.py       reads the shards of other nodes and of the bucket
+bringing.py     the same for the small records
 
 It may import all that rdzv.rescue.stores may.
 """

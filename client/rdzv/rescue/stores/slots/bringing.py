@@ -30,15 +30,13 @@ _calls: list[None] = []  # of this process
 
 
 def bring_records(ranks: Exchange) -> None:
-    """All ranks call this before they read a training's folder. Only the first call of a round does anything.
+    """All ranks call this before they read a training's folder. Only the first call of a round brings any.
 
     `ranks` gets only values that JSON can hold. Records that cannot be fetched are missing, as without a partner.
     """
-    if _calls:
-        return
-    _calls.append(None)
     present = job.present()
-    stems = {key_of(str(stem)): stem for stem in present.trainings}
+    stems = {} if _calls else {key_of(str(stem)): stem for stem in present.trainings}
+    _calls.append(None)
     holdings = remote.survey() if stems else []
     held = [[to_builtins(label), remote.peer_to_fields(found.peer)] for found in holdings for label in found.records]
     with suppress(Refused):

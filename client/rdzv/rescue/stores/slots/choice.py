@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
+from typing import NamedTuple
 
 from rdzv.rescue.stores.slots.label import Label, Name, Seal
+from rendezvousd.common.partners import Peer
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,6 +36,13 @@ class Generations:
         return [it for it in labels if it.name.generation > self.dropped]
 
 
+class Offered(NamedTuple):
+    """A shard that any rank can fetch through its mover."""
+
+    shard: Label
+    peer: Peer | None  # that has it in memory; None: the bucket has it
+
+
 @dataclass(frozen=True, kw_only=True)
 class Found:
     """The shards of one training at the beginning of a round."""
@@ -41,13 +50,23 @@ class Found:
     held: Sequence[Sequence[Label]]  # in the slots of each rank
     filed: Sequence[Label] = ()
     promised: Sequence[Label] = ()  # in the slots of a launcher that writes them to the folder if it is left out
+    offered: Sequence[Offered] = ()
+    is_local: bool = False  # a rank can read only its own files
 
     def all(self) -> list[Label]:
-        return [*(it for row in self.held for it in row), *self.filed, *self.promised]
+        return [
+            *(it for row in self.held for it in row),
+            *self.filed,
+            *self.promised,
+            *(offer.shard for offer in self.offered),
+        ]
 
     def without_dropped(self, generations: Generations) -> Found:
         kept = generations.kept
-        return Found(held=list(map(kept, self.held)), filed=kept(self.filed), promised=kept(self.promised))
+        offered = [offer for offer in self.offered if kept([offer.shard])]
+        return replace(
+            self, held=list(map(kept, self.held)), filed=kept(self.filed), promised=kept(self.promised), offered=offered
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +74,8 @@ class Sources:
     """A snapshot, and where each rank gets its part."""
 
     shards: Sequence[Label]
-    in_memory: frozenset[int]  # ranks that have their own shard; the others read the folder
+    in_memory: frozenset[int]  # ranks that have their own shard
+    fetched: dict[tuple[int, ...], Offered]  # by the ranks of a shard. All other shards are read from the folder
     writers: dict[int, Label]  # by rank: a shard in its memory that another rank needs
     awaited: Sequence[Label]  # from launchers outside of the round
 
@@ -75,9 +95,9 @@ class Sources:
 def choose(found: Found, rejected: Collection[Name] = ()) -> Sources | None:
     """Return how to resume. None: no snapshot is complete.
 
-    Rule "One snapshot": A round resumes from the newest snapshot of which every shard is in a slot or in the folder.
-    Shards belong together only if one round has copied them in the same step. A rank takes a shard from its slots only
-    if the label names this rank. Only shards that their ranks do not have go through the folder.
+    Rule "One snapshot": A round resumes from the newest snapshot of which every shard is in a node's memory or in
+    storage. Shards belong together only if one round has copied them in the same step. A rank takes a shard from its
+    slots only if the label names this rank. A shard goes through the folder only if no mover offers it.
     Why: Equal steps of two rounds may have other weights, and a survivor may get other ranks.
     Checked in tests/sim/test_shards.py.
     """
@@ -85,7 +105,9 @@ def choose(found: Found, rejected: Collection[Name] = ()) -> Sources | None:
     for name, shards in sorted(_by_name(found.all()).items(), reverse=True):
         fits = shards[0].world_size == size or all(it.is_portable for it in shards)
         if name not in rejected and fits and is_complete(shards):
-            return _plan(found, shards)
+            sources = _plan(found, shards)
+            if not (found.is_local and (sources.writers or sources.awaited)):
+                return sources
     return None
 
 
@@ -100,6 +122,14 @@ def with_finished_step(found: Found, newest: Sources, updated: int, paused_in: i
         return newest
     is_last = (older.name.token, older.name.step) == (name.token, name.step - 1)
     return older if is_last and older.shards[0].world_size == len(found.held) else newest
+
+
+def at_partners(copies: Sequence[Label], resumed: Name) -> Name | None:
+    """Return the snapshot among the partners' copies that a new round keeps until its own first one has arrived."""
+    complete = newest_complete(copy for copy in copies if copy.name <= resumed)
+    if complete is not None:
+        return complete.name
+    return resumed if any(copy.name == resumed for copy in copies) else None
 
 
 def different(labels: Sequence[Label]) -> list[Label]:
@@ -137,7 +167,14 @@ def _plan(found: Found, shards: Sequence[Label]) -> Sources:
     name, is_resized = shards[0].name, shards[0].world_size != len(found.held)
     held = {rank: it for rank, row in enumerate(found.held) for it in row if it.name == name}
     in_memory = frozenset(() if is_resized else (rank for rank, it in held.items() if rank in it.ranks))
-    filed = {it.ranks for it in found.filed if it.name == name}
-    missing = {it.ranks: it for it in shards if not in_memory.issuperset(it.ranks) and it.ranks not in filed}
+    filed = {it.ranks for it in found.filed if it.name == name and not (found.is_local and is_resized)}
+    needed = {it.ranks: it for it in shards if not in_memory.issuperset(it.ranks)}
+    fetched: dict[tuple[int, ...], Offered] = {}
+    for offer in sorted(found.offered, key=lambda offer: offer.peer is None):
+        # At another size each rank reads from all shards, which a file server does better than one node.
+        prefers_file = offer.shard.ranks in filed and (is_resized or offer.peer is None)
+        if offer.shard.name == name and offer.shard.ranks in needed and not prefers_file:
+            fetched.setdefault(offer.shard.ranks, offer)
+    missing = {ranks: shard for ranks, shard in needed.items() if ranks not in filed and ranks not in fetched}
     writers = {rank: it for rank, it in held.items() if missing.pop(it.ranks, None) is not None}
-    return Sources(shards=shards, in_memory=in_memory, writers=writers, awaited=list(missing.values()))
+    return Sources(shards=shards, in_memory=in_memory, fetched=fetched, writers=writers, awaited=list(missing.values()))

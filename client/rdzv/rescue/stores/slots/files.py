@@ -9,6 +9,7 @@ NAME.shards/*.promise              the heads of the slots that a launcher will w
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import shutil
 import zlib
@@ -156,16 +157,10 @@ class Files:
         return [it for it in found if it is not None and it.training == self.training]
 
     def remove_before(self, name: Name) -> None:
-        """Remove older snapshots. A newer one belongs to a later round, if this host has been frozen.
-
-        One of an earlier round stays until its step is reached. This round may not have been able to load it.
-        """
+        """Remove the snapshots that this complete one replaces."""
         for path in self._glob("*-*-step-*"):
-            with suppress(ValueError):
-                generation, number, _, step, *_ = path.name.split("-")
-                is_ahead = int(generation) < name.generation and int(step) > name.step
-                if (int(generation), int(number)) < (name.generation, name.number) and not is_ahead:
-                    shutil.rmtree(path, ignore_errors=True)
+            if is_replaced_by(path.name, name):
+                shutil.rmtree(path, ignore_errors=True)
 
     def discard(self, name: Name) -> None:
         shutil.rmtree(self.path / str(name), ignore_errors=True)
@@ -216,6 +211,19 @@ class Files:
         with suppress(OSError):
             return [] if privacy.is_of_stranger(self.path.parent) else sorted(self.path.glob(pattern))
         return []
+
+
+def is_replaced_by(folder: str, name: Name) -> bool:
+    """Return whether a folder has an older snapshot. A newer one belongs to a later round, if this host was frozen.
+
+    One of an earlier round stays until its step is reached. This round may not have been able to load it.
+    """
+    found = re.fullmatch(r"(\d+)-(\d+)-step-(-?\d+)(-.*)?", folder)
+    if found is None:
+        return False
+    generation, number, step = map(int, found.groups()[:3])
+    is_ahead = generation < name.generation and step > name.step
+    return (generation, number) < (name.generation, name.number) and not is_ahead
 
 
 def label_at(fd: int, shard: Label) -> Label:

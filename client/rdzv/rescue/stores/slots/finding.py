@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any
 
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue import launcher_link, messages
+from rdzv.rescue import job, launcher_link
 from rdzv.rescue.check import records
 from rdzv.rescue.files.folder import stamp_of
 from rdzv.rescue.saved_step import with_all_rows
-from rdzv.rescue.stores.slots import choice, generations, pressure, slots
-from rdzv.rescue.stores.slots.choice import Found, Generations, Sources
+from rdzv.rescue.stores.slots import bringing, choice, pressure, remote, slots
+from rdzv.rescue.stores.slots.choice import Offered
+from rdzv.rescue.stores.slots.chooser import Chooser, Holding, Task, not_used
 from rdzv.rescue.stores.slots.files import Files, label_at
 from rdzv.rescue.stores.slots.image import Image
 from rdzv.rescue.stores.slots.keeper import Start
 from rdzv.rescue.stores.slots.label import Label, Name, from_fields, to_fields
+from rdzv.rescue.stores.slots.mover_calls import key_of
+from rdzv.rescue.stores.slots.remote import FetchedImage
 from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.state import exchange
 from rdzv.state.errors import Refused, reason
@@ -31,36 +34,17 @@ AWAIT_S = 300.0  # in all; the other ranks wait in a collective
 POLL_S = 0.05
 
 
-class Holding(NamedTuple):
-    """What one rank tells rank 0. Labels are the results of `to_fields`."""
-
-    in_slots: list[dict[str, Any]]
-    on_own_disk: list[dict[str, Any]]
-    updated: int  # see `choice.with_finished_step`
-    paused_in: int
-
-
-class Task(NamedTuple):
-    """What rank 0 tells one rank. Its size does not depend on that of the job."""
-
-    seen: int  # see `Start`
-    filed_step: int = 0
-    shard: dict[str, Any] | None = None  # that it loads; None: no snapshot is left to try
-    is_in_memory: bool = False
-    must_write: bool = False  # the shard in its slots, which another rank needs
-    ranks_in_memory: int = 0
-
-
 @dataclass(frozen=True, kw_only=True)
 class Resumed:
     """A checked snapshot, as one rank sees it."""
 
     files: Files
     own: Image  # at another size, any shard
-    others: Sequence[Label]  # at another size, all other shards
+    shards: Sequence[Label | Offered]  # at another size, all of them. A label stands for its file
     slot: int | None  # that has its own
     saved: dict[str, Any]  # the keys of a rescue
     ranks_in_memory: int
+    elsewhere: str
 
     @property
     def name(self) -> Name:
@@ -72,7 +56,7 @@ class Resumed:
         held = self.ranks_in_memory
         if held == exchange.size():
             return "in memory"
-        return f"in memory on {held} of {exchange.size()} ranks, and in the folder" if held else "in the folder"
+        return f"in memory on {held} of {exchange.size()} ranks, and {self.elsewhere}" if held else self.elsewhere
 
     def is_still_there(self) -> bool:
         """Return False if this process has copied another training into the slot."""
@@ -85,86 +69,16 @@ class Resumed:
         return next((stamp[0] for stamp in stamps if stamp is not None), 0)
 
     def images(self) -> Iterator[Image]:
-        """Yield the shards that have this rank's elements."""
-        yield self.own
-        yield from (_open(self.files, shard) for shard in self.others)
-
-
-class _Chooser:
-    """The part of a search that only rank 0 has. It knows all shards, and offers one snapshot after the other."""
-
-    def __init__(self, files: Files) -> None:
-        self.sources: Sources | None = None  # of the last offer
-        self._files = files
-        self._offered: set[Name] = set()
-
-    def first_tasks(self, rows: list[Any]) -> list[Task]:
-        holdings = [Holding(*row) for row in rows]
-        promised = self._files.promised()  # first, because a launcher withdraws its promise after it has written
-        filed = self._files.labels(lambda path, why: _not_used(f"cannot use {path}: {why}"))
-        if self._files.is_local:
-            promised = []
-            filed = [label for holding in holdings for label in _labels(holding.on_own_disk)]
-        found = Found(held=[_labels(holding.in_slots) for holding in holdings], promised=promised, filed=filed)
-        recorded = self._recorded()
-        self._seen = max(recorded.last, choice.last_generation(found.all()))
-        self._found = found.without_dropped(recorded)
-        sources = choice.choose(self._found)
-        if sources is not None:
-            updated = max(holding.updated for holding in holdings)
-            paused_in = max(holding.paused_in for holding in holdings)
-            sources = choice.with_finished_step(self._found, sources, updated, paused_in)
-        return self._tasks(sources)
-
-    def next_tasks(self, _: list[Any]) -> list[Task]:
-        return self._tasks(choice.choose(self._found, self._offered))
-
-    def conclude(self, *, were_dropped: bool) -> None:
-        """Say why no newer snapshot is used."""
-        self._files.withdraw()
-        if self.sources is not None and len(self._offered) == 1:  # the launcher prints this if steps are lost
-            step = self.sources.name.step
-            launcher_link.send(messages.NotResumed(f"no snapshot after that of step {step} has all its shards"))
-        if self._offered:
-            return
-        other = choice.newest_complete(self._found.all())
-        if other is not None:
-            _not_used(
-                f"the snapshot of step {other.name.step} is not used: only {other.world_size} workers can load it"
-            )
-        elif self._found.all() and not were_dropped:
-            _not_used(
-                "no snapshot has all its shards: a worker was lost before its first copy, or a host before its "
-                "first write to the folder"
-            )
-        elif not were_dropped:
-            launcher_link.send(messages.NotResumed("no snapshot has all its shards"))
-
-    def _tasks(self, sources: Sources | None) -> list[Task]:
-        self.sources = sources
-        ranks = range(len(self._found.held))
-        if sources is None:
-            return [Task(self._seen) for _ in ranks]
-        self._offered.add(sources.name)
-        filed = choice.newest_complete(self._found.filed)
-        return [
-            Task(
-                seen=self._seen,
-                filed_step=filed.name.step if filed is not None and filed.name <= sources.name else 0,
-                shard=to_fields(sources.shard_of(rank)),
-                is_in_memory=rank in sources.in_memory,
-                must_write=rank in sources.writers,
-                ranks_in_memory=len(sources.in_memory),
-            )
-            for rank in ranks
-        ]
-
-    def _recorded(self) -> Generations:
-        try:
-            return generations.read(self._files.training)
-        except OSError as error:
-            _not_used(f"no snapshot is used: cannot read which ones are dropped ({reason(error)})")
-            return Generations(dropped=sys.maxsize)
+        """Yield the shards that have this rank's elements. Raises ConnectionError if a source has gone."""
+        if not self.shards:
+            yield self.own
+        for shard in self.shards:
+            try:
+                yield _open(self.files, shard)
+            except Refused as why:
+                if isinstance(shard, Offered):
+                    raise remote.lost(shard.shard, why) from None
+                raise
 
 
 class Search:
@@ -180,13 +94,15 @@ class Search:
         self._files = Files(training, is_local=is_local)
         self._ranks = ranks
         self._slots = slots.of_this_worker()
-        self._chooser = _Chooser(self._files)
+        self._chooser = Chooser(self._files)
         self._task = Task(seen=0)
+        self._offers: list[Offered] = []  # of the snapshot that is being tried, as far as this rank needs them
+        self._failed: Offered | None = None
         pressure.stop()
         try:
             self._search()
         except Refused as why:
-            _not_used(f"the search for a snapshot has failed, so the script starts from its checkpoint: {why}")
+            not_used(f"the search for a snapshot has failed, so the script starts from its checkpoint: {why}")
             return
         if exchange.rank() == 0:
             self._chooser.conclude(were_dropped=were_dropped)
@@ -195,7 +111,15 @@ class Search:
         task = self._task
         if self.newest is None or not resumes:
             return Start(seen=task.seen)
-        return Start(seen=task.seen, step=self.newest.name.step, safe=self.newest.slot, filed_step=task.filed_step)
+        at_partners = None if task.at_partners is None else Name(**task.at_partners)
+        return Start(
+            seen=task.seen,
+            step=self.newest.name.step,
+            safe=self.newest.slot,
+            filed_step=task.filed_step,
+            name=self.newest.name,
+            at_partners=at_partners,
+        )
 
     def void(self) -> None:
         """Move all snapshots of this training aside. All ranks call this."""
@@ -218,8 +142,10 @@ class Search:
         while self._task.shard is not None:
             self.newest = self._fetch(from_fields(self._task.shard))
             if self.newest is not None:
+                self.newest = self._in_slot(self.newest)
                 return
-            self._task = Task(*self._ranks.judged(None, self._chooser.next_tasks))
+            failed = self._failed and remote.offer_to_fields(self._failed)
+            self._task = Task(*self._ranks.judged(failed, self._chooser.next_tasks))
 
     def _holding(self) -> Holding:
         training = self._files.training
@@ -231,12 +157,27 @@ class Search:
             on_own_disk=_fields([label for label in on_disk if exchange.rank() in label.ranks]),
             updated=max((record.step for record in steps if record.has_updated), default=0),
             paused_in=max((record.paused_in for record in steps), default=0),
+            peer=remote.peer_to_fields(job.present().peer),
+            copies=[
+                remote.offer_to_fields(Offered(replace(shard, training=training), holding.peer))
+                for holding in remote.survey()
+                for shard in holding.shards
+                if shard.training == key_of(training)
+            ],
         )
 
     def _fetch(self, shard: Label) -> Resumed | None:
         """Return None on all ranks if a shard is missing or wrong on any."""
         problem = ""
         resumed = None
+        offers = [] if self._task.offer is None else [self._task.offer]
+        if shard.world_size != exchange.size():
+            offers = self._ranks.of_rank_0(self._chooser.all_offers())
+        self._offers = [
+            offer._replace(shard=replace(offer.shard, training=self._files.training))
+            for offer in map(remote.offer_from_fields, offers)
+        ]
+        self._failed = None
         for stage in (self._deliver, self._load):
             try:
                 resumed = stage(shard)
@@ -244,7 +185,8 @@ class Search:
                 problem = reason(error)
             problem = self._ranks.first(problem)
             if problem:
-                _not_used(f"the snapshot of step {shard.name.step} is not used: {problem}")
+                what = "a copy of the snapshot" if self._ranks.any(self._failed is not None) else "the snapshot"
+                not_used(f"{what} of step {shard.name.step} is not used: {problem}")
                 return None
         return resumed
 
@@ -278,37 +220,86 @@ class Search:
 
     def _load(self, shard: Label) -> Resumed:
         slot = None
-        shards = [shard]
+        shards: list[Label | Offered] = []
         if self._task.is_in_memory:
             slot, label = self._slot_of(shard.name)
             own = Image(self._slots[slot].fd, label)
             own.require_finite()
+        elif shard.world_size == exchange.size():
+            own = self._checked(self._offers[0] if self._offers else shard)
         else:
-            checked = shards
-            if shard.world_size != exchange.size():
-                shards = self._all_filed(shard.name)
-                shard = next(label for label in shards if exchange.rank() % shard.world_size in label.ranks)
-                checked = shards[exchange.rank() :: exchange.size()]
-            for label in checked:
-                self._files.has(label)  # NFS may remember that it was missing
-                self._files.verify(label)
-                _open(self._files, label).require_finite()
-            own = _open(self._files, shard)
+            shards = self._all_checked(shard)
+            own = _open(self._files, shards[0])
+        for offer in self._offers:
+            if offer.peer is None and slot is None and exchange.rank() in offer.shard.ranks:
+                with self._trying(offer):
+                    bringing.from_bucket(offer.shard)
         return Resumed(
             files=self._files,
             own=own,
-            others=[label for label in shards if label.ranks != shard.ranks],
+            shards=shards,
             slot=slot,
             saved=with_all_rows(own.small(), shard.world_size),
             ranks_in_memory=self._task.ranks_in_memory,
+            elsewhere=self._task.elsewhere,
         )
 
-    def _all_filed(self, name: Name) -> list[Label]:
-        """Return the shards of a snapshot in the folder. Raises Refused."""
-        shards = choice.different([label for label in self._files.labels() if label.name == name])
-        if not shards or not choice.is_complete(shards):
-            raise Refused(f"rank {exchange.rank()} does not find all its shards in {self._files.path}")
+    @contextmanager
+    def _trying(self, offer: Offered) -> Iterator[None]:
+        """Blame this source for any exception of the block."""
+        self._failed = offer
+        yield
+        self._failed = None
+
+    def _checked(self, shard: Label | Offered) -> Image:
+        """Return a whole shard whose checksums are right and whose tensors are finite. Raises Refused and OSError."""
+        image: Image
+        if isinstance(shard, Offered):
+            with self._trying(shard):
+                image = FetchedImage(shard, is_whole=True)
+        else:
+            self._files.has(shard)  # NFS may remember that it was missing
+            self._files.verify(shard)
+            image = _open(self._files, shard)
+        image.require_finite()
+        return image
+
+    def _all_checked(self, own: Label) -> list[Label | Offered]:
+        """Return all shards of a snapshot of another size, beginning with that of this rank. Raises Refused.
+
+        Each shard is checked by one rank. Each rank tries all sources now, while the search can still choose others.
+        """
+        rank = exchange.rank()
+        offers = {offer.shard.ranks: offer for offer in self._offers}
+        filed = [label for label in self._files.labels() if label.name == own.name and not self._files.is_local]
+        labels = choice.different([*filed, *(offer.shard for offer in self._offers)])
+        if not labels or not choice.is_complete(labels):
+            raise Refused(f"rank {rank} does not find all its shards in {self._files.path}")
+        shards = [offers.get(label.ranks, label) for label in labels]
+        for shard in shards[rank :: exchange.size()]:
+            self._checked(shard)
+        first = next(at for at, label in enumerate(labels) if rank % own.world_size in label.ranks)
+        shards = [*shards[first:], *shards[:first]]  # so that not all ranks ask one node at once
+        for offer in {shard.peer: shard for shard in shards if isinstance(shard, Offered)}.values():
+            with self._trying(offer):
+                _open(self._files, offer)
         return shards
+
+    def _in_slot(self, resumed: Resumed) -> Resumed:
+        """Move a fetched shard into a slot, where it outlives this worker. All ranks must have fetched theirs.
+
+        It replaces the shard of another rank, because a rank has at most one of each snapshot.
+        """
+        if not isinstance(resumed.own, FetchedImage) or resumed.shards or not self._slots:
+            return resumed
+        labels = list(map(Slot.label, self._slots))
+        same = [at for at, label in enumerate(labels) if label is not None and label.name == resumed.name]
+        empty = [at for at, label in enumerate(labels) if label is None]
+        slot = next(chain(same, empty), 0)
+        with suppress(OSError):
+            resumed.own.move_to(self._slots[slot])
+            return replace(resumed, own=Image(self._slots[slot].fd, resumed.own.label), slot=slot)
+        return resumed
 
     def _slot_of(self, name: Name) -> tuple[int, Label]:
         labels = enumerate(map(Slot.label, self._slots))
@@ -319,16 +310,9 @@ def _fields(labels: list[Label]) -> list[dict[str, Any]]:
     return [to_fields(it) for it in labels]
 
 
-def _labels(fields: list[dict[str, Any]]) -> list[Label]:
-    return [from_fields(it) for it in fields]
-
-
-def _not_used(why: str) -> None:
-    if exchange.rank() == 0:
-        launcher_link.not_resumed(why)
-
-
-def _open(files: Files, shard: Label) -> Image:
+def _open(files: Files, shard: Label | Offered) -> Image:
+    if isinstance(shard, Offered):
+        return FetchedImage(shard, is_whole=False)
     files.has(shard)  # NFS may remember that it was missing
     with files.of(shard).open("rb") as file:
         return Image(file.fileno(), label_at(file.fileno(), shard))

@@ -13,16 +13,17 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from rdzv.rescue import launcher_link, messages
-from rdzv.rescue.stores.slots import pace
+from rdzv.rescue import job, launcher_link, messages
+from rdzv.rescue.stores.slots import pace, writes
 from rdzv.rescue.stores.slots.copier import Mark
 from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.label import Label, Name, Seal
 from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.stores.slots.plan import Decision, Destination, Ticket, Vote, first_plan
+from rdzv.rescue.stores.slots.plan import Decision, Destination, Snapshot, Ticket, Vote, first_plan
+from rdzv.rescue.stores.slots.sends import Sends
 from rdzv.rescue.stores.slots.shelf import Shelf
 from rdzv.rescue.stores.slots.slots import Slot
-from rdzv.rescue.stores.slots.voter import Voter
+from rdzv.rescue.stores.slots.voter import Outlet, Voter
 from rdzv.rescue.stores.slots.writes import Writes
 from rdzv.state import exchange
 from rdzv.state.errors import NoRoom, Refused, reason
@@ -39,6 +40,14 @@ class Start:
     step: int | None = None  # of the snapshot that it resumes from
     safe: int | None = None  # the slot in which this rank has that
     filed_step: int = 0
+    name: Name | None = None  # of that snapshot. At another size, other ranks still fetch it from this one's slot
+    at_partners: Name | None = None  # see `choice.at_partners`
+
+    def kept_slots(self, slots: Sequence[Slot]) -> list[int | None]:
+        """Return where this rank has the snapshots that a first plan numbers 0 and 1."""
+        held = {label.name: at for at, label in enumerate(map(Slot.label, slots)) if label is not None}
+        names = dict.fromkeys(filter(None, (self.name, self.at_partners)))
+        return [held.get(name) for name in names] or [self.safe]
 
 
 class SlotKeeper:
@@ -60,13 +69,27 @@ class SlotKeeper:
         self._mark: Future[Mark] | None = None
 
         rank = exchange.rank()
-        count = min(-ranks.greatest([-len(slots)])[0], pace.SLOTS_MAX)
-        plan = first_plan(slot_count=count if count >= pace.SLOTS else 0, tickets_max=tickets, resumed_step=start.step)
+        fewest, lacks_partner = ranks.greatest([-len(slots), not job.present().has_partner])
+        count = min(-fewest, pace.SLOTS_MAX)
+        at_partners = None
+        if start.at_partners is not None and not lacks_partner:
+            at_partners = Snapshot(boundary=0, step=start.at_partners.step, slot=int(start.at_partners != start.name))
+        plan = first_plan(
+            slot_count=count if count >= pace.SLOTS else 0,
+            tickets_max=tickets,
+            resumed_step=start.step,
+            at_partners=at_partners,
+        )
         generation = files.begin_generation(start.seen) if rank == 0 and plan.slot_count else 0
         name = ranks.of_rank_0(Name(generation=generation, number=0, step=0, token=secrets.token_hex(4)))
         blank = Label(name=name, training=files.training, ranks=(rank,), world_size=exchange.size(), is_portable=False)
-        outlets = {Destination.STORAGE: Writes(files, rank, parts, filed_step=start.filed_step)}
-        self.voter = Voter(plan, blank, Shelf(slots, parts, resumed=start.safe), parts, outlets)
+        outlets: dict[Destination, Outlet] = {
+            Destination.STORAGE: Writes(files, rank, parts, filed_step=start.filed_step)
+        }
+        self.voter = Voter(plan, blank, Shelf(slots, parts, first=start.kept_slots(slots)), parts, outlets)
+        self._sends = Sends(rank, parts, self.voter.times, is_local=files.is_local, kept=start.at_partners)
+        if not lacks_partner:
+            outlets[Destination.PARTNER] = self._sends
 
     @property
     def is_due(self) -> bool:
@@ -156,6 +179,7 @@ class SlotKeeper:
     def close(self) -> None:
         """The slots keep their snapshot, unless the folder has it too."""
         self._thread.shutdown()
+        self._sends.close()
         self._mark = None
         launcher_link.send(messages.SnapshotsEnd())
         has_newer = any(self.voter.has_answered(ticket) for ticket in self.voter.plan.tickets)
@@ -200,12 +224,12 @@ class SlotKeeper:
         why = ""
         if slot is not None and label is not None and is_writer:
             try:
-                self._files.write(slot, label)
+                writes.store(self._files, slot, label)
             except (OSError, Refused) as error:
                 why = reason(error)
         why = self._ranks.first(why)
         if why:
-            launcher_link.log_on_rank_0(f"cannot write the shards to {self._files.path}: {why}")
+            launcher_link.log_on_rank_0(f"cannot write the shards to {writes.place_of(self._files)}: {why}")
         return self._ranks.any(label is not None) and not why
 
 

@@ -36,7 +36,8 @@ def slots_wanted(shard_bytes: int, *, is_ahead: bool, has_partner: bool) -> int:
     """Return how many slots a rank has a use for. `is_ahead`: it may copy a step before the vote on the last one."""
     if is_ahead and shard_bytes <= SMALL_BYTES:
         return SLOTS_MAX
-    return SLOTS_WITH_PARTNER if has_partner else SLOTS
+    # With one more, a long write to storage does not hold the transfers to the partner up.
+    return SLOTS_WITH_PARTNER + 1 if has_partner else SLOTS
 
 
 def slots_that_fit(copy_bytes: int, room_bytes: float, at_most: int) -> int:

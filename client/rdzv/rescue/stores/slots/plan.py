@@ -202,10 +202,18 @@ class Decision:
         return self.closed is not None and self.reason is Reason.NONE
 
 
-def first_plan(*, slot_count: int, tickets_max: int, resumed_step: int | None) -> Plan:
-    """Return the plan of a new round. The snapshot that it has resumed from counts as that of slot 0."""
+def first_plan(
+    *, slot_count: int, tickets_max: int, resumed_step: int | None, at_partners: Snapshot | None = None
+) -> Plan:
+    """Return the plan of a new round. The snapshot that it has resumed from counts as that of slot 0.
+
+    `at_partners`: one of an earlier round, which stays pinned until the partners have one of this round.
+    """
     whole = None if resumed_step is None or not slot_count else Snapshot(boundary=0, step=resumed_step, slot=0)
-    return _open_tickets(Plan(slot_count=slot_count, tickets_max=tickets_max, whole=whole), reached=0)
+    plan = Plan(slot_count=slot_count, tickets_max=tickets_max, whole=whole)
+    if at_partners is not None and slot_count >= SLOTS_WITH_PARTNER:
+        plan = replace(plan, delivered={Destination.PARTNER: at_partners})
+    return _open_tickets(plan, reached=0)
 
 
 def decide(plan: Plan, votes: Iterable[Vote]) -> Decision:

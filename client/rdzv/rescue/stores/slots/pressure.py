@@ -40,7 +40,7 @@ class MemoryWatch:
             return 0
         if (free := memory.free_bytes()) is None:
             return math.inf
-        own = self.workers * self._allocated_bytes()
+        own = self.workers * self._allocated_bytes() + job.present().copy_bytes  # those give way
         return pace.room_for_slots(free + own, surge_bytes=self._level() - self._lowest)
 
     def guard(self, slot_bytes: int) -> None:

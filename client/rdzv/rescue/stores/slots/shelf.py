@@ -21,9 +21,11 @@ class Shelf:
     One thread at a time may call it. Its own thread frees all slots when the script needs their memory.
     """
 
-    def __init__(self, slots: Sequence[Slot], parts: ShardTensors, *, resumed: int | None) -> None:
-        """`resumed`: the slot that this rank has resumed from. It gets the number 0, and others with memory follow."""
-        order = sorted(range(len(slots)), key=lambda index: (index != resumed, not slots[index].allocated_bytes))
+    def __init__(self, slots: Sequence[Slot], parts: ShardTensors, *, first: Sequence[int | None]) -> None:
+        """`first`: the slots that get the numbers from 0 on; None: any. Others with memory follow."""
+        rest = [index for index in range(len(slots)) if index not in first]
+        rest.sort(key=lambda index: not slots[index].allocated_bytes)
+        order = [rest.pop(0) if index is None else index for index in first[: len(slots)]] + rest
         self.slots = [slots[index] for index in order]
         self.labels: dict[int, Label] = {}  # of this round's copies, by slot
         self.copier = Copier(parts)

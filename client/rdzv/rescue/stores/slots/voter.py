@@ -15,6 +15,7 @@ from rdzv.rescue.stores.slots.copier import Mark
 from rdzv.rescue.stores.slots.label import Label, Seal
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Decision, Destination, Plan, Reason, Sender, Ticket, Vote, decide
+from rdzv.rescue.stores.slots.sends import LOSS
 from rdzv.rescue.stores.slots.shelf import Shelf
 from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.rescue.stores.slots.step_times import StepTimes
@@ -173,10 +174,11 @@ class Voter:
             return Reason.NONE
         return Reason.NO_MEMORY if self.shelf.has_given_way else Reason.CHANGED
 
+    def _needs_partner(self) -> bool:
+        return Destination.PARTNER in self.outlets and not self._parts.is_on_two_hosts
+
     def _wanted_slots(self, shard_bytes: int) -> int:
-        wanted = pace.slots_wanted(
-            shard_bytes, is_ahead=self.plan.tickets_max > 1, has_partner=Destination.PARTNER in self.outlets
-        )
+        wanted = pace.slots_wanted(shard_bytes, is_ahead=self.plan.tickets_max > 1, has_partner=self._needs_partner())
         return min(wanted, self.plan.slot_count)
 
     def _tidy(self, before: Plan, decision: Decision) -> None:
@@ -198,10 +200,14 @@ class Voter:
     def _report(self, before: Plan, decision: Decision) -> None:
         if decision.has_saved and (before.whole is None or not before.whole.boundary):
             launcher_link.send(messages.Copied())
+        outlets = dict(self.outlets)
+        if self.plan.slot_count < pace.SLOTS_WITH_PARTNER and self._needs_partner():
+            launcher_link.say_once(f"a node has too few slots in memory to keep a snapshot at its partner. {LOSS}")
+            del outlets[Destination.PARTNER]
         whole = self.plan.whole
         in_memory = 0 if whole is None else whole.step
-        steps = [outlet.step for outlet in self.outlets.values() if outlet.outlives_host]
-        promises = [outlet.promised_s for outlet in self.outlets.values() if outlet.promised_s is not None]
+        steps = [outlet.step for outlet in outlets.values() if outlet.outlives_host]
+        promises = [outlet.promised_s for outlet in outlets.values() if outlet.promised_s is not None]
         if self._parts.is_on_two_hosts:
             steps.append(in_memory)
             promises.append(0)

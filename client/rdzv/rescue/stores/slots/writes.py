@@ -1,4 +1,4 @@
-"""Write a slot to the shared folder in the background, so that a snapshot outlives its host."""
+"""Write a slot to the folder or the bucket in the background, so that a snapshot outlives its host."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.rescue import job, launcher_link
 from rdzv.rescue.files import room
-from rdzv.rescue.stores.slots import pace
+from rdzv.rescue.stores.slots import mover_calls, pace, remote
 from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.image import Image
 from rdzv.rescue.stores.slots.label import Label
@@ -23,13 +24,13 @@ from rendezvousd.common.text import size_text
 
 
 class Writes:
-    """The `Outlet` to the folder. Its threads do not keep a process alive whose folder hangs."""
+    """The `Outlet` to storage. Its threads do not keep a process alive whose folder hangs."""
 
     def __init__(self, files: Files, rank: int, parts: ShardTensors, *, filed_step: int) -> None:
         self.problem = ""
         self.took_s = 0.0
         self.step = filed_step
-        self.outlives_host = not files.is_local
+        self.outlives_host = not files.is_local or bool(job.present().bucket)
         self.promised_s: float | None = None
         self._files = files
         self._rank = rank
@@ -72,11 +73,13 @@ class Writes:
             self.step = label.name.step
         elif not self._has_warned:
             launcher_link.log_on_rank_0(
-                f"cannot write the shards to {self._files.path}: {problem}. If a node dies or leaves, the job repeats "
+                f"cannot write the shards to {place_of(self._files)}: {problem}. If a node dies or leaves, the job repeats "
                 "the steps since its last write or checkpoint"
             )
         self._has_warned = bool(problem)
-        if self._files.is_tidied_by(self._rank):
+        if job.present().bucket and self._rank == 0:
+            self._start(threading.Thread(target=self._tidy_bucket, args=(label, not problem)))
+        elif self._files.is_tidied_by(self._rank):
             remove = self._files.discard if problem else self._files.remove_before
             self._start(threading.Thread(target=remove, args=(label.name,)))
 
@@ -89,21 +92,31 @@ class Writes:
         due_at = self._due_at or time.monotonic()
         self._due_at = None
         self._rests_until = time.monotonic() + max(rest_s, pace.RETRY_S) if has_failed else due_at + rest_s
-        if has_failed or self._files.is_local:
+        if has_failed or not self.outlives_host:
             return
         every_s = max(rest_s, took_s)
         self.promised_s = every_s + took_s
         if not self._parts.is_on_each_node and not self._printed_s / 2 <= rest_s <= 2 * self._printed_s:
             self._printed_s = rest_s
+            lost = "together with its partner" if job.present().has_partner else "with the only copy of a shard"
             launcher_link.log_on_rank_0(
-                f"a snapshot of {size_text(label.snapshot_bytes)} is written every {_duration(every_s)}, so a "
-                f"host that dies with the only copy of a shard costs up to {_duration(self.promised_s)} "
+                f"a snapshot of {size_text(label.snapshot_bytes)} is written every {duration(every_s)}, so a "
+                f"host that dies {lost} costs up to {duration(self.promised_s)} "
                 "(--rescue-write-interval)"
             )
 
     def wait(self) -> None:
         if self._thread is not None:
             self._thread.join()
+
+    def _tidy_bucket(self, label: Label, is_complete: bool) -> None:
+        request = mover_calls.Tidy(
+            training=mover_calls.key_of(label.training), name=label.name, is_complete=is_complete
+        )
+        with suppress(Refused):  # the next complete snapshot removes these too
+            remote.call(request, stall_s=mover_calls.LISTING_S)
+        if is_complete:  # launchers also write to the folder when they leave
+            self._files.remove_before(label.name)
 
     def _give_way(self, label: Label) -> None:
         """Let the folder's snapshots give way to the script's files. Launchers and earlier rounds write some too."""
@@ -119,14 +132,31 @@ class Writes:
     def _write(self, slot: Slot, label: Label) -> None:
         began_at = time.monotonic()
         try:
-            _require_finite(slot, label)  # or it would replace the last good snapshot
-            self._files.write(slot, label)
+            require_finite(slot, label)  # or it would replace the last good snapshot
+            store(self._files, slot, label)
         except Exception as error:  # noqa: BLE001  the other ranks must learn of any failure
             self.problem = reason(error)
         self.took_s = time.monotonic() - began_at
 
 
-def _require_finite(slot: Slot, label: Label) -> None:
+def place_of(files: Files) -> str:
+    return job.present().bucket or str(files.path)
+
+
+def store(files: Files, slot: Slot, label: Label) -> None:
+    """Let the mover write a shard. Without a mover, this process writes to the folder. Raises Refused and OSError."""
+    request = mover_calls.Write(stem=os.fsencode(files.training), shard=mover_calls.keyed(label))
+    if job.present().bucket:
+        remote.call(request, [slot.fd], stall_s=mover_calls.TRANSFER_S)
+        return
+    try:
+        remote.call(request, [slot.fd])
+    except mover_calls.NoMover:
+        log_swallowed()
+        files.write(slot, label)
+
+
+def require_finite(slot: Slot, label: Label) -> None:
     """Raises Refused. The slot may be freed between two tensors."""
 
     @contextmanager
@@ -141,5 +171,5 @@ def _require_finite(slot: Slot, label: Label) -> None:
     image.require_finite(reading)
 
 
-def _duration(seconds: float) -> str:
+def duration(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} min"

@@ -1,0 +1,162 @@
+"""Send a slot to the memory of this node's partner, so that a dead host costs only a few steps."""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+
+from rdzv.rescue import job, launcher_link
+from rdzv.rescue.stores.slots import pace, remote, slowdown
+from rdzv.rescue.stores.slots.label import Label, Name
+from rdzv.rescue.stores.slots.mover_calls import Send, keyed
+from rdzv.rescue.stores.slots.parts import ShardTensors
+from rdzv.rescue.stores.slots.plan import Sender
+from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.rescue.stores.slots.slowdown import Span
+from rdzv.rescue.stores.slots.step_times import StepTimes
+from rdzv.rescue.stores.slots.writes import duration, require_finite
+from rdzv.state.errors import reason
+
+INTERVAL_MIN_S = 0.1  # each transfer has a fixed cost of a few milliseconds
+RETRY_MIN_S = 0.5
+FAILURES_MIN = 2  # in a row, for a line. The first one may be the death of the partner, or of its mover
+LONG_S = 10.0  # a shorter lag gets no line
+LOSS = "A host that dies costs the steps since the last write to shared storage, or since the last checkpoint"
+
+
+class Sends:
+    """The `Outlet` to the partner. The mover limits the rate, and rank 0 adds a rest if the steps slow down."""
+
+    outlives_host = True
+
+    def __init__(self, rank: int, parts: ShardTensors, times: StepTimes, *, is_local: bool, kept: Name | None) -> None:
+        """`kept`: a snapshot that the partners have from an earlier round."""
+        self.problem = ""
+        self.took_s = 0.0
+        self.step = 0
+        self.promised_s: float | None = None
+        self._rank = rank
+        self._parts = parts
+        self._times = times
+        self._is_local = is_local
+        self._kept = kept
+        first = rank - int(os.environ.get("LOCAL_RANK", "0"))
+        self._own_node = range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+        self._gives_way = rank == 0 and not job.present().has_fixed_bandwidth
+        self._thread: threading.Thread | None = None
+        self._is_checked = threading.Event()
+        self._label: Label | None = None  # from `begin` to `end`
+        self._began = self._now()
+        self._compared: tuple[Span, Span] | None = None  # the steps of the last transfer, and its end
+        self._slowdown = slowdown.Slowdown()
+        self._rests_until = -math.inf
+        self._failures = 0
+        self._printed_s = LONG_S / 2
+
+    def state(self) -> Sender:
+        """A rank may be ready for the next transfer in the vote that ends this one."""
+        if self._thread is not None and self._thread.is_alive():
+            return Sender.BUSY
+        if self._label is not None and self.problem:
+            return Sender.FAILED
+        if self._label is not None:
+            needs_quiet_step = self._must_compare(self._label)
+        else:
+            needs_quiet_step = self._compared is not None and not self._since(self._compared[1]).steps
+        rests = needs_quiet_step or self._parts.is_on_two_hosts or time.monotonic() < self._rests_until
+        return Sender.RESTING if rests else Sender.READY
+
+    def begin(self, slot: Slot, label: Label) -> None:
+        if self._compared is not None:
+            during, ended = self._compared
+            self._slowdown.compare(during, self._since(ended))
+        self._compared = None
+        self.problem = ""
+        self._label = label
+        self._began = self._now()
+        self._rests_until = time.monotonic() + INTERVAL_MIN_S
+        self._is_checked.clear()
+        self._thread = threading.Thread(target=self._send, args=(slot, label), name="rdzv-shard-send", daemon=True)
+        self._thread.start()
+
+    def end(self, took_s: float, problem: str) -> None:
+        label = self._label
+        assert label is not None
+        self._label = None
+        if problem:
+            self._note_failure(problem)
+            return
+        if self._failures >= FAILURES_MIN:
+            launcher_link.log_on_rank_0("the partners get the snapshots again")
+        self._failures = 0
+        self._kept = label.name
+        self.step = label.name.step
+        during = self._since(self._began)
+        rest_s = 0.0
+        if self._must_compare(label):
+            self._compared = during, self._now()
+            rest_s = self._slowdown.rest_s(during)
+            self._rests_until = max(self._rests_until, time.monotonic() + rest_s)
+        self._promise(2 * took_s + rest_s, during)
+
+    def wait(self) -> None:
+        if self._thread is not None:
+            self._thread.join()
+
+    def close(self) -> None:
+        """Return when the thread no longer uses torch, which would abort an interpreter that exits."""
+        if self._thread is not None:
+            self._is_checked.wait()
+
+    def _send(self, slot: Slot, label: Label) -> None:
+        """Of several replicas the first one sends, and none if another node has one."""
+        began_at = time.monotonic()
+        with_tensors = label.ranks[0] == self._rank and all(rank in self._own_node for rank in label.ranks)
+        try:
+            if with_tensors:
+                require_finite(slot, label)  # or it would replace a good copy
+            self._is_checked.set()
+            request = Send(
+                stem=os.fsencode(label.training),
+                shard=keyed(label),
+                keep=self._kept,
+                is_local=self._is_local,
+                with_tensors=with_tensors,
+            )
+            remote.call(request, [slot.fd])
+        except Exception as error:  # noqa: BLE001  the other ranks must learn of any failure
+            self.problem = reason(error)
+        self._is_checked.set()
+        self.took_s = time.monotonic() - began_at
+
+    def _must_compare(self, label: Label) -> bool:
+        node_bytes = label.end * len(self._own_node)
+        return self._gives_way and not slowdown.is_negligible(node_bytes, self.took_s, self._since(self._began))
+
+    def _note_failure(self, problem: str) -> None:
+        """The partner may have lost its copies too, so the job no longer counts on them."""
+        self._rests_until = time.monotonic() + min(RETRY_MIN_S * 2 ** min(self._failures, 10), pace.RETRY_S)
+        self._failures += 1
+        self.step = 0
+        self.promised_s = None
+        if self._failures == FAILURES_MIN:
+            launcher_link.log_on_rank_0(f"cannot send the snapshots to a partner: {problem}. {LOSS}")
+
+    def _promise(self, lag_s: float, during: Span) -> None:
+        """Print a lag that has doubled. Transfers begin and end only between steps, which adds to the promise."""
+        if lag_s > 2 * self._printed_s:
+            self._printed_s = lag_s
+            launcher_link.log_on_rank_0(
+                f"the copies at the partners lag behind, so a host that dies costs about {duration(lag_s)} "
+                "(--rescue-bandwidth)"
+            )
+        self.promised_s = 2 * self._printed_s + during.seconds
+
+    def _now(self) -> Span:
+        return Span(self._times.reached, time.monotonic())
+
+    def _since(self, then: Span) -> Span:
+        now = self._now()
+        return Span(now.steps - then.steps, now.seconds - then.seconds)
