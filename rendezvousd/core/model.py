@@ -32,6 +32,7 @@ from rendezvousd.common.vitals import Description
 from rendezvousd.core.command import Command
 from rendezvousd.core.excuses import Seen
 from rendezvousd.core.host_record import Case, HostRecord, key_of
+from rendezvousd.core.pairing import Pairing
 from rendezvousd.core.ring import Ring
 from rendezvousd.core.settings import Timing
 from rendezvousd.core.vitals import JobVitals
@@ -145,6 +146,7 @@ class Offer(Struct, frozen=True, kw_only=True, gc=False):
     after: RoundUid
     address: str
     port: int
+    mover_port: int = 0  # 0: the node can be no partner
 
 
 NO_PROMISE = StopPromise(0)
@@ -438,6 +440,7 @@ class Round(Struct, frozen=True, kw_only=True):
     host_seat: int = 0
     oldest_node: str = ""  # see Assigned in rendezvous.proto. Not stored: workers read it only at their start
     ring: Ring = Ring()  # not stored: nodes check their paths when the round begins
+    pairing: Pairing = Pairing()  # not stored: nodes keep their part, and the key is a secret
     hang_check: HangCheck = HangCheck()  # not stored: nodes report a hang again
     outlived: NodeUid = NodeUid("")  # the host of an earlier leader, if it has reported after the break. Not stored
 

@@ -299,8 +299,14 @@ def _failure(failure: pb.Failure, limits: Limits) -> Failure:
 
 def _offer(offer: pb.Offer) -> model.Offer:
     found = model.Offer(
-        offer_id=offer.offer_id, after=RoundUid(offer.after_round_uid), address=offer.address, port=offer.port
+        offer_id=offer.offer_id,
+        after=RoundUid(offer.after_round_uid),
+        address=offer.address,
+        port=offer.port,
+        mover_port=offer.mover_port,
     )
+    if found.mover_port > PORT_MAX:
+        raise BadRequest(f"offer.mover_port: need at most {PORT_MAX}, got {found.mover_port}")
     if found.offer_id and found.address and 1 <= found.port <= PORT_MAX and offer.ByteSize() <= UID_BYTES:
         return found  # as usual
     check_name("offer.offer_id", found.offer_id, UID_BYTES, required=True)

@@ -33,6 +33,7 @@ from rendezvousd.rpc.replies import (
     watermark_pb,
 )
 from rendezvousd.v1 import rendezvous_pb2 as pb
+from rendezvousd.v1.values import partners_pb
 
 # `seq` (field 31, fixed64) comes last.
 SEQ_BYTES = 8
@@ -196,6 +197,7 @@ class Renderer:
             grace_s = agreed_stop.grace_left_s(job, engine.now())
             message.drain.CopyFrom(pb.Drain(reason=node.drain.reason, grace_ms=max(1, int(grace_s * 1000))))
         data: bytes = message.SerializeToString()
+        data += _partners_bytes(job, uid)
         if isinstance(it, Assigned):  # an assignment never changes while its round runs
             for paths in neighbours(it.round.ring, uid):
                 data += _NEIGHBOUR % (len(paths) & 0x7F | 0x80, len(paths) >> 7, paths)
@@ -203,3 +205,9 @@ class Renderer:
         elif is_alike:
             common.waiting = data
         return data
+
+
+def _partners_bytes(job: Job, uid: NodeUid) -> bytes:
+    """Return the field `partners` of a DesiredState. Empty: the node has no part in the transfers of this round."""
+    partners = None if job.running is None or uid not in job.nodes else job.running.pairing.of(uid)
+    return b"" if partners is None else pb.DesiredState(partners=partners_pb(partners)).SerializeToString()

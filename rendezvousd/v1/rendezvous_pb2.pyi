@@ -2296,6 +2296,7 @@ class Offer(google.protobuf.message.Message):
     AFTER_ROUND_UID_FIELD_NUMBER: builtins.int
     ADDRESS_FIELD_NUMBER: builtins.int
     PORT_FIELD_NUMBER: builtins.int
+    MOVER_PORT_FIELD_NUMBER: builtins.int
     offer_id: builtins.str
     """random, never used again"""
     after_round_uid: builtins.str
@@ -2303,6 +2304,8 @@ class Offer(google.protobuf.message.Message):
     address: builtins.str
     """where peers reach the bootstrap store: host name or literal IP, without brackets"""
     port: builtins.int
+    mover_port: builtins.int
+    """at `address`, where the node takes the snapshots of another one; 0: it takes none"""
     def __init__(
         self,
         *,
@@ -2310,8 +2313,9 @@ class Offer(google.protobuf.message.Message):
         after_round_uid: builtins.str = ...,
         address: builtins.str = ...,
         port: builtins.int = ...,
+        mover_port: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "after_round_uid", b"after_round_uid", "offer_id", b"offer_id", "port", b"port"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "after_round_uid", b"after_round_uid", "mover_port", b"mover_port", "offer_id", b"offer_id", "port", b"port"]) -> None: ...
 
 global___Offer = Offer
 
@@ -2364,6 +2368,7 @@ class DesiredState(google.protobuf.message.Message):
     SUCCESSORS_FIELD_NUMBER: builtins.int
     WORK_FIELD_NUMBER: builtins.int
     NEIGHBOURS_FIELD_NUMBER: builtins.int
+    PARTNERS_FIELD_NUMBER: builtins.int
     WRITE_TROUBLE_FIELD_NUMBER: builtins.int
     ACK_SEQ_FIELD_NUMBER: builtins.int
     term: builtins.str
@@ -2439,6 +2444,12 @@ class DesiredState(google.protobuf.message.Message):
     def neighbours(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Paths]:
         """with `assigned`: check the paths of these members. Each of them checks this node's"""
 
+    @property
+    def partners(self) -> global___Partners:
+        """For the active round, if all its members have offered a `mover_port`. Members of the round before get it too. Only
+        the leader that has sealed the round sends it, so a node keeps the first one.
+        """
+
     def __init__(
         self,
         *,
@@ -2467,14 +2478,77 @@ class DesiredState(google.protobuf.message.Message):
         successors: collections.abc.Iterable[builtins.str] | None = ...,
         work: global___JobWork | None = ...,
         neighbours: collections.abc.Iterable[global___Paths] | None = ...,
+        partners: global___Partners | None = ...,
         write_trouble: builtins.str = ...,
         ack_seq: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "drain", b"drain", "ended", b"ended", "peer_check", b"peer_check", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark", "work", b"work"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "neighbours", b"neighbours", "peer_check", b"peer_check", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work", "write_trouble", b"write_trouble"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "drain", b"drain", "ended", b"ended", "partners", b"partners", "peer_check", b"peer_check", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark", "work", b"work"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "neighbours", b"neighbours", "partners", b"partners", "peer_check", b"peer_check", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work", "write_trouble", b"write_trouble"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["status", b"status"]) -> typing.Literal["assigned", "waiting", "ended", "removed"] | None: ...
 
 global___DesiredState = DesiredState
+
+@typing.final
+class Partners(google.protobuf.message.Message):
+    """The movers that a node must know. They send snapshots to each other; see docs/dead-hosts.md."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: builtins.int
+    OWN_FIELD_NUMBER: builtins.int
+    PARTNER_FIELD_NUMBER: builtins.int
+    HOLDER_FIELD_NUMBER: builtins.int
+    BYSTANDERS_FIELD_NUMBER: builtins.int
+    key: builtins.bytes
+    """a secret of this round, which movers prove to each other"""
+    @property
+    def own(self) -> global___Peer: ...
+    @property
+    def partner(self) -> global___Peer:
+        """gets this node's snapshots"""
+
+    @property
+    def holder(self) -> global___Peer:
+        """for a newcomer: probably has the snapshots of its seat"""
+
+    @property
+    def bystanders(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Peer]:
+        """for the first seat: members of the round before that now have no seat; at most 64"""
+
+    def __init__(
+        self,
+        *,
+        key: builtins.bytes = ...,
+        own: global___Peer | None = ...,
+        partner: global___Peer | None = ...,
+        holder: global___Peer | None = ...,
+        bystanders: collections.abc.Iterable[global___Peer] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["holder", b"holder", "own", b"own", "partner", b"partner"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["bystanders", b"bystanders", "holder", b"holder", "key", b"key", "own", b"own", "partner", b"partner"]) -> None: ...
+
+global___Partners = Partners
+
+@typing.final
+class Peer(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_NAME_FIELD_NUMBER: builtins.int
+    ADDRESS_FIELD_NUMBER: builtins.int
+    PORT_FIELD_NUMBER: builtins.int
+    node_name: builtins.str
+    address: builtins.str
+    port: builtins.int
+    def __init__(
+        self,
+        *,
+        node_name: builtins.str = ...,
+        address: builtins.str = ...,
+        port: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "node_name", b"node_name", "port", b"port"]) -> None: ...
+
+global___Peer = Peer
 
 @typing.final
 class JobWork(google.protobuf.message.Message):

@@ -22,6 +22,7 @@ from rendezvousd.common.model import (
     WorkerEvidence,
     WorkerGroupPhase,
 )
+from rendezvousd.common.partners import Partners
 from rendezvousd.common.paths import Paths
 from rendezvousd.common.text import one_line
 from rendezvousd.common.vitals import Alert, Description, Vitals
@@ -108,6 +109,10 @@ def alerts_pb(alerts: Iterable[Alert]) -> list[pb.Alert]:
 
 def description_pb(it: Description) -> pb.Description:
     return pb.Description(traits=[pb.Trait(name=name, value=value) for name, value in sorted(it)])
+
+
+def partners_pb(partners: Partners) -> pb.Partners:
+    return pb.Partners(**to_builtins(partners, builtin_types=[bytes]))
 
 
 def paths_pb(it: Paths) -> pb.Paths:

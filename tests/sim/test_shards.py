@@ -178,7 +178,7 @@ BUGS = {
     "a survivor takes its shard to another rank": ((choice._plan, " if rank in it.ranks", ""), "Whole state"),
     "a snapshot lacks a shard": ((choice.choose, " and is_complete(shards)", ""), "Whole state"),
     "flat shards are loaded at another size": ((choice.choose, " and fits", ""), "Whole state"),
-    "all shards go through the folder": ((choice._plan, "not in_memory.issuperset(it.ranks) and ", ""), "Few files"),
+    "all shards go through the folder": ((choice._plan, " if not in_memory.issuperset(it.ranks)", ""), "Few files"),
     "a node brings a dropped snapshot back": ((choice.Generations.kept, "> self.dropped", "> 0"), "Dropped for good"),
     "generations begin again": ((choice.Generations.after_begin, "max(self.last, seen)", "seen"), "Two steps"),
 }

@@ -15,7 +15,7 @@ from rendezvousd.core.differences import continuation, differences, repetition
 from rendezvousd.core.model import Job, Node, OfferState, Round
 from rendezvousd.core.ranks import assign_ranks, choose, order, seat_index, unmet_wishes
 from rendezvousd.core.ring import ring_of
-from rendezvousd.core.rules import descriptions, health, releases
+from rendezvousd.core.rules import descriptions, health, partners, releases
 
 
 def ready(job: Job) -> int:
@@ -128,6 +128,7 @@ def _seal(job: Job, now: float) -> Job:
         host_seat=next((rank + 1 for rank, node in enumerate(ordered) if node.hosts_daemon), 0),
         oldest_node=releases.oldest(ordered),
         ring=ring_of([(node.uid, node.paths) for node in ordered]),
+        pairing=partners.pair(job, ordered, number),
     )
     watermark = replace(job.watermark, round=number, round_uid=round_.uid, group_size=len(seats))
     cause = last.cause if last is not None else None

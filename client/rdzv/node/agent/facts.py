@@ -47,6 +47,7 @@ class StoreOpened(Struct, frozen=True, kw_only=True):
     offer_id: str
     port: int
     address: str = ""
+    mover_port: int = 0
 
 
 class StoreFailed(Struct, frozen=True, kw_only=True):

@@ -28,6 +28,7 @@ from rendezvousd.common.model import (
     WaitReason,
     WorkerGroupPhase,
 )
+from rendezvousd.common.partners import Partners
 from rendezvousd.common.paths import Paths
 from rendezvousd.common.verdicts import Recap, Resume, Verdict
 from rendezvousd.common.vitals import Alert, Description, ReplicaSum, Vitals
@@ -189,6 +190,7 @@ class DesiredState(Struct, frozen=True, kw_only=True):
     peers: tuple[Offer, ...] = ()
     peer_library: str = ""  # whose path to `peers` must work too; empty: none
     peer_paths: Mapping[str, Paths] = field(default_factory=dict)  # by offer id
+    partners: Partners | None = None  # of the active round
     neighbours: tuple[Paths, ...] = ()  # members of the active round that this node checks, and that check it
     drain: tuple[str, float] | None = None  # an operator drains this node: the reason, and the grace in seconds
     work: JobWork = JobWork()
@@ -329,6 +331,7 @@ class Offer(Struct, frozen=True, kw_only=True):
     after: str
     port: int | None = None
     address: str = ""  # where the store listens; empty: on all addresses of this host
+    mover_port: int = 0  # 0: the node can be no partner
     # The daemon that received this offer may have assigned it and then died. The offer is held back until it is known
     # which daemon answers: a new one without that knowledge would assign the same store again.
     unconfirmed: bool = False

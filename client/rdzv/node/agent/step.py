@@ -396,7 +396,8 @@ def _apply_store_fact(agent: Agent, fact: StoreOpened | StoreFailed | StoreLost,
         case StoreOpened():
             if offer is None or not mine:
                 return agent, []  # dropped while it was being opened; its DropStore is already ordered
-            return replace(agent, offer=replace(offer, port=fact.port, address=fact.address)), []
+            opened = replace(offer, port=fact.port, address=fact.address, mover_port=fact.mover_port)
+            return replace(agent, offer=opened), []
         case StoreFailed():
             return _without_store(agent, fact.text, now) if mine else (agent, [])
         case StoreLost():

@@ -44,6 +44,7 @@ from rendezvousd.common.model import (
     RescuePlan,
     WaitReason,
 )
+from rendezvousd.common.partners import BYSTANDERS_MAX, Partners, Peer
 from rendezvousd.common.paths import Path, Paths
 from rendezvousd.common.releases import RESCUE_WIRE
 from rendezvousd.common.text import cut, one_line
@@ -201,6 +202,7 @@ def node_state(
                 after_round_uid=offer.after,
                 address=offer.address or address,
                 port=offer.port,
+                mover_port=offer.mover_port,
             )
         )
         add_survey(state, report)
@@ -228,6 +230,19 @@ def add_survey(state: pb.NodeReport, report: NodeReport) -> None:
         state.description.CopyFrom(description_pb(report.description))
     if report.paths is not None:
         state.paths.CopyFrom(paths_pb(report.paths))
+
+
+def _partners(given: pb.Partners) -> Partners:
+    def peer(found: pb.Peer) -> Peer:
+        return Peer(node_name=one_line(found.node_name), address=one_line(found.address), port=found.port)
+
+    return Partners(
+        key=given.key,
+        own=peer(given.own),
+        partner=peer(given.partner) if given.HasField("partner") else None,
+        holder=peer(given.holder) if given.HasField("holder") else None,
+        bystanders=tuple(map(peer, given.bystanders[:BYSTANDERS_MAX])),
+    )
 
 
 def _paths(it: pb.Paths) -> Paths:
@@ -359,6 +374,7 @@ def desired_state(message: pb.DesiredState, now: float, sent_at: float | None = 
         ),
         peer_library=message.peer_check.library,
         peer_paths={offer_id: _paths(it) for offer_id, it in message.peer_check.paths.items()},
+        partners=_partners(message.partners) if message.HasField("partners") else None,
         neighbours=tuple(map(_paths, message.neighbours[:NEIGHBOURS_MAX])),
         drain=(message.drain.reason, message.drain.grace_ms / 1000) if message.HasField("drain") else None,
         agreed_stop=AgreedStop(call=message.agreed_stop.call, reason=message.agreed_stop.reason)

@@ -231,6 +231,10 @@ class NodeDriver(ABC):
     @abstractmethod
     async def _close_store(self, offer_id: str) -> None: ...
 
+    def _mover_port(self, address: str) -> int:
+        """Return the port at which this node takes the snapshots of another one. 0: it takes none."""
+        return 0
+
     async def _open_store(self, offer_id: str) -> None:
         async with self._storing:
             if not self._store_address:  # it is kept, because a recovery must not wait for a name server
@@ -242,7 +246,8 @@ class NodeDriver(ABC):
             except StoreError as error:
                 self._apply(facts.StoreFailed(offer_id=offer_id, text=str(error)))
             else:
-                self._apply(facts.StoreOpened(offer_id=offer_id, port=port, address=address))
+                mover_port = self._mover_port(address)
+                self._apply(facts.StoreOpened(offer_id=offer_id, port=port, address=address, mover_port=mover_port))
 
     async def _drop_store(self, offer_id: str) -> None:
         async with self._storing:

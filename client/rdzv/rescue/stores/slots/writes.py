@@ -73,8 +73,8 @@ class Writes:
             self.step = label.name.step
         elif not self._has_warned:
             launcher_link.log_on_rank_0(
-                f"cannot write the shards to {place_of(self._files)}: {problem}. If a node dies or leaves, the job repeats "
-                "the steps since its last write or checkpoint"
+                f"cannot write the shards to {place_of(self._files)}: {problem}. If a node dies or leaves, the job "
+                "repeats the steps since its last write or checkpoint"
             )
         self._has_warned = bool(problem)
         if job.present().bucket and self._rank == 0:

@@ -1,0 +1,64 @@
+"""Which node gets the snapshots of which other one (Partners)."""
+
+import pytest
+from msgspec.structs import replace
+
+from tests.fake_node import FakeNode
+from tests.job_sim import JobSim
+
+
+@pytest.fixture(autouse=True)
+def _with_movers(monkeypatch):
+    stock = FakeNode.state
+
+    def state(node, now):
+        report = stock(node, now)
+        has_mover = report.offer is not None and node.name != "without"
+        return replace(report, offer=replace(report.offer, mover_port=7)) if has_mover else report
+
+    monkeypatch.setattr(FakeNode, "state", state)
+
+
+def partners_of(sim):
+    return {seat.name: sim.round.pairing.of(seat.uid).partner.node_name for seat in sim.round.seats}
+
+
+@pytest.mark.parametrize("racks", ["12", "1122", "1212", "12123", "123123", "1112223"])
+def test_partners_are_in_other_domains_whatever_the_ranks_are(racks):
+    sim = JobSim(str(len(racks)))
+    for rank, rack in enumerate(racks):
+        sim.join(f"{rack}-{rank}", topology=f"rack{rack}", node_rank=rank)
+    found = partners_of(sim)
+    assert sorted(found.values()) == sorted(found)
+    assert all(name[0] != partner[0] for name, partner in found.items())
+
+
+def test_partners_a_spare_gets_a_key_only_with_a_seat_and_learns_where_its_shards_are():
+    sim = JobSim("4")
+    dies, *_ = sim.run(*"abcd")
+    (spare,) = sim.join("e")
+    first = sim.round.pairing
+    assert first.of(spare.uid) is None
+    sim.kill(dies)
+    sim.exchange()
+    seat = sim.round.index[spare.uid]
+    assert sim.round.pairing.of(spare.uid).holder.node_name == "cdab"[seat]
+    assert sim.round.pairing.key != first.key
+    assert sim.round.pairing.of(dies.uid) is None
+    assert repr(sim.round.pairing.key) not in repr((sim.job, sim.round.pairing.of(spare.uid)))
+
+
+def test_partners_the_first_seat_learns_of_a_member_that_now_sits_out():
+    sim = JobSim("2:4", node_multiple=2)
+    first, second, third, dies = sim.run(*"abcd")
+    sim.kill(dies)
+    sim.exchange()
+    pairing = sim.round.pairing
+    assert [peer.node_name for peer in pairing.of(first.uid).bystanders] == ["c"]
+    assert pairing.of(second.uid).bystanders == ()
+    assert (pairing.of(third.uid).key, pairing.of(third.uid).partner) == (pairing.key, None)
+
+
+def test_partners_need_a_mover_on_each_member():
+    sim = JobSim("3")
+    assert [sim.round.pairing.of(node.uid) for node in sim.run("a", "b", "without")] == [None] * 3
