@@ -46,6 +46,7 @@ MORE = {
     "--rescue": "rescue.md",
     "--rehearse": "rehearsal.md",
     "--rescue-write-interval": "shards.md#when-a-host-dies",
+    "--rescue-bandwidth": "dead-hosts.md#the-rate",
     "--host-daemon": "hosting.md",
     "--rdzv-conf": "rdzvrun.md#--rdzv-conf-keyvalue",
     "--rdzv-id": "rdzvrun.md#one-run-id-used-again",

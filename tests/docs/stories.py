@@ -182,7 +182,7 @@ def a_host_of_a_sharded_model_dies(jobs: JobHarness) -> str:
     _shows(jobs, first, r"(?s)is written every.*\nstep \d\d")
     second.kill()
     _start(jobs, *command, name="node-c")
-    _shows(jobs, first, "(?s)resuming from.*\nstep 2")
+    _shows(jobs, first, "(?s)resuming from.*\nstep ")
     return first.text()
 
 

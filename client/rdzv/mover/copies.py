@@ -82,9 +82,9 @@ class Copies:
                 copy.is_dropped = True
             self._copies = [copy for copy in self._copies if not copy.is_dropped]
 
-    def give_way(self, seconds: float = SHORT_S) -> None:
-        """Free all copies, and accept none for this long."""
-        self._short_until = max(self._short_until, time.monotonic() + seconds)
+    def give_way(self) -> None:
+        """Free all copies, and accept none for a while."""
+        self._short_until = time.monotonic() + SHORT_S
         self.drop(lambda _: True)
 
     def watch_memory(self, workers: int) -> float:

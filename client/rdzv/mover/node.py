@@ -27,6 +27,7 @@ class Node:
         self.seat = Enter()
         self.copies = Copies(lambda: sum(slot.allocated_bytes for slot in self._slots))
         self.bundles = Bundles()
+        self.unshared: set[str] = set()  # the keys of the trainings whose small files travel
         self._slots: list[Slot] = []
         self._step_files: dict[int, int] = {}  # by local rank
         self._collectors: dict[bytes, Collector] = {}  # of the last round in which the node had a seat
@@ -79,7 +80,8 @@ class Node:
 
     def records_of(self, stem: bytes) -> Bundle:
         """Return the present records of a training. Raises OSError."""
-        return self.collector(stem).collect(self._step_files.values())
+        with_files = key_of(os.fsdecode(stem)) in self.unshared
+        return self.collector(stem).collect(self._step_files.values(), with_files=with_files)
 
     def keep_records(self, stem: bytes, seat: Enter) -> tuple[RecordsLabel, Bundle]:
         """The same with their label. This node keeps them too, because its own ranks go back with the others."""
@@ -89,7 +91,7 @@ class Node:
             launcher=self.settings.launcher,
             first_rank=seat.first_rank,
             workers=seat.workers,
-            has_files=self.collector(stem).with_files,
+            has_files=key_of(os.fsdecode(stem)) in self.unshared,
         )
         bundle = self.records_of(stem)
         if bundle.index and seat.round_uid == self.seat.round_uid:

@@ -106,7 +106,6 @@ class Collector:
     """Reads the records that this node's workers make of one training in one round. Any thread may call."""
 
     def __init__(self, stem: str, round_uid: str, ranks: range) -> None:
-        self.with_files = False
         self._stem = stem
         self._round_uid = round_uid
         self._ranks = ranks
@@ -122,12 +121,12 @@ class Collector:
             if step not in self._pinned:
                 self._pinned.append(step)
 
-    def collect(self, fds: Iterable[int]) -> Bundle:
+    def collect(self, fds: Iterable[int], *, with_files: bool) -> Bundle:
         """Return the present records. `fds`: the workers' files with the records of their steps."""
         with self._lock:
             bundle = Bundle()
             self._add_steps(bundle, fds)
-            if self.with_files:
+            if with_files:
                 self._add_files(bundle)
             self._last = bundle
             return bundle

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import os
 import socket
 import threading
@@ -78,8 +77,8 @@ class Service:
 
     def _enter(self, seat: calls.Enter, _: Call) -> None:
         """A node without a seat keeps its last sender, which may still hand over."""
-        if not seat.keeps_copies:
-            self.node.copies.give_way(math.inf)
+        if not seat.keeps_copies and not seat.trainings:
+            self.node.copies.drop(lambda _: True)
         is_new = bool(seat.workers) and seat.round_uid != self.node.seat.round_uid
         if is_new:
             if self._sender is not None:
@@ -105,9 +104,9 @@ class Service:
     def _send(self, request: calls.Send, call: Call) -> None:
         if self._sender is None:
             raise Refused("the daemon has named no partner")
-        collector = self.node.collector(request.stem)
-        collector.with_files = request.is_local
-        collector.pin(request.shard.name.step)
+        if request.is_local:
+            self.node.unshared.add(request.shard.training)
+        self.node.collector(request.stem).pin(request.shard.name.step)
         shard = InSlot(Slot(call.fds[0]), request.shard) if request.with_tensors else None
         self._sender.send(request.stem, shard, request.keep, call.note_progress)
 
@@ -169,6 +168,8 @@ class Service:
             return _deliver(fetching.Pulled(connection, request.shard, request.chunks), request, call)
 
     def _fetch_records(self, request: calls.FetchRecords, _: Call) -> dict[str, bytes]:
+        if request.records.has_files:
+            self.node.unshared.add(request.records.training)
         bundle: Bundle | None = self.node.bundles.get(request.records)
         if bundle is None or not self.node.is_own(request.source):
             with fetching.naming(request.source):
@@ -176,6 +177,10 @@ class Service:
         return bundle.part([request.rank]).contents()
 
     def _promise(self, request: calls.Promise, _: Call) -> bool:
+        """A node without a partner keeps its last records too, or those of an earlier round would replace them."""
+        last = self.node.seat
+        for stem in last.trainings:
+            self.node.keep_records(stem, last)
         sender = self._sender
         if sender is None or sender.seat.round_uid != request.round_uid:
             return False

@@ -2,16 +2,18 @@
 
 import os
 import signal
+import subprocess
 
 import pytest
 
+from tests import needs
 from tests.chaos import sandbox
 from tests.e2e import seaweed
 from tests.e2e.lost_hosts import cluster_of
 from tests.e2e.seaweed import SECRET, URL
 from tests.e2e.sharded_jobs import SLOW
 
-pytestmark = pytest.mark.system(sandbox.missing() or seaweed.missing())
+pytestmark = pytest.mark.system(sandbox.missing() or seaweed.missing() or needs.program("bindfs"))
 
 IN_BUCKET = f"--rescue-dir={URL}"
 UPLOAD = """
@@ -77,3 +79,21 @@ def test_a_store_in_trouble_gets_one_line_and_stops_no_step(cluster, store, trou
 @SLOW
 def test_an_upload_needs_at_most_200_mb(store):
     assert int(store.python(UPLOAD)) * 1024 < 200e6
+
+
+@SLOW
+def test_a_mount_without_rename_serves_as_a_bucket(cluster, tmp_path):
+    for name in ("objects", "mount"):
+        (tmp_path / name).mkdir()
+    subprocess.run(["bindfs", "--rename-deny", "objects", "mount"], cwd=tmp_path, check=True)
+    try:
+        options = f"--rescue-dir={tmp_path}/mount/rescues", "--rescue-write-interval=0.5"
+        cluster.start("a", *options, nnodes="1")
+        step = cluster.delivers("storage")
+        cluster.kill("a")
+        cluster.start("bc", *options, "--rescue-from=latest", run_id="second")
+        assert cluster.trains(2) >= step
+        cluster.finish()
+        assert not list((tmp_path / "objects").rglob("*.shard"))
+    finally:
+        subprocess.run(["umount", "--lazy", tmp_path / "mount"], check=True)

@@ -1,18 +1,18 @@
 """A job whose nodes share no folder survives the death of a host, from the memory of its partner."""
 
+import json
 import os
 import random
 import signal
+import subprocess
 
 import pytest
 
-from rendezvousd.common.exit_codes import DRAINED
 from tests.chaos import sandbox
 from tests.e2e.checks import assert_checked
 from tests.e2e.harness import RDZVRUN
 from tests.e2e.lost_hosts import TOKEN, cluster_of
 from tests.e2e.sharded_jobs import SLOW
-from tests.slow import slow
 
 pytestmark = pytest.mark.system(sandbox.missing())
 
@@ -26,9 +26,8 @@ def cluster(jobs):
         yield found
 
 
-@pytest.mark.parametrize(("kind", "nproc"), [("fsdp2", 1), slow("ddp", 2)])
-def test_the_host_of_rank_0_dies(cluster, kind, nproc):
-    cluster.start("abc", words=[kind], nproc=nproc, conf={"master_port_range": "30000-30099"})
+def test_the_host_of_rank_0_dies(cluster):
+    cluster.start("abc", conf={"master_port_range": "30000-30099"})
     step = cluster.delivers()
     (listener,) = (found for found in cluster.mover("a").net_connections() if found.status == "LISTEN")
     assert (listener.laddr.ip, listener.laddr.port // 100) == (cluster.hosts["a"].address, 300)
@@ -37,6 +36,19 @@ def test_the_host_of_rank_0_dies(cluster, kind, nproc):
     cluster.finish()
     assert_checked(cluster.text())
     assert "is not checked" not in cluster.text()
+
+
+@SLOW
+def test_a_job_with_tls_and_two_workers_on_each_node(jobs):
+    command = "openssl req -x509 -newkey rsa:2048 -nodes -keyout key -out cert -subj /CN=head"
+    subprocess.run([*command.split(), "-addext", "subjectAltName=DNS:head"], cwd=jobs.directory, check=True)
+    with cluster_of(jobs, f"--tls-cert={jobs.directory}/cert", f"--tls-key={jobs.directory}/key") as cluster:
+        cluster.start("abc", words=["ddp", WIDE], nproc=2, conf={"tls_ca": f"{jobs.directory}/cert"})
+        step = cluster.delivers()
+        assert json.loads(cluster.mover("a").environ()["RENDEZVOUSD_MOVER"])["uses_tls"]
+        cluster.kill(cluster.node_of(0))
+        assert cluster.trains(2) >= step - 1
+        cluster.finish()
 
 
 @SLOW
@@ -49,7 +61,7 @@ def test_the_job_shrinks_after_a_death_and_a_drain_and_grows_again(cluster, kind
     assert cluster.trains(2) >= step
     leaves = cluster.nodes.pop(cluster.node_of(0))
     leaves.send(signal.SIGTERM)
-    assert leaves.ends() == DRAINED
+    assert leaves.ends() == 128 + signal.SIGTERM
     assert cluster.trains(3) == cluster.rounds()[1][-1].steps
     cluster.start("de", **options)
     assert cluster.trains(4) >= cluster.rounds()[2][-1].steps - 1

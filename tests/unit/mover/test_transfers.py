@@ -135,6 +135,17 @@ def test_small_files_arrive_with_a_shard_and_follow_their_changes(pair):
     wait_until(lambda: records_at(partner) == wanted)
 
 
+def test_a_node_that_has_gone_on_alone_has_newer_records_than_those_of_the_dead_one(pair):
+    sender, partner = pair
+    sender.stem.with_suffix(".json").write_text("old")
+    sender.send(label_of(1))
+    partner.enter(2, trains=True)
+    assert records_at(partner) == {".json": b"old"}
+    partner.stem.with_suffix(".json").write_text("new")
+    assert not partner.call(calls.Promise("round2", []))
+    assert records_at(partner) == {".json": b"new"}
+
+
 def test_the_records_that_check_a_snapshot_outlast_those_of_the_worker(pair):
     sender, _ = pair
 

@@ -17,6 +17,7 @@ from typing import TypeVar
 
 from msgspec.structs import asdict, replace
 
+from rdzv.compat.debug_log import get_logger
 from rdzv.compat.swallowed import log_swallowed
 from rdzv.mover.settings import VARIABLE, Settings
 from rdzv.net import credentials
@@ -31,7 +32,7 @@ from rendezvousd.common.text import one_line
 
 T = TypeVar("T")
 
-log = logging.getLogger("rdzv.mover")
+log = get_logger("rdzv.mover")
 
 NAME = "mover"
 PING_S = 2.0

@@ -117,7 +117,6 @@ class Moving:
             round_uid=desired.active_round_uid,
             job_uid=agent.watermark.job_uid,
             partners=desired.partners,
-            keeps_copies=last.keeps_copies,
         )
         if agent.worker_group is not None and agent.is_current:
             given = agent.worker_group.assignment
@@ -139,7 +138,7 @@ class Moving:
             self._stored = os.fsdecode(stem)
 
     def free_copies(self) -> None:
-        """Keep no copies for other nodes from now on."""
+        """Free the copies for other nodes, because the workers of this round need the memory to start."""
         self._process.enter(replace(self._process.seat, keeps_copies=False))
 
     def describe(self) -> dict[str, Any]:

@@ -119,7 +119,7 @@ class Enter(Request[None], frozen=True, kw_only=True):
     workers: int = 0  # 0: the node has no seat
     world_size: int = 0
     trainings: tuple[bytes, ...] = ()  # the last two that the workers have used in this round
-    keeps_copies: bool = True  # False: the node lacks the memory
+    keeps_copies: bool = True  # of earlier rounds. False: the workers need their memory to start
 
 
 class Send(Request[None], frozen=True, kw_only=True):
