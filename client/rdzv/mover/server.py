@@ -152,6 +152,7 @@ class Server:
                     copy.checksums.append(connection.receive_chunk(copy.view(number)))
                     if connection in self._pledges:
                         self._pledges[connection] = time.monotonic()
+            log.debug("step %d of rank %d has arrived", push.shard.name.step, push.shard.ranks[0])
         connection.send(wire.Accepted(has_it=True))
 
     def _send_shard(self, connection: Connection, pull: wire.Pull) -> None:

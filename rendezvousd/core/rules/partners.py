@@ -66,5 +66,5 @@ def _holders(job: Job, members: Sequence[Node], partners: Map[str, str]) -> Map[
     found: dict[str, str] = {}
     for seat, node in zip(last.seats, members, strict=True):
         if seat.uid != node.uid:
-            found[node.uid] = last.pairing.partners.get(seat.uid) or partners.get(node.uid, "")
+            found[node.uid] = last.pairing.partners.get(seat.uid, "") or partners.get(node.uid, "")
     return Map(found)

@@ -9,6 +9,7 @@ import pytest
 from tests import needs
 from tests.chaos import sandbox
 from tests.e2e import seaweed
+from tests.e2e.checks import assert_checked
 from tests.e2e.lost_hosts import cluster_of
 from tests.e2e.seaweed import SECRET, URL
 from tests.e2e.sharded_jobs import SLOW
@@ -97,3 +98,15 @@ def test_a_mount_without_rename_serves_as_a_bucket(cluster, tmp_path):
         assert not list((tmp_path / "objects").rglob("*.shard"))
     finally:
         subprocess.run(["umount", "--lazy", tmp_path / "mount"], check=True)
+
+
+@SLOW
+def test_lightning_may_have_a_url_as_its_folder_if_the_rescue_has_its_own(jobs, tmp_path):
+    (work := tmp_path / "work").mkdir()
+    options = "--standalone", "--nproc-per-node=2", "--max-restarts=1", "--rescue", f"--rescue-dir={tmp_path}/rescues"
+    warm = "--start-method=zygote", "--preload=pytorch_lightning"
+    node = jobs.run("a", *options, *warm, "-m", "tests.e2e.workers.lightning_at_url", str(work))
+    assert node.ends() == 0
+    assert "resuming from the rescue of step 6" in node.text()
+    assert_checked(node.text())
+    assert not list(work.iterdir())

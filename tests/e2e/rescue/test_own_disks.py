@@ -35,9 +35,13 @@ def test_a_loop_resumes_from_the_slots_and_the_disks_of_its_nodes(jobs):
     assert not list(jobs.directory.rglob("*.rescue"))
 
 
-def launch(jobs, name, script, *words, nproc=1):
+def launch(jobs, name, script, *words, nproc=1, options=()):
     worker = ("-m", f"tests.e2e.workers.{script}", str(jobs.directory / "out"), *words)
-    more = {"options": (*WARM, "--rescue", "--hang-timeout=8"), "restarts": 3, "env": {"OMP_NUM_THREADS": "1"}}
+    more = {
+        "options": (*WARM, "--rescue", "--hang-timeout=8", *options),
+        "restarts": 3,
+        "env": {"OMP_NUM_THREADS": "1"},
+    }
     return jobs.launch(name, "2", nproc=nproc, worker=worker, before=own_disk(jobs, name), **more)
 
 
@@ -83,6 +87,24 @@ def test_a_new_node_gets_the_checkpoint_of_a_rescue_point(jobs):
     assert [it.ends() for it in (stays, launch(jobs, "c", *words, nproc=2))] == [0, 0]
     assert sorted(map(int, on_disks(jobs, "steps"))) == list(range(1, 13))
     assert (jobs.directory / "disk-a/state.pt").read_bytes() == (jobs.directory / "disk-c/state.pt").read_bytes()
+
+
+def test_a_new_node_gets_the_shard_of_a_rescue_point_from_the_partner(jobs):
+    jobs.daemon()
+    result, _ = run_loop(jobs, "plain", 2, "dcp", options=(), script="sharded_point")
+    words = "sharded_point", "dcp", "unsaved", "wait-8"
+    dies, stays = (
+        launch(jobs, name, *words, options=("--log-level=debug", f"--node-rank={rank}"))
+        for rank, name in enumerate("ab")
+    )
+    stays.prints("of rank 0 has arrived")
+    dies.kill()
+    new = launch(jobs, "c", *words)
+    for name in "bc":
+        (jobs.directory / f"disk-{name}/go").touch()
+    assert [stays.ends(), new.ends()] == [0, 0]
+    assert "in the memory of other nodes" in new.text()
+    assert on_disks(jobs, "result") == result
 
 
 @pytest.mark.parametrize("sharding", ["ddp", "fsdp2"])
