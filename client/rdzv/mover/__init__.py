@@ -28,4 +28,5 @@ Storage:
 
 storage.py     put, get, list and delete, for a bucket or a mount without rename
 bucket.py      the snapshots there
+writing.py     writes shards there, or to the folder
 """

@@ -86,6 +86,12 @@ class Bundles:
         with self._lock:
             return self._bundles.get(label)
 
+    def best(self, training: str, rank: int) -> Bundle:
+        """Return the newest records of the node of a rank. Empty: there are none."""
+        with self._lock:
+            found = [label for label in self._bundles if label.training == training and rank in label.ranks]
+            return self._bundles[max(found, key=lambda label: label.worth)] if found else Bundle()
+
     def put(self, label: RecordsLabel, bundle: Bundle) -> None:
         with self._lock:
             kept = self._bundles

@@ -9,23 +9,21 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from dataclasses import replace
 from typing import Any
 
 from rdzv.mover import fetching, shards
 from rdzv.mover.bucket import Bucket
 from rdzv.mover.door import Call
 from rdzv.mover.node import Node
-from rdzv.mover.records import Bundle, files_of
+from rdzv.mover.records import Bundle
 from rdzv.mover.sender import Sender
 from rdzv.mover.server import Server
 from rdzv.mover.settings import Settings
 from rdzv.mover.shards import InSlot, Shard
-from rdzv.mover.wire import checksum_of
+from rdzv.mover.writing import Writer
 from rdzv.rescue.stores.slots import mover_calls as calls
-from rdzv.rescue.stores.slots.files import Files
-from rdzv.rescue.stores.slots.label import HEAD, Label
-from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES, Holding
+from rdzv.rescue.stores.slots.label import Label
+from rdzv.rescue.stores.slots.mover_calls import Holding
 from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.state.errors import Refused
 from rendezvousd.common.partners import BYSTANDERS_MAX, Peer
@@ -52,6 +50,7 @@ class Service:
             calls.Enter: self._enter,
             calls.Send: self._send,
             calls.Write: self._write,
+            calls.Salvage: lambda request, call: self._writer(request.stem, call).salvage(request.step),
             calls.Tidy: self._tidy,
             calls.Survey: self._survey,
             calls.ListStored: lambda request, call: self._bucket.labels(request.training, call.note_progress),
@@ -111,24 +110,12 @@ class Service:
         self._sender.send(request.stem, shard, request.keep, call.note_progress)
 
     def _write(self, request: calls.Write, call: Call) -> None:
-        slot = Slot(call.fds[0])
-        stem = os.fsdecode(request.stem)
-        settings = self.node.settings
-        if not settings.bucket:
-            Files(stem).write(slot, replace(request.shard, training=stem), call.note_progress)
-            return
-        call.progress = lambda: self._bucket.uploaded
-        if 0 in request.shard.ranks:
-            job = self.node.seat.job_uid
-            self._bucket.announce(
-                calls.StoredTraining(stem=request.stem, job=job, lineage=settings.lineage, chain=settings.chain)
-            )
-        self.node.collector(request.stem).pin(request.shard.name.step)
-        records = self.node.records_of(request.stem).part(request.shard.ranks)
-        for ending, path in files_of(stem, request.shard.ranks).items():
-            if ending not in records.index:
-                records.add(ending, path.read_bytes())
-        self._bucket.write(InSlot(slot, request.shard), records, call.note_progress)
+        self._writer(request.stem, call).write(InSlot(Slot(call.fds[0]), request.shard))
+
+    def _writer(self, stem: bytes, call: Call) -> Writer:
+        if self.node.settings.bucket:
+            call.progress = lambda: self._bucket.uploaded
+        return Writer(self.node, self._bucket, stem, call.note_progress)
 
     def _tidy(self, request: calls.Tidy, _: Call) -> None:
         remove = self._bucket.remove_before if request.is_complete else self._bucket.discard
@@ -205,13 +192,5 @@ class Service:
 
 
 def _deliver(shard: Shard, request: calls.Fetch, call: Call) -> Label:
-    """Write the wanted chunks to the caller's file. Each is verified after its write, because a copy may change."""
-    fd = call.fds[0]
-    os.ftruncate(fd, max(os.fstat(fd).st_size, shard.label.end))
-    chunks = shards.chunks_in(shard.label, request.chunks)
-    for number, (chunk, checksum) in zip(chunks, shard.read(chunks), strict=True):
-        call.note_progress()
-        written = os.pwrite(fd, chunk, HEAD + number * CHUNK_BYTES)
-        if written != shards.length_of(shard.label, number) or checksum_of(chunk) != checksum:
-            raise Refused(f"a checksum of the shard of rank {shard.label.ranks[0]} is wrong")
+    shards.write_to(call.fds[0], shard, request.chunks, call.note_progress)
     return shard.label

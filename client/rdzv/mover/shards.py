@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import mmap
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Protocol
 
 from rdzv.mover.wire import Chunk, checksum_of
@@ -46,25 +46,39 @@ def length_of(shard: Label, chunk: int) -> int:
     return min(CHUNK_BYTES, shard.end - HEAD - chunk * CHUNK_BYTES)
 
 
+def write_to(fd: int, shard: Shard, wanted: tuple[int, int] | None, on_progress: Callable[[], None]) -> None:
+    """Write chunks to their offsets in a file. Each is verified after its write, because a copy may change.
+
+    Raises Refused and OSError.
+    """
+    os.ftruncate(fd, max(os.fstat(fd).st_size, shard.label.end))
+    chunks = chunks_in(shard.label, wanted)
+    for number, (chunk, checksum) in zip(chunks, shard.read(chunks), strict=True):
+        on_progress()
+        written = os.pwrite(fd, chunk, HEAD + number * CHUNK_BYTES)
+        if written != length_of(shard.label, number) or checksum_of(chunk) != checksum:
+            raise Refused(f"a checksum of the shard of rank {shard.label.ranks[0]} is wrong")
+
+
 class InSlot:
     """A shard in a slot of this node. It is never mapped, because its worker may free the slot at any time."""
 
     def __init__(self, slot: Slot, label: Label) -> None:
         self.label = label
-        self._slot = slot
+        self.slot = slot
 
     def read(self, chunks: range) -> Iterator[tuple[Chunk, int]]:
         """A slot loses its label before it changes. So a label that is still there vouches for all earlier reads."""
         buffer = memoryview(bytearray(length_of(self.label, 0)))
         for number in chunks:
             chunk = buffer[: length_of(self.label, number)]
-            is_whole = os.preadv(self._slot.fd, [chunk], HEAD + number * CHUNK_BYTES) == len(chunk)
+            is_whole = os.preadv(self.slot.fd, [chunk], HEAD + number * CHUNK_BYTES) == len(chunk)
             if not is_whole or (number in (chunks[0], chunks[-1]) and not self._has_label()):
                 raise Refused("its slot has been overwritten or freed")
             yield chunk, checksum_of(chunk)
 
     def _has_label(self) -> bool:
-        found = self._slot.label()
+        found = self.slot.label()
         return found is not None and keyed(found) == self.label
 
 

@@ -109,6 +109,23 @@ def test_a_copy_that_cannot_be_fetched_leads_to_the_folder(cluster):
 
 
 @SLOW
+def test_a_requeue_after_a_dead_host_continues_from_what_its_partner_has_written(cluster):
+    shared = f"--rescue-dir={cluster.jobs.directory}/shared"
+    lineage = {"RENDEZVOUSD_LINEAGE": "task-1"}
+    cluster.start("ab", shared, env=lineage)
+    cluster.trains(1, steps=5)
+    step = cluster.delivers()
+    cluster.kill("a")
+    survivor = cluster.nodes.pop("b")
+    survivor.prints("round 1 is over: node a was lost")
+    survivor.send(signal.SIGTERM)
+    survivor.ends()
+    cluster.start("cd", shared, env=lineage, run_id="second")
+    assert cluster.trains(2) >= step
+    cluster.finish()
+
+
+@SLOW
 def test_chaos_among_senders_partners_and_fetching_spares_changes_no_bit(cluster):
     """The transfers take seconds, so each fault meets one."""
     rng = random.Random(int(os.environ.get("SEED", "0")))

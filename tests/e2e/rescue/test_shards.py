@@ -225,9 +225,9 @@ def test_a_node_that_sits_out_gives_its_shard_to_a_spare_and_the_survivor_keeps_
 
 
 @SLOW
-def test_a_dead_host_costs_the_steps_since_the_last_write(jobs):
+def test_without_partners_a_dead_host_costs_the_steps_since_the_last_write(jobs):
     jobs.daemon()
-    a, b = launch(jobs, "ab", "at=7")
+    a, b = launch(jobs, "ab", "at=7", options=("--rescue-bandwidth=0",))
     reach(jobs, 7)
     b.kill()
     (c,) = launch(jobs, "c")
@@ -276,7 +276,7 @@ def test_fsdp2_resumes_at_another_size(jobs, change):
     nodes[0].prints("the workers stop after this step")
     jobs.order("go")
     assert [it.ends() for it in nodes] == [0] * len(nodes)
-    assert re.search(r"resuming from the snapshot of step 5 in the folder", text_of(nodes))
+    assert re.search(r"resuming from the snapshot of step 5 in the (folder|memory of other nodes)", text_of(nodes))
     assert len(set(re.findall(r"round \d: (\d) nodes", nodes[0].text()))) == 2
     assert_replayed(jobs, 5)
 

@@ -43,6 +43,20 @@ def test_a_later_job_finds_the_training_its_shard_and_its_record(mover, start, t
     assert not list(top.iterdir())
 
 
+def test_a_survivor_completes_a_snapshot_with_the_shard_and_the_record_of_a_dead_node(mover, start, top):
+    survivor = start("b", bucket=str(top))
+    survivor.enter(2, rank=1)
+    survivor.stem.with_suffix(".json").write_text("not that of rank 0")
+    mover.enter(2, partner=survivor.peer)
+    mover.send(label_of(4))
+    for step in (4, 5):
+        survivor.fill(label_of(step, rank=1))
+    assert survivor.call(calls.Salvage(stem=bytes(survivor.stem), step=4))
+    assert stored_steps(survivor) == [4, 4]
+    assert survivor.fetch(None, label_of(4)) == body_of(label_of(4))
+    assert survivor.call(calls.FetchStoredRecords(label_of(4))) == {".json": b"{}"}
+
+
 def test_a_bucket_cannot_lead_a_job_out_of_the_folders_of_rescues(top):
     Bucket(str(top)).announce(calls.StoredTraining(stem=b"/work/config", job="job1", lineage="task", chain=""))
     assert Bucket(str(top)).trainings("task") == []

@@ -37,6 +37,7 @@ from rendezvousd.common.vitals import Alert, Description, ReplicaSum, Vitals
 
 
 # Kinds of a Cause, by their names in the protocol.
+NODE_LOST = "NODE_LOST"
 WORKER_FAILED = "WORKER_FAILED"
 WORKER_HUNG = "WORKER_HUNG"
 RESTART_REQUESTED = "RESTART_REQUESTED"

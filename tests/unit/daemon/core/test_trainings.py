@@ -102,8 +102,34 @@ def test_rescue_dir_is_absolute_and_needs_rescue(tmp_path, monkeypatch):
     assert options("--rescue", "--rescue-dir=kept").rescue_dir == str(tmp_path / "kept")
     with pytest.raises(UsageError, match="it is for --rescue"):
         options("--rescue-dir=kept")
-    with pytest.raises(UsageError, match="mounted file system"):
-        options("--rescue", "--rescue-dir=s3://bucket")
+
+
+@pytest.mark.parametrize("url", ["s3://bucket", "gs://bucket/a/b", "az://container/a"])
+def test_a_bucket_is_named_by_either_option_and_needs_its_extra(url, monkeypatch):
+    monkeypatch.setattr("rdzv.node.cli.rescue_places.find_spec", lambda name: name)
+    given = options("--rescue", f"--rescue-dir={url}/")
+    assert (given.rescue_dir, given.rescue_bucket) == ("", url)
+    given = options("--rescue", f"--rescue-from={url}/abc")
+    assert (given.rescue_from, given.rescue_bucket, given.rescue_from_bucket) == ("", url, "abc")
+    with pytest.raises(UsageError, match="leave --rescue-dir out"):
+        options("--rescue", f"--rescue-from={url}/abc", "--rescue-dir=kept")
+    monkeypatch.setattr("rdzv.node.cli.rescue_places.find_spec", lambda _: None)
+    with pytest.raises(UsageError, match=r"rendezvousd\[bucket\]"):
+        options("--rescue", f"--rescue-dir={url}")
+
+
+@pytest.mark.parametrize("url", ["s3://key:hunter2@bucket", "az://container?sig=hunter2", "s3://", "ftp://host/a"])
+def test_other_urls_are_refused_without_their_secrets(url):
+    with pytest.raises(UsageError) as raised:
+        options("--rescue", f"--rescue-dir={url}")
+    assert "hunter2" not in str(raised.value)
+
+
+def test_rescue_bandwidth_is_in_megabytes():
+    rates = [options("--rescue", f"--rescue-bandwidth={text}").rescue_bandwidth for text in ("0", "2.5", "auto")]
+    assert rates == [0, 2.5e6, None]
+    with pytest.raises(UsageError, match="megabytes a second"):
+        options("--rescue", "--rescue-bandwidth=1G")
 
 
 def test_the_file_of_a_lineage_is_in_the_first_folder_that_can_be_written(tmp_path, monkeypatch):

@@ -141,7 +141,7 @@ def test_workers_get_the_python_that_they_would_have_had() -> None:
         ("--nnodes=3:2 --wrap true", "--nnodes=3:2"),
         ("--hang-timeout=soon --wrap true", "--hang-timeout=soon"),
         ("--rescue --recovery=inprocess --wrap true", "exclude each other"),
-        ("--rescue --rescue-dir=s3://bucket/x --wrap true", "expected a folder on a mounted file system"),
+        ("--rescue --rescue-dir=ftp://host/x --wrap true", "expected a folder, or s3://"),
         ("--rescue --rescue-from=nowhere --wrap true", "there is no such rescue"),
         ("--rescue --rescue-write-interval=often --wrap true", "or auto"),
         ("--rescue-write-interval=60 --wrap true", "it is for --rescue"),

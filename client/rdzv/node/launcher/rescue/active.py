@@ -375,6 +375,7 @@ class ActiveRescues:
         if has_succeeded and not self._options.ended_launches:
             await self._moving.remove(sorted(self._trainings) if self._group_rank < RECORDERS else ())
             return
+        self._moving.salvage()
         self._moving.deliver(to_partner=not end.is_outcome)
         await self._slots.leave(is_quiet=has_succeeded)
         await self._moving.wait()
@@ -454,8 +455,7 @@ class ActiveRescues:
             self._has_begun = True
         elif isinstance(message, sent.Snapshots):
             self._slots.note_agreed(message.in_memory)
-            if message.in_folder:
-                self._moving.note_stored()
+            self._moving.note_snapshots(message)
         elif isinstance(message, sent.Checked):
             is_try = self.verdict.is_try and self.verdict.was_free
             self._checks.note(local_rank, message.extent, message.line, is_try=is_try)

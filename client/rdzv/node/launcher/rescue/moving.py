@@ -21,10 +21,12 @@ from rdzv.mover.settings import Settings
 from rdzv.net import credentials
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
+from rdzv.node.agent.model import NODE_LOST
 from rdzv.node.agent.rescue import sits_out
 from rdzv.node.launcher.rescue.mover_process import MoverProcess
 from rdzv.node.launcher.worker_links import PLACE
 from rdzv.node.processes.ports import NoPort, Ports
+from rdzv.rescue.messages import Snapshots
 from rdzv.rescue.stores.slots import mover_calls as calls
 from rdzv.rescue.stores.slots.label import Label
 from rdzv.rescue.stores.slots.slots import Slot
@@ -60,6 +62,8 @@ class Moving:
         self._deliveries: set[asyncio.Future[None]] = set()
         self._stored = ""  # the last training of which the bucket has a snapshot
         self._is_hurried = False
+        self._salvage: calls.Salvage | None = None
+        self._may_lack_host = False  # since the last round
 
     @property
     def copy_bytes(self) -> int:
@@ -110,6 +114,8 @@ class Moving:
         """Give the mover each new round. A later leader does not know its partners, so the first message counts."""
         desired = agent.desired_state
         last = self._process.seat
+        # The dead host may have had the daemon.
+        self._may_lack_host = agent.away is not None or agent.break_kind == NODE_LOST
         if desired is None or desired.active_round_uid in ("", last.round_uid):
             return
         seat = calls.Enter(
@@ -132,10 +138,13 @@ class Moving:
         if os.fsencode(training) not in seat.trainings:
             self._process.enter(replace(seat, trainings=(*seat.trainings[-1:], os.fsencode(training))))
 
-    def note_stored(self) -> None:
-        """The workers have written a snapshot of their present training."""
+    def note_snapshots(self, saved: Snapshots) -> None:
+        """Note where the workers have the snapshots of their present training."""
         for stem in self._process.seat.trainings[-1:]:
-            self._stored = os.fsdecode(stem)
+            if saved.in_folder:
+                self._stored = os.fsdecode(stem)
+            is_only_at_partners = saved.beyond_host > saved.in_folder
+            self._salvage = calls.Salvage(stem=stem, step=saved.beyond_host) if is_only_at_partners else None
 
     def free_copies(self) -> None:
         """Free the copies for other nodes, because the workers of this round need the memory to start."""
@@ -188,6 +197,11 @@ class Moving:
             self._begin(self._hand_over(self._promising, max(shard.name for _, shard in held).step))
         if held and self.bucket:
             self._begin(self._upload(held))
+
+    def salvage(self) -> None:
+        """Begin to write the partners' snapshot if this node leaves after a host has died. No newer one is complete."""
+        if self._salvage is not None and self._may_lack_host:
+            self._begin(self._write_copies(self._salvage))
 
     async def wait(self) -> None:
         """Return when the deliveries have ended, or after `hurry`."""
@@ -252,6 +266,16 @@ class Moving:
             return
         if partner and self._is_only_way:
             self._inform(f"node {partner} has taken over this node's shards up to step {step}")
+
+    async def _write_copies(self, request: calls.Salvage) -> None:
+        try:
+            size = await self._process.call(request, stall_s=calls.TRANSFER_S)
+        except Refused as why:
+            self._warn(f"cannot write the copies of another node's shards: {why}")
+            return
+        if size:
+            self._stored = os.fsdecode(request.stem)
+            self._inform(f"this node has written step {request.step}, with its copies of another node's shards")
 
     async def _upload(self, held: Sequence[tuple[Slot, Label]]) -> None:
         for name in dict.fromkeys(shard.name for _, shard in held):

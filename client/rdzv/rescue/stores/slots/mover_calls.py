@@ -139,6 +139,13 @@ class Write(Request[None], frozen=True, kw_only=True):
     shard: Label
 
 
+class Salvage(Request[int], frozen=True, kw_only=True):
+    """Write the copies of this step to storage, with the node's own shards of it. Return their bytes."""
+
+    stem: bytes
+    step: int
+
+
 class Tidy(Request[None], frozen=True, kw_only=True):
     """Remove from the bucket what a complete snapshot replaces, or else the parts of this one."""
 
@@ -213,6 +220,7 @@ AnyRequest: TypeAlias = (
     | Enter
     | Send
     | Write
+    | Salvage
     | Tidy
     | Survey
     | ListStored
