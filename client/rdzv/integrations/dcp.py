@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -163,11 +164,14 @@ class _SnapshotReader:
             key: {(0,) * it.ndim: it} for key, it in self._values.items() if isinstance(it, Tensor)
         }
         self._shapes = {key: self._values[key].shape for key in self._chunks}
+        # Only the chunks that this rank reads are fetched from other nodes.
+        self._readers: dict[tuple[str, tuple[int, ...]], Callable[[], Tensor]] = {}
         for image in self._images:
             for key, entry in image.table.items():
                 self._shapes[entry.name], chunks = entry.whole, self._chunks.setdefault(entry.name, {})
-                if (found := image.tensor(key)).numel() or not chunks:
+                if (found := image.outline(key)).numel() or not chunks:
                     chunks[tuple(entry.begin)] = found
+                    self._readers[entry.name, tuple(entry.begin)] = partial(image.tensor, key)
 
     def metadata(self) -> metadata.Metadata:
         found: dict[str, Any] = {key: metadata.BytesStorageMetadata() for key in self._values}
@@ -185,7 +189,9 @@ class _SnapshotReader:
             if item.type is LoadItemType.BYTE_IO:
                 planner.load_bytes(item, io.BytesIO(packed(self._values[key])))
                 continue
-            chunk = self._chunks[key][tuple(item.storage_index.offset)]
+            begin = tuple(item.storage_index.offset)
+            read = self._readers.get((key, begin))
+            chunk = self._chunks[key][begin] if read is None else read()
             cuts = tuple(slice(at, at + count) for at, count in zip(item.storage_offsets, item.lengths, strict=True))
             target = planner.resolve_tensor(item).detach()
             target.copy_(chunk[cuts])

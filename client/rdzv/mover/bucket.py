@@ -1,8 +1,9 @@
 """The snapshots in a bucket. No file is renamed, changed or written twice.
 
-trainings/KEY.JOB.LINEAGE.CHAIN   has the path of a training, so that a later job finds it
-KEY/SNAPSHOT/RANK/TOKEN.shard     the body of a shard, and then the records of its ranks
-KEY/SNAPSHOT/RANK/TOKEN.json      its manifest, which is written last
+trainings/KEY.JOB.LINEAGE.CHAIN.TIME  has the path of a training, so that a later job finds it
+KEY/SNAPSHOT/RANK/TOKEN.shard         the body of a shard, and then the records of its ranks
+KEY/SNAPSHOT/RANK/TOKEN.json          its manifest, which is written last
+KEY/SNAPSHOT/dropped-JOB              this job has set the snapshot aside. A later one may try it again
 
 A shard counts only with its manifest. Each has its own, because launchers that leave write without any agreement.
 """
@@ -13,6 +14,7 @@ import os
 import re
 import secrets
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
@@ -104,16 +106,19 @@ class Bucket:
     def announce(self, training: StoredTraining) -> None:
         fields = key_of(os.fsdecode(training.stem)), training.job, training.lineage or "none", training.chain or "none"
         name = f"{INDEX}/{'.'.join(fields)}"
-        if name not in self._storage.names(INDEX):
-            self._storage.put(name, training.stem)
+        if not any(other.startswith(f"{name}.") for other in self._storage.names(INDEX)):
+            self._storage.put(f"{name}.{time.time_ns()}", training.stem)
 
     def trainings(self, continued: str) -> list[StoredTraining]:
-        """Return the trainings of all jobs that have this lineage or chain, or a training with this key."""
+        """Return the trainings of all jobs that have this lineage or chain, or a training with this key.
+
+        The newest is the last. Runs are further apart than the clocks of their hosts.
+        """
         rows = {name: name.removeprefix(f"{INDEX}/").split(".") for name in self._storage.names(INDEX)}
-        rows = {name: fields for name, fields in rows.items() if len(fields) == 4}
-        jobs = {job for key, job, lineage, of_chain in rows.values() if continued in (key, lineage, of_chain)}
+        rows = {name: fields for name, fields in rows.items() if len(fields) == 5}
+        jobs = {job for key, job, lineage, of_chain, _ in rows.values() if continued in (key, lineage, of_chain)}
         found = []
-        for name, (key, job, lineage, of_chain) in rows.items():
+        for name, (key, job, lineage, of_chain, _) in sorted(rows.items(), key=lambda row: row[0].rpartition(".")[2]):
             if job in jobs:
                 stem = self._storage.get(name)
                 if _STEM.fullmatch(os.fsdecode(stem)) and key_of(os.fsdecode(stem)) == key:
@@ -144,14 +149,17 @@ class Bucket:
             on_progress()
             self._storage.put(f"{name}.json", json.encode(manifest))
 
-    def labels(self, training: str, on_progress: Callable[[], None]) -> list[Label]:
+    def labels(self, training: str, job: str, on_progress: Callable[[], None]) -> list[Label]:
         def label_in(name: str) -> Label | None:
             on_progress()
             stored = self._read(name)
             return None if stored is None else stored.label
 
+        names = self._storage.names(training)
+        dropped = {name.split("/")[1] for name in names if name.endswith(f"/dropped-{job}")}
+        manifests = [name for name in names if name.endswith(".json") and name.split("/")[1] not in dropped]
         with ThreadPoolExecutor(READERS) as pool:
-            return list(filter(None, pool.map(label_in, self._manifests(training))))
+            return list(filter(None, pool.map(label_in, manifests)))
 
     def open(self, shard: Label) -> Stored:
         """A resume at another size reads many ranges of a shard, and all must come from one file."""
@@ -161,6 +169,12 @@ class Bucket:
         same = {folder: other for folder, other in self._opened.items() if other.label.name == shard.name}
         self._opened = {**same, _folder_of(shard): found}
         return found
+
+    def drop(self, training: str, job: str, on_progress: Callable[[], None]) -> None:
+        names = self._storage.names(training)
+        for mark in {f"{training}/{name.split('/')[1]}/dropped-{job}" for name in names}.difference(names):
+            on_progress()
+            self._storage.put(mark, b"")
 
     def remove_before(self, training: str, name: Name) -> None:
         self._delete([path for path in self._storage.names(training) if is_replaced_by(path.split("/")[1], name)])

@@ -16,7 +16,7 @@ from rdzv.bare import signal_state
 from rdzv.mover import door
 from rdzv.mover.node import Node
 from rdzv.mover.service import Service
-from rdzv.mover.settings import DOOR_FD, VARIABLE, Settings
+from rdzv.mover.settings import DOOR_FD, READY, VARIABLE, Settings
 
 
 def main() -> None:
@@ -30,6 +30,7 @@ def main() -> None:
         logging.getLogger("rdzv.mover").setLevel(logging.DEBUG)
     service = Service(settings)
     threading.Thread(target=_watch_memory, args=(service.node,), daemon=True).start()
+    os.write(2, f"{READY}\n".encode())
     door.serve(socket.socket(fileno=DOOR_FD), service.execute)
     os._exit(0)  # a call may hang in a file system
 

@@ -53,7 +53,9 @@ class Service:
             calls.Salvage: lambda request, call: self._writer(request.stem, call).salvage(request.step),
             calls.Tidy: self._tidy,
             calls.Survey: self._survey,
-            calls.ListStored: lambda request, call: self._bucket.labels(request.training, call.note_progress),
+            calls.ListStored: lambda request, call: self._bucket.labels(
+                request.training, self.node.seat.job_uid, call.note_progress
+            ),
             calls.Fetch: self._fetch,
             calls.FetchRecords: self._fetch_records,
             calls.FetchStoredRecords: lambda request, _: self._bucket.open(request.shard).records().contents(),
@@ -143,8 +145,9 @@ class Service:
             return _deliver(self._bucket.open(request.shard), request, call)
         if self._prefetch is not None:
             self._prefetch.join()
+        # This node's replica may have other offsets, so it serves a range only if it has also given the label.
         here = self.node.find(request.shard)
-        if here is not None and (request.chunks is None or here.label == request.shard):
+        if here is not None and (request.chunks in (None, (0, 0)) or here.label == request.shard):
             try:
                 return _deliver(here, request, call)
             except Refused:
@@ -186,9 +189,12 @@ class Service:
         sender = self._sender
         return sender.partner.node_name if sender is not None and sender.hand_over(call.note_progress) else ""
 
-    def _forget(self, request: calls.Forget, _: Call) -> None:
+    def _forget(self, request: calls.Forget, call: Call) -> None:
         self.node.copies.drop(lambda copy: copy.label.training == request.training)
         self.node.bundles.forget(request.training)
+        seat = self.node.seat
+        if self.node.settings.bucket and seat.workers and seat.first_rank == 0:
+            self._bucket.drop(request.training, seat.job_uid, call.note_progress)
 
 
 def _deliver(shard: Shard, request: calls.Fetch, call: Call) -> Label:

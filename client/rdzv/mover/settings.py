@@ -6,6 +6,7 @@ from msgspec import Struct
 
 VARIABLE = "RENDEZVOUSD_MOVER"  # has the settings as JSON
 DOOR_FD = 3
+READY = "the mover is ready"  # its line on stderr, after its imports
 
 
 class Settings(Struct, frozen=True, kw_only=True):

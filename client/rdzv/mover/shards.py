@@ -14,6 +14,7 @@ from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.state.errors import Refused
 
 BYTES_MAX = 1 << 42
+CHECKED_CHUNKS = 16  # between two reads of a slot's label, so that the transfer of a freed slot soon ends
 
 
 class Shard(Protocol):
@@ -73,7 +74,8 @@ class InSlot:
         for number in chunks:
             chunk = buffer[: length_of(self.label, number)]
             is_whole = os.preadv(self.slot.fd, [chunk], HEAD + number * CHUNK_BYTES) == len(chunk)
-            if not is_whole or (number in (chunks[0], chunks[-1]) and not self._has_label()):
+            is_checked = number == chunks[-1] or number % CHECKED_CHUNKS == 0
+            if not is_whole or (is_checked and not self._has_label()):
                 raise Refused("its slot has been overwritten or freed")
             yield chunk, checksum_of(chunk)
 

@@ -59,7 +59,10 @@ def test_all_hosts_get_notice_and_a_smaller_job_continues_from_the_printed_url(c
         node.send(signal.SIGTERM)
     for node in nodes:
         node.ends()
-    cluster.start("c", nodes[0].printed(r"--rescue-from=s3\S+")[0], nnodes="1", env=store.env, run_id="second")
+    option = nodes[0].printed(r"--rescue-from=s3\S+")[0]
+    cluster.start("d", f"{option}0", nnodes="1", env=store.env, run_id="mistyped")
+    assert cluster.nodes.pop("d").ends() == 2
+    cluster.start("c", option, nnodes="1", env=store.env, run_id="second")
     assert cluster.trains(2) == cluster.rounds()[0][-1].steps
     cluster.finish()
 

@@ -57,6 +57,22 @@ def test_a_survivor_completes_a_snapshot_with_the_shard_and_the_record_of_a_dead
     assert survivor.call(calls.FetchStoredRecords(label_of(4))) == {".json": b"{}"}
 
 
+def test_the_runs_of_a_command_are_found_in_their_order(top):
+    stems = [b"/.out.rescue/b", b"/.out.rescue/c", b"/.out.rescue/a"]
+    for stem in (*stems, stems[0]):
+        Bucket(str(top)).announce(calls.StoredTraining(stem=stem, job=stem.hex(), lineage="", chain="command"))
+    assert [found.stem for found in Bucket(str(top)).trainings("command")] == stems
+
+
+def test_a_snapshot_that_a_job_has_set_aside_stays_only_for_later_jobs(mover, start, top):
+    mover.write(label_of(9))
+    for _ in range(2):
+        mover.call(calls.Forget("abc"))
+    mover.write(label_of(1, generation=2))
+    assert stored_steps(mover) == [1]
+    assert stored_steps(start("b", bucket=str(top))) == [1, 9]
+
+
 def test_a_bucket_cannot_lead_a_job_out_of_the_folders_of_rescues(top):
     Bucket(str(top)).announce(calls.StoredTraining(stem=b"/work/config", job="job1", lineage="task", chain=""))
     assert Bucket(str(top)).trainings("task") == []

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from rdzv.rescue.stores.slots import choice, remote
+from rdzv.rescue.stores.slots import choice, pace, remote
 from rdzv.rescue.stores.slots.choice import Found, Generations, Offered
 from rdzv.rescue.stores.slots.chooser import Chooser, Holding
 from rdzv.rescue.stores.slots.files import Files, is_replaced_by
@@ -61,3 +61,8 @@ def test_a_new_round_keeps_the_snapshot_of_the_partners_until_they_have_a_newer_
 def test_a_snapshot_replaces_those_of_earlier_rounds_once_it_has_reached_their_step():
     names = [str(label_of(step).name) for step in (4, 5, 6)]
     assert [is_replaced_by(name, label_of(5, generation=2).name) for name in names] == [True, True, False]
+
+
+def test_a_node_keeps_its_three_slots_unless_the_copies_of_partners_fit_too():
+    wanted = pace.slots_wanted(1 << 30, is_ahead=False, has_partner=True)
+    assert [pace.slots_that_fit(10, room, wanted, has_partner=True) for room in (25, 45, 69, 70)] == [2, 3, 3, 5]

@@ -18,8 +18,8 @@ from typing import TypeVar
 from msgspec.structs import asdict, replace
 
 from rdzv.compat.debug_log import get_logger
-from rdzv.compat.swallowed import log_swallowed
-from rdzv.mover.settings import VARIABLE, Settings
+from rdzv.compat.swallowed import log_swallowed, suppress
+from rdzv.mover.settings import READY, VARIABLE, Settings
 from rdzv.net import credentials
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.processes.spawner_process import SpawnError
@@ -37,6 +37,7 @@ log = get_logger("rdzv.mover")
 NAME = "mover"
 PING_S = 2.0
 STARTS_MAX = 3  # in a row without a reply
+START_S = 300.0  # its imports may come from a busy file server
 RESTART_S = 0.5
 # Unlike -m, this does not let a file in the working directory stand in for a module.
 _PROGRAM = "import sys; sys.path[:] = filter(None, sys.path); from rdzv.mover.main import main; main()"
@@ -54,6 +55,7 @@ class MoverProcess:
         self._listener: socket.socket | None = None
         self._files: dict[Listen | Attach, Sequence[int]] = {}  # each mover gets these calls once
         self._has_news = asyncio.Event()
+        self._has_started = asyncio.Event()  # or has been given up
         self._failed_starts = 0
         self._last_line = ""
 
@@ -84,6 +86,12 @@ class MoverProcess:
             self.seat = seat
             self._has_news.set()
 
+    async def started(self) -> None:
+        """Return when the present mover takes calls, or is overdue."""
+        with suppress(TimeoutError):
+            async with aio.timeout(START_S):
+                await self._has_started.wait()
+
     async def call(self, request: Request[T], fds: Sequence[int] = (), *, stall_s: float | None = None) -> T:
         """See `Door.call`. Raises Refused."""
         if self.door is None:
@@ -99,6 +107,7 @@ class MoverProcess:
             except (SpawnError, OSError, Refused) as error:
                 log_swallowed()
                 self._last_line = str(error)
+            self._has_started.clear()
             await supervisor.stop_helper(NAME)
             self.copy_bytes = 0
             await asyncio.sleep(RESTART_S)
@@ -114,6 +123,7 @@ class MoverProcess:
         for sock in filter(None, (self._inside, self._listener)):
             sock.close()
         self._inside = None
+        self._has_started.set()
 
     async def _run(self, supervisor: Supervisor, settings: Settings) -> None:
         """Return when the mover has ended. Raises NoMover if it hangs, SpawnError and OSError."""
@@ -139,9 +149,12 @@ class MoverProcess:
         while data := await asyncio.get_running_loop().sock_recv(stderr, 1 << 16):
             for line in filter(None, data.decode(errors="replace").splitlines()):
                 self._last_line = one_line(line)
+                if line == READY:
+                    self._has_started.set()
                 log.debug("mover: %s", self._last_line)
 
     async def _keep_informed(self) -> None:
+        await self.started()
         entered = None
         passed: set[Listen | Attach] = set()
         while True:

@@ -58,7 +58,7 @@ class Moving:
         self._port: int | None = None  # 0: there is none
         self._held: Sequence[tuple[Slot, Label]] = ()  # from `promise` to `deliver`
         self._is_only_way = False
-        self._promising: asyncio.Future[None] | None = None
+        self._promising: asyncio.Future[str] | None = None  # its result is why the partner has declined
         self._deliveries: set[asyncio.Future[None]] = set()
         self._stored = ""  # the last training of which the bucket has a snapshot
         self._is_hurried = False
@@ -89,17 +89,21 @@ class Moving:
             self._process.start(tasks, supervisor, settings)
 
     async def of_earlier_jobs(self) -> list[calls.StoredTraining]:
-        """Return the trainings in the bucket that this job continues."""
+        """Return the trainings in the bucket that this job continues. Raises Refused for a useless `--rescue-from`."""
         named = self._options.rescue_from_bucket
         if not self.bucket or not (named or self._options.continues):
             return []
+        await self._process.started()
         try:
             found = await self._process.call(calls.Recall(), stall_s=calls.LISTING_S)
         except Refused as why:
-            self._warn(f"cannot look for the rescues of earlier jobs in {self.bucket}: {why}")
+            line = f"cannot look for the rescues of earlier jobs in {self.bucket}: {why}"
+            if named:
+                raise Refused(line) from None
+            self._warn(line)
             return []
         if named and not found:
-            self._warn(f"{self.bucket} has no rescue {named}; a job removes it when it succeeds")
+            raise Refused(f"{self.bucket} has no rescue {named}; a job removes it when it succeeds")
         return found
 
     def port(self, address: str) -> int:
@@ -176,9 +180,12 @@ class Moving:
     async def promise(self, held: Sequence[tuple[Slot, Label]], *, is_only_way: bool) -> None:
         """Offer these shards to the partner, when the workers have ended. `is_only_way`: no folder could take them."""
 
-        async def promise() -> None:
-            with suppress(Refused):
+        async def promise() -> str:
+            try:
                 self.has_promised = await self._process.call(request)
+            except Refused as why:
+                return str(why)
+            return ""
 
         self._held = held
         self._is_only_way = is_only_way
@@ -214,7 +221,7 @@ class Moving:
     async def forget(self, training: str) -> None:
         self._held = [(slot, shard) for slot, shard in self._held if shard.training != training]
         with suppress(Refused):
-            await self._process.call(calls.Forget(calls.key_of(training)))
+            await self._process.call(calls.Forget(calls.key_of(training)), stall_s=calls.LISTING_S)
 
     async def remove(self, trainings: Iterable[str]) -> None:
         """Remove the trainings of a job that has succeeded from the bucket."""
@@ -256,14 +263,16 @@ class Moving:
         self._deliveries.add(task)
         task.add_done_callback(self._deliveries.discard)
 
-    async def _hand_over(self, promising: Awaitable[None], step: int) -> None:
-        await promising
+    async def _hand_over(self, promising: Awaitable[str], step: int) -> None:
+        problem = await promising
+        partner = ""
         try:
-            partner = await self._process.call(calls.HandOver()) if self.has_promised else ""
+            if self.has_promised:
+                partner = await self._process.call(calls.HandOver())
         except Refused as why:
-            if self._is_only_way and not self.bucket:
-                self._warn(f"cannot hand the shards of this node over to its partner: {why}")
-            return
+            problem = str(why)
+        if problem and self._is_only_way and not self.bucket:
+            self._warn(f"cannot hand the shards of this node over to its partner: {problem}")
         if partner and self._is_only_way:
             self._inform(f"node {partner} has taken over this node's shards up to step {step}")
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import secrets
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -78,7 +79,10 @@ def _from_peers(stem: Path, label: RecordsLabel, sources: list[Any]) -> None:
 
 
 def _record_from_bucket(stem: Path) -> None:
-    """Restore the record of a training, unless this disk has that of rank 0."""
+    """Restore the record of a training, unless this disk has that of rank 0.
+
+    Of two equal trainings, the one whose record is newer counts. A file system's own times are too coarse for that.
+    """
     if Folder(stem).read().keys() & {"identity", "saved_after"}:
         return
     stored = remote.in_bucket(str(stem))
@@ -87,6 +91,7 @@ def _record_from_bucket(stem: Path) -> None:
     for shard in sorted(shards, key=lambda shard: shard.name, reverse=True):
         try:
             _restore(stem, _stored_with(shard), of_node=True, of_rank=False)
+            os.utime(Folder(stem).file(".json"), ns=(time.time_ns(), time.time_ns()))
         except (Refused, OSError) as error:
             launcher_link.not_resumed(f"cannot restore {stem}.json from {job.present().bucket}: {reason(error)}")
         else:

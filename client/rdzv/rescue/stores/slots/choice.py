@@ -97,7 +97,7 @@ def choose(found: Found, rejected: Collection[Name] = ()) -> Sources | None:
 
     Rule "One snapshot": A round resumes from the newest snapshot of which every shard is in a node's memory or in
     storage. Shards belong together only if one round has copied them in the same step. A rank takes a shard from its
-    slots only if the label names this rank. A shard goes through the folder only if no mover offers it.
+    slots only if the label names this rank. Only shards that their ranks do not have are fetched or written.
     Why: Equal steps of two rounds may have other weights, and a survivor may get other ranks.
     Checked in tests/sim/test_shards.py.
     """
@@ -169,10 +169,11 @@ def _plan(found: Found, shards: Sequence[Label]) -> Sources:
     in_memory = frozenset(() if is_resized else (rank for rank, it in held.items() if rank in it.ranks))
     filed = {it.ranks for it in found.filed if it.name == name and not (found.is_local and is_resized)}
     needed = {it.ranks: it for it in shards if not in_memory.issuperset(it.ranks)}
+    # At another size each rank reads from all shards, which a file server does better than a node.
+    by_folder = filed | {shard.ranks for shard in held.values()} if is_resized and not found.is_local else set()
     fetched: dict[tuple[int, ...], Offered] = {}
     for offer in sorted(found.offered, key=lambda offer: offer.peer is None):
-        # At another size each rank reads from all shards, which a file server does better than one node.
-        prefers_file = offer.shard.ranks in filed and (is_resized or offer.peer is None)
+        prefers_file = offer.shard.ranks in by_folder or (offer.peer is None and offer.shard.ranks in filed)
         if offer.shard.name == name and offer.shard.ranks in needed and not prefers_file:
             fetched.setdefault(offer.shard.ranks, offer)
     missing = {ranks: shard for ranks, shard in needed.items() if ranks not in filed and ranks not in fetched}

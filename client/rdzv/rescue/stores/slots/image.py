@@ -90,8 +90,12 @@ class Image:
         saved = unpacked_small(self._small)
         return with_more_rows(saved, unpacked(self._rows)) if self._rows else saved
 
-    def tensor(self, key: Key) -> Tensor:
+    def outline(self, key: Key) -> Tensor:
+        """Return a tensor for its shape and type. Its elements may not have been fetched."""
         return self.table[key].view(self._memory)
+
+    def tensor(self, key: Key) -> Tensor:
+        return self.outline(key)
 
     def require_finite(self, reading: Callable[[], AbstractContextManager[None]] = nullcontext) -> None:
         """Raises Refused. Each read is in a block of `reading`. Neighbours are first read together, with their gaps."""

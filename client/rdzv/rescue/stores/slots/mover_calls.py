@@ -198,7 +198,7 @@ class HandOver(Request[str], frozen=True):
 
 
 class Forget(Request[None], frozen=True):
-    """Free the copies and records of a training."""
+    """Free the copies and records of a training, and take its snapshots in the bucket out of this job's use."""
 
     training: str
 

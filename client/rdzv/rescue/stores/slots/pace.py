@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 SLOTS = 3  # for each rank: the newest snapshot, the one being copied, and the one being written
 SLOTS_MIN = 2  # with one, a torn copy would leave nothing
 SLOTS_WITH_PARTNER = 4  # and the one that the partners have
+COPIES_WITH_PARTNER = 7  # on a node: those slots, one more for a write, and two copies for another node
 SLOTS_MAX = 8  # for a loop with small shards, whose steps may be quicker than a vote
 SMALL_BYTES = 16 << 20  # of such a shard
 MEMORY_SHARE = 0.5  # of the free memory; a script may gather its whole model for a save
@@ -40,8 +41,10 @@ def slots_wanted(shard_bytes: int, *, is_ahead: bool, has_partner: bool) -> int:
     return SLOTS_WITH_PARTNER + 1 if has_partner else SLOTS
 
 
-def slots_that_fit(copy_bytes: int, room_bytes: float, at_most: int) -> int:
-    """Return how many copies of its shards a node keeps."""
+def slots_that_fit(copy_bytes: int, room_bytes: float, at_most: int, *, has_partner: bool = False) -> int:
+    """Return how many copies of its shards a node keeps. Partners are used only if all their copies fit too."""
+    if has_partner and room_bytes < COPIES_WITH_PARTNER * copy_bytes:
+        at_most = min(at_most, SLOTS)
     count = int(min(at_most, room_bytes / max(1, copy_bytes)))
     return count if count >= SLOTS_MIN else 0
 

@@ -39,13 +39,13 @@ class Shelf:
     def has_given_way(self) -> bool:
         return self.copier.slots.have_given_way
 
-    def measure(self, wanted: int) -> int:
+    def measure(self, wanted: int, *, has_partner: bool) -> int:
         """Return how many of the wanted slots fit. The first call must come when a step has taken its memory."""
         if self.fitting is None:
             shard_bytes = self._parts.expected_bytes()
             of_node = self._memory.workers * shard_bytes
             room = self._memory.room()
-            self.fitting = pace.slots_that_fit(of_node, room, wanted)
+            self.fitting = pace.slots_that_fit(of_node, room, wanted, has_partner=has_partner)
             self._memory.guard(self.fitting * shard_bytes)
             spare = f"can spare {size_text(int(room))}" if 0 < room < 2 * of_node else "has run short of memory"
             self.lack = f"two copies of a node's shards take {size_text(2 * of_node)}, and the node {spare}"

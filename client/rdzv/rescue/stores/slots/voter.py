@@ -161,7 +161,7 @@ class Voter:
     ) -> Reason:
         began_at = None if seal is None else time.monotonic()
         mark, small = read()
-        if slot >= self.shelf.measure(self._wanted_slots(mark.layout.table_at)):
+        if slot >= self.shelf.measure(self._wanted_slots(mark.layout.table_at), has_partner=self._needs_partner()):
             return Reason.NO_MEMORY
         if self.is_spoiled:
             return Reason.NOT_FINITE
@@ -202,7 +202,7 @@ class Voter:
             launcher_link.send(messages.Copied())
         outlets = dict(self.outlets)
         if self.plan.slot_count < pace.SLOTS_WITH_PARTNER and self._needs_partner():
-            launcher_link.say_once(f"a node has too few slots in memory to keep a snapshot at its partner. {LOSS}")
+            launcher_link.say_once(f"a node has too little memory for the copies of partners. {LOSS}")
             del outlets[Destination.PARTNER]
         whole = self.plan.whole
         in_memory = 0 if whole is None else whole.step
