@@ -120,7 +120,7 @@ def test_no_snapshot_is_taken_inside_an_accumulation(jobs):
 @SLOW
 def test_a_spare_gets_its_shard_from_the_folder(jobs):
     jobs.daemon()
-    more = {"folder": "out", "nnodes": "2", "run_id": "job"}
+    more = {"folder": "out", "nnodes": "2", "run_id": "job", "options": ("--rescue", "--rescue-bandwidth=0")}
     a, b = (launch(jobs, it, 1, "wait-4", **more) for it in "ab")
     jobs.until(lambda: "4" in read(jobs, "out", "steps"), "step 4")
     b.kill()

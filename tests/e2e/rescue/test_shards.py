@@ -276,7 +276,7 @@ def test_fsdp2_resumes_at_another_size(jobs, change):
     nodes[0].prints("the workers stop after this step")
     jobs.order("go")
     assert [it.ends() for it in nodes] == [0] * len(nodes)
-    assert re.search(r"resuming from the snapshot of step 5 in the (folder|memory of other nodes)", text_of(nodes))
+    assert re.search(r"resuming from the snapshot of step 5 in the folder", text_of(nodes))
     assert len(set(re.findall(r"round \d: (\d) nodes", nodes[0].text()))) == 2
     assert_replayed(jobs, 5)
 

@@ -42,7 +42,7 @@ def rescue_places(line: CommandLine) -> RescuePlaces:
 
 
 def _of_directory(given: Given) -> RescuePlaces:
-    if "://" in given.text:
+    if "://" in given.text or given.text.startswith(("s3:", "gs:", "az:")):
         return RescuePlaces(rescue_bucket=_url(given))
     if os.path.isfile(given.text):
         given.refuse("expected a folder, or the URL of a bucket")

@@ -118,7 +118,9 @@ def test_a_bucket_is_named_by_either_option_and_needs_its_extra(url, monkeypatch
         options("--rescue", f"--rescue-dir={url}")
 
 
-@pytest.mark.parametrize("url", ["s3://key:hunter2@bucket", "az://container?sig=hunter2", "s3://", "ftp://host/a"])
+@pytest.mark.parametrize(
+    "url", ["s3://key:hunter2@bucket", "az://container?sig=hunter2", "s3://", "s3:/bucket", "ftp://host/a"]
+)
 def test_other_urls_are_refused_without_their_secrets(url):
     with pytest.raises(UsageError) as raised:
         options("--rescue", f"--rescue-dir={url}")
@@ -165,6 +167,7 @@ def test_the_end_of_a_job_reaches_the_trainings_of_other_nodes_and_no_other_file
         "launcher": "n", "dir": "", "lineage": "", "continues": False, "trainings": [str(ours), str(foreign)],
         "adopted": [], "lacks_memory": False, "write_interval_s": None, "is_inexact": False, "budget": 1,
         "chain": options("--rescue").chain, "takes_latest": False, "is_probe": False, "is_try": False,
+        "bucket": "", "round": 0, "peer": None, "has_partner": False, "has_fixed_bandwidth": False, "copy_bytes": 0,
     }  # fmt: skip
     assert asyncio.run(rescues.end(Exit(code=93, text="", is_outcome=True))) == []
     assert asyncio.run(rescues.end(Exit(code=1, text="", is_outcome=True, has_failed=True))) == ["training False"]

@@ -34,7 +34,7 @@ from rdzv.rescue import messages as sent
 from rdzv.rescue.files import ended_launches, torn_saves
 from rdzv.rescue.files.folder import HIDDEN, OF_REHEARSAL, PROBED, Folder
 from rdzv.rescue.job import POINTS
-from rdzv.state.errors import Refused
+from rdzv.state.errors import Hopeless, Refused
 from rdzv.worker import RESCUE_JOB
 from rendezvousd.common import aio
 from rendezvousd.common.model import Progress, Resumed
@@ -110,7 +110,7 @@ class ActiveRescues:
         try:
             stored = await self._moving.of_earlier_jobs()
         except Refused as why:
-            self._on_fact(facts.LeaveRequested(signal=0, reason=str(why), refused=True))
+            self._on_fact(facts.LeaveRequested(signal=0, reason=str(why), refused=isinstance(why, Hopeless)))
             stored = []
         if self._options.rescue_from_bucket:
             self._adopted_in_bucket = [training.job for training in stored]

@@ -30,7 +30,7 @@ from rdzv.rescue.messages import Snapshots
 from rdzv.rescue.stores.slots import mover_calls as calls
 from rdzv.rescue.stores.slots.label import Label
 from rdzv.rescue.stores.slots.slots import Slot
-from rdzv.state.errors import Refused
+from rdzv.state.errors import Hopeless, Refused
 from rendezvousd.common import aio
 
 if TYPE_CHECKING:
@@ -89,7 +89,10 @@ class Moving:
             self._process.start(tasks, supervisor, settings)
 
     async def of_earlier_jobs(self) -> list[calls.StoredTraining]:
-        """Return the trainings in the bucket that this job continues. Raises Refused for a useless `--rescue-from`."""
+        """Return the trainings in the bucket that this job continues.
+
+        With `--rescue-from`, raises Refused if the bucket cannot be read, and Hopeless if it has no such rescue.
+        """
         named = self._options.rescue_from_bucket
         if not self.bucket or not (named or self._options.continues):
             return []
@@ -103,7 +106,7 @@ class Moving:
             self._warn(line)
             return []
         if named and not found:
-            raise Refused(f"{self.bucket} has no rescue {named}; a job removes it when it succeeds")
+            raise Hopeless(f"{self.bucket} has no rescue {named}; a job removes it when it succeeds")
         return found
 
     def port(self, address: str) -> int:
