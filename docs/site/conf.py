@@ -19,9 +19,10 @@ smartquotes = False  # it would join the two dashes of an option
 
 # Here, and not in a page, so that the pages stay plain Markdown. A page that is missing here fails the build.
 NAVIGATION = {
-    "Start": "tutorial head-host torchrun wrap",
+    "Start": "tutorial head-host torchrun wrap long-jobs alternatives",
     "Your script": (
-        "rescue integrations/trainers loops shards dead-hosts rehearsal checkpoints worker-api elastic in-process"
+        "scripts rescue integrations/trainers loops shards dead-hosts rehearsal checkpoints worker-api elastic"
+        " in-process"
     ),
     "Your cluster": "hosting daemon security daemon-loss gpu slurm kubernetes integrations/README",
     "Trouble": "start operations outages bad-hosts rescue-messages alerts zygote",

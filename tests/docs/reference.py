@@ -57,9 +57,10 @@ def _entry(name: str, it) -> str:
     text += (_code(_signature(name, init)) if is_made else "") + _prose(it) + (_prose(init) if is_made else "")
     if fields := [member for member in members if "dataclass" in it.labels and member.is_attribute]:
         text += f"\nAttributes: {', '.join(f'`{field.name}: {field.annotation}`' for field in fields)}.\n"
-    if it.name == "Store":  # its methods are those of torch's stores
-        names = [member.name for member in members if member.is_function]
-        return text + f"\nMethods, as in torch: {', '.join(_anchored(it, name) for name in names)}.\n"
+    if it.name == "Store":  # all methods but one are those of torch's stores
+        names = [member.name for member in members if member.is_function and member.name != "enter_round"]
+        text += f"\nMethods, as in torch: {', '.join(_anchored(it, name) for name in names)}.\n"
+        members = [it.members["enter_round"]]
     for member in members:
         if "property" in member.labels:
             meaning = " ".join(_prose(member).split())

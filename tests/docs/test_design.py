@@ -73,9 +73,9 @@ def test_each_rule_has_a_function_a_reason_and_a_test() -> None:
     assert [rule for rule in RULES if not (ROOT / rule.test).is_file()] == []
 
 
-def test_the_design_links_each_rule_to_its_file() -> None:
+def test_the_design_explains_each_rule_and_links_it_to_its_file() -> None:
     section = DESIGN.partition("\n## The rules\n")[2].partition("\n## ")[0]
-    listed = re.findall(r"\[([^]]+)\]\(\.\./([^)]+)\)", section)
+    listed = re.findall(r"^- \[([^]]+)\]\(\.\./([^)]+)\): \S", section, re.MULTILINE)
     assert len(listed) > 50
     assert sorted(listed) == sorted((rule.name, rule.path) for rule in RULES)
 

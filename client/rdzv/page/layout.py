@@ -21,7 +21,7 @@ PACED = -1  # as the limit of a phase: the worker reports progress in it, with t
 
 
 class Word(enum.IntEnum):
-    """Index of a word. The launcher writes VERSION, EVIDENCE and LAUNCHER, and the worker all others."""
+    """Index of a word. The launcher writes VERSION, EVIDENCE, LAUNCHER and those marked so; the worker the rest."""
 
     VERSION = 0
     CHANGED_AT = 1  # CLOCK_MONOTONIC at the last progress or change of phase (ns); 0: none yet

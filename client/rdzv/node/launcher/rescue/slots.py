@@ -1,4 +1,4 @@
-"""The slots of this node's workers under `--rescue`. They stay empty unless a model is sharded.
+"""The slots of this node's workers under `--rescue`. They stay empty unless the training makes snapshots.
 
 After each round the launcher promises its shards in the shared folder. If its workers are in the next round, they
 bring the shards along. Otherwise the launcher writes them, and the next round waits for that.
