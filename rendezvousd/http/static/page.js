@@ -97,9 +97,9 @@ function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, 
 function nodeCount(job, rows) {
   const seated = rows.filter(([, , firstRank]) => firstRank >= 0).length;
   const spares = rows.filter(([, state]) => state === "spare").length;
-  const wanted = job.min === job.max ? job.max : `${job.min} to ${job.max}`;
+  const wanted = job.min === job.max ? `of ${job.max}` : `(min ${job.min}, max ${job.max})`;
   const more = spares ? `, ${spares} spare${spares > 1 ? "s" : ""}` : "";
-  return `${seated || Math.min(rows.length, job.max)} of ${wanted}${more}`;
+  return `${seated || Math.min(rows.length, job.max)} ${wanted}${more}`;
 }
 
 const sum = (rows) => rows.reduce((total, [, , seconds]) => total + seconds, 0);

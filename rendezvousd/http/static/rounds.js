@@ -28,7 +28,7 @@ function showTable() {
   showLegend($("phase-legend"), PHASES.map((name) => [name, name]));
   $("round-table").tBodies[0].replaceChildren(...rounds.toReversed().map((round) => {
     const { number, from, to, cause, failed, wentBack, rescue } = round;
-    const why = element(failed ? "button" : "span", cause || (to === null ? "it runs" : "the job has ended"), failed ? "link" : "");
+    const why = element(failed ? "button" : "span", cause || (to === null ? "(still running)" : "the job has ended"), failed ? "link" : "");
     why.addEventListener("click", () => {
       if (!failed) return;
       chosen = number;
