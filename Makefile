@@ -13,7 +13,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: help day test-promises test-slice test-slow test-dependencies picture newest-torch test-newest-torch test-old-torches test-frameworks test-nfs demo test test-deep test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: help day test-promises test-slice test-slow test-dependencies picture newest-torch test-newest-torch test-old-torches test-frameworks test-nfs demo test test-deep test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs bench-month lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -56,11 +56,11 @@ test: $(VENV)/.installed  ## test each main feature, in 8 minutes on two cores; 
 test-deep: $(VENV)/.installed  ## run the further jobs and simulations that CI runs; needs no root either
 	$(PYTEST) -n $(JOBS) -m 'deep and not slow and not system' $(FOLDERS) tests/chaos
 
-# Chaos has limits for pauses of the training, so it does not share the machine with other tests.
 WEED = build/seaweedfs/bin/weed
 $(WEED):
 	micromamba create --quiet --yes --prefix '$(abspath build/seaweedfs)' --channel conda-forge seaweedfs
 
+# Chaos has limits for pauses of the training, so it does not share the machine with other tests.
 test-system: $(VENV)/.installed $(WEED)  ## run the tests that need root or the programs that .ci/run installs
 	$(PYTEST) -n 4 -m 'system and not slow' --no-skips $(FOLDERS)
 	$(PYTEST) -n 2 -m 'system and not slow' --no-skips tests/chaos
@@ -233,7 +233,7 @@ $(VENV)/.installed-packages: $(VENV)/.installed
 WITH_PACKAGES = PYTHONPATH='$(abspath $(NEW_TORCH)):$(abspath build/packages)'
 
 test-packages: $(VENV)/.installed-packages newest-torch build/frameworks/.installed build/torchtitan-0.4/.installed  ## compare the learned packages in forked workers and in new Pythons
-	$(WITH_PACKAGES) $(BIN)/python -m pytest --no-skips tests/e2e/bare/test_learned_packages.py \
+	$(WITH_PACKAGES) $(BIN)/python -m pytest --no-skips tests/e2e/bare/test_learned_packages.py tests/chaos/test_month.py \
 	  tests/e2e/rescue/test_shards.py::test_seeded_faults_change_no_training_of_torchtitan
 	$(BIN)/python -m pytest --no-skips tests/e2e/rescue/test_layouts.py
 
@@ -298,11 +298,14 @@ picture: $(VENV)/.installed  ## take docs/page.png again, from a real job with -
 
 ##@ Measure
 
-bench: bench-programs  ## compare the speed with torchrun and an echo server, and draw the README's plot (100 minutes)
+bench: bench-programs  ## compare the speed with torchrun and an echo server (100 minutes)
 	$(BIN)/python -m tests.bench all
 
-bench-programs: $(VENV)/.installed-packages newest-torch  ## only the public programs: their restarts, the cost of a failure, and its plot (an hour)
-	$(WITH_PACKAGES) $(BIN)/python -m tests.bench failure sft torchtitan deepspeed --repeat 2 --plot docs/failure.svg
+bench-programs: $(VENV)/.installed-packages newest-torch  ## only the public programs: their restarts, and the cost of a failure (an hour); needs root
+	$(WITH_PACKAGES) $(BIN)/python -m tests.bench failure sft torchtitan deepspeed --repeat 2
+
+bench-month: $(VENV)/.installed-packages newest-torch  ## run two public programs through a month of failures, and draw the README's plot (2.5 hours); needs root
+	$(WITH_PACKAGES) $(BIN)/python -m tests.bench month --plot docs/month.svg
 
 ##@ Maintain
 

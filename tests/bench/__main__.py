@@ -18,7 +18,6 @@ from tests.bench import (
     gpu,
     host_loss,
     late_seats,
-    plot,
     public_programs,
     real_scripts,
     rescue,
@@ -29,6 +28,7 @@ from tests.bench import (
     watchers,
 )
 from tests.bench.harness import BenchFailed
+from tests.bench.month import command as month
 from tests.bench.report import Case, machine, write_json
 from tests.bench.structures import measure
 from tests.bench.structures import options as cell_options
@@ -44,9 +44,11 @@ OTHERS = {
     **gpu.BENCHES,
     **rescue.BENCHES,
 }
+ALL = [*scenarios.BENCHES, "scale", "watch", "late_seats", *OTHERS]
 PUBLIC = public_programs.BENCHES
 HELP = """\
 benchmarks:
+  month       torchtitan and TRL's SFT through 20 faults, with --rescue and under torchrun (needs root and 2.5 hours)
   failure     a node or a worker dies -> back at the same step, with --rescue and under torchrun (15 minutes a program)
   sft         worker SIGKILL -> first step of TRL's SFT script, with the parts of this time; time and memory of learning
   torchtitan  the same for torchtitan's debug model
@@ -80,8 +82,8 @@ benchmarks:
   shards      what the copy of its shards costs under FSDP2 and ZeRO-3, against dcp.async_save and a plain copy
   snapshots   a sharded step with and without a copy, the bytes written in an hour, and the time to leave
   exchange    a rank's CPU time for the exchange of --rescue, at 8 to 1,024 ranks of a fake group
-  all         each of them except the first four, which need the newest torch (make bench-programs)
-  saved       measure nothing; print the saved results of failure, and draw them with --plot
+  all         each of them except the first five, which need the newest torch (make bench-programs)
+  saved       measure nothing; print the saved results of month and failure
 
 The launchers take turns, so that both meet the same machine. Medians, all values and ratios are printed. Run it on a
 quiet machine.
@@ -99,7 +101,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "names",
         nargs="+",
-        choices=[*scenarios.BENCHES, "scale", "watch", "late_seats", *OTHERS, "failure", *PUBLIC, "all", "saved"],
+        choices=[*ALL, "month", "failure", *PUBLIC, "all", "saved"],
         metavar="NAME",
     )
     parser.add_argument("--repeat", type=int, default=3, metavar="N", help="times each side is measured (3)")
@@ -125,7 +127,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
         "--program",
         action="append",
         choices=list(public_programs.PROGRAMS),
-        help="failure: measure only this program; may be repeated",
+        help="month, failure: measure only this program; may be repeated",
     )
     parser.add_argument(
         "--period", type=float, default=300.0, metavar="S", help="failure, saved: seconds between two checkpoints (300)"
@@ -144,7 +146,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--set-up", type=float, default=15.0, metavar="S", help="late_seats: seconds of set-up (15)")
     parser.add_argument("--torchft", type=Path, metavar="DIR", help="late_seats: also measure the torchft in DIR")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all other measurements to FILE")
-    parser.add_argument("--plot", type=Path, metavar="FILE", help="draw the saved results of failure as an SVG file")
+    month.add_options(parser)
     cell_options.add_to(parser)
     options = parser.parse_args(arguments)
     if options.repeat < 1 or (options.peer_repeat or 1) < 1:
@@ -194,16 +196,13 @@ def _run(name: str, options: argparse.Namespace, cases: list[Case], tables: dict
 
 
 def _show_saved(options: argparse.Namespace) -> bool:
-    """Print the saved costs of a failure, and draw them if asked to. Return False if there are too few for that."""
-    costs = failure.load(options.results, options.period)
-    if not costs:
-        print(f"{options.results} has no result with a period of {options.period:g} s", file=sys.stderr)
+    """Print the saved results, and draw the month if asked to. Return False if there are too few for that."""
+    if costs := failure.load(options.results, options.period):
+        print("\n".join(failure.table(costs)), end="\n\n")
+    elif not month.saved(options):
+        print(f"{options.runs} has no run, and {options.results} no period of {options.period:g} s", file=sys.stderr)
         return False
-    print("\n".join(failure.table(costs)))
-    if options.plot and not plot.draw(costs, options.plot):
-        print(f"{options.plot} is not drawn: no program has both faults under both launchers", file=sys.stderr)
-        return False
-    return True
+    return month.show(options)
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -211,11 +210,7 @@ def main(arguments: list[str] | None = None) -> int:
     options = parse(arguments)
     for each in (signal.SIGINT, signal.SIGTERM):
         signal.signal(each, signal.default_int_handler)  # so that started processes are ended in both cases
-    names = (
-        [*scenarios.BENCHES, "scale", "watch", "late_seats", *OTHERS]
-        if "all" in options.names
-        else list(dict.fromkeys(options.names))
-    )
+    names = ALL if "all" in options.names else list(dict.fromkeys(options.names))
     if names == ["saved"]:
         return int(not _show_saved(options))
     _compile_packages()
@@ -225,7 +220,7 @@ def main(arguments: list[str] | None = None) -> int:
     failed = False
     for name in names:
         try:
-            failed |= not _run(name, options, cases, tables)
+            failed |= not (month.run(options) if name == "month" else _run(name, options, cases, tables))
         except BenchFailed as error:
             print(f"{name}: could not be measured: {error}", file=sys.stderr)
             failed = True
@@ -233,7 +228,7 @@ def main(arguments: list[str] | None = None) -> int:
     print("\n".join(line for case in cases for line in case.lines()))
     if options.json:
         write_json(options.json, cases, tables)
-    if options.plot or {"failure", "saved"} & set(names):
+    if options.plot or {"month", "failure", "saved"} & set(names):
         failed |= not _show_saved(options)
     return int(failed)
 

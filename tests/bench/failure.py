@@ -107,7 +107,7 @@ def _noting(failures, title):
         print(f"{title}: could not be measured: {why}", file=sys.stderr, flush=True)
 
 
-def _command(program, inputs, output):
+def command_of(program, inputs, output):
     """Return the command of a program that prints each step, and writes to `output`."""
     text = re.sub(r"(--logging_steps|--metrics.log_freq) 1000000", r"\1 1", PROGRAMS[program])
     if program == "torchtitan":
@@ -122,7 +122,7 @@ def _write_checkpoint(program, inputs):
         saves = [f"--training.steps={SAVED_STEP}", "--checkpoint.no-last-save-model-only"]
     else:
         saves = [f"--max_steps={SAVED_STEP}", "--save_strategy=steps", f"--save_steps={SAVED_STEP}"]
-    worker = (*_command(program, inputs, inputs / f"saved-{program}"), *saves)
+    worker = (*command_of(program, inputs, inputs / f"saved-{program}"), *saves)
     with scenario() as scene:
         if Torchrun(worker=worker, env=environment(inputs), has_events=False).standalone(scene, 2).wait(START_BOUND_S):
             raise BenchFailed(f"no checkpoint was written\n{scene.log_tails(30)}")
@@ -140,7 +140,7 @@ def _measure(program, side_name, inputs, period_s, results):
         name = "checkpoint" if is_titan else f"checkpoint-{SAVED_STEP}"
         checkpoint = shutil.copytree(inputs / f"saved-{program}" / name, output / name)
         resumes = [] if is_titan else [f"--resume_from_checkpoint={checkpoint}"]
-        worker = (*_command(program, inputs, output), *resumes)
+        worker = (*command_of(program, inputs, output), *resumes)
         common = {"worker": worker, "env": environment(inputs), "has_events": False}
         if side_name in OPTIONS and program in SHARDED:
             common["own_disk"] = output.parent

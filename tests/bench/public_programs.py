@@ -83,6 +83,7 @@ def write_inputs(folder):
         tokenizer = transformers.AutoTokenizer.from_pretrained(TOKENIZER)
     except OSError as error:
         raise BenchFailed(f"cannot get the tokenizer of {TOKENIZER}: {error}") from error
+    transformers.set_seed(0)
     config = transformers.GPT2Config(n_embd=32, n_layer=2, n_head=2, n_positions=128)
     transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder / "model")
     tokenizer.save_pretrained(folder / "model")

@@ -105,9 +105,9 @@ class Host:
             yield
 
 
-def build(names: dict[str, int]) -> dict[str, Host]:
+def build(names: dict[str, int], *, has_small_frames: bool = True) -> dict[str, Host]:
     """Create the hosts. `names`: each host's number in the network, from 2 on; 1 is the caller's own. Only in a
-    sandbox."""
+    sandbox. `has_small_frames`: as on real cables, with checksums. Large transfers then take much CPU time."""
     run("ip", "link", "set", "lo", "up")
     run("ip", "link", "add", BRIDGE, "type", "bridge")
     run("ip", "addr", "add", f"{NET}.1/24", "dev", BRIDGE)
@@ -121,10 +121,11 @@ def build(names: dict[str, int]) -> dict[str, Host]:
         run("ip", "-n", name, "link", "set", "lo", "up")
         run("ip", "-n", name, "addr", "add", f"{host.address}/24", "dev", "eth0")
         run("ip", "-n", name, "link", "set", "eth0", "up")
-        # Real cables carry frames of limited size, with checksums.
-        without_offload(name)
-        host.do(lambda: without_offload("eth0"))
-    without_offload(BRIDGE)
+        if has_small_frames:
+            without_offload(name)
+            host.do(lambda: without_offload("eth0"))
+    if has_small_frames:
+        without_offload(BRIDGE)
     # While a cable is out of the bridge, only its owner may reply for the bridge's own address.
     Path("/proc/sys/net/ipv4/conf/all/arp_ignore").write_text("1")
     return hosts

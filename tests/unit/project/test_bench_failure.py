@@ -60,5 +60,3 @@ def test_the_newest_saved_result_of_the_period_counts(tmp_path, capsys):
     results.write_text(line("ours", 300, 9) + line("torchrun", 300, 50) + line("ours", 300, 1) + line("ours", 20, 7))
     assert main(["saved", f"--results={results}"]) == 0
     assert "| 4.0 s | 0.020 |" in capsys.readouterr().out
-    assert main(["saved", f"--results={results}", f"--plot={tmp_path / 'failure.svg'}"]) == 1
-    assert "no program has both faults" in capsys.readouterr().err

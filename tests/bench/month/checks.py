@@ -1,0 +1,90 @@
+"""What must hold for a month under rdzvrun. Each check reads the record, and yields a line for each violation."""
+
+import collections
+import re
+import statistics
+
+from tests.bench.failure import RESUMED
+from tests.bench.month.record import ROUND_BEGINS, ROUND_IS_OVER
+from tests.bench.month.schedule import Kind
+
+_LOST = r"{host}\b.*(lost|silent|connection)|lost.*{host}"
+# The faults that are missing here must end no round.
+CAUSES = {
+    Kind.KILL: r"on {host} was killed by SIGKILL",
+    Kind.EXCEPTION: r"on {host} (exited with code 1|raised|has raised)",
+    Kind.HANG: r"on {host} hangs at wait_for_ever",
+    Kind.DEAD: _LOST,
+    Kind.SILENT: _LOST,
+    Kind.CUT: _LOST,
+    Kind.FLAKY: r"on {host} was killed by SIGSEGV",
+    Kind.UNFIT: r"{host}\b.*fallen off the bus",
+    Kind.PREEMPTION: r"{host}\b.*(left|leaves|drain)",
+    Kind.OUTAGE: r"exited with code 1|raised",
+}
+SAMPLES_MIN = 40  # a shorter run is still warming up at its end
+NOISE_SHARE = 0.05
+NOISE = 2  # MB, descriptors, threads or files
+
+
+def violations(record):
+    if record.error:
+        yield record.error
+    elif record.side == "ours" and record.weights != record.calm_weights:
+        yield "the weights differ from those of a run without faults"
+    if record.side == "ours":
+        yield from _resumes(record)
+        yield from _root_causes(record)
+        yield from _growth(record)
+
+
+def _resumes(record):
+    """Each later round that trains must go on from a saved step, and so not from a checkpoint or from the start."""
+    round_of_host = {}
+    steps = collections.defaultdict(set)
+    resumed = {}
+    for line in record.lines:
+        if found := ROUND_BEGINS.match(line.text):
+            round_of_host[line.host] = int(found[1])
+        elif found := RESUMED.search(line.text):
+            resumed[round_of_host[line.host]] = int(found[1])
+        elif line.step:
+            steps[round_of_host[line.host]].add(line.step)
+        elif re.search(r"went back|resume differs", line.text):
+            yield line.text
+    for number in sorted(steps)[1:]:
+        first = min(steps[number])
+        if number not in resumed or first < resumed[number]:
+            yield f"round {number} begins with step {first}, which follows no rescue and no snapshot"
+
+
+def _root_causes(record):
+    """Each cause that a launcher prints must name a fault of the present incident, and each fault must be named."""
+    unnamed = [blow for blow in record.blows if blow.kind in CAUSES]
+    for line in record.lines:
+        if found := ROUND_IS_OVER.match(line.text):
+            earlier = [blow for blow in record.blows if blow.at <= line.at]
+            named = [blow for blow in earlier if blow.step == earlier[-1].step and _names(found[2], blow)]
+            if not named:
+                yield f"a wrong cause at {line.at:.0f} s: {line.text}"
+            unnamed = [blow for blow in unnamed if blow not in named]
+    for blow in unnamed:
+        yield f"no cause names the {blow.kind.value} at {blow.at:.0f} s, on {blow.host}"
+
+
+def _names(cause, blow):
+    return blow.kind in CAUSES and re.search(CAUSES[blow.kind].format(host=blow.host), cause)
+
+
+def levels(samples):
+    """Return the medians of the second and of the last quarter. The first quarter has the warm-up."""
+    quarter = len(samples) // 4
+    return statistics.median(samples[quarter : 2 * quarter]), statistics.median(samples[-quarter:])
+
+
+def _growth(record):
+    for name, samples in record.usage.items():
+        if len(samples) >= SAMPLES_MIN:
+            early, late = levels(samples)
+            if late > early * (1 + NOISE_SHARE) + NOISE:
+                yield f"{name} has grown from {early:g} to {late:g}"
