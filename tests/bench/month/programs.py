@@ -18,7 +18,13 @@ def command(program, steps, folder, *, shares_output):
     else:
         # Each rank writes a part of torchtitan's checkpoint, which is whole only in a shared folder.
         saves = [f"--checkpoint.interval={CHECKPOINT_STEPS}", f"--checkpoint.folder={folder}/shared/checkpoint"]
-        arguments = [*words[1:], f"--training.steps={steps}", "--debug.seed=0", *saves]
+        arguments = [
+            *words[1:],
+            f"--training.steps={steps}",
+            "--debug.seed=0",
+            "--activation-checkpoint.mode=none",
+            *saves,
+        ]
     return [str(WORKLOADS / f"month_{program}.py"), *arguments]
 
 

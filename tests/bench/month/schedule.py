@@ -39,7 +39,7 @@ WEIGHTS = UNEXPECTED | {Kind.PREEMPTION: 47}  # the planned interruptions of the
 FAULTS = 20
 STEPS = 600
 CHECKPOINT_STEPS = 300  # about five minutes, as in the benchmark of a failure
-GPU_S = 0.85  # with the work on the CPU, a step takes about a second
+GPU_S = 0.9  # with the work on the CPU, a step takes about a second
 FIRST_OUTAGE_STEP = 400  # by then the default timeout is longer than the outage
 # One fault of each of these kinds comes during another one. None of them destroys a copy of a shard.
 OVERLAPPING = (Kind.KILL, Kind.DAEMON, Kind.FULL_DISK)
