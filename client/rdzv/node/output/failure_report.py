@@ -7,6 +7,7 @@ import os
 import re
 import stat
 from dataclasses import dataclass
+from itertools import dropwhile, takewhile
 from typing import Any
 
 from rdzv.compat import debug_log
@@ -129,6 +130,9 @@ _PRECEDING_LINES = 10
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
 _UNCAUGHT = "terminate called after throwing an instance of"  # an exception of C++
 _CPP_FRAME = re.compile(r"frame #\d+: |Exception raised from .*\(most recent call first\)")
+_CRASH = "Fatal Python error: "  # faulthandler's first line
+_OF_CRASH = re.compile(r"$|  |Extension modules: |.*\(most recent call first\):$")
+_CRASH_FRAMES = 12
 _CUT = re.compile(r"\n(\.\.\. \[\d+ bytes cut\] \.\.\.)\n")
 _CHAINED = ("During handling of the above exception", "The above exception was the direct cause")
 
@@ -152,7 +156,7 @@ def preceding_output(tail: bytes) -> str:
     if not any(TRACEBACK in line for line in lines):
         return ""
     shown = lines[:start][-_PRECEDING_LINES:]
-    if crashes := [at for at, line in enumerate(lines[:start]) if "Fatal Python error: " in line]:
+    if crashes := [at for at, line in enumerate(lines[:start]) if _CRASH in line]:
         frames = [line for line in lines[crashes[-1] : start] if line.startswith('  File "')]
         own = next((at for at, line in enumerate(frames) if not any(path in line for path in LIBRARIES)), 0)
         shown = [lines[crashes[-1]], *frames[: min(own, 2)], *frames[own : own + 2]]
@@ -167,6 +171,7 @@ def _lines(tail: bytes) -> tuple[list[str], int]:
     lines = [line[found.end() :] if (found := RANK_PREFIX.match(line)) else line for line in lines]
     if any(_UNCAUGHT in line for line in lines):  # as from NCCL's watchdog, whose frames would push its message out
         lines = [line for line in lines if not _CPP_FRAME.match(line)]
+    lines = _with_short_crash(lines)
     starts = [i for i, line in enumerate(lines) if TRACEBACK in line]
     start = max([0, len(lines) - _LAST_LINES, *(i for i, line in enumerate(lines) if _UNCAUGHT in line)])
     if starts:
@@ -174,6 +179,23 @@ def _lines(tail: bytes) -> tuple[list[str], int]:
         while starts and any(word in line for line in lines[max(0, start - 3) : start] for word in _CHAINED):
             start = starts.pop()
     return [line.rstrip() for line in lines], start
+
+
+def _with_short_crash(lines: list[str]) -> list[str]:
+    """Return the lines with a final crash in the order of a traceback, so that they end with its place and its reason.
+
+    faulthandler prints the reason first, then all threads, and last the names of all extension modules.
+    """
+    at = max((at for at, line in enumerate(lines) if _CRASH in line or TRACEBACK in line), default=None)
+    if at is None or _CRASH not in lines[at]:
+        return lines
+    dump = list(takewhile(_OF_CRASH.match, lines[at + 1 :]))
+    later = lines[at + 1 + len(dump) :]
+    if any(_UNCAUGHT in line for line in lines[:at]):
+        return "\n".join(lines[:at]).rstrip().split("\n") + later  # the exception says more than "Aborted"
+    of_thread = list(dropwhile(lambda line: not line.startswith(("Current thread 0x", "Stack (")), dump))
+    frames = list(takewhile(lambda line: line.startswith("  "), of_thread[1:]))
+    return [*lines[:at], *reversed(frames[:_CRASH_FRAMES]), lines[at], *later]
 
 
 def shortened(text: str) -> str:
