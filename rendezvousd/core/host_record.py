@@ -28,7 +28,7 @@ class Fault(Struct, frozen=True, kw_only=True, array_like=True):
     """A failure that has broken a round."""
 
     host: Digest  # by `key_of`, or MOST_NODES
-    error: Digest  # 0: a lost node, a kill from outside or a fault of the hardware
+    error: Digest  # 0: a kill from outside
     group_rank: Count
     ran_s: Seconds  # the length of the round
     at_s: Seconds

@@ -66,6 +66,19 @@ def test_flaky_host_loses_its_seat_however_long_its_rounds_were(error, restarts_
     assert notified(job, "bad-host") == [("a", "gpu-b")]
 
 
+def test_flaky_host_is_not_excused_by_a_dead_one_that_had_its_ranks():
+    job = cluster("abcd", restarts=2)
+
+    def lose_b():
+        job.between_rounds = lambda: None
+        job.pass_time(60)
+        job.lose("b")
+
+    job.between_rounds = lose_b
+    assert job.run(any_of(away(5, 0.1), on("c", after(100), KILL)))
+    assert verdicts(job) == {"gpu-c": True}
+
+
 def test_flaky_host_keeps_its_seat_without_a_spare_and_is_not_confirmed():
     job = cluster("ab")
     assert not job.run(on("b", after(100), CRASH))

@@ -6,11 +6,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rendezvousd.common.hosts import BREAKS, NO_START
+from rendezvousd.common.verdicts import error_of
 from rendezvousd.core import shape
 from rendezvousd.core.host_record import MOST_NODES, Case, Fault
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.model import Cause, CauseKind, Job, MembershipEnd, Node, Round
 from rendezvousd.core.rules import bad_hosts, health, suspects, verdicts
+
+# Each has its own error, so that a dead host neither clears nor excuses another host whose workers are killed.
+_ERRORS_OF_HOSTS = {CauseKind.NODE_LOST: error_of("lost node"), CauseKind.HARDWARE: error_of("hardware")}
 
 
 class Outcome(Struct, frozen=True):
@@ -60,7 +64,7 @@ def _fault(job: Job, round_: Round, cause: Cause, node: Node | None) -> Fault:
     recap = verdicts.recap_of(job, round_, cause.uid)
     return Fault(
         host=MOST_NODES if node is None else node.key,
-        error=verdicts.error_in(cause) if cause.kind.is_failure else 0,
+        error=verdicts.error_in(cause) if cause.kind.is_failure else _ERRORS_OF_HOSTS[cause.kind],
         group_rank=round_.index.get(cause.uid, 0),
         ran_s=max(round_.broken_at - round_.sealed_at, recap.ran_s if recap is not None else 0.0),
         at_s=job.work.streak.age_s,

@@ -16,7 +16,7 @@ from rendezvousd.core.model import Cause, CauseKind, Job, NodeUid, Round
 from rendezvousd.core.rules import outages, resumes, suspects
 from rendezvousd.core.streak import LONG_ROUND_S, WHY_MAX, Position, RoundEnd, Streak, to_memo
 
-EXCUSED = "the resume may have caused this failure, so it uses no restart"
+EXCUSED = "this error has come only after a resume, so it uses no restart"
 
 
 def adopt(job: Job, streak: Streak | None) -> Job:
