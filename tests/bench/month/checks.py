@@ -8,19 +8,19 @@ from tests.bench.failure import RESUMED
 from tests.bench.month.record import ROUND_BEGINS, ROUND_IS_OVER
 from tests.bench.month.schedule import Kind
 
-_LOST = r"{host}\b.*(lost|silent|connection)|lost.*{host}"
+_LOST = r"^node {host} was lost"
 # The faults that are missing here must end no round.
 CAUSES = {
     Kind.KILL: r"on {host} was killed by SIGKILL",
-    Kind.EXCEPTION: r"on {host} (exited with code 1|raised|has raised)",
+    Kind.EXCEPTION: r"on {host} exited with code 1",
     Kind.HANG: r"on {host} hangs at wait_for_ever",
     Kind.DEAD: _LOST,
     Kind.SILENT: _LOST,
     Kind.CUT: _LOST,
     Kind.FLAKY: r"on {host} was killed by SIGSEGV",
-    Kind.UNFIT: r"{host}\b.*fallen off the bus",
-    Kind.PREEMPTION: r"{host}\b.*(left|leaves|drain)",
-    Kind.OUTAGE: r"exited with code 1|raised",
+    Kind.UNFIT: r"^node {host} has a hardware fault.*fallen off the bus",
+    Kind.PREEMPTION: r"^node {host} is drained",
+    Kind.OUTAGE: r"exited with code 1",
 }
 SAMPLES_MIN = 40  # a shorter run is still warming up at its end
 NOISE_SHARE = 0.05

@@ -15,12 +15,11 @@ HOSTS = 24  # each fault may cost one
 LOG_DISK_BYTES = 16 << 20
 POLL_S = 0.1
 _UNSHARE = ("unshare", "--mount", "--uts", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc")
-# The shell stays as the host's first process. The other hosts' disks are hidden.
+# `timeout` only serves as the host's first process. The other hosts' disks are hidden.
 _BOOT = """
 hostname "$0" && mount --rbind "disks/$0" disk && mount -t tmpfs none disks && mount --bind disk/shm /dev/shm || exit
 cd disk/work
-"$@"
-exit
+exec timeout --foreground 0 "$@"
 """
 
 

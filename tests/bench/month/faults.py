@@ -54,7 +54,7 @@ class Faults:
         host, worker = seats[fault.rank]
         if host is self.veteran and fault.kind in _TAKE_A_SEAT:
             host, worker = seats[1 - fault.rank]
-        blow = self._note(fault.kind, host)
+        blow = self._note(fault.kind, self._job.head if fault.kind is Kind.DAEMON else host)
         actions = {
             Kind.KILL: self._kill,
             Kind.EXCEPTION: self._raise,

@@ -132,7 +132,9 @@ def test_a_failure_and_a_hang_are_explained_and_markup_stays_text(jobs, browser,
         not in pages["reader"].request.get(f"http://127.0.0.1:{port}/api/round?id=job&number=2").text()
     )
     page.locator("#round-table td", has_text=re.compile(r"^\d+, from step \d+ to 80$")).wait_for()
-    page.locator("#round-table tr", has_text="still running").get_by_role("img", name=re.compile("first step")).wait_for()
+    page.locator("#round-table tr", has_text="still running").get_by_role(
+        "img", name=re.compile("first step")
+    ).wait_for()
     page.screenshot(path=tmp_path / "hang.png", full_page=True)
     page.get_by_role("button", name="rank 1 on gpu-01 exited with code 1").click()
     output = page.locator("#evidence pre", has_text="ValueError: bad sample <img src=x")
