@@ -85,7 +85,7 @@ async def _node(folder, text, modules, plan):
     self = LearningNode(folder)
     self.write(text)
     vouched = tuple(path.stem for path in folder.glob("site-packages/*"))
-    plan = {"vouched": vouched, **plan}
+    plan = {"vouched": vouched, "worth_s": 0.0, **plan}
     plan = {"learns": True, "calm_s": 0.1, "varies": VARIES, "reports": True, "reserves_s": 0.0, **plan}
     argv = (sys.executable, "-u", str(folder / "train.py"))
     zygote = ZygotePlan(worker_argv=argv, env=self.env(), modules=modules, **plan)

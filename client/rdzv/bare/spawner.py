@@ -20,7 +20,7 @@ Messages from the launcher have a field `do`:
 
     zygote {argv, env, prepare, ...} + descriptors 0, 1, 2
                                `prepare` is sent to the zygote. The other fields are those of ZygotePlan
-    read_source {}             learn the imports from the script's source, if no worker has run
+    read_source {hooks}        learn the imports from the script's source, if no worker has run
     fall_back {is_on}          do without learned imports, or use them again
     reopen {directory}         enter the working directory again, and start a new zygote
     start {id, kind: worker|helper, fork, argv, env, cpus, hooks} + descriptors, which become 0, 1, 2, ... of
@@ -182,7 +182,7 @@ class Spawner:
             case "stop":
                 self._begin_stop(body["signal"], body["grace_s"], body["next_round"], set(body["keep"]))
             case "read_source":
-                self._zygotes.read_source()
+                self._zygotes.read_source(body["hooks"])
             case "fall_back":
                 self._zygotes.fall_back(is_on=body["is_on"])
             case "reopen":

@@ -15,7 +15,7 @@ Their only other descriptor is their socket.
 Messages to the spawner have a field `is`: ready; failed {text, missing}, before the zygote exits, where `missing` means
 that torch is not installed; importing {name}, before each module; refused {text}, for a skipped module that the user
 has named; left_out {modules}, as in a task; untested {modules}, for skipped steps; error {text}, before an exception
-outside the imports ends a warm zygote.
+outside the imports ends a warm zygote; spoilt, when it has run a module that must be left out.
 
 An intermediate process forks the new ones and exits at once, so the spawner adopts them.
 """

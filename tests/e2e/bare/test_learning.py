@@ -1,6 +1,7 @@
 """The zygote learns a script's imports, and the script does the same as in a new Python. These packages are small
 stand-ins. test_learned_packages.py uses real ones."""
 
+import asyncio
 import contextlib
 import gzip
 import json
@@ -414,6 +415,60 @@ def test_a_spare_reads_the_module_that_a_starter_runs(tmp_path):
         assert ((it := await node.run()).stdout, it.ran) == ("__main__\n", [])
 
     play(story, tmp_path, "import runpy\nrunpy.run_module('own', run_name='__main__')")
+
+
+def test_a_spare_learns_the_modules_of_the_hooks_that_its_script_will_meet(tmp_path):
+    install(tmp_path, base="def begin(): return 1", adapter="def begin(stock): return stock() + 1")
+    install(tmp_path, unused="raise KeyError")
+    hooks = ("base:begin=adapter:begin", "other:begin=unused:begin", "stale_keys")
+
+    async def story(node):
+        node.supervisor.learn_from_source(hooks)
+        assert await node.learned() == {}
+        forked = await node.run(hooks=hooks)
+        assert (forked.stdout, forked.ran) == ("2\n", [])
+
+    play(story, tmp_path, "import base; print(base.begin())")
+
+
+GATED = """
+import os, time
+if "zygote.py" in open("/proc/self/cmdline").read():
+    time.sleep(0.1)  # the head start
+    os.mkdir(os.environ["TMPDIR"] + "/begun")
+    while not os.path.exists(os.environ["TMPDIR"] + "/go"): time.sleep(0.01)
+    {}
+"""
+
+
+@pytest.mark.parametrize(("end", "ran"), [("pass", []), ("os._exit(1)", ["gated.py"]), ("os.getpid()", ["gated.py"])])
+def test_a_worker_waits_for_a_zygote_that_is_ahead_unless_it_fails(tmp_path, end, ran):
+    install(tmp_path, gated=GATED.format(end))
+
+    async def story(node):
+        node.supervisor.learn_from_source()
+        await until((tmp_path / "tmp/begun").exists, "the zygote learns")
+        running = asyncio.create_task(node.run())
+        await until(node.supervisor.alive, "the worker is ordered")
+        await node.supervisor.start_helper("gate", ["touch", str(tmp_path / "tmp/go")], node.env())
+        forked = await running
+        assert (forked.code, forked.ran) == (0, ran)
+
+    play(story, tmp_path, "import gated")
+
+
+def test_a_worker_starts_without_a_zygote_that_hangs_in_its_lesson(tmp_path):
+    install(tmp_path, gated=GATED.format("pass") + "time.sleep(0.1)")
+
+    async def story(node):
+        await node.run()
+        await until((tmp_path / "tmp/begun").exists, "the zygote learns")
+        assert (await node.run()).ran == ["gated.py"]
+        (tmp_path / "tmp/go").touch()
+        await node.learned()
+        assert (await node.run()).ran == []
+
+    play(story, tmp_path, "import gated")
 
 
 def test_a_preloaded_module_keeps_its_exit_functions_and_its_output(tmp_path):

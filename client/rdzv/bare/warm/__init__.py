@@ -3,6 +3,7 @@
 zygotes.py             the spawner's side of the zygotes
 zygote_process.py      one of them
 warming.py             the zygote that is importing more
+head_start.py          whether a restart waits for it
 worker_imports.py      reads what the workers import
 reserves.py            processes that the zygote forks in advance
 preload/               imports modules in the zygote, and hands them to the script

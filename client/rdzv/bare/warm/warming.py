@@ -12,6 +12,7 @@ import time
 
 from ..kill_tree import send
 from ..wire import Gone
+from .head_start import HeadStart
 from .preload.lesson import Lesson, named_task
 from .worker_imports import PATIENCE, WorkerImports
 from .zygote_process import NEVER, Zygote
@@ -30,26 +31,29 @@ class Warming:
 
     def __init__(self, plan: Body, post: Callable[[Body], None]) -> None:
         self._plan, self._post = plan, post
-        self._lesson = Lesson(plan.get("varies", ()), plan.get("vouched", ()))
+        self._lesson = Lesson(plan.get("varies", ()), plan.get("vouched", ()), plan.get("worth_s", 0.0))
         self.workers = WorkerImports(self._lesson, plan.get("calm_s", 0.0), post if plan.get("reports") else id)
         self.zygote: Zygote | None = None  # it is importing
         self._task = named_task((), is_slow=False)  # of that zygote
-        self._is_paused = False
+        self._head_start = HeadStart(0.0, None, 0.0)  # of that zygote
         self._off = "" if plan.get("learns") else "off"  # why nothing is learned
         self.falls_back: bool = plan.get("falls_back", False)  # workers must not get learned modules for now
         self._named: list[str] = list(plan.get("later", ()))  # without those that were refused
         self._has_named = False  # the zygote in use has them
         self._named_at = self._source_at = NEVER  # when to import them, and the imports in the script's source
+        self._hooks: list[str] = []
         self._has_run = self._has_guessed = False
         self._rests_until = 0.0
+        self._turn_at = 0.0  # the nodes of a job take turns, because they may read from one file server
         self._generation = self._failures = 0
         self._error = ""  # of the last warm zygote that has ended
         self._reported: Body = {}
 
     # ------------------------------------------------------------------------------------------------ events
 
-    def read_source(self) -> None:
-        """Learn from the script's source, if no worker has run here."""
+    def read_source(self, hooks: list[str]) -> None:
+        """Learn from the script's source and from the hooks that it will get, if no worker has run here."""
+        self._hooks = hooks
         if not self._has_run and not self._has_guessed and self._source_at == NEVER:
             self._source_at = time.monotonic() + self._plan.get("stagger_s", 0.0)
 
@@ -58,18 +62,39 @@ class Warming:
         self._named_at = time.monotonic() + self._plan["later_s"]
         if self._has_guessed:  # little is left to learn, and the whole job waits for the set-up of these workers
             self._rests_until = time.monotonic() + PATIENCE * self._plan["calm_s"]
-        self.pause()
+        self.make_way()
 
-    def pause(self) -> None:
-        """Leave all processors to a restart."""
+    def make_way(self) -> None:
+        """Leave all processors to a restart, unless its workers will wait for the warm zygote."""
         self.workers.disturb()
-        if self.zygote is not None and self.zygote.pid and not self._task["is_slow"]:
-            self._is_paused = send(os.kill, self.zygote.pid, signal.SIGSTOP)
+        now = time.monotonic()
+        if self.zygote is None or not self.zygote.pid or self._task["is_slow"] or self.is_ahead(now):
+            return
+        if send(os.kill, self.zygote.pid, signal.SIGSTOP):
+            self._head_start.pause(now)
+
+    def is_ahead(self, now: float) -> bool:
+        """Return whether the warm zygote will be ready before a new worker could make the same imports."""
+        if self.zygote is None or self.zygote.is_spoilt or self._task["is_slow"]:
+            return False
+        return self._head_start.is_enough(now)
+
+    def hold_worker(self) -> bool:
+        """Return whether a new worker must wait, which it does as long as `is_ahead` holds."""
+        now = time.monotonic()
+        if is_ahead := self.is_ahead(now):
+            self._head_start.begin_wait(now)
+        return is_ahead
+
+    @property
+    def holds_until(self) -> float:
+        return self._head_start.waits_until
 
     def begin_again(self, *, has_changed: bool = False) -> None:
         """The zygote in use has nothing but what the first one has. `has_changed`: a package has, on disk."""
         self._lesson.begin_again()
         self._rests_until = 0.0
+        self._turn_at = time.monotonic() + self._plan["stagger_s"]
         if has_changed:
             self._lesson.left_out.clear()
         self.change_zygote()
@@ -77,6 +102,9 @@ class Warming:
     def change_zygote(self) -> None:
         """Another zygote is in use, so the imports of a fork of the old one are of no use."""
         self._has_named = False
+        self._abandon()
+
+    def _abandon(self) -> None:
         if self.zygote is not None:
             self._kill(self.zygote)
             self.zygote.close()
@@ -145,8 +173,9 @@ class Warming:
         return zygote
 
     def _resume(self, zygote: Zygote) -> None:
-        if self._is_paused:
-            self._is_paused, zygote.import_began = False, time.monotonic()
+        if self._head_start.is_paused:
+            zygote.import_began = time.monotonic()
+            self._head_start.resume(zygote.import_began)
             send(os.kill, zygote.pid, signal.SIGCONT)
 
     # ------------------------------------------------------------------------------------------------ time
@@ -157,23 +186,29 @@ class Warming:
         return min(self.workers.due_at, self._forks_at() if in_use is not None and in_use.ready else NEVER)
 
     def _gives_up_at(self, zygote: Zygote) -> float:
-        has_no_limit = self._is_paused or self._task["is_slow"] or zygote.problem
+        has_no_limit = self._head_start.is_paused or self._task["is_slow"] or zygote.problem
         return NEVER if has_no_limit else float(zygote.import_began + self._plan["learn_limit_s"])
 
     def _learns_at(self) -> float:
-        calm_at = max(self.workers.calm_at, self._rests_until)
-        news_at = calm_at + self._plan["stagger_s"] if self._lesson.has_news else NEVER
+        calm_at = max(self.workers.calm_at, self._rests_until, self._turn_at)
+        news_at = calm_at if self._lesson.has_news else NEVER
         return NEVER if self._off or self.falls_back else min(news_at, self._source_at)
 
     def _forks_at(self) -> float:
-        return min(self._learns_at(), self._named_at if self._named and not self._has_named else NEVER)
+        named_at = self._named_at if self._named and not self._has_named else NEVER
+        if not self._off and not self.falls_back and self.workers.has_news:
+            named_at = NEVER  # the lesson that comes will include them
+        return min(self._learns_at(), named_at)
 
     def is_outdated(self, now: float, in_use: Zygote | None) -> bool:
         """Read the workers' imports if this is due. Return whether the learned zygote must be made again."""
         if now < self.workers.due_at:
             return False
+        had_news = self._lesson.has_news
         if self.workers.read(now, in_use.generation if in_use is not None else 0):
             return True
+        if not had_news:
+            self._turn_at = now + self._plan.get("stagger_s", 0.0)
         if self._has_guessed and self._lesson.has_news:  # the values of variables are known now
             self._has_guessed = False
             self._lesson.left_out.clear()
@@ -183,6 +218,8 @@ class Warming:
         """Do what is due. `is_round`: workers run, and no stop is in progress."""
         if now >= self._named_at and not is_round:
             self._named_at = NEVER  # the next worker sets it again
+        if self._task["is_slow"] and now >= self._learns_at():
+            self._abandon()  # it rests most of the time, and the lesson must not wait for that
         if (zygote := self.zygote) is None:
             if in_use is not None and in_use.ready and now >= self._forks_at():
                 self._fork(in_use, now)
@@ -199,6 +236,7 @@ class Warming:
         named = self._named if not self._has_named and (reads_source or now >= self._named_at) else []
         learns = self._learns_at() < NEVER or in_use.generation > 0
         task = self._lesson.task(named, self._named, reads_source=reads_source)
+        task["hooks"] = self._hooks if reads_source else []
         self._task = task if learns else named_task(named, is_slow=True)
         if learns and not reads_source and not task["steps"] and self._lesson.has_all(named):
             self._has_named = True
@@ -210,7 +248,8 @@ class Warming:
             self.workers.disturb()
             return
         self._generation += learns
-        self.zygote.generation, self._is_paused = self._generation if learns else 0, False
+        self.zygote.generation = self._generation if learns else 0
+        self._head_start = HeadStart(now, None if reads_source else self._lesson.news_s, self._plan["calm_s"])
 
     def _report(self, in_use: Zygote | None) -> None:
         is_learning = self._learns_at() < NEVER or (self.zygote is not None and not self._task["is_slow"])

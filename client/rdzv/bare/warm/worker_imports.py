@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 READS = 4
 # A worker in the middle of an import needs this many times as long. The import is slow, or it runs the training.
 PATIENCE = 5
+# After this many times as long without calm, any moment between two imports counts as calm.
+UNREST_MAX = 15
 
 
 class _Worker:
@@ -36,7 +38,13 @@ class WorkerImports:
         self._workers: dict[int, _Worker] = {}  # by the id in messages
         self._ended: list[_Worker] = []  # of the last round, with news
         self.calm_at = self._news_at = 0.0
+        self._unrest_since = NEVER
         self.due_at = NEVER
+
+    @property
+    def has_news(self) -> bool:
+        """Whether workers have made imports that the lesson will get when the node is calm."""
+        return self.has_unread_ends or any(worker.has_news for worker in self._workers.values())
 
     @property
     def has_unread_ends(self) -> bool:
@@ -81,9 +89,13 @@ class WorkerImports:
                     self._post({"is": "imports", "id": ident, "at": it.began_at, "seconds": sum(it.seconds.values())})
         is_importing = any(worker.log.imported.is_importing for worker in self._workers.values())
         self.calm_at = self._news_at + self._calm_s * (PATIENCE if is_importing else 1)
+        self._unrest_since = min(self._unrest_since, now)
+        if not is_importing and now >= self._unrest_since + UNREST_MAX * self._calm_s:
+            self.calm_at = min(self.calm_at, now)
         if now < self.calm_at:
             self.due_at = now + self._calm_s / READS
             return False
+        self._unrest_since = NEVER
         self.due_at = now + self._calm_s if self._workers else NEVER
         news, self._ended = [*self._ended, *(it for it in self._workers.values() if it.has_news)], []
         outdated: dict[str, str] = {}

@@ -37,6 +37,7 @@ class Zygote:
         self.refused: list[str] = []  # reasons for skipped modules that are not reported yet
         self.left_out: dict[str, list[str]] = {}  # as in a task
         self.untested: list[str] = []  # modules that it has skipped, because they are not listed
+        self.is_spoilt = False  # it will never be ready, and only looks for more modules to leave out
         self.problem: Body = {}
         self.error = ""  # the exception that has ended it
         self.generation = 0  # numbers the zygotes with learned modules; 0: it has none
@@ -119,6 +120,8 @@ class Zygote:
                     self.refused.append(body["text"])
                 case "left_out":
                     self.left_out.update(body["modules"])
+                case "spoilt":
+                    self.is_spoilt = True
                 case "untested":
                     self.untested = body["modules"]
                 case "error":

@@ -58,6 +58,7 @@ class Zygotes:
         self._reported = ""  # the module that was reported as slow
         self._waiting: list[Order] = []  # for the zygote to be ready, or reaped
         self._waiting_since = NEVER
+        self._is_holding = False  # workers among them wait for the zygote that is learning
         self._forking: dict[int, tuple[Order, Zygote]] = {}  # by the descriptor for the pid
         self._reserves = Reserves()
 
@@ -98,13 +99,16 @@ class Zygotes:
         zygote = self._in_use if order.is_worker else self._zygote
         if zygote is None:
             self._owner.execute(order)
+        elif order.is_worker and self._warming.hold_worker():
+            self._is_holding = True
+            self._wait(order)
         elif zygote.ready:
             self._fork(zygote, order)
         else:
             self._wait(order)
 
-    def read_source(self) -> None:
-        self._warming.read_source()
+    def read_source(self, hooks: list[str]) -> None:
+        self._warming.read_source(hooks)
 
     def fall_back(self, *, is_on: bool) -> None:
         """Do without learned modules, or use them again. Their zygote waits meanwhile."""
@@ -121,7 +125,7 @@ class Zygotes:
 
     def begin_stop(self, keep: set[int], *, next_round: bool) -> None:
         self._warming.workers.announce_stop(keep)
-        self._warming.pause()
+        self._warming.make_way()
         if next_round:
             self._reserves.rehearse()
 
@@ -298,7 +302,8 @@ class Zygotes:
 
     def due_at(self) -> float:
         """Return when `advance` is due."""
-        return min(self._warming.due_at(self._in_use), self._reserves.due_at, *self._slow_at())
+        holds_until = self._warming.holds_until if self._is_holding else NEVER
+        return min(self._warming.due_at(self._in_use), holds_until, self._reserves.due_at, *self._slow_at())
 
     def _slow_at(self) -> tuple[float, float]:
         """Return when to report that workers wait for an import, and when to skip the module."""
@@ -317,6 +322,9 @@ class Zygotes:
             self._drop_learned()
         if not self._forking and (warm := self._warming.take_ready()) is not None:
             self._use(warm)
+        if self._is_holding and not self._warming.is_ahead(now):
+            self._is_holding = False
+            self._take_waiting()
         self._warming.advance(now, self._in_use, is_round=is_round)
         if now >= self._reserves.due_at:
             self._reserves.fork(self._in_use if is_round else None)

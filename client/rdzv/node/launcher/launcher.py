@@ -377,7 +377,7 @@ class Launcher(NodeDriver):
         self._log(orders.LogLine(orders.Topic.NEWS, text))
 
     def _after_step(self) -> None:
-        self._startup.follow(self._agent, self._supervisor)
+        self._startup.follow(self._agent, self._supervisor, self._workers)
         self._watcher.follow()
         self._notifier.follow(self._agent)
         self._survey.follow(lambda: self._agent)

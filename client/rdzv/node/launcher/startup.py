@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from rdzv.node.agent.state import Agent
     from rdzv.node.launcher.rescues import Rescues
     from rdzv.node.launcher.watch.pages import Pages
+    from rdzv.node.launcher.workers import Workers
     from rdzv.node.processes.supervisor import Supervisor
 
 # A node that has waited this long without a running round also learns. Most first rounds form sooner.
@@ -61,7 +62,7 @@ class StartupWatch:
             it.started_at = max(it.started_at or 0.0, fact.began_at)
             it.imports_s = max(it.imports_s or 0.0, fact.seconds)
 
-    def follow(self, agent: Agent, supervisor: Supervisor) -> None:
+    def follow(self, agent: Agent, supervisor: Supervisor, workers: Workers | None) -> None:
         """Call this after each step of the agent."""
         if agent.learned_imports.has_fallen_back != self._has_fallen_back:
             self._has_fallen_back = not self._has_fallen_back
@@ -75,7 +76,7 @@ class StartupWatch:
                 self._now() >= self._waits_since + GATHERING_S
             ):
                 self._reads_source = True
-                supervisor.learn_from_source()
+                supervisor.learn_from_source(workers.hooks() if workers is not None else ())
 
     def _time(self, group: WorkerGroup) -> None:
         now, it = self._now(), self._round

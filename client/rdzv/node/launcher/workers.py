@@ -121,8 +121,8 @@ class Workers:
         environ = {**self._environ, **self._interface_variables}
         pages = self._open_pages(seat, survivors)
         stdio = self._stdio.open(seat, files)
-        self._continued, hooks = {}, worker_hooks(options, self._environ)
-        hooks += self.rescues.hooks() if can_rescue(options, self._environ) else ()
+        self._continued = {}
+        hooks = self.hooks()
         # A worker that is started by exec stays as it is, unless it has other hooks.
         if hooks or (options.start_method == "zygote" and is_recent(self._environ)):
             needs_stacks = (hooks or seat.world_size > 1) and not options.isolate  # see also watch/joining.py
@@ -231,6 +231,11 @@ class Workers:
         self._scratch = None  # wait for it, and warn, only once
         self._warn(messages.no_error_files(why))
         return ""
+
+    def hooks(self) -> tuple[str, ...]:
+        """Return the hooks that the options add to each worker; see rdzv.bare.hooks."""
+        of_rescues = self.rescues.hooks() if can_rescue(self._options, self._environ) else ()
+        return worker_hooks(self._options, self._environ) + of_rescues
 
     async def _write_token(self, run_id: str) -> str:
         """Return the path of the file with the workers' token. Empty: they get it as a variable. Raises OSError."""

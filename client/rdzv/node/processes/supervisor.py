@@ -210,9 +210,9 @@ class Supervisor:
         """Cancel workers that still wait for the zygote. Their `spawn` fails."""
         self._post({"do": "withdraw"})
 
-    def learn_from_source(self) -> None:
-        """Let the zygote learn the imports from the script's source, if no worker has run here."""
-        self._post({"do": "read_source"})
+    def learn_from_source(self, hooks: Sequence[str] = ()) -> None:
+        """Let the zygote learn the imports from the script's source and its hooks, if no worker has run here."""
+        self._post({"do": "read_source", "hooks": list(hooks)})
 
     def fall_back(self, *, is_on: bool) -> None:
         """Start further workers without learned imports, or with them again."""

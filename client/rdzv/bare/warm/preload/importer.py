@@ -8,7 +8,7 @@ import os
 import sys
 import time
 
-from . import known, process_state
+from . import known, process_state, source
 from .effects import ArrowTypes, Lists, Output, record_logging
 from .environment import ImportEnvironment
 from .hazards import NOT_INSTALLED, Hazards, Refused
@@ -87,15 +87,14 @@ class Importer(Observer):
         self._knows_variables = bool(task["surroundings"])
         self._rested_at = time.thread_time() if task["is_slow"] else None
         stage, patches = Stage(self.environment.before), Patches(self._journal)
-        vouched, last = {*task["vouched"], *self._recorder.trusted}, len(task["surroundings"]) - 1
-        steps: list[Step] = [*task["steps"], *((name, last, [], "") for name in task["named"])]
+        vouched = {*task["vouched"], *self._recorder.trusted}
         self._expected += [name for name, *_ in task["steps"]]
         self._named += task["named"]
         if task["steps"]:
             self.stamps.add_sites()
         with contextlib.closing(stage), self._recording(checks=True) as hooks, self._checking(hooks, stage):
             self._recorder.observers.append(patches)
-            for name, surroundings, attributes, importer in steps:
+            for name, surroundings, attributes, importer in self._steps(task):
                 with contextlib.suppress(OSError):
                     stage.set_up(task["surroundings"][surroundings] if surroundings >= 0 else {})
                 self._recorder.learns = name not in self._recorder.trusted
@@ -149,6 +148,16 @@ class Importer(Observer):
 
     # ------------------------------------------------------------------------------------------------ steps
 
+    def _steps(self, task: Task) -> Iterator[Step]:
+        """Yield the steps of a task. Those for its hooks depend on the modules that the earlier ones have imported."""
+        last = len(task["surroundings"]) - 1
+        yield from task["steps"]
+        for name in task["named"]:
+            yield name, last, [], ""
+        for name in source.hook_modules(task["hooks"]):
+            self._expected.append(name)
+            yield name, last, [], ""
+
     def _may_learn(self, name: str, importer: str, vouched: set[str]) -> bool:
         """Return whether a module is listed, or one that the zygote has learned imports it."""
         package = package_of(name)
@@ -198,11 +207,13 @@ class Importer(Observer):
         needs_fork = wish or (process_state.has_cuda() and not self._is_spoilt)
         if needs_fork and (problem := process_state.fork_problem(threads)):
             self._left_out[whole], self._is_spoilt = [whole, problem], True
+        if needs_patches and self._is_spoilt:
+            self.report({"is": "spoilt"})
         if wish and whole in self._left_out:
             self._report_left_out()
             raise Unfit(f"{wish}: it {self._left_out[whole][1]}")
         records = [self._journal.records[it] for it in dict.fromkeys(self._loaded) if it in self._journal.records]
-        if needs_patches and records and len(sys.modules) > count:
+        if not self._is_spoilt and records and len(sys.modules) > count:
             patches.record(records)
         return not failure and whole not in self._left_out
 

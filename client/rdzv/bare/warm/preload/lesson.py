@@ -20,6 +20,7 @@ if TYPE_CHECKING:
         steps: list[Step]
         surroundings: list[Surroundings]
         reads_source: bool  # the steps are those of the script's source
+        hooks: list[str]  # of the workers, whose modules the source does not show; see bare/hooks.py
         named: list[str]  # modules that the user has named; they come after the steps
         trusted: list[str]  # the user has named these too, but they are only imported as steps
         vouched: list[str]  # packages that the user has added to the tested ones
@@ -34,6 +35,7 @@ def named_task(named: Sequence[str], *, is_slow: bool) -> Task:
         "steps": [],
         "surroundings": [],
         "reads_source": False,
+        "hooks": [],
         "named": list(named),
         "trusted": [],
         "vouched": [],
@@ -44,9 +46,13 @@ def named_task(named: Sequence[str], *, is_slow: bool) -> Task:
 
 
 class Lesson:
-    """`varies`: the variables that the launcher sets for each worker and round. `vouched`: as in Task."""
+    """`varies`: the variables that the launcher sets for each worker and round. `vouched`: as in Task. `worth_s`: the
+    time of the imports that are worth a second lesson."""
 
-    def __init__(self, varies: Iterable[str], vouched: Iterable[str]) -> None:
+    def __init__(self, varies: Iterable[str], vouched: Iterable[str], worth_s: float) -> None:
+        self._worth_s = worth_s
+        self._needed_s = 0.0  # for the next lesson
+        self.news_s = 0.0  # the time in a worker of the imports that the zygote in use has not tried
         self._vouched = list(vouched)
         self._importers: dict[str, str] = {}
         self._names: dict[str, Surroundings] = {}
@@ -59,7 +65,12 @@ class Lesson:
 
     @property
     def has_news(self) -> bool:
-        return len(self._tried) < len(self._names)
+        """Whether another lesson is worth its cost. Each takes about a second and leaves some memory in the zygote.
+        So each must save twice as much as the one before had to, which limits their number."""
+        return len(self._tried) < len(self._names) and self.news_s >= self._needed_s
+
+    def _sum_news(self) -> None:
+        self.news_s = sum(took_s for name, took_s in self._seconds.items() if name not in self._tried)
 
     def has_all(self, names: Iterable[str]) -> bool:
         return all(name in self._tried and name not in self.left_out for name in names)
@@ -79,6 +90,7 @@ class Lesson:
                 differences[pair] = {variable for variable, _ in changed} - self._varies[""]
             if differences[pair]:
                 self._varies.setdefault(name, set()).update(differences[pair])
+        self._sum_news()
 
     def correct(self, reasons: Mapping[str, str], workers: Iterable[Imported]) -> None:
         """Begin again, because workers could not use these modules. The first time, the script may have been edited.
@@ -92,6 +104,8 @@ class Lesson:
     def begin_again(self) -> None:
         """The next zygote has none of the modules."""
         self._tried.clear()
+        self._needed_s = 0.0
+        self._sum_news()
 
     def task(self, named: Sequence[str], trusted: Sequence[str], *, reads_source: bool) -> Task:
         """Return the modules that the zygote in use has not tried."""
@@ -109,6 +123,9 @@ class Lesson:
     def done(self, task: Task, untested: Iterable[str]) -> None:
         self._tried.update(name for name, *_ in task["steps"])
         self._untested = set(untested)
+        if task["steps"]:
+            self._needed_s = max(self._worth_s, 2 * self._needed_s)
+        self._sum_news()
 
     def not_preloaded(self) -> list[tuple[str, str, float]]:
         """Return each package that workers import themselves, the reason, and the seconds. The slowest comes first."""

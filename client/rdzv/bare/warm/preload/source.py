@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import importlib.util
 import os
+import sys
 import warnings
 from importlib.machinery import PathFinder
 
@@ -33,6 +34,18 @@ def add_imports(task: Task, script: str, module: str | None, args: Sequence[str]
         function, reader.package, reader.aliases = reader.functions.pop(0)
         reader.generic_visit(function)
     reader.add_late_imports(args)
+
+
+def hook_modules(hooks: Sequence[str]) -> list[str]:
+    """Return the modules that these hooks will import, without those of hooks into modules that are not imported."""
+    found = []
+    for hook in hooks:
+        place, _, target = hook.partition("=")
+        hooked, is_in_module, _ = place.partition(":")
+        module, is_function, _ = target.partition(":")
+        if is_function and (not is_in_module or hooked in sys.modules):
+            found.append(module)
+    return found
 
 
 class _Reader(ast.NodeVisitor):
