@@ -24,6 +24,7 @@ BYTES_MAX = 1 << 30  # of one node and training. Further files stay behind, and 
 ALL_BYTES_MAX = 4 * BYTES_MAX
 ALL_COUNT_MAX = 256
 KEPT_MAX = 6  # of one training: those of this node and of another one, from three rounds
+CHECKED_STEPS = 2  # after a snapshot
 PINNED_MAX = 3  # snapshots: the one that is sent, and two that the partner has
 
 
@@ -127,6 +128,13 @@ class Collector:
             if step not in self._pinned:
                 self._pinned.append(step)
 
+    @property
+    def has_pinned_records(self) -> bool:
+        """Whether the last `collect` has found the workers past the steps that check the pinned snapshots."""
+        with self._lock:
+            newest = max((record.step for record in self._steps.values()), default=0)
+            return bool(self._pinned) and newest > max(self._pinned) + CHECKED_STEPS
+
     def collect(self, fds: Iterable[int], *, with_files: bool) -> Bundle:
         """Return the present records. `fds`: the workers' files with the records of their steps."""
         with self._lock:
@@ -138,7 +146,7 @@ class Collector:
             return bundle
 
     def _add_steps(self, bundle: Bundle, fds: Iterable[int]) -> None:
-        needed = {step + later for step in self._pinned for later in (1, 2)}
+        needed = {step + later for step in self._pinned for later in range(1, CHECKED_STEPS + 1)}
         self._steps = {key: record for key, record in self._steps.items() if record.step in needed}
         for fd in fds:
             for record in records.read_from(fd, self._stem):

@@ -47,6 +47,7 @@ class Sender:
         self._used_at = 0.0
         self._throttle: Throttle | None = None
         self._pauses_until = 0.0
+        self._mirrors_at = 0.0
         self._mirrored: dict[RecordsLabel, dict[str, list[int]]] = {}  # on the present connection
         self._pledged: Sequence[Shard] = ()
         self._is_training = True
@@ -58,6 +59,7 @@ class Sender:
 
         The records go first, because a shard is useless without them.
         """
+        self._mirrors_at = time.monotonic() + MIRROR_S / 2  # before the workers overwrite the next records
         with self._turn() as connection:
             self._push_records(connection, *self._node.keep_records(stem, self.seat))
             if shard is not None:
@@ -75,7 +77,8 @@ class Sender:
 
     def hand_over(self, on_progress: Callable[[], None]) -> bool:
         """Send the pledged shards at full speed, and return whether there were any. Raises Refused."""
-        if not (pledged := self._pledged):
+        pledged = self._pledged
+        if not pledged:
             return False
         with self._turn() as connection:
             for shard in pledged:
@@ -171,17 +174,26 @@ class Sender:
 
     def _mirror(self) -> None:
         """Send the records when they change, also between two snapshots, and keep the connection alive."""
-        pause_s = MIRROR_S
-        while not self._has_ended.wait(pause_s):
+        while not self._has_ended.wait(MIRROR_S):
+            if time.monotonic() < self._mirrors_at:
+                continue
             cpu_at = time.thread_time()
             try:
                 self._mirror_once()
-                pause_s = min(max(MIRROR_S, (time.thread_time() - cpu_at) / MIRROR_CORE_SHARE), ALIVE_S)
+                pause_s = self._mirror_pause_s(time.thread_time() - cpu_at)
             except (OSError, Refused) as error:
                 log.debug("the records are not sent: %s", error)
                 pause_s = RETRY_S
+            self._mirrors_at = time.monotonic() + pause_s
         with self._lock:
             self._disconnect()
+
+    def _mirror_pause_s(self, cpu_s: float) -> float:
+        """Later records are not urgent, because a dead host takes the job back to the partner's snapshot."""
+        trainings = self.seat.trainings
+        if trainings and self._node.collector(trainings[-1]).has_pinned_records:
+            return ALIVE_S
+        return min(cpu_s / MIRROR_CORE_SHARE, ALIVE_S)
 
     def _mirror_once(self) -> None:
         for stem in self.seat.trainings if self._is_training else ():

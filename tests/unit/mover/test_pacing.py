@@ -14,7 +14,8 @@ CPU_S_A_BYTE = 0.65e-9  # of a sender
 
 def rate_of(throttle, link):
     """Return the bytes a second of a long transfer."""
-    sent = seconds = 0.0
+    sent = 0.0
+    seconds = 0.0
     for _ in range(500):
         size = throttle.burst_bytes
         took_s = max(size / link, size * CPU_S_A_BYTE)
@@ -48,11 +49,31 @@ def test_transfers_rest_if_they_slow_the_steps_down_and_not_for_noise(cost_s):
         count = max(1, math.ceil(slowdown.rest_s(during)))
         slowdown.compare(during, Span(count, sum(rng.gauss(1, 0.05) for _ in range(count))))
         steps += 1 + count
-    assert 200 * cost_s / steps < 0.022
-    assert steps / 200 < 2.5 + cost_s / 0.02
+    assert 200 * cost_s / steps < 0.017
+    assert steps / 200 < 2.5 + cost_s / 0.014
+
+
+@pytest.mark.parametrize("step_s", [0.05, 0.2])
+def test_workers_that_fill_all_cores_soon_lose_little_time_and_their_partners_lag_by_seconds(step_s):
+    rng = random.Random(0)
+    cost_s = 0.06
+
+    def steps_of(seconds, added_s=0.0):
+        count = max(1, math.ceil(seconds / step_s))
+        return Span(count, added_s + sum(rng.gauss(step_s, 0.1 * step_s) for _ in range(count)))
+
+    slowdown = Slowdown()
+    periods_s = []
+    for _ in range(100):
+        during = steps_of(0.15, cost_s)
+        after = steps_of(slowdown.rest_s(during))
+        slowdown.compare(during, after)
+        periods_s.append(during.seconds + after.seconds)
+    assert cost_s / 0.025 < min(periods_s[8:]) <= max(periods_s) < 6
 
 
 def test_a_small_or_quick_transfer_needs_no_rest():
     assert is_negligible(1 << 20, 0.5, Span(1, 0.5))
+    assert not is_negligible(1 << 20, 0.01, Span(1, 0.05))
     assert is_negligible(50 << 20, 0.05, Span(1, 5.0))
     assert not is_negligible(50 << 20, 0.05, Span(1, 0.5))

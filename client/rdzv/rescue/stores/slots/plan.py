@@ -287,16 +287,16 @@ def _fit_memory(plan: Plan, tally: Vote) -> Plan:
 def _transfers_to_begin(plan: Plan, tally: Vote, *, is_fresh: bool) -> dict[Destination, Snapshot]:
     """Send the newest whole snapshot wherever all ranks are ready to, if two slots stay for the copies.
 
-    With two slots in all, a write begins anyway, and the copies pause. Storage gets only a snapshot that `is_fresh`,
-    because the age of an older one would add to the cost of a dead host until the next write.
+    With two slots in all, a write begins anyway, and the copies pause. Only a snapshot that `is_fresh` is sent,
+    because the age of an older one would add to the cost of a dead host until the next transfer.
     """
     whole = plan.whole
     if whole is None or not whole.boundary:
         return {}
-    has_room = len(plan.kept()) <= max(1, plan.slot_count - SLOTS_MIN)
+    may_begin = is_fresh and len(plan.kept()) <= max(1, plan.slot_count - SLOTS_MIN)
     is_wanted = {
-        Destination.STORAGE: tally.must_store or (has_room and is_fresh and tally.storage == Sender.READY),
-        Destination.PARTNER: has_room and plan.slot_count >= SLOTS_WITH_PARTNER and tally.partner == Sender.READY,
+        Destination.STORAGE: tally.must_store or (may_begin and tally.storage == Sender.READY),
+        Destination.PARTNER: may_begin and plan.slot_count >= SLOTS_WITH_PARTNER and tally.partner == Sender.READY,
     }
     idle = (place for place in Destination if place not in plan.sending and plan.delivered.get(place) != whole)
     return {place: whole for place in idle if is_wanted[place]}

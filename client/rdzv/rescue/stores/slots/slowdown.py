@@ -10,11 +10,12 @@ import statistics
 from collections import deque
 from typing import NamedTuple
 
-SHARE = 0.02  # of the time, which transfers may add to the steps
-SMALL_BYTES = 4 << 20  # of a node. Their cost is within the noise of a scheduler
-COMPARED = 9  # transfers
+SHARE = 0.015  # of the time, which transfers may add to the steps
+SMALL_BYTES = 4 << 20  # of a node. Their transfer takes a few milliseconds
+SMALL_STEP_S = 0.2  # a quicker step may be slowed down even by that
+COMPARED = 15  # transfers
 COMPARED_MIN = 4
-REST_MAX = 30  # times the length of a transfer
+REST_MAX = 40  # times the length of a transfer
 
 
 class Span(NamedTuple):
@@ -26,21 +27,31 @@ class Span(NamedTuple):
 
 def is_negligible(node_bytes: int, took_s: float, during: Span) -> bool:
     """Return whether the next transfer may follow this one at once, because it cannot have cost its share."""
-    return node_bytes <= SMALL_BYTES or took_s <= SHARE * during.seconds
+    is_small = node_bytes <= SMALL_BYTES and during.seconds >= SMALL_STEP_S
+    return is_small or took_s <= SHARE * during.seconds
 
 
 class Slowdown:
+    """Estimates the cost of a transfer from the last comparisons."""
+
     def __init__(self) -> None:
         self._costs_s: deque[float] = deque(maxlen=COMPARED)
+        self._cost_s = 0.0
 
     def compare(self, during: Span, after: Span) -> None:
-        """Add the steps of a transfer, and those until the next one."""
-        if during.steps and after.steps:
-            self._costs_s.append(during.seconds - during.steps * after.seconds / after.steps)
+        """Add the steps of a transfer, and those until the next one.
+
+        A cost counts once three quarters of the comparisons show one, and then for as long as half of them do.
+        Otherwise noise would release a run of transfers without any rest.
+        """
+        if not during.steps or not after.steps:
+            return
+        self._costs_s.append(during.seconds - during.steps * after.seconds / after.steps)
+        costs_s = sorted(self._costs_s)
+        is_clear = len(costs_s) >= COMPARED_MIN and costs_s[(len(costs_s) - 1) // 4] > 0
+        if is_clear or self._cost_s:
+            self._cost_s = max(0.0, statistics.median(costs_s))
 
     def rest_s(self, during: Span) -> float:
-        """Return the rest after a transfer. A cost counts only if three quarters of the comparisons show one."""
-        costs_s = sorted(self._costs_s)
-        if len(costs_s) < COMPARED_MIN or costs_s[(len(costs_s) - 1) // 4] <= 0:
-            return 0.0
-        return max(0.0, min(statistics.median(costs_s) / SHARE - during.seconds, REST_MAX * during.seconds))
+        """Return the rest after a transfer that has lasted for these steps."""
+        return max(0.0, min(self._cost_s / SHARE - during.seconds, REST_MAX * during.seconds))
