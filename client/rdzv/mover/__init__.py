@@ -28,5 +28,7 @@ Storage:
 
 storage.py     put, get, list and delete, for a bucket or a mount without rename
 bucket.py      the snapshots there
+stored.py      one shard there, and its manifest
+marks.py       which snapshots there are out of use; pure
 writing.py     writes shards there, or to the folder
 """

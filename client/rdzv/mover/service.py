@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
 
-from rdzv.mover import fetching, shards
+from rdzv.mover import fetching, marks, shards
 from rdzv.mover.bucket import Bucket
 from rdzv.mover.door import Call
 from rdzv.mover.node import Node
@@ -53,17 +53,17 @@ class Service:
             calls.Salvage: lambda request, call: self._writer(request.stem, call).salvage(request.step),
             calls.Tidy: self._tidy,
             calls.Survey: self._survey,
-            calls.ListStored: lambda request, call: self._bucket.labels(
-                request.training, self.node.seat.job_uid, call.note_progress
-            ),
+            calls.ListStored: lambda request, call: self._bucket.listing(request.training, call.note_progress),
             calls.Fetch: self._fetch,
             calls.FetchRecords: self._fetch_records,
             calls.FetchStoredRecords: lambda request, _: self._bucket.open(request.shard).records().contents(),
             calls.Promise: self._promise,
             calls.HandOver: self._hand_over,
             calls.Forget: self._forget,
+            calls.Drop: self._drop,
+            calls.TakeBack: self._take_back,
             calls.Recall: lambda *_: self._bucket.trainings(settings.continued),
-            calls.Remove: lambda request, _: self._bucket.remove(request.training),
+            calls.Remove: lambda request, call: self._bucket.remove(request.training, call.note_progress),
         }
 
     def execute(self, envelope: calls.Envelope, call: Call) -> object:
@@ -189,12 +189,16 @@ class Service:
         sender = self._sender
         return sender.partner.node_name if sender is not None and sender.hand_over(call.note_progress) else ""
 
-    def _forget(self, request: calls.Forget, call: Call) -> None:
+    def _forget(self, request: calls.Forget, _: Call) -> None:
         self.node.copies.drop(lambda copy: copy.label.training == request.training)
         self.node.bundles.forget(request.training)
-        seat = self.node.seat
-        if self.node.settings.bucket and seat.workers and seat.first_rank == 0:
-            self._bucket.drop(request.training, seat.job_uid, call.note_progress)
+
+    def _drop(self, request: calls.Drop, call: Call) -> None:
+        job = marks.VOID if request.is_final else self.node.seat.job_uid
+        self._bucket.drop(request.training, job, call.note_progress)
+
+    def _take_back(self, request: calls.TakeBack, call: Call) -> None:
+        self._bucket.take_back(request.training, self.node.seat.job_uid, call.note_progress)
 
 
 def _deliver(shard: Shard, request: calls.Fetch, call: Call) -> Label:

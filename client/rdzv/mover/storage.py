@@ -26,8 +26,8 @@ class Storage(Protocol):
     def put(self, name: str, content: bytes | Iterable[bytes]) -> None:
         """Write a new file, once and in order. A failure may leave a part of it."""
 
-    def get(self, name: str, span: range | None = None) -> bytes:
-        """Return a file, or these bytes of it."""
+    def get(self, name: str, span: range) -> bytes:
+        """Return these bytes of a file, as far as it has them."""
 
     def names(self, folder: str) -> list[str]:
         """Return the names of all files below a folder."""
@@ -54,9 +54,9 @@ class Mount:
             file.flush()
             os.fsync(file.fileno())
 
-    def get(self, name: str, span: range | None = None) -> bytes:
+    def get(self, name: str, span: range) -> bytes:
         with (self._top / name).open("rb") as file:
-            return file.read() if span is None else os.pread(file.fileno(), len(span), span.start)
+            return os.pread(file.fileno(), len(span), span.start)
 
     def names(self, folder: str) -> list[str]:
         if privacy.is_of_stranger(self._top / Path(folder).parts[0]):
@@ -88,10 +88,8 @@ class Objects:
         with _without_secrets():
             self._store.put(name, content, chunk_size=PART_BYTES, max_concurrency=PARTS_AT_ONCE)
 
-    def get(self, name: str, span: range | None = None) -> bytes:
+    def get(self, name: str, span: range) -> bytes:
         with _without_secrets():
-            if span is None:
-                return bytes(self._store.get(name).bytes())
             return bytes(self._store.get_range(name, start=span.start, end=span.stop)) if span else b""
 
     def names(self, folder: str) -> list[str]:

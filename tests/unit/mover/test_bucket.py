@@ -1,11 +1,13 @@
 """Snapshots in a mount without rename. tests/e2e/rescue/test_bucket.py has a real store."""
 
+import json
 import os
 import threading
+from dataclasses import replace
 
 import pytest
 
-from rdzv.mover import storage
+from rdzv.mover import storage, stored
 from rdzv.mover.bucket import Bucket
 from rdzv.rescue.stores.slots import mover_calls as calls
 from rdzv.state.errors import Refused
@@ -28,7 +30,7 @@ def mover(start, top, monkeypatch):
 
 
 def stored_steps(mover):
-    return sorted(shard.name.step for shard in mover.call(calls.ListStored("abc")))
+    return sorted(shard.name.step for shard in mover.call(calls.ListStored("abc")).shards)
 
 
 @pytest.mark.parametrize("continued", ["task", "command", "abc"])
@@ -64,13 +66,64 @@ def test_the_runs_of_a_command_are_found_in_their_order(top):
     assert [found.stem for found in Bucket(str(top)).trainings("command")] == stems
 
 
-def test_a_snapshot_that_a_job_has_set_aside_stays_only_for_later_jobs(mover, start, top):
-    mover.write(label_of(9))
-    for _ in range(2):
-        mover.call(calls.Forget("abc"))
+@pytest.mark.parametrize(("is_final", "after_failure"), [(False, [9, 9]), (True, [1, 2])])
+def test_no_job_gets_a_dropped_snapshot_unless_it_is_taken_back(mover, start, top, is_final, after_failure):
+    later = start("b", bucket=str(top))
+    for shard in (label_of(9), label_of(9, rank=1), label_of(10)):
+        mover.write(shard)
+    mover.call(calls.Drop("abc", is_final=is_final))
+    mover.call(calls.Drop("abc"))
+    assert stored_steps(later) == []
     mover.write(label_of(1, generation=2))
-    assert stored_steps(mover) == [1]
-    assert stored_steps(start("b", bucket=str(top))) == [1, 9]
+    assert stored_steps(mover) == stored_steps(later) == [1]
+    for _ in range(2):
+        mover.call(calls.TakeBack("abc"))
+    mover.write(label_of(2, generation=2))
+    assert stored_steps(later) == after_failure
+    later.call(calls.Drop("abc"))
+    later.write(label_of(3, generation=3))
+    assert stored_steps(later) == [3]
+
+
+def test_a_success_removes_only_the_earlier_runs_of_the_same_training(start, top):
+    runs = {
+        "same": ("ours", 1),
+        "settings": ("ours", 2),
+        "command": ("other", 1),
+        "own": ("ours", 1),
+        "later": ("ours", 1),
+    }
+    for key, (chain, settings) in runs.items():
+        mover = start(key, bucket=str(top), chain=chain)
+        mover.stem = mover.stem.with_name(key)
+        mover.stem.with_suffix(".json").write_text(json.dumps({"identity": {"settings": settings}}))
+        mover.write(replace(label_of(1), training=key))
+    mover.call(calls.Remove("own"))
+    assert {path.name for path in top.iterdir()} == {"trainings", "settings", "command", "later"}
+
+
+@pytest.mark.parametrize(
+    ("damage", "problem"),
+    [
+        (lambda _: b'{"version": 2}', "version 2"),
+        (lambda _: b"", "damaged"),
+        (lambda text: text.replace(b'"is_portable":true', b'"is_portable":false'), "damaged"),
+        (lambda text: b" " * stored.MANIFEST_BYTES_MAX + text, "damaged"),
+        (None, "No such file"),
+    ],
+)
+def test_a_manifest_that_cannot_be_read_is_named_and_hides_no_other(mover, top, damage, problem):
+    mover.write(label_of(2))
+    (manifest,) = top.rglob("*.json")
+    mover.write(label_of(1))
+    if damage is None:
+        manifest.unlink()
+        manifest.symlink_to("deleted after the listing")
+    else:
+        manifest.write_bytes(damage(manifest.read_bytes()))
+    listing = mover.call(calls.ListStored("abc"))
+    assert listing.shards == [label_of(1)]
+    assert problem in listing.problem
 
 
 def test_a_bucket_cannot_lead_a_job_out_of_the_folders_of_rescues(top):

@@ -88,7 +88,9 @@ class ActiveRescues:
         self._recorded: tuple[str, ...] = ()
         self._file = LineageFile(self._options)
         self._recording = asyncio.Lock()
-        self._has_old_daemon = self._is_on_volume = self._has_ended = False
+        self._has_old_daemon = False
+        self._is_on_volume = False
+        self._has_ended = False
         self._adopted: dict[str, str] = {}  # the trainings of `--rescue-from`, and their jobs
         self._adopted_in_bucket: list[str] = []  # the same jobs, if it names a bucket
         self._group_rank = RECORDERS
@@ -104,11 +106,11 @@ class ActiveRescues:
         self._pages = pages
         self._tasks = tasks
         await self._moving.start(tasks, supervisor, self._node_uid)
-        if self._moving.bucket:
+        if self._moving.bucket.place:
             self._file = LineageFile(dataclasses.replace(self._options, rescue_dir=""))
         trainings = await self.of_earlier_jobs()
         try:
-            stored = await self._moving.of_earlier_jobs()
+            stored = await self._moving.bucket.of_earlier_jobs()
         except Refused as why:
             self._on_fact(facts.LeaveRequested(signal=0, reason=str(why), refused=isinstance(why, Hopeless)))
             stored = []
@@ -224,7 +226,7 @@ class ActiveRescues:
         self._moving.follow(agent)
         if sits_out(agent):
             self._slots.deliver()
-            self._moving.deliver()
+            self._moving.departure.deliver()
         writes = self._options.lineage and group is not None and group.assignment.group_rank < RECORDERS
         if writes and not agent.exited and self._recorded != self._of_job and self._tasks is not None:
             self._recorded = self._of_job
@@ -268,11 +270,11 @@ class ActiveRescues:
         self._slots.note_kill(is_for_memory=is_for_memory, has_begun=self._has_begun)
 
     def is_stranded(self) -> bool:
-        return self._slots.is_stranded and not self._moving.has_promised
+        return self._slots.is_stranded and not self._moving.departure.has_promised
 
     def hurry(self) -> None:
         self._slots.hurry()
-        self._moving.hurry()
+        self._moving.departure.hurry()
 
     def send(self, order: orders.AskHolders | orders.WriteRescue) -> None:
         asks = isinstance(order, orders.AskHolders)
@@ -283,6 +285,8 @@ class ActiveRescues:
     async def drop(self, order: orders.DropRescue) -> None:
         folder = _folder(order.training)
         await self._moving.forget(order.training)
+        if self._group_rank < RECORDERS:
+            await self._moving.bucket.drop(order.training)
         if aside := await self._slots.drop(order.training):
             self._warn(f"the snapshots are now in {aside.parent}, until the job has succeeded")
         try:
@@ -326,7 +330,7 @@ class ActiveRescues:
 
     async def repair(self) -> None:
         await self._slots.promise()
-        await self._moving.promise(self._slots.to_hand_over(), is_only_way=self._slots.is_stranded)
+        await self._moving.departure.promise(self._slots.to_hand_over(), is_only_way=self._slots.is_stranded)
         if self.verdict.resume is Resume.PROBE:
             await self._for_each(lambda folder: folder.undo_drop(PROBED), "take back")
         for training in sorted(self._trainings):
@@ -351,6 +355,7 @@ class ActiveRescues:
         if has_succeeded:
             await self._note_success()
         elif end.has_failed and self._has_aside:
+            await self._moving.bucket.take_back(self._known() if self._group_rank < RECORDERS else ())
             await self.take_back()
             if self._options.lineage and self._group_rank < RECORDERS:
                 self._recorded = self._of_job
@@ -372,18 +377,18 @@ class ActiveRescues:
                 with suppress(TimeoutError):
                     if self._options.lineage:
                         await run_blocking(self._file.remove, within_s=FILES_S)
-            lines += self._moving.leftovers()
+            lines += self._moving.bucket.leftovers()
             return list(dict.fromkeys(filter(None, lines)))
 
     async def _end_snapshots(self, end: orders.Exit, *, has_succeeded: bool) -> None:
         """Save those in this node's memory, or else remove those in the bucket."""
         if has_succeeded and not self._options.ended_launches:
-            await self._moving.remove(sorted(self._trainings) if self._group_rank < RECORDERS else ())
+            await self._moving.bucket.remove(sorted(self._trainings) if self._group_rank < RECORDERS else ())
             return
         self._moving.salvage()
-        self._moving.deliver(to_partner=not end.is_outcome)
+        self._moving.departure.deliver(to_partner=not end.is_outcome)
         await self._slots.leave(is_quiet=has_succeeded)
-        await self._moving.wait()
+        await self._moving.departure.wait()
 
     async def _note_success(self) -> None:
         def if_unused(folder: Folder) -> str:

@@ -18,6 +18,7 @@ from pathlib import Path
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, kept
 from rdzv.rescue.files import ended_launches
+from rdzv.rescue.files.course import course_of
 from rdzv.rescue.files.folder import HIDDEN, Folder
 from rendezvousd.common.text import one_line, size_text
 
@@ -147,11 +148,7 @@ def _why_useless(folder: Folder, claim: JobClaim, mine: Folder, *, has_succeeded
 
 
 def _course(folder: Folder) -> object:
-    """Return what shapes a training. One command may run different ones, by its environment."""
-    identity = folder.read().get("identity", {})
-    is_seeded = "seeds" in identity.get("details", ())  # otherwise each job begins with other weights
-    course = [identity.get(name) for name in ("shapes", "layers", "order", "settings", "details", "script")]
-    return [*course, identity.get("weights")] if is_seeded else course
+    return course_of(folder.read().get("identity", {}))
 
 
 def _folders(trainings: Sequence[str]) -> list[Folder]:

@@ -65,6 +65,10 @@ class MoverProcess:
         return self._inside is not None
 
     @property
+    def is_listening(self) -> bool:
+        return self._listener is not None
+
+    @property
     def door(self) -> int | None:
         return self._outside.fileno() if self._outside is not None and self.is_running else None
 

@@ -123,9 +123,10 @@ class Search:
 
     def void(self) -> None:
         """Move all snapshots of this training aside. All ranks call this."""
-        if (it := self.newest) is not None and it.slot is not None and exchange.rank() == it.own.label.ranks[0]:
+        newest = self.newest
+        if newest is not None and newest.slot is not None and exchange.rank() == newest.own.label.ranks[0]:
             with suppress(OSError, Refused):
-                self._files.write(self._slots[it.slot], it.own.label)
+                self._files.write(self._slots[newest.slot], newest.own.label)
         self._ranks.barrier()
         for slot in self._slots:
             if (label := slot.label()) is not None and label.training == self._files.training:
@@ -133,7 +134,9 @@ class Search:
         try:
             if self._files.is_tidied_by(exchange.rank()) and (aside := self._files.drop(self._task.seen)):
                 launcher_link.log_on_rank_0(f"the snapshots are now in {aside.parent}")
-        except OSError as error:
+            if exchange.rank() == 0:
+                remote.void_in_bucket(self._files.training)
+        except (OSError, Refused) as error:
             launcher_link.log_on_rank_0(f"cannot record that the snapshots are dropped: {reason(error)}")
 
     def _search(self) -> None:
@@ -204,7 +207,8 @@ class Search:
         missing = list(awaited)
         while missing := [it for it in missing if not self._files.has(it)]:
             if (now := self._files.written_bytes()) != written:  # a launcher writes its older shards first
-                written, grown_at = now, time.monotonic()
+                written = now
+                grown_at = time.monotonic()
             elif time.monotonic() > grown_at + QUIET_S:
                 self._require_room(missing[0])
             if time.monotonic() > min(grown_at + STALL_S, began_at + AWAIT_S):

@@ -90,6 +90,13 @@ class StoredTraining(Struct, frozen=True, kw_only=True):
     chain: str
 
 
+class Listing(Struct, frozen=True, kw_only=True):
+    """The shards of a training in a bucket."""
+
+    shards: list[Label] = []
+    problem: str = ""  # of the first manifest that cannot be read
+
+
 class Request(Struct, Generic[T], frozen=True, kw_only=True, tag=True):
     """A call whose result is a T."""
 
@@ -158,7 +165,7 @@ class Survey(Request[list[Holding]], frozen=True):
     """Return the copies and records of this mover, and then all that the round's bystanders have."""
 
 
-class ListStored(Request[list[Label]], frozen=True):
+class ListStored(Request[Listing], frozen=True):
     """Return the shards in the bucket."""
 
     training: str
@@ -198,7 +205,20 @@ class HandOver(Request[str], frozen=True):
 
 
 class Forget(Request[None], frozen=True):
-    """Free the copies and records of a training, and take its snapshots in the bucket out of this job's use."""
+    """Free the copies and records of a training."""
+
+    training: str
+
+
+class Drop(Request[None], frozen=True):
+    """Take the snapshots of a training in the bucket out of use, also for later jobs."""
+
+    training: str
+    is_final: bool = False  # `TakeBack` does not undo it
+
+
+class TakeBack(Request[None], frozen=True):
+    """Leave the furthest snapshot that this job has dropped to later jobs."""
 
     training: str
 
@@ -208,7 +228,7 @@ class Recall(Request[list[StoredTraining]], frozen=True):
 
 
 class Remove(Request[None], frozen=True):
-    """Remove a training from the bucket."""
+    """Remove a training that has succeeded from the bucket, with its earlier runs."""
 
     training: str
 
@@ -230,6 +250,8 @@ AnyRequest: TypeAlias = (
     | Promise
     | HandOver
     | Forget
+    | Drop
+    | TakeBack
     | Recall
     | Remove
 )

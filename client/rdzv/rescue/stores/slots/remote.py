@@ -48,12 +48,22 @@ def survey() -> list[Holding]:
 def in_bucket(training: str) -> list[Label]:
     """Return the shards of a training in the job's bucket. One that cannot be read has none, and gets a line."""
     bucket = job.present().bucket
+    if not bucket:
+        return []
     try:
-        found = call(mover_calls.ListStored(key_of(training)), stall_s=mover_calls.LISTING_S) if bucket else []
+        found = call(mover_calls.ListStored(key_of(training)), stall_s=mover_calls.LISTING_S)
     except Refused as why:
         launcher_link.not_resumed(f"cannot read the snapshots in {bucket}: {why}")
         return []
-    return [replace(shard, training=training) for shard in found]
+    if found.problem:
+        launcher_link.not_resumed(f"cannot use {bucket}/{found.problem}")
+    return [replace(shard, training=training) for shard in found.shards]
+
+
+def void_in_bucket(training: str) -> None:
+    """Take the snapshots of a training in the job's bucket out of use for good. Raises Refused."""
+    if job.present().bucket:
+        call(mover_calls.Drop(key_of(training), is_final=True), stall_s=mover_calls.LISTING_S)
 
 
 def peer_to_fields(peer: Peer | None) -> Any:
