@@ -23,6 +23,7 @@ class Partners(Struct, frozen=True, kw_only=True):
     own: Peer
     partner: Peer | None = None  # gets this node's snapshots
     holder: Peer | None = None  # for a newcomer: probably has the snapshots of its seat
+    orphan: Peer | None = None  # for a newcomer: has sent its snapshots to the last node in this seat
     bystanders: tuple[Peer, ...] = ()  # for the first seat: members of the last round that now have no seat
 
     def __repr__(self) -> str:

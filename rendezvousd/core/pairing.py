@@ -17,7 +17,8 @@ class Pairing(Struct, frozen=True, kw_only=True):
     peers: Map[str, Peer] = Map()  # of the members and the bystanders
     partners: Map[str, str] = Map()
     holders: Map[str, str] = Map()
-    first: str = ""  # the member with the first seat
+    orphans: Map[str, str] = Map()
+    first: str = ""  # the first member that has a mover
     bystanders: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
@@ -32,6 +33,7 @@ class Pairing(Struct, frozen=True, kw_only=True):
             own=self.peers[uid],
             partner=self.peers.get(self.partners.get(uid, "")),
             holder=self.peers.get(self.holders.get(uid, "")),
+            orphan=self.peers.get(self.orphans.get(uid, "")),
             bystanders=tuple(self.peers[other] for other in self.bystanders) if uid == self.first else (),
         )
 

@@ -12,6 +12,7 @@ What it has:
 
 shards.py      a shard as chunks with checksums, in a slot or in a copy
 copies.py      the copies of another node's shards, and their memory
+spill.py       moves them to a disk, if the workers need that memory to start
 records.py     the small records that travel with the shards
 node.py        all of these, and the present round
 
@@ -23,6 +24,7 @@ server.py      answers other movers
 sender.py      sends to the partner
 throttle.py    how fast it sends; pure
 fetching.py    reads from another mover
+prefetch.py    does so ahead on a newcomer
 
 Storage:
 

@@ -34,7 +34,8 @@ class Copies:
 
     @property
     def size(self) -> int:
-        return sum(len(copy.memory) for copy in self._copies)
+        """The bytes of memory that they take."""
+        return sum(len(copy.memory) for copy in self._copies if not copy.is_on_disk)
 
     def whole(self) -> list[Copy]:
         return [copy for copy in self._copies if copy.is_whole]
@@ -55,7 +56,7 @@ class Copies:
                 self.require_room(shard.end)
             # The margin lets a later copy with a larger small state use the same memory.
             new = Copy(shard, mmap.mmap(-1, shard.end + CHUNK_BYTES) if reused is None else reused)
-            self._copies = [*self._copies, new]
+            self.add(new)
         try:
             yield new
             if new.is_dropped:
@@ -63,6 +64,10 @@ class Copies:
         finally:
             if not new.is_whole:
                 self.drop(lambda copy: copy is new)
+
+    def add(self, copy: Copy) -> None:
+        with self._lock:
+            self._copies = [*self._copies, copy]
 
     def require_room(self, size: int) -> None:
         """Raises NoRoom unless the node can spare this many more bytes."""
@@ -85,11 +90,11 @@ class Copies:
     def give_way(self) -> None:
         """Free all copies, and accept none for a while."""
         self._short_until = time.monotonic() + SHORT_S
-        self.drop(lambda _: True)
+        self.drop(lambda copy: not copy.is_on_disk)
 
     def watch_memory(self, workers: int) -> float:
         """Give way if the node is short of memory. Return the seconds until the next call."""
-        free = self._free_bytes() if self._copies else None
+        free = self._free_bytes() if self.size else None
         if free is None:
             return 0.5
         spare = free - self._reserve(self.size)
@@ -111,6 +116,6 @@ class Copies:
             is_sibling = copy.label.name.token == shard.name.token and set(copy.label.ranks).isdisjoint(shard.ranks)
             return copy.label.name not in keep and not is_sibling
 
-        memories = [copy.memory for copy in self.whole() if is_replaced(copy)]
+        memories = [copy.memory for copy in self.whole() if is_replaced(copy) and not copy.is_on_disk]
         self.drop(is_replaced)
         return next((found for found in memories if 0 <= len(found) - shard.end <= 2 * CHUNK_BYTES), None)

@@ -12,7 +12,7 @@ from rdzv.mover.node import Node
 from rdzv.mover.records import Bundle
 from rdzv.mover.wire import Chunk, Connection
 from rdzv.rescue.stores.slots.label import Label
-from rdzv.rescue.stores.slots.mover_calls import Enter, Holding, RecordsLabel
+from rdzv.rescue.stores.slots.mover_calls import Holding, RecordsLabel
 from rdzv.state.errors import Refused
 from rendezvousd.common.partners import Peer
 
@@ -67,7 +67,7 @@ def holding_of(node: Node, peer: Peer) -> Holding:
         found = connection.ask(wire.Inquire(), wire.Inventory)
     for shard in found.shards:
         shards.require_valid(shard)
-    return Holding(peer=peer, shards=found.shards, records=found.records)
+    return Holding(peer=peer, shards=found.shards, records=found.records, ranks=found.ranks)
 
 
 def records_of(node: Node, peer: Peer, label: RecordsLabel, rank: int) -> Bundle:
@@ -75,24 +75,3 @@ def records_of(node: Node, peer: Peer, label: RecordsLabel, rank: int) -> Bundle
         bundle = Bundle(connection.ask(wire.PullRecords(label, rank), wire.Index).index)
         bundle.receive(connection, bundle.checksums())
     return bundle
-
-
-def prefetch(node: Node, seat: Enter, holder: Peer) -> None:
-    """Copy the newest shards that a peer has of all ranks of this seat. The workers will probably ask for them."""
-    ranks = set(range(seat.first_rank, seat.first_rank + seat.workers))
-    found = [shard for shard in holding_of(node, holder).shards if shard.world_size == seat.world_size]
-    for name in sorted({shard.name for shard in found}, reverse=True):
-        wanted = [shard for shard in found if shard.name == name and ranks.intersection(shard.ranks)]
-        if ranks <= {rank for shard in wanted for rank in shard.ranks}:
-            for shard in wanted:
-                if node.find(shard) is None and node.seat.round_uid == seat.round_uid:
-                    _copy(node, holder, shard)
-            return
-
-
-def _copy(node: Node, holder: Peer, shard: Label) -> None:
-    with closing(connect(node, holder)) as connection:
-        label = Pulled(connection, shard, None).label
-        with node.copies.filling(label) as copy:
-            for number in shards.chunks_in(label):
-                copy.checksums.append(connection.receive_chunk(copy.view(number)))

@@ -11,7 +11,7 @@ from rdzv.mover.handshake import Handshakes
 from rdzv.mover.records import Bundle, Bundles, Collector
 from rdzv.mover.settings import Settings
 from rdzv.mover.shards import InSlot, Shard
-from rdzv.rescue.stores.slots.label import Label
+from rdzv.rescue.stores.slots.label import Label, Name
 from rdzv.rescue.stores.slots.mover_calls import Enter, RecordsLabel, key_of, keyed
 from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.state.errors import Refused
@@ -28,6 +28,7 @@ class Node:
         self.copies = Copies(lambda: sum(slot.allocated_bytes for slot in self._slots))
         self.bundles = Bundles()
         self.unshared: set[str] = set()  # the keys of the trainings whose small files travel
+        self.sent: set[Name | None] = set()  # the snapshots that the partner may have
         self._slots: list[Slot] = []
         self._step_files: dict[int, int] = {}  # by local rank
         self._collectors: dict[bytes, Collector] = {}  # of the last round in which the node had a seat
@@ -73,10 +74,16 @@ class Node:
     def find(self, wanted: Label) -> Shard | None:
         return next((shard for shard in self.all_shards() if shards.is_same(shard.label, wanted)), None)
 
+    def drop_copies_of_slots(self) -> None:
+        """Free the shards that were fetched ahead, once the workers have them in their slots."""
+        fetched = [copy for copy in self.copies.whole() if any(rank in self.seat.ranks for rank in copy.label.ranks)]
+        if fetched:
+            held = {shard.label for shard in self.in_slots()}
+            self.copies.drop(lambda copy: copy.label in held)
+
     def collector(self, stem: bytes) -> Collector:
         with self._changed:
-            ranks = range(self.seat.first_rank, self.seat.first_rank + self.seat.workers)
-            return self._collectors.setdefault(stem, Collector(os.fsdecode(stem), self.seat.round_uid, ranks))
+            return self._collectors.setdefault(stem, Collector(os.fsdecode(stem), self.seat.round_uid, self.seat.ranks))
 
     def records_of(self, stem: bytes) -> Bundle:
         """Return the present records of a training. Raises OSError."""

@@ -87,7 +87,8 @@ class Server:
         except OSError:
             time.sleep(POLL_S)  # it may lack descriptors
             return
-        stranger = self._strangers[sock] = _Stranger(self._node.handshakes.greeting(), time.monotonic() + PROOF_S)
+        stranger = _Stranger(self._node.handshakes.greeting(), time.monotonic() + PROOF_S)
+        self._strangers[sock] = stranger
         sock.setblocking(False)
         with suppress(OSError):  # the next read fails too
             sock.send(stranger.greeting)
@@ -135,7 +136,8 @@ class Server:
             case wire.PullRecords():
                 self._send_records(connection, message)
             case wire.Inquire():
-                connection.send(wire.Inventory([shard.label for shard in node.all_shards()], node.bundles.labels()))
+                labels = [shard.label for shard in node.all_shards()]
+                connection.send(wire.Inventory(labels, node.bundles.labels(), list(node.seat.ranks)))
             case wire.Pledge():
                 node.copies.require_room(message.size)
                 self._pledges[connection] = time.monotonic()

@@ -15,11 +15,13 @@ from rdzv.mover import fetching, marks, shards
 from rdzv.mover.bucket import Bucket
 from rdzv.mover.door import Call
 from rdzv.mover.node import Node
+from rdzv.mover.prefetch import Prefetch
 from rdzv.mover.records import Bundle
 from rdzv.mover.sender import Sender
 from rdzv.mover.server import Server
 from rdzv.mover.settings import Settings
 from rdzv.mover.shards import InSlot, Shard
+from rdzv.mover.spill import spill
 from rdzv.mover.writing import Writer
 from rdzv.rescue.stores.slots import mover_calls as calls
 from rdzv.rescue.stores.slots.label import Label
@@ -41,13 +43,14 @@ class Service:
         self.server = Server(self.node)
         self._bucket = Bucket(settings.bucket)
         self._sender: Sender | None = None
-        self._prefetch: threading.Thread | None = None
+        self._prefetch: Prefetch | None = None
         self._is_listening = threading.Lock()
         self._handlers: dict[type, Callable[[Any, Call], object]] = {
             calls.Ping: lambda *_: self.node.copies.size,
             calls.Attach: lambda request, call: self.node.attach(request.local_rank, call.fds),
             calls.Listen: self._listen,
             calls.Enter: self._enter,
+            calls.Spill: self._spill,
             calls.Send: self._send,
             calls.Write: self._write,
             calls.Salvage: lambda request, call: self._writer(request.stem, call).salvage(request.step),
@@ -78,8 +81,6 @@ class Service:
 
     def _enter(self, seat: calls.Enter, _: Call) -> None:
         """A node without a seat keeps its last sender, which may still hand over."""
-        if not seat.keeps_copies and not seat.trainings:
-            self.node.copies.drop(lambda _: True)
         is_new = bool(seat.workers) and seat.round_uid != self.node.seat.round_uid
         if is_new:
             if self._sender is not None:
@@ -90,23 +91,19 @@ class Service:
             self._sender.seat = seat
         self.node.enter(seat)
         if is_new and not seat.trainings and seat.partners is not None and seat.partners.holder is not None:
-            thread = threading.Thread(target=self._fetch_ahead, args=(seat, seat.partners.holder), daemon=True)
-            thread.start()
-            self._prefetch = thread
+            self._prefetch = Prefetch(self.node, seat, seat.partners.holder, seat.partners.orphan)
 
-    def _fetch_ahead(self, seat: calls.Enter, holder: Peer) -> None:
-        try:
-            log.debug("fetching ahead from node %s", holder.node_name)
-            fetching.prefetch(self.node, seat, holder)
-            log.debug("%d bytes are fetched ahead from node %s", self.node.copies.size, holder.node_name)
-        except (OSError, Refused) as error:
-            log.debug("nothing is fetched ahead: %s", error)
+    def _spill(self, request: calls.Spill, call: Call) -> None:
+        self.server.await_pledges()
+        spill(self.node, os.path.dirname(os.fsdecode(request.stem)), call.note_progress)
 
     def _send(self, request: calls.Send, call: Call) -> None:
         if self._sender is None:
             raise Refused("the daemon has named no partner")
         if request.is_local:
             self.node.unshared.add(request.shard.training)
+        self.node.sent = {request.keep, request.shard.name}
+        self.node.drop_copies_of_slots()
         self.node.collector(request.stem).pin(request.shard.name.step)
         shard = InSlot(Slot(call.fds[0]), request.shard) if request.with_tensors else None
         self._sender.send(request.stem, shard, request.keep, call.note_progress)
@@ -144,7 +141,7 @@ class Service:
         if request.source is None:
             return _deliver(self._bucket.open(request.shard), request, call)
         if self._prefetch is not None:
-            self._prefetch.join()
+            self._prefetch.wait()
         # This node's replica may have other offsets, so it serves a range only if it has also given the label.
         here = self.node.find(request.shard)
         if here is not None and (request.chunks in (None, (0, 0)) or here.label == request.shard):
@@ -174,16 +171,19 @@ class Service:
         sender = self._sender
         if sender is None or sender.seat.round_uid != request.round_uid:
             return False
-        seat = sender.seat
-        ranks = set(range(seat.first_rank, seat.first_rank + seat.workers))
         found = {
             (name, shard.label.ranks): shard
             for name in request.names
             for shard in self.node.in_slots()
-            if shard.label.name == name and (len(shard.label.ranks) == 1 or ranks.issuperset(shard.label.ranks))
+            if shard.label.name == name and self._is_handed_over(shard.label, sender.seat)
         }
         sender.pledge(list(found.values()))
         return bool(found)
+
+    def _is_handed_over(self, shard: Label, seat: calls.Enter) -> bool:
+        """The nodes with its replicas may leave too, and only a shared folder would then have it."""
+        is_only_here = len(shard.ranks) == 1 or all(rank in seat.ranks for rank in shard.ranks)
+        return is_only_here or shard.training in self.node.unshared
 
     def _hand_over(self, _: calls.HandOver, call: Call) -> str:
         sender = self._sender

@@ -90,9 +90,10 @@ class Copy:
     It keeps the checksums of its sender. So a reader notices if the memory has changed, or is used for a later copy.
     """
 
-    def __init__(self, label: Label, memory: mmap.mmap) -> None:
+    def __init__(self, label: Label, memory: mmap.mmap, *, is_on_disk: bool = False) -> None:
         self.label = label
         self.memory = memory
+        self.is_on_disk = is_on_disk  # see rdzv.mover.spill
         self.checksums: list[int] = []  # of the chunks that have arrived
         self.is_dropped = False
 

@@ -99,6 +99,7 @@ class Index(Message, frozen=True):
 class Inventory(Message, frozen=True):
     shards: list[Label]
     records: list[RecordsLabel]
+    ranks: list[int] = []
 
 
 M = TypeVar("M", bound=Message)

@@ -17,21 +17,25 @@ def pair(job: Job, members: Sequence[Node], number: int) -> Pairing:
     """Return the pairing of the next round, whose members are given by group rank.
 
     Rule "Partners": The members are sorted by their topology label, their NVLink domain and their host. Each sends its
-    snapshots to the one that is half a circle away. Only the movers of this round get its key.
+    snapshots to the one that is half a circle away. A member without a mover is left out. Only the movers of this
+    round get its key.
     Why: A partner is then in another failure domain, unless one domain has over half of the members.
     Checked in tests/unit/daemon/core/rules/test_partners.py.
     """
-    if not all(map(_has_mover, members)):
+    paired = list(filter(_has_mover, members))
+    if not paired:
         return Pairing()
     bystanders = _bystanders(job, members)
-    peers = Map[str, Peer]({node.uid: _peer(node) for node in (*members, *bystanders)})
-    partners = opposite([node.uid for node in sorted(members, key=_failure_domain)])
+    peers = Map[str, Peer]({node.uid: _peer(node) for node in (*paired, *bystanders)})
+    partners = opposite([node.uid for node in sorted(paired, key=_failure_domain)])
+    before = Map[str, str]() if job.round is None else job.round.pairing.partners
     return Pairing(
         key=hashlib.blake2b(f"movers {job.seed} {job.uid} {number}".encode(), digest_size=KEY_BYTES).digest(),
         peers=peers,
         partners=partners,
-        holders=_holders(job, members, partners),
-        first=members[0].uid,
+        holders=_for_newcomers(job, members, before, partners),
+        orphans=_for_newcomers(job, members, _reversed(before), _reversed(partners)),
+        first=paired[0].uid,
         bystanders=tuple(node.uid for node in bystanders),
     )
 
@@ -58,13 +62,17 @@ def _bystanders(job: Job, members: Sequence[Node]) -> list[Node]:
     return [node for node in others if node is not None and _has_mover(node) and not node.overdue][:BYSTANDERS_MAX]
 
 
-def _holders(job: Job, members: Sequence[Node], partners: Map[str, str]) -> Map[str, str]:
-    """Return where each newcomer probably finds the shards of its seat. A new leader does not know the last pairing."""
+def _reversed(partners: Map[str, str]) -> Map[str, str]:
+    return Map({partner: sender for sender, partner in partners.items()})
+
+
+def _for_newcomers(job: Job, members: Sequence[Node], before: Map[str, str], now: Map[str, str]) -> Map[str, str]:
+    """Return for each newcomer what `before` has for the last node in its seat. A new leader knows only `now`."""
     last = job.round
     if last is None or len(last.seats) != len(members):
         return Map()
     found: dict[str, str] = {}
     for seat, node in zip(last.seats, members, strict=True):
         if seat.uid != node.uid:
-            found[node.uid] = last.pairing.partners.get(seat.uid, "") or partners.get(node.uid, "")
+            found[node.uid] = before.get(seat.uid, "") or now.get(node.uid, "")
     return Map(found)

@@ -44,6 +44,39 @@ def test_a_spare_fetches_the_newest_shard_before_its_worker_asks(pair, start):
     assert spare.fetch(partner.peer, label_of(2)) == body_of(label_of(2))
 
 
+def test_a_spare_also_fetches_what_the_dead_node_has_kept_for_another_one(pair, start):
+    dead, survivor = pair
+    dead.stem.with_suffix(".json").write_text("of rank 0")
+    dead.send(label_of(1))
+    for step in (1, 2):
+        survivor.fill(label_of(step, rank=1))
+    spare = start("c")
+    survivor.enter(2, rank=1)
+    spare.enter(2, holder=survivor.peer, orphan=survivor.peer, partner=survivor.peer)
+    wait_until(lambda: spare.copied_steps() == [1, 1])
+    assert records_at(spare) == {".json": b"of rank 0"}
+    spare.fill(label_of(1))
+    spare.send(label_of(2, generation=2))
+    assert spare.call(calls.Survey())[0].shards == [label_of(1, rank=1)]
+
+
+def test_the_snapshot_of_the_partners_outlasts_a_start_that_needs_all_memory(pair):
+    sender, partner = pair
+    sender.send(label_of(1))
+    slots = [partner.fill(label_of(step, rank=1)) for step in (1, 2)]
+    for _ in range(2):
+        partner.call(calls.Spill(bytes(partner.stem)))
+    for slot in slots:
+        slot.free()
+    assert partner.call(calls.Ping()) == 0
+    assert partner.copied_steps() == [1, 1]
+    for shard in (label_of(1), label_of(1, rank=1)):
+        assert partner.fetch(partner.peer, shard) == body_of(shard)
+    sender.send(label_of(2, generation=2))
+    assert partner.copied_steps() == [2]
+    assert not list(partner.stem.parent.iterdir())
+
+
 def test_a_range_comes_from_the_slot_of_a_node_without_a_seat(pair):
     bystander, first = pair
     bystander.fill(shard := label_of(1))

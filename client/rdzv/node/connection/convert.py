@@ -241,6 +241,7 @@ def _partners(given: pb.Partners) -> Partners:
         own=peer(given.own),
         partner=peer(given.partner) if given.HasField("partner") else None,
         holder=peer(given.holder) if given.HasField("holder") else None,
+        orphan=peer(given.orphan) if given.HasField("orphan") else None,
         bystanders=tuple(map(peer, given.bystanders[:BYSTANDERS_MAX])),
     )
 

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from rdzv.node.processes.supervisor import Supervisor
 
 PORTS_MIN = 4  # in `master_port_range`. The stores need a new one for each round
+SPILL_STALL_S = 60.0
 
 
 class Moving:
@@ -43,6 +44,7 @@ class Moving:
         self.departure = Departure(self._process, self.bucket, warn, inform)
         self._wants_partner = options.max_nodes > 1 and options.rescue_bandwidth != 0
         self._port: int | None = None  # 0: there is none
+        self._training = ""  # the last one of any round
         self._salvage: calls.Salvage | None = None
         self._may_lack_host = False  # since the last round
 
@@ -98,6 +100,7 @@ class Moving:
             self._process.enter(seat)
 
     def note_training(self, training: str) -> None:
+        self._training = training
         seat = self._process.seat
         if os.fsencode(training) not in seat.trainings:
             self._process.enter(replace(seat, trainings=(*seat.trainings[-1:], os.fsencode(training))))
@@ -110,9 +113,14 @@ class Moving:
             is_only_at_partners = saved.beyond_host > saved.in_folder
             self._salvage = calls.Salvage(stem=stem, step=saved.beyond_host) if is_only_at_partners else None
 
-    def free_copies(self) -> None:
-        """Free the copies for other nodes, because the workers of this round need the memory to start."""
-        self._process.enter(replace(self._process.seat, keeps_copies=False))
+    async def spill(self) -> None:
+        """Move the partners' snapshots to the disk, because the workers of this round need the memory to start."""
+        if not self._port or not self._training:
+            return
+        try:
+            await self._process.call(calls.Spill(os.fsencode(self._training)), stall_s=SPILL_STALL_S)
+        except Refused as why:
+            self._warn(f"cannot write the copies of another node's shards: {why}")
 
     def describe(self) -> dict[str, Any]:
         """Return the mover's fields of RESCUE_JOB."""

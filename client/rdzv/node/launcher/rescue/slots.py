@@ -46,7 +46,9 @@ class Slots:
     ) -> None:
         """`moving` has the copies of another node's shards, which give way before the slots."""
         self._moving = moving
-        self._warn, self._inform, self._name = warn, inform, secrets.token_hex(8)
+        self._warn = warn
+        self._inform = inform
+        self._name = secrets.token_hex(8)
         self._slots: dict[int, list[Slot]] = {}  # by local rank
         self._is_promised = self._is_hurried = False
         self._writing: asyncio.Future[None] | None = None
@@ -64,12 +66,13 @@ class Slots:
         """Before new workers start, write the slots and free them if the workers would lack their memory."""
         with_copies = self._allocated_bytes() + self._copy_bytes()
         if self._moving is not None and with_copies + pace.reserve(with_copies) > self._room:
-            self._moving.free_copies()
+            await self._moving.spill()
         if (held := self._allocated_bytes()) and held + pace.reserve(held) > self._room and self._freeing is None:
             if self._room:
                 self._inform(messages.slots_in_the_way(held))
             await self.leave()
-            slots, self._is_hurried = self._all(), False
+            slots = self._all()
+            self._is_hurried = False
             self._freeing = asyncio.ensure_future(run_blocking(lambda: list(map(Slot.free, slots)), within_s=None))
         if self._freeing is not None:
             await asyncio.shield(self._freeing)  # also after a withdrawn round, it must end before a worker begins

@@ -20,7 +20,7 @@ from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.label import Label, Name, Seal
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Decision, Destination, Snapshot, Ticket, Vote, first_plan
-from rdzv.rescue.stores.slots.sends import Sends
+from rdzv.rescue.stores.slots.sends import UNPAIRED, Sends
 from rdzv.rescue.stores.slots.shelf import Shelf
 from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.rescue.stores.slots.voter import Outlet, Voter
@@ -69,10 +69,11 @@ class SlotKeeper:
         self._mark: Future[Mark] | None = None
 
         rank = exchange.rank()
-        fewest, lacks_partner = ranks.greatest([-len(slots), not job.present().has_partner])
+        has_partner = job.present().has_partner
+        fewest, any_has_partner, any_lacks_partner = ranks.greatest([-len(slots), has_partner, not has_partner])
         count = min(-fewest, pace.SLOTS_MAX)
         at_partners = None
-        if start.at_partners is not None and not lacks_partner:
+        if start.at_partners is not None and any_has_partner:
             at_partners = Snapshot(boundary=0, step=start.at_partners.step, slot=int(start.at_partners != start.name))
         plan = first_plan(
             slot_count=count if count >= pace.SLOTS else 0,
@@ -88,8 +89,11 @@ class SlotKeeper:
         }
         self.voter = Voter(plan, blank, Shelf(slots, parts, first=start.kept_slots(slots)), parts, outlets)
         self._sends = Sends(rank, parts, self.voter.times, is_local=files.is_local, kept=start.at_partners)
-        if not lacks_partner:
+        if any_has_partner:
             outlets[Destination.PARTNER] = self._sends
+        if any_has_partner and any_lacks_partner:
+            self._sends.outlives_host = False
+            launcher_link.say_once(UNPAIRED)
 
     @property
     def is_due(self) -> bool:

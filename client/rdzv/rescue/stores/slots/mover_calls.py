@@ -79,6 +79,7 @@ class Holding(Struct, frozen=True, kw_only=True):
     peer: Peer
     shards: list[Label] = []
     records: list[RecordsLabel] = []
+    ranks: list[int] = []  # of its seat
 
 
 class StoredTraining(Struct, frozen=True, kw_only=True):
@@ -126,7 +127,16 @@ class Enter(Request[None], frozen=True, kw_only=True):
     workers: int = 0  # 0: the node has no seat
     world_size: int = 0
     trainings: tuple[bytes, ...] = ()  # the last two that the workers have used in this round
-    keeps_copies: bool = True  # of earlier rounds. False: the workers need their memory to start
+
+    @property
+    def ranks(self) -> range:
+        return range(self.first_rank, self.first_rank + self.workers)
+
+
+class Spill(Request[None], frozen=True):
+    """Move the copies to the disk of this training, with this node's own shards of the partners' snapshots."""
+
+    stem: bytes
 
 
 class Send(Request[None], frozen=True, kw_only=True):
@@ -238,6 +248,7 @@ AnyRequest: TypeAlias = (
     | Attach
     | Listen
     | Enter
+    | Spill
     | Send
     | Write
     | Salvage

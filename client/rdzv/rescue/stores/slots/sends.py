@@ -24,18 +24,21 @@ RETRY_MIN_S = 0.5
 FAILURES_MIN = 2  # in a row, for a line. The first one may be the death of the partner, or of its mover
 LONG_S = 10.0  # a shorter lag gets no line
 LOSS = "A host that dies costs the steps since the last write to shared storage, or since the last checkpoint"
+UNPAIRED = (
+    "a node has no partner, because it has no mover or has --rescue-bandwidth=0. Its death costs the steps since the "
+    "last write to shared storage, or since the last checkpoint"
+)
 
 
 class Sends:
     """The `Outlet` to the partner. The mover limits the rate, and rank 0 adds a rest if the steps slow down."""
-
-    outlives_host = True
 
     def __init__(self, rank: int, parts: ShardTensors, times: StepTimes, *, is_local: bool, kept: Name | None) -> None:
         """`kept`: a snapshot that the partners have from an earlier round."""
         self.problem = ""
         self.took_s = 0.0
         self.step = 0
+        self.outlives_host = True  # False: only for some nodes
         self.promised_s: float | None = None
         self._rank = rank
         self._parts = parts
@@ -44,6 +47,7 @@ class Sends:
         self._kept = kept
         first = rank - int(os.environ.get("LOCAL_RANK", "0"))
         self._own_node = range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+        self._has_partner = job.present().has_partner  # otherwise this rank only keeps what the others send
         self._gives_way = rank == 0 and not job.present().has_fixed_bandwidth
         self._thread: threading.Thread | None = None
         self._is_checked = threading.Event()
@@ -111,9 +115,8 @@ class Sends:
             self._is_checked.wait()
 
     def _send(self, slot: Slot, label: Label) -> None:
-        """Of several replicas the first one sends, and none if another node has one."""
         began_at = time.monotonic()
-        with_tensors = label.ranks[0] == self._rank and all(rank in self._own_node for rank in label.ranks)
+        with_tensors = self._must_send_tensors(label)
         try:
             if with_tensors:
                 require_finite(slot, label)  # or it would replace a good copy
@@ -125,14 +128,22 @@ class Sends:
                 is_local=self._is_local,
                 with_tensors=with_tensors,
             )
-            remote.call(request, [slot.fd])
+            if self._has_partner:
+                remote.call(request, [slot.fd])
         except Exception as error:  # noqa: BLE001  the other ranks must learn of any failure
             self.problem = reason(error)
         self._is_checked.set()
         self.took_s = time.monotonic() - began_at
 
+    def _must_send_tensors(self, label: Label) -> bool:
+        """Of several replicas the first one sends, and none if another node has one."""
+        return self._has_partner and label.ranks[0] == self._rank and self._is_only_here(label)
+
+    def _is_only_here(self, label: Label) -> bool:
+        return all(rank in self._own_node for rank in label.ranks)
+
     def _must_compare(self, label: Label) -> bool:
-        node_bytes = label.end * len(self._own_node)
+        node_bytes = label.end * len(self._own_node) if self._is_only_here(label) else 0
         return self._gives_way and not slowdown.is_negligible(node_bytes, self.took_s, self._since(self._began))
 
     def _note_failure(self, problem: str) -> None:
@@ -152,7 +163,8 @@ class Sends:
                 f"the copies at the partners lag behind, so a host that dies costs about {duration(lag_s)} "
                 "(--rescue-bandwidth)"
             )
-        self.promised_s = 2 * self._printed_s + during.seconds
+        if self.outlives_host:
+            self.promised_s = 2 * self._printed_s + during.seconds
 
     def _now(self) -> Span:
         return Span(self._times.reached, time.monotonic())

@@ -59,6 +59,18 @@ def test_partners_the_first_seat_learns_of_a_member_that_now_sits_out():
     assert (pairing.of(third.uid).key, pairing.of(third.uid).partner) == (pairing.key, None)
 
 
-def test_partners_need_a_mover_on_each_member():
+def test_partners_a_spare_learns_which_node_has_lost_its_copies():
     sim = JobSim("3")
-    assert [sim.round.pairing.of(node.uid) for node in sim.run("a", "b", "without")] == [None] * 3
+    dies, *_ = sim.run(*"abc")
+    (spare,) = sim.join("d")
+    before = partners_of(sim)
+    sim.kill(dies)
+    sim.exchange()
+    assert before[sim.round.pairing.of(spare.uid).orphan.node_name] == "a"
+
+
+def test_partners_leave_out_only_a_member_without_a_mover():
+    sim = JobSim("3")
+    *paired, without = (sim.round.pairing.of(node.uid) for node in sim.run("a", "b", "without"))
+    assert [found.partner.node_name for found in paired] == ["b", "a"]
+    assert without is None

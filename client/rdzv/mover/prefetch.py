@@ -1,0 +1,93 @@
+"""Restore on a newcomer what the last node in its seat had, while its workers set up.
+
+The shards of the seat come first, because the workers will ask for them. The copies that the dead node has kept for
+another one follow. So a second host may die before the new round has made a step.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from contextlib import closing
+
+from rdzv.mover import fetching, shards
+from rdzv.mover.node import Node
+from rdzv.mover.records import Bundle
+from rdzv.rescue.stores.slots.label import Label, Name
+from rdzv.rescue.stores.slots.mover_calls import Enter, Holding
+from rdzv.state.errors import Refused
+from rendezvousd.common.partners import Peer
+
+log = logging.getLogger("rdzv.mover")
+
+
+class Prefetch:
+    """A thread that ends with its round, or at its first error."""
+
+    def __init__(self, node: Node, seat: Enter, holder: Peer, orphan: Peer | None) -> None:
+        self._node = node
+        self._seat = seat
+        self._has_own = threading.Event()
+        threading.Thread(target=self._run, args=(holder, orphan), daemon=True).start()
+
+    def wait(self) -> None:
+        """Return when the shards of the seat have arrived, or will not."""
+        self._has_own.wait()
+
+    def _run(self, holder: Peer, orphan: Peer | None) -> None:
+        try:
+            log.debug("fetching ahead from node %s", holder.node_name)
+            name = self._fetch_own(fetching.holding_of(self._node, holder))
+            self._has_own.set()
+            if name is not None and orphan is not None:
+                self._cover(fetching.holding_of(self._node, orphan), name)
+            log.debug("%d bytes are fetched ahead", self._node.copies.size)
+        except (OSError, Refused) as error:
+            log.debug("nothing more is fetched ahead: %s", error)
+        finally:
+            self._has_own.set()
+
+    def _fetch_own(self, holding: Holding) -> Name | None:
+        """Copy the newest snapshot of which a peer has all ranks of this seat, and return its name."""
+        ranks = set(self._seat.ranks)
+        found = [shard for shard in holding.shards if shard.world_size == self._seat.world_size]
+        for name in sorted({shard.name for shard in found}, reverse=True):
+            wanted = [shard for shard in found if shard.name == name and ranks.intersection(shard.ranks)]
+            if ranks <= {rank for shard in wanted for rank in shard.ranks}:
+                self._copy(holding, wanted)
+                return name
+        return None
+
+    def _cover(self, holding: Holding, name: Name) -> None:
+        """Copy a peer's own shards of a snapshot, unless another node has replicas of them."""
+        ranks = set(holding.ranks)
+        self._copy(holding, [shard for shard in holding.shards if shard.name == name and ranks.issuperset(shard.ranks)])
+
+    def _copy(self, holding: Holding, wanted: list[Label]) -> None:
+        for shard in wanted:
+            if self._node.seat.round_uid != self._seat.round_uid:
+                raise Refused("the round is over")
+            if self._node.find(shard) is None:
+                self._copy_shard(holding.peer, shard)
+            self._copy_records(holding, shard)
+
+    def _copy_shard(self, peer: Peer, shard: Label) -> None:
+        with closing(fetching.connect(self._node, peer)) as connection:
+            label = fetching.Pulled(connection, shard, None).label
+            with self._node.copies.filling(label) as copy:
+                for number in shards.chunks_in(label):
+                    copy.checksums.append(connection.receive_chunk(copy.view(number)))
+
+    def _copy_records(self, holding: Holding, shard: Label) -> None:
+        """Those of the present round may not be complete yet."""
+        earlier = (label for label in holding.records if label.round < self._seat.round)
+        found = (label for label in earlier if label.training == shard.training and shard.ranks[0] in label.ranks)
+        best = max(found, key=lambda label: label.worth, default=None)
+        if best is None or self._node.bundles.get(best) is not None:
+            return
+        bundle = Bundle()
+        for rank in best.ranks:
+            part = fetching.records_of(self._node, holding.peer, best, rank)
+            for ending in part.index:
+                bundle.take(ending, part)
+        self._node.bundles.put(best, bundle)
