@@ -72,6 +72,9 @@ class Cluster:
                     return process
         return None
 
+    def kill_worker(self, name):
+        next(process for process in self.processes(name) if "RANK" in process.environ()).kill()
+
     def kill(self, *names):
         for process in [process for name in names for process in self.processes(name)]:
             with suppress(psutil.NoSuchProcess):

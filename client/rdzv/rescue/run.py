@@ -31,7 +31,7 @@ from rdzv.rescue.check.stale_steps import LAST_LOOK_S, PossiblyStaleSteps
 from rdzv.rescue.check.steps import StepCheck
 from rdzv.rescue.data.processes import ProcessStates
 from rdzv.rescue.data.script_iterators import Iterators
-from rdzv.rescue.files import reading, room, unshared
+from rdzv.rescue.files import reading, room, small_files, unshared
 from rdzv.rescue.files.folder import HIDDEN, NO_PLACE, Folder
 from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard, is_retry
@@ -195,6 +195,9 @@ class Run:
             self._process = ProcessWatch(self.folder, is_loop=objects.declared is not None)
             self._stale_steps = PossiblyStaleSteps(self.folder, self.state.graph)
             self._copied.found = self.state.large.found()
+            # Movers bring a shard from any replica, so none is sent. A bucket would get the small files of only one.
+            if self._job.has_partner and not self._job.bucket and sharing.has_replicated_shards(self._copied.found):
+                self._is_apart = False
             self._is_portable = objects.is_portable
             self._has_masters = objects.masters is not None
             self._copied.verify = lambda: self.state.large.check_masters()
@@ -483,6 +486,8 @@ class Run:
         receivers = min(self._size, exchange.SMALL_JOB)
         has_no_room = receivers * (size - len(row.buffers or b"")) > exchange.TABLE_BYTES_MAX // 2
         self._is_apart |= self._size > 1 and (has_no_room or size > SENT_BYTES)
+        if not self._is_apart and not self.is_shared:  # no replica has its files, so they must travel with its shard
+            self._is_apart = small_files.has_changing(self.folder.stem, self._ranks.rank())
 
     def _needs_comparison(self, large: Mapping[Key, Tensor]) -> bool:
         keys, was_apart = self._compared
@@ -517,7 +522,7 @@ class Run:
         self._copied.is_portable = found.is_portable and self._is_portable
         self._copied.is_odd = self._ranks.rank() in self._vote.odd_shards
         self._copied.is_on_each_node = found.is_uniform
-        self._copied.is_on_two_hosts = found.is_on_two_hosts
+        self._copied.is_on_two_hosts = found.is_on_two_hosts and self.is_shared
         self._follow_difference(before, found)
         return found
 

@@ -258,6 +258,11 @@ def _without_lone(large: Mapping[Key, Tensor]) -> tuple[dict[Key, Tensor], dict[
     return found, lone
 
 
+def has_replicated_shards(large: Mapping[Key, Tensor]) -> bool:
+    """Return whether a mesh gives some of these shards to several ranks, as under HSDP."""
+    return any(shards.is_distributed(tensor) and _has_replicas(tensor) for tensor in large.values())
+
+
 def _has_replicas(tensor: Tensor) -> bool:
     return _is_chunk(tensor, exchange.size()) and tensor.device_mesh.shape[-1] < exchange.size()
 

@@ -39,6 +39,56 @@ def test_the_host_of_rank_0_dies(cluster):
 
 
 @SLOW
+def test_a_trainer_with_ddp_survives_a_second_fault_during_the_restart(cluster):
+    folder = cluster.jobs.directory
+    cluster.start("ab", words=["trainer"])
+    for number, (dies, stays, spare) in enumerate(["abc", "bcd"], 2):
+        cluster.trains(number - 1)
+        step = cluster.delivers()
+        (folder / f"held-{stays}").unlink(missing_ok=True)
+        (folder / "hold").touch()
+        cluster.kill(dies)
+        cluster.start(spare, words=["trainer"])
+        cluster.nodes[spare].prints("bytes are fetched ahead")
+        cluster.jobs.until((folder / f"held-{stays}").exists, "the survivor's worker sets up")
+        if number == 2:
+            cluster.kill_worker(stays)  # its launcher suspects a lack of memory
+            cluster.kill(spare)
+            cluster.start(spare, words=["trainer"])
+        else:
+            cluster.kill(stays)
+            cluster.start("e", words=["trainer"])
+        (folder / "hold").unlink()
+        assert cluster.trains(number) >= step - 1
+    cluster.finish()
+
+
+@SLOW
+def test_hsdp_sends_no_tensors_and_resumes_from_a_replica(cluster):
+    cluster.start("abc", words=["hsdp"], nproc=2)
+    cluster.trains(1)
+    step = cluster.delivers()
+    cluster.kill(cluster.node_of(0))
+    assert cluster.trains(2) >= step - 1
+    cluster.finish()
+    assert "has arrived" not in cluster.text()
+    assert_checked(cluster.text())
+
+
+@SLOW
+def test_a_node_without_a_mover_leaves_the_others_their_partners(cluster):
+    cluster.start("a", "--rescue-bandwidth=0", nnodes="3")
+    cluster.start("bc", nnodes="3")
+    step = cluster.delivers()
+    assert cluster.mover("a") is None
+    assert cluster.text().count("a node has no partner") == 1
+    cluster.kill("b")
+    cluster.start("d", nnodes="3")
+    assert cluster.trains(2) >= step - 1
+    cluster.finish()
+
+
+@SLOW
 def test_a_job_with_tls_and_two_workers_on_each_node(jobs):
     command = "openssl req -x509 -newkey rsa:2048 -nodes -keyout key -out cert -subj /CN=head"
     subprocess.run([*command.split(), "-addext", "subjectAltName=DNS:head"], cwd=jobs.directory, check=True)
@@ -87,7 +137,7 @@ def test_a_partner_that_cannot_be_reached_gets_one_line_and_a_dead_worker_costs_
     cluster.run("b", f"nft 'table inet closed {{ {chain}; }}'")
     cluster.jobs.until(lambda: cluster.text().count("has not reached the partner") >= 6, "several failures")
     assert cluster.text().count(f"rdzv: {NOT_SENT}") == 1
-    next(process for process in cluster.processes("b") if "RANK" in process.environ()).kill()
+    cluster.kill_worker("b")
     assert cluster.trains(2) >= cluster.rounds()[0][-1].steps - 2
     cluster.finish()
 
@@ -145,7 +195,7 @@ def test_chaos_among_senders_partners_and_fetching_spares_changes_no_bit(cluster
             cluster.jobs.until(lambda mover=mover: not mover.is_running(), "the mover has ended")
             continue
         if fault == "worker, then host":
-            next(process for process in cluster.processes(victim) if "RANK" in process.environ()).kill()
+            cluster.kill_worker(victim)
             number += 1
             cluster.trains(number, steps=2)
         cluster.kill(victim)

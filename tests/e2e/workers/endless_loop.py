@@ -1,8 +1,9 @@
 """A loop without checkpoints that trains until the order "finish". It notes a digest of its state around each step.
 
-Its words: fsdp2, ddp or gpt2, and the width of the small model.
+Its words: fsdp2, hsdp, ddp, trainer or gpt2, and the width of the small model.
 """
 
+import itertools
 import os
 import sys
 import time
@@ -39,7 +40,41 @@ def must_finish():
     return bool(asked)
 
 
+def run_trainer(model):
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    begun = itertools.count()
+
+    class Notes(TrainerCallback):
+        def on_step_begin(self, args, state, control, optimizer, **_):
+            if next(begun):  # a resume overwrites the result of the first step
+                note(state.global_step, model, optimizer, is_whole=True)
+            time.sleep(0.2)
+
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop = must_finish()
+
+    class WithLoss(Trainer):
+        def compute_loss(self, model, inputs, **_):
+            return model(inputs["input"]).sin().mean()
+
+    options = {"use_cpu": True, "ddp_backend": "gloo", "save_strategy": "no", "report_to": [], "disable_tqdm": True}
+    arguments = TrainingArguments("out", max_steps=100_000, **options)
+    WithLoss(
+        model, arguments, train_dataset=[{"input": row} for row in torch.rand(400, 64)], callbacks=[Notes()]
+    ).train()
+    dist.destroy_process_group()
+
+
+def hold_start():
+    """Let a test cause a fault during the set-up of a round."""
+    while (FOLDER / "hold").exists():
+        (FOLDER / f"held-{os.environ['HARNESS_NODE']}").touch()
+        time.sleep(0.1)
+
+
 def main(kind="fsdp2", width="64"):
+    hold_start()
     dist.init_process_group("gloo")
     torch.manual_seed(0)
     is_small = kind != "gpt2"
@@ -49,8 +84,14 @@ def main(kind="fsdp2", width="64"):
         from transformers import GPT2Config, GPT2Model
 
         model = GPT2Model(GPT2Config())
+    if kind == "trainer":
+        run_trainer(model)
+        return
     if kind == "ddp":
         wrapped = nn.parallel.DistributedDataParallel(model)
+    elif kind == "hsdp":
+        mesh = init_device_mesh("cpu", (2, dist.get_world_size() // 2), mesh_dim_names=("replicate", "shard"))
+        wrapped = fully_shard(model, mesh=mesh)
     else:
         wrapped = fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
     optimizer = torch.optim.AdamW(model.parameters())

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import glob
 import re
 from collections.abc import Container
+from pathlib import Path
 
 STEPS = ".steps-{rank}"  # no file has this ending; the content is a JSON list of rdzv.rescue.check.records
 _OF_NODE = re.compile(r"\.(json|doubts|batch|generation-\d{1,18}-\d{1,18})")
@@ -18,3 +20,8 @@ def is_needed_by(ending: str, ranks: Container[int]) -> bool:
     """Return whether a record belongs to one of these ranks, or to their node. No such ending leaves its folder."""
     found = _OF_RANK.fullmatch(ending)
     return is_of_node(ending) if found is None else int(found[1]) in ranks
+
+
+def has_changing(stem: Path, rank: int) -> bool:
+    """Return whether a rank has a small file that it writes during its training, and not only at the beginning."""
+    return any(not path.endswith("-begin") for path in glob.glob(f"{glob.escape(str(stem))}.draws-{rank}-*"))

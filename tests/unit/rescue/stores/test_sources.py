@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from rdzv.mover.copies import Copies
 from rdzv.rescue.stores.slots import choice, pace, remote
 from rdzv.rescue.stores.slots.choice import Found, Generations, Offered
 from rdzv.rescue.stores.slots.chooser import Chooser, Holding
@@ -66,3 +67,10 @@ def test_a_snapshot_replaces_those_of_earlier_rounds_once_it_has_reached_their_s
 def test_a_node_keeps_its_three_slots_unless_the_copies_of_partners_fit_too():
     wanted = pace.slots_wanted(1 << 30, is_ahead=False, has_partner=True)
     assert [pace.slots_that_fit(10, room, wanted, has_partner=True) for room in (25, 45, 69, 70)] == [2, 3, 3, 5]
+
+
+def test_8_b_parameters_on_8_nodes_get_partners_with_170_gb_of_free_memory():
+    shards = 12 * 10**9
+    room = pace.room_for_slots(170 * 10**9, surge_bytes=32e9)  # a load of the whole model
+    assert pace.slots_that_fit(shards, room, 5, has_partner=True) == 5
+    Copies(lambda: 5 * shards, lambda: 170 * 10**9 - 5 * shards).require_room(2 * shards)

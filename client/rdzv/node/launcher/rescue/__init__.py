@@ -7,7 +7,9 @@ risk.py          what a dead worker and a dead host would cost now, and when tha
 hooks.py         the functions of torch and the frameworks that a worker hooks into
 slots.py         the memory that holds the workers' snapshots between rounds
 delivery.py      writes these snapshots to the shared folder
-moving.py        lets the mover send them to a partner or a bucket; mover_process.py keeps it running
+moving.py        lets the mover follow the rounds; mover_process.py keeps it running
+departure.py     sends the snapshots of a node that leaves to its partner and the bucket
+job_bucket.py    finds, drops and removes the trainings in that bucket
 checks.py        holds the records for the check of a resume, and prints its result
 lineage_file.py  lists the job's trainings for its requeue
 chain.py         marks a command as finished under --rescue-from=latest

@@ -125,6 +125,7 @@ class ShardedCheckpoint:
         self.kind.compare(self._ranks)
         self._parts = parts
         folder = self._folder = self._agree_on_folder(target)
+        parts.is_on_two_hosts &= not self._is_local
         launcher_link.send(messages.Uses(str(folder.stem)))
         files = Files(str(folder.stem), is_local=self._is_local)
         search = offered.search if offered else Search(files.training, self._ranks, is_local=files.is_local)

@@ -5,6 +5,7 @@ A training is recognised by a record on the disk of rank 0, so this comes before
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import secrets
@@ -27,7 +28,7 @@ from rdzv.state import exchange
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange
 
-_calls: list[None] = []  # of this process
+_calls = itertools.count()  # of this process
 
 
 def bring_records(ranks: Exchange) -> None:
@@ -36,8 +37,7 @@ def bring_records(ranks: Exchange) -> None:
     `ranks` gets only values that JSON can hold. Records that cannot be fetched are missing, as without a partner.
     """
     present = job.present()
-    stems = {} if _calls else {key_of(str(stem)): stem for stem in present.trainings}
-    _calls.append(None)
+    stems = {} if next(_calls) else {key_of(str(stem)): stem for stem in present.trainings}
     holdings = remote.survey() if stems else []
     held = [[to_builtins(label), remote.peer_to_fields(found.peer)] for found in holdings for label in found.records]
     with suppress(Refused):

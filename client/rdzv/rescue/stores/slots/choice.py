@@ -117,7 +117,8 @@ def with_finished_step(found: Found, newest: Sources, updated: int, paused_in: i
     `updated`: the last step in which any rank has begun an update. `paused_in`: the last one that has also saved,
     evaluated or ended an epoch, which must not be repeated for a check.
     """
-    name, older = newest.name, choose(found, {it.name for it in found.all() if it.name >= newest.name})
+    name = newest.name
+    older = choose(found, {it.name for it in found.all() if it.name >= newest.name})
     if older is None or older.awaited or updated != name.step or paused_in >= name.step:
         return newest
     is_last = (older.name.token, older.name.step) == (name.token, name.step - 1)
@@ -164,7 +165,8 @@ def _by_name(labels: Iterable[Label]) -> dict[Name, list[Label]]:
 
 
 def _plan(found: Found, shards: Sequence[Label]) -> Sources:
-    name, is_resized = shards[0].name, shards[0].world_size != len(found.held)
+    name = shards[0].name
+    is_resized = shards[0].world_size != len(found.held)
     held = {rank: it for rank, row in enumerate(found.held) for it in row if it.name == name}
     in_memory = frozenset(() if is_resized else (rank for rank, it in held.items() if rank in it.ranks))
     filed = {it.ranks for it in found.filed if it.name == name and not (found.is_local and is_resized)}

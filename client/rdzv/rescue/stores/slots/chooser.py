@@ -66,7 +66,8 @@ class Chooser:
         peers = (remote.peer_from_fields(holding.peer) for holding in holdings)
         served = [Offered(label, peer) for peer, row in zip(peers, found.held, strict=True) if peer for label in row]
         found = replace(found, offered=[*served, *copies], is_local=self._files.is_local)
-        recorded = self._generations = self._recorded()
+        recorded = self._recorded()
+        self._generations = recorded
         self._copies = recorded.kept(offer.shard for offer in copies)
         self._seen = max(recorded.last, choice.last_generation(found.all()))
         self._found = found.without_dropped(recorded)
@@ -171,7 +172,7 @@ def _elsewhere(sources: Sources) -> str:
 
 
 def _labels(fields: list[dict[str, Any]]) -> list[Label]:
-    return [from_fields(it) for it in fields]
+    return [from_fields(row) for row in fields]
 
 
 def not_used(why: str) -> None:

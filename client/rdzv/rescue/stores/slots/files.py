@@ -45,6 +45,14 @@ class Files:
     def is_tidied_by(self, rank: int) -> bool:
         return os.environ.get("LOCAL_RANK", "0") == "0" if self.is_local else rank == 0
 
+    def is_written_by(self, rank: int, shard: Label) -> bool:
+        """Return whether this worker's rank is the first replica of its shard that sees this disk."""
+        if not self.is_local:
+            return shard.ranks[0] == rank
+        first = rank - int(os.environ.get("LOCAL_RANK", "0"))
+        node = range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+        return rank == next((replica for replica in shard.ranks if replica in node), None)
+
     def of(self, shard: Label) -> Path:
         kind = "" if shard.seal is None else "-provisional"
         return self.path / str(shard.name) / f"{shard.ranks[0]}{kind}.shard"

@@ -124,7 +124,8 @@ class Search:
     def void(self) -> None:
         """Move all snapshots of this training aside. All ranks call this."""
         newest = self.newest
-        if newest is not None and newest.slot is not None and exchange.rank() == newest.own.label.ranks[0]:
+        rank = exchange.rank()
+        if newest is not None and newest.slot is not None and self._files.is_written_by(rank, newest.own.label):
             with suppress(OSError, Refused):
                 self._files.write(self._slots[newest.slot], newest.own.label)
         self._ranks.barrier()
@@ -311,7 +312,7 @@ class Search:
 
 
 def _fields(labels: list[Label]) -> list[dict[str, Any]]:
-    return [to_fields(it) for it in labels]
+    return [to_fields(label) for label in labels]
 
 
 def _open(files: Files, shard: Label | Offered) -> Image:

@@ -225,6 +225,8 @@ class SlotKeeper:
         slot = None if self._start.safe is None else self.voter.shelf.slots[0]
         label = None if slot is None else slot.label()
         is_writer = self._ranks.judged(None if label is None else label.ranks, _first_holders)
+        if label is not None and self._files.is_local and not job.present().bucket:
+            is_writer = self._files.is_written_by(exchange.rank(), label)
         why = ""
         if slot is not None and label is not None and is_writer:
             try:

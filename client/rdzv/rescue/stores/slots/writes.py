@@ -54,12 +54,13 @@ class Writes:
         return Sender.READY
 
     def begin(self, slot: Slot, label: Label) -> None:
-        """Of several replicas, the first one writes."""
+        """Of several replicas, the first one writes, or the first one on each private disk."""
         self.problem = ""
         self._label = label
         self._due_at = self._due_at or time.monotonic()
         self._give_way(label)
-        if label.ranks[0] == self._rank:
+        is_first = label.ranks[0] == self._rank
+        if is_first or (not job.present().bucket and self._files.is_written_by(self._rank, label)):
             self._start(threading.Thread(target=self._write, args=(slot, label)))
 
     def end(self, took_s: float, problem: str) -> None:

@@ -1,0 +1,76 @@
+"""What a worker lets its mover send to the partner."""
+
+import json
+import os
+from dataclasses import replace
+
+import pytest
+import torch
+
+from rdzv import worker
+from rdzv.rescue.files import small_files
+from rdzv.rescue.stores.slots import remote
+from rdzv.rescue.stores.slots.copier import Copier
+from rdzv.rescue.stores.slots.files import Files
+from rdzv.rescue.stores.slots.parts import ShardTensors
+from rdzv.rescue.stores.slots.plan import Sender
+from rdzv.rescue.stores.slots.sends import Sends
+from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.rescue.stores.slots.step_times import StepTimes
+from rdzv.rescue.tensor_keys import WEIGHT
+from rendezvousd.common.memory_file import memory_file
+from tests.unit.mover.movers import label_of
+
+
+@pytest.fixture
+def send(monkeypatch):
+    """Send a shard of rank 2, whose node also has rank 3. Return the outlet, and its calls to the mover."""
+    monkeypatch.setenv("LOCAL_RANK", "0")
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
+    requests = []
+    monkeypatch.setattr(remote, "call", lambda request, _: requests.append(request))
+    slot = Slot(memory_file("test"))
+
+    def send(replicas=(2,), value=1.0, *, has_partner=True):
+        monkeypatch.setenv(worker.RESCUE_JOB, json.dumps({"has_partner": has_partner}))
+        parts = ShardTensors(found={("layer", WEIGHT): torch.tensor([0.0, value])})
+        copier = Copier(parts)
+        label = copier.copy(copier.mark(), b"small", slot, replace(label_of(1), ranks=replicas, world_size=6))
+        sends = Sends(2, parts, StepTimes(), is_local=True, kept=None)
+        sends.begin(slot, label)
+        sends.wait()
+        return sends, requests
+
+    yield send
+    os.close(slot.fd)
+
+
+def test_a_shard_that_is_not_finite_replaces_no_copy(send):
+    sends, requests = send(value=torch.nan)
+    assert (sends.state(), sends.problem, requests) == (Sender.FAILED, "the state of step 1 is not finite", [])
+
+
+@pytest.mark.parametrize(("replicas", "is_sent"), [((2,), True), ((2, 3), True), ((3, 2), False), ((2, 4), False)])
+def test_tensors_are_sent_once_and_only_if_no_other_host_has_them(send, replicas, is_sent):
+    _, (request,) = send(replicas)
+    assert request.with_tensors == is_sent
+
+
+def test_a_node_without_a_partner_does_not_fail_the_transfers_of_the_others(send):
+    sends, requests = send(has_partner=False)
+    assert (sends.problem, requests) == ("", [])
+
+
+@pytest.mark.parametrize(("is_local", "writers"), [(False, [0]), (True, [0, 2])])
+def test_each_disk_gets_one_replica(monkeypatch, is_local, writers):
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
+    shard = replace(label_of(1), ranks=(0, 1, 2, 3))
+    for rank in shard.ranks:
+        monkeypatch.setenv("LOCAL_RANK", str(rank % 2))
+        assert Files("abc", is_local=is_local).is_written_by(rank, shard) == (rank in writers)
+
+
+def test_only_the_draws_of_a_training_bind_a_shard_to_its_rank(tmp_path):
+    for ending in (".draws-1-begin", ".draws-10-0"):
+        (tmp_path / f"abc{ending}").touch()
+    assert [small_files.has_changing(tmp_path / "abc", rank) for rank in (1, 10)] == [False, True]
