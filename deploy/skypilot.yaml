@@ -3,9 +3,10 @@
 #     sky jobs launch deploy/skypilot.yaml --env BUCKET=NAME --secret RENDEZVOUSD_TOKEN=$(openssl rand -hex 16)
 #
 # Change the resources, and the script in the last line. SkyPilot ends all nodes if one fails, and starts the job again if
-# a host is lost, or the exit code says that this helps. The disks of the hosts are gone then, so the checkpoint and
-# the snapshots of --rescue are in a bucket. SkyPilot creates it, and its name must be unique in the cloud. The task id
-# stays the same after a recovery, so the new hosts find both. For Google Cloud, write `store: gcs` and gs://.
+# a host is lost, or the exit code says that this helps. The disks of the hosts are gone then, so the snapshots of
+# --rescue are in a bucket. SkyPilot creates it, and its name must be unique in the cloud. The task id stays the same
+# after a recovery, so the new hosts continue from there. Let your script save its own files below /checkpoints, which
+# is the same bucket. For Google Cloud, write `store: gcs` and gs://.
 
 name: train
 num_nodes: 2
@@ -36,4 +37,4 @@ run: |
   rdzvrun --rescue --nnodes=$SKYPILOT_NUM_NODES --nproc-per-node=$SKYPILOT_NUM_GPUS_PER_NODE --max-restarts=3 \
     --node-rank=$SKYPILOT_NODE_RANK --master-addr="$(echo "$SKYPILOT_NODE_IPS" | head -n 1)" \
     --rescue-dir="s3://$BUCKET/rescues" \
-    examples/digits_ddp.py --checkpoint="/checkpoints/$SKYPILOT_TASK_ID.pt"
+    examples/digits.py

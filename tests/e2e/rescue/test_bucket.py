@@ -5,14 +5,17 @@ import signal
 import subprocess
 
 import pytest
+import yaml
 
 from tests import needs
 from tests.chaos import sandbox
 from tests.e2e import seaweed
 from tests.e2e.checks import assert_checked
-from tests.e2e.lost_hosts import cluster_of
+from tests.e2e.harness import RDZVRUN
+from tests.e2e.lost_hosts import TOKEN, cluster_of
 from tests.e2e.seaweed import SECRET, URL
 from tests.e2e.sharded_jobs import SLOW
+from tests.paths import ROOT
 
 pytestmark = pytest.mark.system(sandbox.missing() or seaweed.missing() or needs.program("bindfs"))
 
@@ -51,6 +54,31 @@ def test_all_hosts_die_and_the_next_job_of_the_lineage_continues(cluster, store)
 
 
 @SLOW
+def test_the_task_for_skypilot_continues_on_new_hosts(cluster, store):
+    run = yaml.safe_load((ROOT / "deploy/skypilot.yaml").read_text())["run"].strip()
+
+    def start(names, words):
+        env = store.env | TOKEN | {"BUCKET": "rescues", "SKYPILOT_TASK_ID": "task-1", "SKYPILOT_NUM_NODES": "2"}
+        env |= {"SKYPILOT_NUM_GPUS_PER_NODE": "1", "PATH": f"{RDZVRUN.parent}:{os.environ['PATH']}"}
+        env |= {"PET_LOG_LEVEL": "debug", "PET_RESCUE_WRITE_INTERVAL": "1", "OMP_NUM_THREADS": "1"}
+        env["SKYPILOT_NODE_IPS"] = "\n".join(cluster.hosts[name].address for name in names)
+        for rank, name in enumerate(names):
+            command = *cluster.with_new_disk(cluster.hosts[name]), "bash", "-c", f"ln -s {ROOT}/examples\n{run} {words}"
+            cluster.nodes[name] = cluster.jobs.start(name, *command, env=env | {"SKYPILOT_NODE_RANK": str(rank)})
+
+    stop = cluster.jobs.directory / "stop"
+    words = f"--step-delay=0.1 --stop-file={stop}"
+    start("ab", words)
+    cluster.jobs.until(lambda: cluster.arrived("storage") > 30, "a step of the second epoch is uploaded")
+    cluster.kill("a", "b")
+    stop.touch()
+    start("cd", words)
+    assert [node.ends() for node in cluster.nodes.values()] == [0, 0]
+    assert "in the bucket" in cluster.nodes["c"].text()
+    assert cluster.text().count("epoch 1/20") == 1
+
+
+@SLOW
 def test_all_hosts_get_notice_and_a_smaller_job_continues_from_the_printed_url(cluster, store):
     cluster.start("ab", IN_BUCKET, env=store.env)
     cluster.trains(1, steps=6)
@@ -62,6 +90,8 @@ def test_all_hosts_get_notice_and_a_smaller_job_continues_from_the_printed_url(c
     option = nodes[0].printed(r"--rescue-from=s3\S+")[0]
     cluster.start("d", f"{option}0", nnodes="1", env=store.env, run_id="mistyped")
     assert cluster.nodes.pop("d").ends() == 2
+    cluster.start("e", option, nnodes="1", env=store.env | {"AWS_SECRET_ACCESS_KEY": "expired"}, run_id="refused")
+    assert cluster.nodes.pop("e").ends() == 91
     cluster.start("c", option, nnodes="1", env=store.env, run_id="second")
     assert cluster.trains(2) == cluster.rounds()[0][-1].steps
     cluster.finish()
