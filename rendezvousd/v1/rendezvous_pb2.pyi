@@ -2499,6 +2499,7 @@ class Partners(google.protobuf.message.Message):
     PARTNER_FIELD_NUMBER: builtins.int
     HOLDER_FIELD_NUMBER: builtins.int
     BYSTANDERS_FIELD_NUMBER: builtins.int
+    ORPHAN_FIELD_NUMBER: builtins.int
     key: builtins.bytes
     """a secret of this round, which movers prove to each other"""
     @property
@@ -2515,6 +2516,10 @@ class Partners(google.protobuf.message.Message):
     def bystanders(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Peer]:
         """for the first seat: members of the round before that now have no seat; at most 64"""
 
+    @property
+    def orphan(self) -> global___Peer:
+        """for a newcomer: has sent its snapshots to the last node in this seat"""
+
     def __init__(
         self,
         *,
@@ -2523,9 +2528,10 @@ class Partners(google.protobuf.message.Message):
         partner: global___Peer | None = ...,
         holder: global___Peer | None = ...,
         bystanders: collections.abc.Iterable[global___Peer] | None = ...,
+        orphan: global___Peer | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["holder", b"holder", "own", b"own", "partner", b"partner"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bystanders", b"bystanders", "holder", b"holder", "key", b"key", "own", b"own", "partner", b"partner"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["holder", b"holder", "orphan", b"orphan", "own", b"own", "partner", b"partner"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["bystanders", b"bystanders", "holder", b"holder", "key", b"key", "orphan", b"orphan", "own", b"own", "partner", b"partner"]) -> None: ...
 
 global___Partners = Partners
 

@@ -34,8 +34,9 @@ def stored_steps(mover):
 
 
 @pytest.mark.parametrize("continued", ["task", "command", "abc"])
-def test_a_later_job_finds_the_training_its_shard_and_its_record(mover, start, top, continued):
-    mover.write(shard := label_of(1, size=storage.PART_BYTES + 50))
+def test_a_later_job_finds_the_training_its_shard_and_its_record(mover, start, top, continued, monkeypatch):
+    monkeypatch.setattr(stored, "PART_BYTES", 2 * calls.CHUNK_BYTES)
+    mover.write(shard := label_of(1, size=3 * calls.CHUNK_BYTES + 50))
     later = start("b", bucket=str(top), continued=continued)
     assert [(found.stem, found.job) for found in later.call(calls.Recall())] == [(bytes(mover.stem), "job1")]
     assert later.fetch(None, shard) == body_of(shard)

@@ -243,7 +243,7 @@ def test_without_memory_no_slot_is_filled(rank, monkeypatch):
 
 
 def test_with_two_slots_a_write_only_delays_the_copies(rank, monkeypatch, caplog):
-    monkeypatch.setattr(pace, "slots_that_fit", lambda *_: 2)
+    monkeypatch.setattr(pace, "slots_that_fit", lambda *_, **__: 2)
     rank.step(2)
     rank.writes.wait()
     rank.step(3)

@@ -61,12 +61,12 @@ def test_partners_the_first_seat_learns_of_a_member_that_now_sits_out():
 
 def test_partners_a_spare_learns_which_node_has_lost_its_copies():
     sim = JobSim("3")
-    dies, *_ = sim.run(*"abc")
+    _, dies, _ = sim.run(*"abc")
     (spare,) = sim.join("d")
     before = partners_of(sim)
     sim.kill(dies)
     sim.exchange()
-    assert before[sim.round.pairing.of(spare.uid).orphan.node_name] == "a"
+    assert before[sim.round.pairing.of(spare.uid).orphan.node_name] == "b"
 
 
 def test_partners_leave_out_only_a_member_without_a_mover():

@@ -20,7 +20,7 @@ def test_a_rank_that_learns_of_a_lack_of_memory_after_its_loop_still_meets_the_o
         return gather_rows(channel, message, more=more)
 
     monkeypatch.setattr(agreement, "gather_rows", gather_late)
-    monkeypatch.setattr(pace, "slots_that_fit", lambda *_: 0)
+    monkeypatch.setattr(pace, "slots_that_fit", lambda *_, **__: 0)
     Script().by_epochs()
     has_ended.set()
     (finish,) = run.before_next
