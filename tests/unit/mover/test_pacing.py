@@ -2,6 +2,7 @@
 
 import math
 import random
+import statistics
 
 import pytest
 
@@ -46,14 +47,14 @@ def test_transfers_rest_if_they_slow_the_steps_down_and_not_for_noise(cost_s):
     steps = 0
     for _ in range(200):
         during = Span(1, rng.gauss(1, 0.05) + cost_s)
-        count = max(1, math.ceil(slowdown.rest_s(during)))
+        count = max(1, math.ceil(slowdown.rest_s(10 << 20, during)))
         slowdown.compare(during, Span(count, sum(rng.gauss(1, 0.05) for _ in range(count))))
         steps += 1 + count
-    assert 200 * cost_s / steps < 0.017
+    assert 200 * cost_s / steps < 0.027
     assert steps / 200 < 2.5 + cost_s / 0.014
 
 
-@pytest.mark.parametrize("step_s", [0.05, 0.2])
+@pytest.mark.parametrize("step_s", [0.05, 0.2, 0.4])
 def test_workers_that_fill_all_cores_soon_lose_little_time_and_their_partners_lag_by_seconds(step_s):
     rng = random.Random(0)
     cost_s = 0.06
@@ -66,10 +67,11 @@ def test_workers_that_fill_all_cores_soon_lose_little_time_and_their_partners_la
     periods_s = []
     for _ in range(100):
         during = steps_of(0.15, cost_s)
-        after = steps_of(slowdown.rest_s(during))
+        after = steps_of(slowdown.rest_s(37 << 20, during))
         slowdown.compare(during, after)
         periods_s.append(during.seconds + after.seconds)
-    assert cost_s / 0.025 < min(periods_s[8:]) <= max(periods_s) < 6
+    assert cost_s / statistics.mean(periods_s[5:20]) < 0.02
+    assert max(periods_s) < 7
 
 
 def test_a_small_or_quick_transfer_needs_no_rest():

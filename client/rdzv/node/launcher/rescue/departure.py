@@ -85,7 +85,9 @@ class Departure:
         self._is_hurried = True
 
     def close(self) -> None:
-        for task in filter(None, (self._promising, *self._deliveries)):
+        if self._promising is not None:
+            self._promising.cancel()
+        for task in self._deliveries:
             task.cancel()
 
     def _begin(self, delivery: Awaitable[None]) -> None:

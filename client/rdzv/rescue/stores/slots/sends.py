@@ -101,7 +101,7 @@ class Sends:
         rest_s = 0.0
         if self._must_compare(label):
             self._compared = during, self._now()
-            rest_s = self._slowdown.rest_s(during)
+            rest_s = self._slowdown.rest_s(self._node_bytes(label), during)
             self._rests_until = max(self._rests_until, time.monotonic() + rest_s)
         self._promise(2 * took_s + rest_s, during)
 
@@ -142,8 +142,11 @@ class Sends:
     def _is_only_here(self, label: Label) -> bool:
         return all(rank in self._own_node for rank in label.ranks)
 
+    def _node_bytes(self, label: Label) -> int:
+        return label.end * len(self._own_node) if self._is_only_here(label) else 0
+
     def _must_compare(self, label: Label) -> bool:
-        node_bytes = label.end * len(self._own_node) if self._is_only_here(label) else 0
+        node_bytes = self._node_bytes(label)
         return self._gives_way and not slowdown.is_negligible(node_bytes, self.took_s, self._since(self._began))
 
     def _note_failure(self, problem: str) -> None:

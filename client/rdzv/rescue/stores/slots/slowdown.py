@@ -6,13 +6,14 @@ a step without a transfer follows each large one, and the two are compared.
 
 from __future__ import annotations
 
-import statistics
 from collections import deque
 from typing import NamedTuple
 
 SHARE = 0.015  # of the time, which transfers may add to the steps
 SMALL_BYTES = 4 << 20  # of a node. Their transfer takes a few milliseconds
 SMALL_STEP_S = 0.2  # a quicker step may be slowed down even by that
+FIXED_CPU_S = 0.005  # of a transfer on each node, with the check before it
+CPU_S_A_BYTE = 1.6e-9
 COMPARED = 15  # transfers
 COMPARED_MIN = 4
 REST_MAX = 40  # times the length of a transfer
@@ -36,22 +37,22 @@ class Slowdown:
 
     def __init__(self) -> None:
         self._costs_s: deque[float] = deque(maxlen=COMPARED)
-        self._cost_s = 0.0
 
     def compare(self, during: Span, after: Span) -> None:
-        """Add the steps of a transfer, and those until the next one.
+        """Add the steps of a transfer, and those until the next one."""
+        if during.steps and after.steps:
+            self._costs_s.append(during.seconds - during.steps * after.seconds / after.steps)
 
-        A cost counts once three quarters of the comparisons show one, and then for as long as half of them do.
-        Otherwise noise would release a run of transfers without any rest.
+    def rest_s(self, node_bytes: int, during: Span) -> float:
+        """Return the rest after a transfer that has lasted for these steps.
+
+        Its cost is taken to be its usual CPU time, unless three quarters of the comparisons show more, or less. The
+        noise of busy cores would otherwise lead both to long lags and to runs of transfers without any rest.
         """
-        if not during.steps or not after.steps:
-            return
-        self._costs_s.append(during.seconds - during.steps * after.seconds / after.steps)
         costs_s = sorted(self._costs_s)
-        is_clear = len(costs_s) >= COMPARED_MIN and costs_s[(len(costs_s) - 1) // 4] > 0
-        if is_clear or self._cost_s:
-            self._cost_s = max(0.0, statistics.median(costs_s))
-
-    def rest_s(self, during: Span) -> float:
-        """Return the rest after a transfer that has lasted for these steps."""
-        return max(0.0, min(self._cost_s / SHARE - during.seconds, REST_MAX * during.seconds))
+        if len(costs_s) < COMPARED_MIN:
+            return 0.0
+        quarter = (len(costs_s) - 1) // 4
+        usual_s = FIXED_CPU_S + node_bytes * CPU_S_A_BYTE
+        cost_s = min(max(usual_s, costs_s[quarter]), costs_s[-1 - quarter])
+        return max(0.0, min(cost_s / SHARE - during.seconds, REST_MAX * during.seconds))
