@@ -73,7 +73,13 @@ class Cluster:
         return None
 
     def kill_worker(self, name):
-        next(process for process in self.processes(name) if "RANK" in process.environ()).kill()
+        worker = next(process for process in self.processes(name) if "RANK" in process.environ())
+        worker.kill()
+        self.jobs.until(lambda: not worker.is_running(), "the worker has ended")
+
+    def is_held(self, name):
+        """Return whether a worker of this node waits at its start for the removal of the file "hold"."""
+        return any((self.jobs.directory / f"held-{process.pid}").exists() for process in self.processes(name))
 
     def kill(self, *names):
         for process in [process for name in names for process in self.processes(name)]:

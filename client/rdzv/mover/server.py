@@ -7,6 +7,7 @@ import selectors
 import socket
 import threading
 import time
+from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 
@@ -59,12 +60,13 @@ class Server:
         for sock in list(self._strangers):
             self._dismiss(sock)
 
-    def await_pledges(self) -> None:
+    def await_pledges(self, on_progress: Callable[[], None]) -> None:
         """Return when the nodes that have pledged shards have sent them, have got a seat, or are given up."""
         began_at = time.monotonic()
         while pledges := list(self._pledges.values()):
             if time.monotonic() > min(max(began_at, *pledges) + PLEDGE_S, began_at + HAND_OVER_S):
                 self._pledges.clear()
+            on_progress()
             time.sleep(POLL_S)
 
     def serve(self, connection: Connection) -> None:

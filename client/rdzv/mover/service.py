@@ -94,7 +94,7 @@ class Service:
             self._prefetch = Prefetch(self.node, seat, seat.partners.holder, seat.partners.orphan)
 
     def _spill(self, request: calls.Spill, call: Call) -> None:
-        self.server.await_pledges()
+        self.server.await_pledges(call.note_progress)
         spill(self.node, os.path.dirname(os.fsdecode(request.stem)), call.note_progress)
 
     def _send(self, request: calls.Send, call: Call) -> None:
@@ -120,7 +120,7 @@ class Service:
         remove = self._bucket.remove_before if request.is_complete else self._bucket.discard
         remove(request.training, request.name)
 
-    def _survey(self, _: calls.Survey, __: Call) -> list[Holding]:
+    def _survey(self, _: calls.Survey, call: Call) -> list[Holding]:
         def ask(peer: Peer) -> Holding | None:
             try:
                 return fetching.holding_of(self.node, peer)
@@ -131,7 +131,7 @@ class Service:
         seat = self.node.seat
         if seat.partners is None:
             return []
-        self.server.await_pledges()
+        self.server.await_pledges(call.note_progress)
         copies = [copy.label for copy in self.node.copies.whole()]
         own = Holding(peer=seat.partners.own, shards=copies, records=self.node.bundles.labels())
         with ThreadPoolExecutor(BYSTANDERS_MAX) as pool:

@@ -45,14 +45,15 @@ def test_a_trainer_with_ddp_survives_a_second_fault_during_the_restart(cluster):
     for number, (dies, stays, spare) in enumerate(["abc", "bcd"], 2):
         cluster.trains(number - 1)
         step = cluster.delivers()
-        (folder / f"held-{stays}").unlink(missing_ok=True)
         (folder / "hold").touch()
         cluster.kill(dies)
         cluster.start(spare, words=["trainer"])
         cluster.nodes[spare].prints("bytes are fetched ahead")
-        cluster.jobs.until((folder / f"held-{stays}").exists, "the survivor's worker sets up")
+        cluster.jobs.until(lambda stays=stays: cluster.is_held(stays), "the survivor's worker sets up")
         if number == 2:
-            cluster.kill_worker(stays)  # its launcher suspects a lack of memory
+            for _ in range(2):  # its launcher then suspects a lack of memory, and frees its slots at each start
+                cluster.kill_worker(stays)
+                cluster.jobs.until(lambda stays=stays: cluster.is_held(stays), "its next worker sets up")
             cluster.kill(spare)
             cluster.start(spare, words=["trainer"])
         else:

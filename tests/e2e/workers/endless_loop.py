@@ -69,7 +69,7 @@ def run_trainer(model):
 def hold_start():
     """Let a test cause a fault during the set-up of a round."""
     while (FOLDER / "hold").exists():
-        (FOLDER / f"held-{os.environ['HARNESS_NODE']}").touch()
+        (FOLDER / f"held-{os.getpid()}").touch()
         time.sleep(0.1)
 
 

@@ -91,7 +91,7 @@ def test_slots_are_written_and_freed_if_the_last_start_was_short_of_memory(tmp_p
 
 
 @pytest.mark.parametrize(
-    ("is_for_memory", "has_begun", "frees"), [(True, True, True), (False, False, True), (False, True, False)]
+    ("is_for_memory", "has_begun", "frees"), [(True, True, True), (False, False, False), (False, True, False)]
 )
 def test_after_a_kill_for_memory_they_are_written_freed_and_named(tmp_path, is_for_memory, has_begun, frees):
     node = Node(tmp_path)
@@ -100,6 +100,26 @@ def test_after_a_kill_for_memory_they_are_written_freed_and_named(tmp_path, is_f
     assert node.state() == (([5, 5], 0) if frees else ([], 4))
     assert ("the slots of --rescue held 4.2 MB" in str(node.lines)) == frees
     assert node.launcher.lacks_memory == is_for_memory
+
+
+@pytest.mark.parametrize(
+    ("free", "starts", "frees"),
+    [(3, "killed", True), (99, "killed", False), (99, "killed killed", True), (99, "killed trains killed", False)],
+)
+def test_an_uncounted_kill_at_the_start_frees_them_if_memory_was_short_or_it_repeats(
+    tmp_path, monkeypatch, free, starts, frees
+):
+    node = Node(tmp_path)
+    monkeypatch.setattr(memory, "free_bytes", lambda: free * SIZE)
+    for start in starts.split():
+        asyncio.run(node.launcher.make_room())
+        if start == "trains":
+            node.launcher.note_agreed(5)
+        else:
+            for _ in range(2):  # workers
+                node.launcher.note_kill(is_for_memory=False, has_begun=False)
+    asyncio.run(node.launcher.make_room())
+    assert node.state() == (([5, 5], 0) if frees else ([], 4))
 
 
 def test_a_slot_is_freed_also_if_the_kernel_refuses_madv_remove(tmp_path, monkeypatch):

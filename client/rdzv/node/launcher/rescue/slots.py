@@ -36,6 +36,7 @@ FILES_S = 5.0  # the file system may hang
 STALL_S = 60.0  # without progress of a write
 POLL_S = 0.05
 START_POLL_S = 0.1
+SHORT_FACTOR = 2  # a start is short of memory if it leaves less free than the slots and copies take
 
 
 class Slots:
@@ -61,9 +62,12 @@ class Slots:
         self.lacks_memory = False  # see rdzv.rescue.job
         self.is_stranded = False  # after `promise`: no other node could get these shards
         self._is_dropping = False
+        self._has_killed_start = False  # since the last snapshot
+        self._follows_killed_start = False  # the same before the present start
 
     async def make_room(self) -> None:
         """Before new workers start, write the slots and free them if the workers would lack their memory."""
+        self._follows_killed_start = self._has_killed_start
         with_copies = self._allocated_bytes() + self._copy_bytes()
         if self._moving is not None and with_copies + pace.reserve(with_copies) > self._room:
             await self._moving.spill()
@@ -89,14 +93,20 @@ class Slots:
     def note_agreed(self, step: int) -> None:
         """All ranks have this step in their slots."""
         self._agreed_step = step
+        self._has_killed_start = False
         self.note_started()
 
     def note_kill(self, *, is_for_memory: bool, has_begun: bool) -> None:
         """Another process has sent SIGKILL to a worker. `has_begun`: the worker had come to its training.
 
-        The kernel does not count the kills of earlyoom, systemd-oomd or a sandbox. So any kill at the start counts.
+        The kernel does not count the kills of earlyoom, systemd-oomd or a sandbox. So a kill at the start also counts
+        if the memory was short, or if the start before has ended alike.
         """
-        if (held := self._allocated_bytes()) and (is_for_memory or not has_begun) and not self.lacks_memory:
+        held = self._allocated_bytes()
+        is_short = self._room < SHORT_FACTOR * (held + self._copy_bytes())
+        is_suspect = not has_begun and (is_short or self._follows_killed_start)
+        self._has_killed_start |= not has_begun
+        if held and (is_for_memory or is_suspect) and not self.lacks_memory:
             # Slots that were free at the start have been filled by this round.
             self.lacks_memory = has_begun and (self._agreed_step is not None or not self._began_with)
             if self._room or self.lacks_memory:
