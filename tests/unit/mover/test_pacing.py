@@ -47,7 +47,7 @@ def test_transfers_rest_if_they_slow_the_steps_down_and_not_for_noise(cost_s):
     steps = 0
     for _ in range(200):
         during = Span(1, rng.gauss(1, 0.05) + cost_s)
-        count = max(1, math.ceil(slowdown.rest_s(10 << 20, during)))
+        count = max(1, math.ceil(slowdown.rest_s(10 << 20, 0.9, during)))
         slowdown.compare(during, Span(count, sum(rng.gauss(1, 0.05) for _ in range(count))))
         steps += 1 + count
     assert 200 * cost_s / steps < 0.027
@@ -67,7 +67,7 @@ def test_workers_that_fill_all_cores_soon_lose_little_time_and_their_partners_la
     periods_s = []
     for _ in range(100):
         during = steps_of(0.15, cost_s)
-        after = steps_of(slowdown.rest_s(37 << 20, during))
+        after = steps_of(slowdown.rest_s(37 << 20, 0.15, during))
         slowdown.compare(during, after)
         periods_s.append(during.seconds + after.seconds)
     assert cost_s / statistics.mean(periods_s[5:20]) < 0.02
@@ -77,5 +77,6 @@ def test_workers_that_fill_all_cores_soon_lose_little_time_and_their_partners_la
 def test_a_small_or_quick_transfer_needs_no_rest():
     assert is_negligible(1 << 20, 0.5, Span(1, 0.5))
     assert not is_negligible(1 << 20, 0.01, Span(1, 0.05))
+    assert is_negligible(7 << 20, 0.2, Span(1, 1.1))
     assert is_negligible(50 << 20, 0.05, Span(1, 5.0))
     assert not is_negligible(50 << 20, 0.05, Span(1, 0.5))

@@ -101,7 +101,7 @@ class Sends:
         rest_s = 0.0
         if self._must_compare(label):
             self._compared = during, self._now()
-            rest_s = self._slowdown.rest_s(self._node_bytes(label), during)
+            rest_s = self._slowdown.rest_s(self._node_bytes(label), took_s, during)
             self._rests_until = max(self._rests_until, time.monotonic() + rest_s)
         self._promise(2 * took_s + rest_s, during)
 
