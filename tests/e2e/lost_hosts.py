@@ -72,6 +72,9 @@ class Cluster:
                     return process
         return None
 
+    def mover_port(self, name):
+        return int(self.nodes[name].printed(r"mover_port=(\d+)")[1])
+
     def kill_worker(self, name):
         worker = next(process for process in self.processes(name) if "RANK" in process.environ())
         worker.kill()

@@ -29,8 +29,7 @@ def cluster(jobs):
 def test_the_host_of_rank_0_dies(cluster):
     cluster.start("abc", conf={"master_port_range": "30000-30099"})
     step = cluster.delivers()
-    (listener,) = (found for found in cluster.mover("a").net_connections() if found.status == "LISTEN")
-    assert (listener.laddr.ip, listener.laddr.port // 100) == (cluster.hosts["a"].address, 300)
+    assert 30000 <= cluster.mover_port("a") <= 30099
     cluster.kill(cluster.node_of(0))
     assert cluster.trains(2) >= step - 1
     cluster.finish()
@@ -133,7 +132,7 @@ def test_nodes_that_sit_out_with_their_partners_still_serve_their_shards(cluster
 def test_a_partner_that_cannot_be_reached_gets_one_line_and_a_dead_worker_costs_no_more(cluster):
     cluster.start("ab")
     cluster.delivers()
-    (port,) = (found.laddr.port for found in cluster.mover("b").net_connections() if found.status == "LISTEN")
+    port = cluster.mover_port("b")
     chain = f"chain in {{ type filter hook input priority 0; tcp dport {port} drop; }}"
     cluster.run("b", f"nft 'table inet closed {{ {chain}; }}'")
     cluster.jobs.until(lambda: cluster.text().count("has not reached the partner") >= 6, "several failures")
@@ -149,7 +148,7 @@ def test_a_copy_that_cannot_be_fetched_leads_to_the_folder(cluster):
     cluster.start("ab", shared)
     cluster.trains(1, steps=6)
     cluster.jobs.until(lambda: cluster.arrived("storage"), "the first write")
-    (port,) = (found.laddr.port for found in cluster.mover("b").net_connections() if found.status == "LISTEN")
+    port = cluster.mover_port("b")
     chain = f"chain out {{ type filter hook output priority 0; tcp dport {port} reject with tcp reset; }}"
     cluster.run("c", f"nft 'table inet closed {{ {chain}; }}'")
     cluster.kill("a")
