@@ -518,6 +518,24 @@ def test_a_stopped_worker_loses_nothing_by_its_quick_exit(tmp_path):
         assert archive.read("a") == b"archived"
 
 
+@pytest.mark.parametrize("has_stopped", [False, True])
+def test_a_worker_skips_its_teardown_after_an_agreed_stop(tmp_path, has_stopped):
+    install(tmp_path, sitecustomize="")  # that of the tests has an exit function, which must run after ours
+
+    async def story(node):
+        forked = await node.run()
+        assert (forked.code, forked.stdout) == (0, "exit\n" if has_stopped else "exit\nteardown\n")
+        assert (tmp_path / "tmp/unclosed").read_text() == "saved"
+
+    text = f"""import atexit, ctypes, rdzv.stopping
+libc = ctypes.CDLL(None); kept = b"teardown"; ctypes.pythonapi.Py_IncRef(ctypes.py_object(kept))
+libc.__cxa_atexit(libc.puts, kept, None); atexit.register(print, "exit")
+file = open(os.environ["TMPDIR"] + "/unclosed", "w"); file.write("saved")
+rdzv.stopping._state.stopped = {has_stopped}
+rdzv.stopping.leave()"""
+    play(story, tmp_path, text)
+
+
 @pytest.mark.parametrize(
     "end",
     [

@@ -61,12 +61,19 @@ class Exit:
         has_failed = error is not None and not isinstance(error, SystemExit)
         if error is not None and has_failed:
             self._log.ends_by(error)
-        is_quick = has_failed or self._log.is_being_stopped or self._code is not None
+        is_quick = has_failed or self._is_stopped() or self._code is not None
         # After a KeyboardInterrupt, Python ends by the signal.
         if is_quick and self._is_last and not isinstance(error, KeyboardInterrupt) and not self._may_save_in_c():
             code = error.code if isinstance(error, SystemExit) else int(has_failed)
             self._code = code & 0xFF if isinstance(code, int) else int(code is not None)
             _keep_operators()
+
+    def _is_stopped(self) -> bool:
+        """Return whether the launcher stops this worker, by a signal or by an agreed stop."""
+        if self._log is None:
+            return False
+        has_agreed = namespace(sys.modules.get("rdzv.stopping")).get("has_stopped")
+        return self._log.is_being_stopped or (has_agreed is not None and bool(has_agreed()))
 
     def _may_save_in_c(self) -> bool:
         own = (name for name in list(sys.modules) if name not in self._preloaded and not is_listed(name, ()))
@@ -74,8 +81,7 @@ class Exit:
         return any(name in sys.modules for name in _SAVES_IN_C) or any(is_extension)
 
     def _at_exit(self) -> None:
-        is_stopped = self._log is not None and self._log.is_being_stopped
-        if os.getpid() != self._pid or not (is_stopped or hasattr(sys, "last_value")):
+        if os.getpid() != self._pid or not (self._is_stopped() or hasattr(sys, "last_value")):
             gc.unfreeze()  # otherwise the zygote's objects are not destroyed, and unclosed files would lose data
             return
         gc.disable()

@@ -42,7 +42,7 @@ class Warming:
         self._has_named = False  # the zygote in use has them
         self._named_at = self._source_at = NEVER  # when to import them, and the imports in the script's source
         self._hooks: list[str] = []
-        self._has_run = self._has_guessed = False
+        self.has_run = self._has_guessed = False
         self._rests_until = 0.0
         self._turn_at = 0.0  # the nodes of a job take turns, because they may read from one file server
         self._generation = self._failures = 0
@@ -54,11 +54,11 @@ class Warming:
     def read_source(self, hooks: list[str]) -> None:
         """Learn from the script's source and from the hooks that it will get, if no worker has run here."""
         self._hooks = hooks
-        if not self._has_run and not self._has_guessed and self._source_at == NEVER:
+        if not self.has_run and not self._has_guessed and self._source_at == NEVER:
             self._source_at = time.monotonic() + self._plan.get("stagger_s", 0.0)
 
     def worker_starts(self) -> None:
-        self._has_run, self._source_at = True, NEVER
+        self.has_run, self._source_at = True, NEVER
         self._named_at = time.monotonic() + self._plan["later_s"]
         if self._has_guessed:  # little is left to learn, and the whole job waits for the set-up of these workers
             self._rests_until = time.monotonic() + PATIENCE * self._plan["calm_s"]
@@ -236,7 +236,7 @@ class Warming:
         named = self._named if not self._has_named and (reads_source or now >= self._named_at) else []
         learns = self._learns_at() < NEVER or in_use.generation > 0
         task = self._lesson.task(named, self._named, reads_source=reads_source)
-        task["hooks"] = self._hooks if reads_source else []
+        task["hooks"] = self._hooks
         self._task = task if learns else named_task(named, is_slow=True)
         if learns and not reads_source and not task["steps"] and self._lesson.has_all(named):
             self._has_named = True

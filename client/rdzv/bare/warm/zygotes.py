@@ -327,7 +327,8 @@ class Zygotes:
             self._take_waiting()
         self._warming.advance(now, self._in_use, is_round=is_round)
         if now >= self._reserves.due_at:
-            self._reserves.fork(self._in_use if is_round else None)
+            is_spare = self._learned is not None and not self._warming.has_run
+            self._reserves.fork(self._in_use if is_round or is_spare else None)
         if self._zygote is not None:
             self._look_at_slow(self._zygote, now)
 

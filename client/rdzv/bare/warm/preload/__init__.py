@@ -8,6 +8,7 @@ In the zygote:
     inputs.py        everything else that they read
     effects.py       their output, loggers and warnings
     patches.py       their changes to other modules
+    dict_versions.py finds the changed modules and classes for it
     hazards.py       finds what a fork would share or lose
     process_state.py reads threads, files and settings for it
     known.py         modules of common packages whose hazards are harmless, or can be repeated

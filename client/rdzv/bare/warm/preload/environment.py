@@ -93,9 +93,13 @@ class ImportEnvironment:
         for name in variables or ():
             self._values.get(module, {}).pop(os.fsencode(name), None)
 
+    def touching(self) -> set[str]:
+        """Return the modules that have read or changed a variable."""
+        return {*self._values, *self._changes, *self._defaults, *self._listed}
+
     def touched_by(self, modules: Iterable[str]) -> list[str]:
         """Return those of these modules that have read or changed a variable."""
-        touching = {*self._values, *self._changes, *self._defaults, *self._listed}
+        touching = self.touching()
         return [name for name in modules if name in touching]
 
     def reads(self, module: str) -> list[str]:

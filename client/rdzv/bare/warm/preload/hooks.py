@@ -168,7 +168,7 @@ class Hooks:
             spy.before = None
         for hook in self._audits:  # it cannot be removed, so it becomes a C function that does nothing
             hook.__setstate__((slice, (), None, None))
-        for holder in gc.get_referrers(*self._spies) if aliases else ():
+        for holder in gc.get_objects() if aliases else ():
             if type(holder) is dict and "__builtins__" in holder:
                 holder.update({name: value.__wrapped__ for name, value in holder.items() if type(value) is Spy})
 

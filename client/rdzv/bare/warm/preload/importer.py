@@ -100,6 +100,7 @@ class Importer(Observer):
                 self._recorder.learns = name not in self._recorder.trusted
                 if self._may_learn(name, importer, vouched):
                     self._take_step(name, attributes, patches, option if name in task["named"] else "")
+            del patches  # the collection that follows would read all its copies
         self._report_left_out()
         self.report({"is": "untested", "modules": sorted(self._untested.difference(self._journal.records))})
         if self._is_spoilt:
@@ -125,6 +126,10 @@ class Importer(Observer):
         finally:
             hooks.remove(aliases=checks)
             self._recorder.observers = []
+            if checks:
+                if not self._is_spoilt:  # otherwise this process ends soon
+                    gc.collect()
+                gc.freeze()  # or each of the older generations would read all new objects again
             gc.enable()
             os.umask(umask)
             for name in variables:
@@ -149,12 +154,12 @@ class Importer(Observer):
     # ------------------------------------------------------------------------------------------------ steps
 
     def _steps(self, task: Task) -> Iterator[Step]:
-        """Yield the steps of a task. Those for its hooks depend on the modules that the earlier ones have imported."""
+        """Yield the steps of a task. The last ones depend on the modules that the earlier ones have imported."""
         last = len(task["surroundings"]) - 1
         yield from task["steps"]
         for name in task["named"]:
             yield name, last, [], ""
-        for name in source.hook_modules(task["hooks"]):
+        for name in source.later_modules(task):
             self._expected.append(name)
             yield name, last, [], ""
 
@@ -235,7 +240,9 @@ class Importer(Observer):
             return package_of(other) not in ONLY_ONCE and not self._journal.records[other].is_learned
 
         if self._recorder.is_learning and "." not in name and name in self._journal.records and may_go(name):
-            parts = self.environment.touched_by(it for it in self._journal.records if package_of(it) == name)
+            parts = [
+                part for part in self.environment.touching() & self._journal.records.keys() if package_of(part) == name
+            ]
             outdated = [it for it in parts if set(self.environment.outdated(it)) - set(self.environment.sets(it))]
             for other in self._journal.dependents(outdated, may_go) if outdated else ():
                 self._recorder.forget(other)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 import types
 from functools import partial
 from operator import is_
 
+from .dict_versions import DictVersions
 from .hooks import MISSING, is_standard, package_of, put
 from .inputs import PLAIN
 from .journal import Effect
@@ -21,16 +23,19 @@ if TYPE_CHECKING:
 
 # Their attributes are the state of the zygote, or caches.
 _NOT_PATCHED = ("__main__", "__mp_main__", "tempfile", "mimetypes", "time")
+_CLASS_ATTRIBUTES = vars(type)["__dict__"]  # a metaclass may override it
 
 
 class Patches(Observer):
-    """Copies of the attributes of all modules and classes. A comparison takes some hundredths of a second, so it is
+    """Copies of the attributes of all modules and classes. A comparison can take a tenth of a second, so it is
     made once for each import of the script, not for each module."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._modules = set(_NOT_PATCHED)
-        self._copies: dict[int, tuple[str, Any, Any, dict[str, Any]]] = {}  # module, holder, its attributes, a copy
+        self._copies: list[tuple[str, Any, Any, dict[str, Any]]] = []  # module, holder, its attributes, a copy
+        self._holders: set[int] = set()
+        self._versions = DictVersions()
 
     def copy_new(self) -> None:
         for name in sys.modules.keys() - self._modules:
@@ -43,10 +48,17 @@ class Patches(Observer):
     def _copy(self, name: str) -> None:
         self._modules.add(name)
         attributes = namespace(module := sys.modules[name])
-        self._copies.setdefault(id(module), (name, module, attributes, attributes.copy()))
+        self._add(name, module, attributes)
         for value in list(attributes.values()):
             if issubclass(type(value), type) and vars(value).get("__module__") == name:
-                self._copies.setdefault(id(value), (name, value, vars(value), vars(value).copy()))
+                [behind_proxy] = gc.get_referents(_CLASS_ATTRIBUTES.__get__(value))
+                self._add(name, value, behind_proxy)
+
+    def _add(self, module: str, holder: object, attributes: dict[str, Any]) -> None:
+        if (key := id(holder)) not in self._holders:
+            self._holders.add(key)
+            self._copies.append((module, holder, attributes, attributes.copy()))
+            self._versions.add(attributes)
 
     def record(self, records: Sequence[Record]) -> None:
         """Record all changes since the last call as effects of these modules, the first of which imported the rest."""
@@ -61,7 +73,8 @@ class Patches(Observer):
                 (author or records[0]).attributes.extend((module, holder, name, value) for value in (old, new))
 
     def _changes(self) -> Iterator[tuple[str, Any, str, Any, Any]]:
-        for module, holder, now, copy in self._copies.values():
+        for index in self._versions.changed():
+            module, holder, now, copy = self._copies[index]
             if len(now) == len(copy) and all(map(is_, now.values(), copy.values())):
                 continue
             for name in now.keys() | copy.keys():

@@ -11,7 +11,7 @@ from importlib.machinery import PathFinder
 
 from .hooks import lineage, package_of
 from .installed import is_users
-from .tested import IMPORTED_LATE, TESTED, is_listed
+from .tested import IMPORTED_IF_INSTALLED, IMPORTED_LATE, TESTED, is_listed
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
@@ -36,7 +36,15 @@ def add_imports(task: Task, script: str, module: str | None, args: Sequence[str]
     reader.add_late_imports(args)
 
 
-def hook_modules(hooks: Sequence[str]) -> list[str]:
+def later_modules(task: Task) -> list[str]:
+    """Return the modules that the training will import besides those in its source. Call it after the task's steps."""
+    if not task["reads_source"]:
+        return []
+    optional = [name for user, names in IMPORTED_IF_INSTALLED.items() if user in sys.modules for name in names]
+    return [name for name in optional if is_listed(name, ())] + _hook_modules(task["hooks"])
+
+
+def _hook_modules(hooks: Sequence[str]) -> list[str]:
     """Return the modules that these hooks will import, without those of hooks into modules that are not imported."""
     found = []
     for hook in hooks:
