@@ -1,6 +1,7 @@
 """What must hold for a month under rdzvrun. Each check reads the record, and yields a line for each violation."""
 
 import collections
+import itertools
 import re
 import statistics
 
@@ -8,7 +9,8 @@ from tests.bench.failure import RESUMED
 from tests.bench.month.record import ROUND_BEGINS, ROUND_IS_OVER
 from tests.bench.month.schedule import Kind
 
-_LOST = r"^node {host} was lost"
+# A new daemon without a backend has never seen the name of a host that does not return.
+_LOST = r"^node {host} was lost|^1 of 2 nodes did not return after the daemon was restarted"
 # The faults that are missing here must end no round.
 CAUSES = {
     Kind.KILL: r"on {host} was killed by SIGKILL",
@@ -22,6 +24,7 @@ CAUSES = {
     Kind.PREEMPTION: r"^node {host} is drained",
     Kind.OUTAGE: r"exited with code 1",
 }
+REPEATED_MAX = 15  # an older snapshot is no better than a checkpoint
 SAMPLES_MIN = 40  # a shorter run is still warming up at its end
 NOISE_SHARE = 0.05
 NOISE = 2  # MB, descriptors, threads or files
@@ -50,12 +53,14 @@ def _resumes(record):
             resumed[round_of_host[line.host]] = int(found[1])
         elif line.step:
             steps[round_of_host[line.host]].add(line.step)
-        elif re.search(r"went back|resume differs", line.text):
+        elif "resume differs" in line.text:
             yield line.text
-    for number in sorted(steps)[1:]:
+    for before, number in itertools.pairwise(sorted(steps)):
         first = min(steps[number])
         if number not in resumed or first < resumed[number]:
             yield f"round {number} begins with step {first}, which follows no rescue and no snapshot"
+        elif first < max(steps[before]) - REPEATED_MAX:
+            yield f"round {number} goes back from step {max(steps[before])} to {first}"
 
 
 def _root_causes(record):
