@@ -79,6 +79,15 @@ def test_flaky_host_is_not_excused_by_a_dead_one_that_had_its_ranks():
     assert verdicts(job) == {"gpu-c": True}
 
 
+def test_a_free_failure_of_another_host_ends_a_row():
+    job = cluster("abc", rescue=True, steps=40)
+    faults = [
+        on(name, away(step, 0.1), error) for name, step, error in (("b", 5, KILL), ("a", 10, CRASH), ("b", 15, KILL))
+    ]
+    assert job.run(any_of(*faults))
+    assert rosters(job) == ["ab"] * 4
+
+
 def test_flaky_host_keeps_its_seat_without_a_spare_and_is_not_confirmed():
     job = cluster("ab")
     assert not job.run(on("b", after(100), CRASH))

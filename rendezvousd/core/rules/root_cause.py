@@ -18,7 +18,7 @@ from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.model import Cause, CauseKind, Ending, Job, MembershipEnd, Node, NodeUid, PeerCheck, Round, SitOut
 from rendezvousd.core.rules import flaky_hosts, verdicts
 from rendezvousd.core.rules.growth import backoff_after
-from rendezvousd.core.rules.suspects import CAUSES_MAX, hopeless, weigh
+from rendezvousd.core.rules.suspects import CAUSES_MAX, clear_bystanders, hopeless, weigh
 
 
 def add_cause(job: Job, cause: Cause, now: float) -> Job:
@@ -130,7 +130,7 @@ def _after_root_cause(job: Job, round_: Round, now: float, *, is_free: bool, is_
     if verdicts.has_own_rule(job, round_, round_.cause):
         return job
     if is_free and round_.cause.kind.is_failure and not verdicts.may_shrink(job, round_):
-        return job
+        return clear_bystanders(job, round_)
     job, out = weigh(job, round_, now)
     if out:
         job = _suspend(job, out, now)

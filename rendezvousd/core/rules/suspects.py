@@ -74,6 +74,12 @@ def weigh(job: Job, round_: Round, now: float) -> tuple[Job, frozenset[NodeUid]]
     return job, out
 
 
+def clear_bystanders(job: Job, round_: Round) -> Job:
+    """Return the job after a failure that counts against no node. It still ends the rows of those that did not fail."""
+    blamed = {round_.seats[round_.index[uid]].name for uid in to_blame(round_)}
+    return _clear(job, round_, keep=blamed) if blamed else job
+
+
 def _successors(job: Job, round_: Round, names: set[str]) -> frozenset[NodeUid]:
     """Return the launchers that replaced members with these names before the root cause of the round was known."""
     if not names:
