@@ -6,6 +6,7 @@ import contextlib
 import gzip
 import json
 import signal
+import time
 import zipfile
 
 import psutil
@@ -444,10 +445,12 @@ if "zygote.py" in open("/proc/self/cmdline").read():
 @pytest.mark.parametrize(("end", "ran"), [("pass", []), ("os._exit(1)", ["gated.py"]), ("os.getpid()", ["gated.py"])])
 def test_a_worker_waits_for_a_zygote_that_is_ahead_unless_it_fails(tmp_path, end, ran):
     install(tmp_path, gated=GATED.format(end))
+    began_at = time.monotonic()
 
     async def story(node):
         node.supervisor.learn_from_source()
         await until((tmp_path / "tmp/begun").exists, "the zygote learns")
+        await asyncio.sleep(time.monotonic() - began_at)  # the head start exceeds the start of the first zygote
         running = asyncio.create_task(node.run())
         await until(node.supervisor.alive, "the worker is ordered")
         await node.supervisor.start_helper("gate", ["touch", str(tmp_path / "tmp/go")], node.env())

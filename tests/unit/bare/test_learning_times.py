@@ -15,7 +15,7 @@ from rdzv.node.processes.facts import ZygotePlan
 
 @pytest.mark.parametrize(
     ("imports_s", "ahead_s", "waits"),
-    [(20, 9, False), (20, 10, True), (1, 10, False), (None, 1, False), (None, 2, True)],
+    [(20, 14, False), (20, 15, True), (1, 10, False), (None, 1, False), (None, 2, True)],
 )
 def test_workers_wait_only_for_a_zygote_that_is_far_enough_ahead(imports_s, ahead_s, waits):
     assert HeadStart(100, imports_s, least_s=2).is_enough(100 + ahead_s) == waits
@@ -27,12 +27,12 @@ def test_a_pause_adds_nothing_to_a_head_start():
     head_start.pause(30)
     assert not head_start.is_enough(50)
     head_start.resume(50)
-    assert [head_start.is_enough(now) for now in (54, 55)] == [False, True]
+    assert [head_start.is_enough(now) for now in (59, 60)] == [False, True]
 
 
-@pytest.mark.parametrize(("imports_s", "limit_s"), [(10, 15), (None, UNKNOWN_LIMIT_S)])
-def test_all_restarts_share_one_limit_of_their_wait(imports_s, limit_s):
-    head_start = HeadStart(0, imports_s, least_s=2)
+@pytest.mark.parametrize(("imports_s", "least_s", "limit_s"), [(20, 2, 35), (None, 2, UNKNOWN_LIMIT_S), (None, 10, 60)])
+def test_all_restarts_share_one_limit_of_their_wait(imports_s, least_s, limit_s):
+    head_start = HeadStart(0, imports_s, least_s)
     head_start.begin_wait(50)
     head_start.begin_wait(55)
     assert head_start.is_enough(49 + limit_s)

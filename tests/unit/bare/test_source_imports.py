@@ -28,6 +28,13 @@ def test_a_late_import_is_added_if_its_tested_package_is_used(tmp_path, monkeypa
     assert modules_of(tmp_path, text, args) == modules
 
 
+def test_an_optional_package_is_added_if_it_is_listed_and_its_user_is_imported(monkeypatch):
+    monkeypatch.setattr(source, "IMPORTED_IF_INSTALLED", {"os": ("json", "pytest"), "missing": ("csv",)})
+    task = named_task([], is_slow=False)
+    assert source.later_modules(task) == []
+    assert source.later_modules({**task, "reads_source": True}) == ["json"]
+
+
 @pytest.mark.slow
 def test_deepspeed_has_its_late_import(tmp_path):
     pytest.importorskip("deepspeed")

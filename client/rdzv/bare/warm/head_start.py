@@ -1,20 +1,22 @@
 """Decide whether a restart waits for the zygote that is learning, or pauses it. Pure.
 
-That zygote makes the imports that each new worker would make, but its checks take about half as long again. So it is
-ready first if it is ahead by that half.
+That zygote makes the imports that each new worker would make, and also checks them. So it is ready first if it is
+ahead by the time of these checks.
 """
 
 from __future__ import annotations
 
-CHECKS = 0.5  # the time of the checks, as a share of the time of the imports
-# Workers wait this long at most if none has run on the node, so the time of their imports is not known.
+CHECKS = 0.75  # the time of the checks, as a share of that of the imports; measured with TRL's SFT
+# If no worker has run on the node, the time of the imports is not known. Workers then wait for the longer of these.
 UNKNOWN_LIMIT_S = 30.0
+UNKNOWN_LIMIT_FACTOR = 6  # times `least_s`
 
 
 class HeadStart:
     """How long a zygote has learned.
 
-    `imports_s`: how long its imports have taken in a worker; None: unknown. `least_s`: the time that any lesson takes.
+    `imports_s`: how long its imports have taken in a worker; None: unknown.
+    `least_s`: imports that take less are not worth a wait. If their time is unknown, it is the head start to have.
     """
 
     def __init__(self, now: float, imports_s: float | None, least_s: float) -> None:
@@ -56,5 +58,6 @@ class HeadStart:
         """The instant at which workers stop waiting. By then the whole lesson could have run again."""
         if self._awaited_since is None:
             return float("inf")
-        limit_s = UNKNOWN_LIMIT_S if self._imports_s is None else (1 + CHECKS) * self._imports_s
-        return self._awaited_since + limit_s
+        if self._imports_s is None:
+            return self._awaited_since + max(UNKNOWN_LIMIT_S, UNKNOWN_LIMIT_FACTOR * self._least_s)
+        return self._awaited_since + (1 + CHECKS) * self._imports_s

@@ -249,7 +249,10 @@ class Warming:
             return
         self._generation += learns
         self.zygote.generation = self._generation if learns else 0
-        self._head_start = HeadStart(now, None if reads_source else self._lesson.news_s, self._plan["calm_s"])
+        if reads_source:  # the import of torch is the only measure of this node's speed
+            self._head_start = HeadStart(now, None, max(self._plan["calm_s"], in_use.took_s))
+        else:
+            self._head_start = HeadStart(now, self._lesson.news_s, self._plan["calm_s"])
 
     def _report(self, in_use: Zygote | None) -> None:
         is_learning = self._learns_at() < NEVER or (self.zygote is not None and not self._task["is_slow"])

@@ -30,6 +30,8 @@ class Zygote:
         self.pid = pid
         self.channel = Channel(sock)
         self.ready = False
+        self._began_at = time.monotonic()
+        self.took_s = 0.0  # until it was ready
         self.start_fd = start_fd
         self.modules = modules
         self.importing = ""  # the module that it is importing or has imported last
@@ -114,6 +116,7 @@ class Zygote:
             match body["is"]:
                 case "ready":
                     self.ready = True
+                    self.took_s = time.monotonic() - self._began_at
                 case "importing":
                     self.importing, self.import_began = body["name"], time.monotonic()
                 case "refused":

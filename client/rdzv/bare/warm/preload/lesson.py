@@ -65,7 +65,7 @@ class Lesson:
 
     @property
     def has_news(self) -> bool:
-        """Whether another lesson is worth its cost. Each takes about a second and leaves some memory in the zygote.
+        """Whether another lesson is worth its cost. Each takes a second or two and leaves some memory in the zygote.
         So each must save twice as much as the one before had to, which limits their number."""
         return len(self._tried) < len(self._names) and self.news_s >= self._needed_s
 

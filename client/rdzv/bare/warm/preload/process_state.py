@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 USES_CUDA = "initialises CUDA, which forked workers could not use then"
 _LIBC_SIGNALS = 0b11 << 31  # 32 and 33, which the first thread sets up
+_MT19937_BYTES = 625 * 4  # its key and its position
 _SIGNALS = sorted(signal.valid_signals())
 
 # What an import may change, for people → the module, and how to read it there.
@@ -130,13 +131,21 @@ def streams() -> list[object]:
 def random_states() -> dict[str, object]:
     """Return the state of each global generator that exists."""
     found: dict[str, object] = {"random": sys.modules["random"].getstate()}
-    if get_state := namespace(sys.modules.get("numpy.random")).get("get_state"):
-        _, key, position, *_ = get_state()
-        found["numpy.random"] = (key.tobytes(), position)
+    if "get_state" in (numpy_random := namespace(sys.modules.get("numpy.random"))):
+        found["numpy.random"] = _numpy_state(numpy_random)
     if generator := namespace(sys.modules.get("torch")).get("default_generator"):
         state = generator.get_state()
         found["torch"] = ctypes.string_at(state.data_ptr(), 64)  # the seed and the position
     return found
+
+
+def _numpy_state(numpy_random: dict[str, Any]) -> object:
+    """Return the state of numpy's global generator. Calls of `get_state` would add a tenth to the time of imports."""
+    generator: Any = numpy_random["get_bit_generator"]() if "get_bit_generator" in numpy_random else None  # numpy 1.24
+    if type(generator).__name__ == "MT19937":
+        return ctypes.string_at(generator.ctypes.state_address, _MT19937_BYTES)
+    _, key, position, *_ = numpy_random["get_state"]()
+    return key.tobytes(), position
 
 
 def settings() -> dict[str, object]:

@@ -21,8 +21,11 @@ _PACKAGES = """
 TESTED = frozenset(_PACKAGES.split())
 # Slow modules that a package imports during each training. The source of a script does not show them.
 IMPORTED_LATE = ("deepspeed.runtime.zero.muon.muon_optimizer",)  # ZeRO imports it for any optimizer
-# Module → optional packages that it imports during each training. Accelerate compares classes with theirs.
-IMPORTED_IF_INSTALLED = {"transformers.trainer": ("deepspeed", "torchdata.stateful_dataloader")}
+# Module → optional packages that it imports during each training.
+IMPORTED_IF_INSTALLED = {
+    "datasets.streaming": ("scipy.io",),  # `load_dataset` patches it
+    "transformers.trainer": ("deepspeed", "torchdata.stateful_dataloader"),  # Accelerate compares classes with theirs
+}
 # The distributions that have another name than their package.
 _DISTRIBUTIONS = {
     "PIL": ("pillow", "pillow_simd"),
