@@ -157,9 +157,10 @@ def test_a_lost_pod_needs_no_shared_volume(jobs: JobHarness, tmp_path: Path, pat
     def start(index: int) -> None:
         host = replace(hosts[index], inside=cluster.with_new_disk(hosts[index]))
         spec = pod_spec(manifest(path, kind))
+        spec["containers"][0]["command"].insert(1, "--log-level=debug")
         pod = Pod(host=host, spec=spec, metadata=metadata("train-node-0", index), volumes={"tokens": tmp_path})
         variables = of_trainer(index) if kind == "ClusterTrainingRuntime" else ONE_WORKER
-        cluster.nodes[index] = pod.start(jobs, **variables, PET_LOG_LEVEL="debug", OMP_NUM_THREADS="1")
+        cluster.nodes[index] = pod.start(jobs, **variables, OMP_NUM_THREADS="1")
 
     with named_hosts(tmp_path, (*nodes, "daemon"), services) as hosts:
         options = f"--listen={hosts[2].address}:29400", f"--token-file={tmp_path}/tokens"

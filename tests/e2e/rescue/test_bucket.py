@@ -56,11 +56,12 @@ def test_all_hosts_die_and_the_next_job_of_the_lineage_continues(cluster, store)
 @SLOW
 def test_the_task_for_skypilot_continues_on_new_hosts(cluster, store):
     run = yaml.safe_load((ROOT / "deploy/skypilot.yaml").read_text())["run"].strip()
+    run = run.replace("rdzvrun", "rdzvrun --log-level=debug")
 
     def start(names, words):
         env = store.env | TOKEN | {"BUCKET": "rescues", "SKYPILOT_TASK_ID": "task-1", "SKYPILOT_NUM_NODES": "2"}
         env |= {"SKYPILOT_NUM_GPUS_PER_NODE": "1", "PATH": f"{RDZVRUN.parent}:{os.environ['PATH']}"}
-        env |= {"PET_LOG_LEVEL": "debug", "PET_RESCUE_WRITE_INTERVAL": "1", "OMP_NUM_THREADS": "1"}
+        env |= {"PET_RESCUE_WRITE_INTERVAL": "1", "OMP_NUM_THREADS": "1"}
         env["SKYPILOT_NODE_IPS"] = "\n".join(cluster.hosts[name].address for name in names)
         for rank, name in enumerate(names):
             command = *cluster.with_new_disk(cluster.hosts[name]), "bash", "-c", f"ln -s {ROOT}/examples\n{run} {words}"
