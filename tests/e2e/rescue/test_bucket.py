@@ -23,6 +23,11 @@ IN_BUCKET = f"--rescue-dir={URL}"
 UPLOAD = """
 storage.put("large", (bytes([number % 256]) * (1 << 20) for number in range(700)))
 assert storage.get("large", range((600 << 20) - 1, (600 << 20) + 1)) == bytes([87, 88])
+storage.put("small/mark", b"")
+storage.put("small/manifest", b"text")
+assert storage.get("small/manifest", range(1 << 24)) == b"text"
+storage.delete(["small/manifest", "small/missing"])
+assert storage.names("small") == ["small/mark"]
 print(open("/proc/self/status").read().split("VmHWM:")[1].split()[0])
 """
 
