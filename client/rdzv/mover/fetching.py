@@ -13,6 +13,7 @@ from rdzv.mover.records import Bundle
 from rdzv.mover.wire import Chunk, Connection
 from rdzv.rescue.stores.slots.label import Label
 from rdzv.rescue.stores.slots.mover_calls import Holding, RecordsLabel
+from rdzv.rescue.stores.slots.slots import chunk_buffer
 from rdzv.state.errors import Refused
 from rendezvousd.common.partners import Peer
 
@@ -56,7 +57,7 @@ class Pulled:
             raise wire.Damaged("it sends another shard")
 
     def read(self, chunks: range) -> Iterator[tuple[Chunk, int]]:
-        buffer = memoryview(bytearray(shards.length_of(self.label, 0)))
+        buffer = chunk_buffer(shards.length_of(self.label, 0))
         for number in chunks:
             chunk = buffer[: shards.length_of(self.label, number)]
             yield chunk, self._connection.receive_chunk(chunk)

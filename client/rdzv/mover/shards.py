@@ -10,7 +10,7 @@ from typing import Protocol
 from rdzv.mover.wire import Chunk, checksum_of
 from rdzv.rescue.stores.slots.label import HEAD, Label
 from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES, chunks_of, keyed
-from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.rescue.stores.slots.slots import Slot, chunk_buffer
 from rdzv.state.errors import Refused
 
 BYTES_MAX = 1 << 42
@@ -70,7 +70,7 @@ class InSlot:
 
     def read(self, chunks: range) -> Iterator[tuple[Chunk, int]]:
         """A slot loses its label before it changes. So a label that is still there vouches for all earlier reads."""
-        buffer = memoryview(bytearray(length_of(self.label, 0)))
+        buffer = chunk_buffer(length_of(self.label, 0))
         for number in chunks:
             chunk = buffer[: length_of(self.label, number)]
             is_whole = os.preadv(self.slot.fd, [chunk], HEAD + number * CHUNK_BYTES) == len(chunk)

@@ -25,7 +25,7 @@ from rdzv.rescue.files.folder import forget_cached
 from rdzv.rescue.files.room import SPARE_BYTES
 from rdzv.rescue.stores.slots import choice, generations, label, pace
 from rdzv.rescue.stores.slots.label import HEAD, Label, Name
-from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.rescue.stores.slots.slots import Slot, chunk_buffer
 from rdzv.state.errors import Refused
 
 ENDING = ".shards"
@@ -247,7 +247,8 @@ def label_at(fd: int, shard: Label) -> Label:
 
 def _body(fd: int, shard: Label) -> Iterator[memoryview]:
     """Yield the parts of a body in one buffer. Raises Refused."""
-    buffer, at = memoryview(bytearray(min(CHUNK_BYTES, shard.end))), HEAD
+    buffer = chunk_buffer(min(CHUNK_BYTES, shard.end))
+    at = HEAD
     while at < shard.end:
         if not (count := os.preadv(fd, [buffer[: shard.end - at]], at)):
             raise Refused(f"the shard of rank {shard.ranks[0]} is cut short")

@@ -68,6 +68,11 @@ class Slot:
         return os.pread(self.fd, len(_FREED), 0) == _FREED
 
 
+def chunk_buffer(size: int) -> memoryview:
+    """Return a buffer that goes back to the system. malloc would keep one in the arena of each thread that had one."""
+    return memoryview(mmap.mmap(-1, max(1, size), flags=mmap.MAP_PRIVATE))[:size]
+
+
 def of_this_worker() -> list[Slot]:
     """Return the slots that this process has inherited. Empty: its launcher is of an older release."""
     found = [inherited(it) for it in os.environ.get(RESCUE_SLOTS, "").split(",")]
