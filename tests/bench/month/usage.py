@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 
 MB = 1e6
-_ROLES = ("zygote", "keeper", "mover", "store_server", "rdzvrun", "rendezvousd")  # as in their commands
+_ROLES = ("zygote", "keeper", "mover", "scribe", "store_server", "rdzvrun", "rendezvousd")  # as in their commands
 _OF_THE_PROGRAM = {"out", "hf", "logs"}  # on a host's disk. The logs have its lines, as under torchrun
 
 
@@ -20,11 +20,13 @@ def sample(head, node):
         with contextlib.suppress(psutil.NoSuchProcess, FileNotFoundError):
             role = _role(process)
             memory = process.memory_info()
-            usage[f"{role}: MB"] += (memory.rss - memory.shared) / MB
+            # A worker's shared pages are its slots, which count below, and its libraries.
+            usage[f"{role}: MB"] += (memory.rss - (memory.shared if role == "worker" else 0)) / MB
             usage[f"{role}: descriptors"] += process.num_fds()
             usage[f"{role}: threads"] += process.num_threads()
             slots |= _files_in_memory(process)
-    usage["slots: MB"] = sum(slots.values()) / MB
+    # The descriptors show the number of slots, which is fixed. A rank fills the last ones only when it needs them.
+    usage["largest slot: MB"] = max(slots.values(), default=0) / MB
     sizes = _file_sizes(head) + _file_sizes(node)
     usage["disk: MB"] = sum(sizes) / MB
     usage["disk: files"] = len(sizes)
