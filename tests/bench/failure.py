@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import re
 import shutil
 import sys
@@ -26,6 +27,7 @@ PARTS = ("noticing", "saving", "restarting", "repeating")
 SAVED_STEP = 2
 STEPS_PER_EPOCH = TEXTS // 4  # of TRL's scripts: two workers with batches of two
 START_BOUND_S = 300.0
+SWAP_S = 5.0
 POLL_S = 0.02  # the same before and after a fault, so that both meet the same load
 WORKLOADS = Path(__file__).with_name("workloads")
 STEP = re.compile(r"\{'loss': .*'epoch': '?(?P<epoch>[\d.]+)|step: +(?P<step>\d+) .*loss: ")
@@ -70,7 +72,10 @@ def run(programs, sides, period_s, results):
                 _write_checkpoint(program, inputs.folder)
                 for side in (it for it in sides if it != "unsent" or program in SHARDED):
                     with _noting(failures, f"{program}, {side}"):
-                        _measure(program, side, inputs.folder, period_s, results)
+                        if side == "unsent":
+                            _compare_steps(program, inputs.folder, period_s / 2)
+                        else:
+                            _measure(program, side, inputs.folder, period_s, results)
     return not failures
 
 
@@ -128,6 +133,53 @@ def _write_checkpoint(program, inputs):
             raise BenchFailed(f"no checkpoint was written\n{scene.log_tails(30)}")
 
 
+def _new_job(scene, program, side_name, inputs):
+    """Return a job that will start from the program's checkpoint."""
+    output = scene.folder / "disk/out"
+    is_titan = program == "torchtitan"  # which finds its checkpoint itself
+    name = "checkpoint" if is_titan else f"checkpoint-{SAVED_STEP}"
+    checkpoint = shutil.copytree(inputs / f"saved-{program}" / name, output / name)
+    resumes = [] if is_titan else [f"--resume_from_checkpoint={checkpoint}"]
+    worker = (*command_of(program, inputs, output), *resumes)
+    common = {"worker": worker, "env": environment(inputs), "has_events": False}
+    if side_name in OPTIONS and program in SHARDED:
+        common["own_disk"] = output.parent
+    return _Job(scene, Ours(options=OPTIONS[side_name], **common) if side_name in OPTIONS else Torchrun(**common))
+
+
+def _compare_steps(program, inputs, seconds):
+    """Print what partners add to a step. Runs differ by more than that, so both jobs run at once, on a core each."""
+    cores = sorted(os.sched_getaffinity(0))[:2]
+    with scenario() as sending, scenario() as unsent:
+        jobs = [_new_job(sending, program, "ours", inputs), _new_job(unsent, program, "unsent", inputs)]
+        for job in jobs:
+            job.start()
+        for job in jobs:
+            job.settle()
+
+        def train(for_s):
+            for _ in range(round(for_s / SWAP_S)):
+                cores.reverse()
+                _pin(sending, cores[0])
+                _pin(unsent, cores[1])
+                time.sleep(SWAP_S)
+            return [job.steps() for job in jobs]
+
+        before = train(4 * SWAP_S)
+        with_partners, without = (last - first for first, last in zip(before, train(seconds), strict=True))
+    counts = f"{with_partners} steps with partners, and {without} without"
+    print(f"{program}: {counts}; a step takes {without / with_partners:.3f} times as long", flush=True)
+
+
+def _pin(scene, core):
+    for started in scene.processes:
+        parent = psutil.Process(started.pid)
+        for process in (parent, *parent.children(recursive=True)):
+            with contextlib.suppress(psutil.NoSuchProcess, ProcessLookupError):
+                for thread in process.threads():
+                    os.sched_setaffinity(thread.id, {core})
+
+
 def _measure(program, side_name, inputs, period_s, results):
     """Let one job of two nodes meet both faults.
 
@@ -136,17 +188,9 @@ def _measure(program, side_name, inputs, period_s, results):
     compete for two seats after the kill of a worker, and that can take minutes.
     """
     with scenario() as scene:
-        output, is_titan = scene.folder / "disk/out", program == "torchtitan"  # which finds its checkpoint itself
-        name = "checkpoint" if is_titan else f"checkpoint-{SAVED_STEP}"
-        checkpoint = shutil.copytree(inputs / f"saved-{program}" / name, output / name)
-        resumes = [] if is_titan else [f"--resume_from_checkpoint={checkpoint}"]
-        worker = (*command_of(program, inputs, output), *resumes)
-        common = {"worker": worker, "env": environment(inputs), "has_events": False}
-        if side_name in OPTIONS and program in SHARDED:
-            common["own_disk"] = output.parent
-        job = _Job(scene, Ours(options=OPTIONS[side_name], **common) if side_name in OPTIONS else Torchrun(**common))
+        job = _new_job(scene, program, side_name, inputs)
         step_ms = job.train(period_s / 2)
-        for fault in (WORKER,) if side_name == "unsent" else (NODE, WORKER):
+        for fault in (NODE, WORKER):
             if fault == WORKER:
                 job.settle()  # a worker that resumes has made new imports
             found = job.recover_from(fault, START_BOUND_S + period_s)
@@ -188,12 +232,21 @@ class _Job:
         self._offsets, self._round, self._resumed = {}, _Round(), 0
         self._nodes = [0, 1]  # that should run
 
-    def train(self, seconds):
-        """Start the job at its checkpoint, add a spare, and train this long. Return the milliseconds of a step."""
+    def start(self):
+        """Start two nodes, and wait for their first step."""
         self._side.prepare(self._scene)
         for index in self._nodes:
             self._side.node(self._scene, index, "2")
         self._wait("a first step", lambda: self._round.steps)
+
+    def steps(self):
+        """Return the number of steps that the present workers have printed."""
+        self._read()
+        return self._round.steps
+
+    def train(self, seconds):
+        """Start the job at its checkpoint, add a spare, and train this long. Return the milliseconds of a step."""
+        self.start()
         began_at, bound_s = time.time(), START_BOUND_S + seconds
         self._note_first_step(is_from_checkpoint=True)
         self._side.node(self._scene, 2, "2")
