@@ -196,10 +196,15 @@ def _run(name: str, options: argparse.Namespace, cases: list[Case], tables: dict
 
 
 def _show_saved(options: argparse.Namespace) -> bool:
-    """Print the saved results, and draw the month if asked to. Return False if there are too few for that."""
+    """Print the saved results, and draw the month if asked to. Return False if they are damaged or too few."""
+    try:
+        months = month.saved(options)
+    except BenchFailed as error:
+        print(error, file=sys.stderr)
+        return False
     if costs := failure.load(options.results, options.period):
         print("\n".join(failure.table(costs)), end="\n\n")
-    elif not month.saved(options):
+    elif not months:
         print(f"{options.runs} has no run, and {options.results} no period of {options.period:g} s", file=sys.stderr)
         return False
     return month.show(options)

@@ -7,7 +7,7 @@ import statistics
 
 from tests.bench.failure import RESUMED
 from tests.bench.month.record import ROUND_BEGINS, ROUND_IS_OVER
-from tests.bench.month.schedule import Kind
+from tests.bench.month.schedule import STEPS, Kind
 
 # A new daemon without a backend has never seen the name of a host that does not return.
 _LOST = r"^node {host} was lost|^1 of 2 nodes did not return after the daemon was restarted"
@@ -33,6 +33,8 @@ NOISE = 2  # MB, descriptors, threads or files
 def violations(record):
     if record.error:
         yield record.error
+    elif record.side == "ours" and not (record.weights and record.calm_weights):
+        yield "the weights were not compared"
     elif record.side == "ours" and record.weights != record.calm_weights:
         yield "the weights differ from those of a run without faults"
     if record.side == "ours":
@@ -88,6 +90,9 @@ def levels(samples):
 
 
 def _growth(record):
+    count = max(map(len, record.usage.values()), default=0)
+    if count < SAMPLES_MIN and record.schedule.steps >= STEPS and not record.error:
+        yield f"{count} samples are too few to show a growth"
     for name, samples in record.usage.items():
         if len(samples) >= SAMPLES_MIN:
             early, late = levels(samples)

@@ -76,7 +76,8 @@ def show(options):
     if whole:
         print(tables.of_runs(whole), tables.of_large_jobs(ours), "", sep="\n\n")
     for record in found:
-        for text in list(checks.violations(record)) or ["all checks have passed"]:
+        passed = "all checks have passed" if record.side == "ours" else "the job has succeeded"
+        for text in list(checks.violations(record)) or [passed]:
             print(f"{record.name}: {text}")
     if not options.plot:
         return True

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from tests.bench.failure import STEP, STEPS_PER_EPOCH
+from tests.bench.harness import BenchFailed
 from tests.bench.month.schedule import Kind, Schedule
 
 FILE_NAME = "record.json"
@@ -64,4 +65,9 @@ class Record:
 
 
 def load(folder):
-    return msgspec.json.decode((folder / FILE_NAME).read_bytes(), type=Record)
+    """Return the record of the run in this folder. Raises BenchFailed if it is damaged."""
+    path = folder / FILE_NAME
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Record)
+    except (OSError, UnicodeError, msgspec.DecodeError) as error:
+        raise BenchFailed(f"cannot read {path}: {error}") from None

@@ -70,6 +70,8 @@ def test_wrong_lines_are_noticed(change, violation):
     ("name", "value", "violation"),
     [
         ("weights", "other", "the weights differ"),
+        ("calm_weights", "", "were not compared"),
+        ("schedule", schedule.draw(1), "0 samples are too few"),
         ("error", "launchers have ended", "launchers have ended"),
         ("usage", {"mover: descriptors": [30 + sample // 5 for sample in range(100)]}, "descriptors has grown"),
     ],
@@ -85,6 +87,20 @@ def test_the_largest_job_fails_as_often_as_llama_3():
     costs = dict.fromkeys(Kind, 10.0)
     lost_s = 54 * 86_400 * (1 - effective.share(costs, size))
     assert lost_s == pytest.approx(419 * effective.fault_s(costs, size))
+
+
+def test_only_the_largest_job_has_enough_hangs_to_raise_their_limit():
+    limits_s = [effective.hang_limit_s(size) for size in effective.SIZES]
+    assert limits_s == pytest.approx([120, 120, (120 + 240 + 480 + 10 * 600) / 13])
+
+
+@pytest.mark.parametrize("content", [b"", b'{"program": "sft", "si', b"[]", b'{"program": "\xff"}'])
+def test_a_damaged_record_is_named(tmp_path, capsys, content):
+    path = tmp_path / "run/record.json"
+    path.parent.mkdir()
+    path.write_bytes(content)
+    assert main(["saved", f"--runs={tmp_path}"]) == 1
+    assert capsys.readouterr().err.startswith(f"cannot read {path}: ")
 
 
 def test_saved_runs_are_compared(tmp_path, capsys):
