@@ -17,7 +17,10 @@ from tests.e2e.seaweed import SECRET, URL
 from tests.e2e.sharded_jobs import SLOW
 from tests.paths import ROOT
 
-pytestmark = pytest.mark.system(sandbox.missing() or seaweed.missing() or needs.program("bindfs"))
+pytestmark = [
+    pytest.mark.system(sandbox.missing() or seaweed.missing() or needs.program("bindfs")),
+    pytest.mark.xdist_group("seaweed"),  # it has sockets at fixed paths
+]
 
 IN_BUCKET = f"--rescue-dir={URL}"
 UPLOAD = """
