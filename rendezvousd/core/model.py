@@ -226,7 +226,7 @@ class SitOut(enum.Enum):
             case SitOut.UNREACHABLE:
                 return "it could not reach its peers"
             case SitOut.FAILING:
-                return "its workers keep failing while those of the other nodes do not"
+                return "its workers were again the first to fail"
             case SitOut.SPAWN:
                 return "its workers could not be started"
 

@@ -39,6 +39,6 @@ def test_suspects_a_host_on_which_the_script_always_fails_sits_out_after_two_rou
     assert (set(world.nodes), world.restart, world.round) == ({"a", "b"}, 1, 3)
     for node in good:
         node.prints(r"round 2 is over: .*exited with code 3")
-        node.prints(r"\bnode c sits out for 5 s: its workers keep failing while those of")
+        node.prints(r"\bnode c sits out for 5 s: its workers were again the first")
     jobs.order("finish")
     assert [node.ends() for node in (*good, bad)] == [0, 0, 0]

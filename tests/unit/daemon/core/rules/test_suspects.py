@@ -11,7 +11,7 @@ from rendezvousd.common.model import Grow, Outcome, WaitReason
 from rendezvousd.core.assignment import Waiting
 from tests.job_sim import FakeNode, JobSim, failure
 
-KEEPS_FAILING = "its workers keep failing while those of the other nodes do not"
+KEEPS_FAILING = "its workers were again the first to fail"
 
 
 def fails(sim: JobSim, *nodes: FakeNode, after_s: float = 2.0, **more: Any) -> None:
