@@ -34,10 +34,10 @@ class Seaweed:
         options += " -s3 -s3.config=s3.json -s3.port.iceberg=0 -s3.localSocket=s3.sock -filer.localSocket=filer.sock"
         self.server = jobs.start("seaweed", *host.inside, WEED, "server", *options.split(), directory=folder)
 
-    def accepts(self, path, *content):
+    def makes_bucket(self):
         curl = "curl", "-qsf", "--noproxy", "*", "-m", "10", "--retry", "5", "--retry-connrefused", "-X", "PUT"
-        signed = "--aws-sigv4", "aws:amz:us-east-1:s3", "-u", f"{KEY}:{SECRET}", f"{self.endpoint}/{path}"
-        return not subprocess.run([*self._host.inside, *curl, *content, *signed], check=False).returncode
+        signed = "--aws-sigv4", "aws:amz:us-east-1:s3", "-u", f"{KEY}:{SECRET}", f"{self.endpoint}/rescues"
+        return not subprocess.run([*self._host.inside, *curl, *signed], check=False).returncode
 
     def python(self, code):
         """Return the output of a program with the variable `storage`."""
@@ -51,8 +51,7 @@ class Seaweed:
 def seaweed(jobs, host):
     store = Seaweed(jobs, host)
     try:
-        jobs.until(lambda: store.accepts("rescues"), "SeaweedFS serves")
-        jobs.until(lambda: store.accepts("rescues/ready", "--data", "x" * 4096), "SeaweedFS has a volume")
+        jobs.until(store.makes_bucket, "SeaweedFS serves")
         yield store
     finally:
         store.server.kill()
