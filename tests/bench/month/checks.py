@@ -66,15 +66,21 @@ def _resumes(record):
 
 
 def _root_causes(record):
-    """Each cause that a launcher prints must name a fault of the present incident, and each fault must be named."""
-    unnamed = [blow for blow in record.blows if blow.kind in CAUSES]
+    """Each launcher's cause of each round must name a fault of the present incident, and each fault must be named.
+
+    A launcher prints a cause again if it learns more, so its last line about a round counts.
+    """
+    last_lines = {}
     for line in record.lines:
         if found := ROUND_IS_OVER.match(line.text):
-            earlier = [blow for blow in record.blows if blow.at <= line.at]
-            named = [blow for blow in earlier if blow.step == earlier[-1].step and _names(found[2], blow)]
-            if not named:
-                yield f"a wrong cause at {line.at:.0f} s: {line.text}"
-            unnamed = [blow for blow in unnamed if blow not in named]
+            last_lines[line.host, found[1]] = (line, found[2])
+    unnamed = [blow for blow in record.blows if blow.kind in CAUSES]
+    for line, cause in last_lines.values():
+        earlier = [blow for blow in record.blows if blow.at <= line.at]
+        named = [blow for blow in earlier if blow.step == earlier[-1].step and _names(cause, blow)]
+        if not named:
+            yield f"a wrong cause at {line.at:.0f} s: {line.text}"
+        unnamed = [blow for blow in unnamed if blow not in named]
     for blow in unnamed:
         yield f"no cause names the {blow.kind.value} at {blow.at:.0f} s, on {blow.host}"
 
