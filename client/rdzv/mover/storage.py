@@ -17,6 +17,7 @@ from rendezvousd.common.text import one_line
 
 PART_BYTES = 16 << 20  # S3 allows 10,000 parts
 PARTS_AT_ONCE = 4
+RETRY_S = 60  # counted from the first try of a part, which a busy store may take long to refuse
 _SECRET_NAME = re.compile("KEY|SECRET|TOKEN|PASSWORD|SAS|CREDENTIAL", re.IGNORECASE)
 
 
@@ -80,7 +81,7 @@ class Objects:
             self._store = from_url(
                 url,
                 client_options={"connect_timeout": "5s", "timeout": "120s"} | _http_option(),
-                retry_config={"max_retries": 4, "retry_timeout": timedelta(seconds=10)},
+                retry_config={"max_retries": 4, "retry_timeout": timedelta(seconds=RETRY_S)},
                 **_aws_options() if url.startswith("s3://") else {},
             )
 
