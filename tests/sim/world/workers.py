@@ -107,7 +107,7 @@ class Supervisor:
         await asyncio.sleep(0)  # the exits of the workers are reported first
         return 0
 
-    def learn_from_source(self) -> None:
+    def learn_from_source(self, _hooks) -> None:
         """Do nothing, because simulated nodes have no zygote."""
 
     def skip_grace(self) -> None:

@@ -60,6 +60,7 @@ from rendezvousd.core.model import (
     UnreachableWait,
     WorkerGroupStatus,
 )
+from rendezvousd.core.pairing import Pairing
 from rendezvousd.core.record_reader import LATER_S, load
 from rendezvousd.core.record_writer import PART_BYTES, PER_PART, Record, dump
 from rendezvousd.core.records import RecordError, find_unknown
@@ -89,6 +90,7 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "tuple[Loss, ...]": st.just(()),
     "Description": st.just(frozenset()),
     "bytes": st.just(b""),
+    "Pairing": st.just(Pairing()),
     "Ring": st.just(Ring()),
     "JobWork": st.just(JobWork()),
     "PeerCheck": st.just(PeerCheck()),
