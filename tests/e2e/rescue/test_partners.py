@@ -122,7 +122,7 @@ def test_the_job_shrinks_after_a_death_and_a_drain_and_grows_again(cluster, kind
 def test_nodes_that_sit_out_with_their_partners_still_serve_their_shards(cluster):
     cluster.start("abc", nnodes="1:3", conf={"last_call_timeout": "60"})
     step = cluster.delivers()
-    control = f"{RDZVRUN.with_name('rdzvctl')} --endpoint=head:29400 scale job 1"
+    control = f"{RDZVRUN.with_name('rdzvctl')} --endpoint=head:29400 scale job 1 --yes"
     cluster.run("head", f"RENDEZVOUSD_TOKEN={TOKEN['RENDEZVOUSD_TOKEN']} {control}")
     assert cluster.trains(2) >= step
     cluster.finish()
