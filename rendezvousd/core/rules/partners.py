@@ -26,7 +26,7 @@ def pair(job: Job, members: Sequence[Node], number: int) -> Pairing:
     if not paired:
         return Pairing()
     bystanders = _bystanders(job, members)
-    peers = Map[str, Peer]({node.uid: _peer(node) for node in (*paired, *bystanders)})
+    peers = Map[str, Peer]({node.uid: _peer(node) for node in paired} | bystanders)
     partners = opposite([node.uid for node in sorted(paired, key=_failure_domain)])
     before = Map[str, str]() if job.round is None else job.round.pairing.partners
     return Pairing(
@@ -36,7 +36,7 @@ def pair(job: Job, members: Sequence[Node], number: int) -> Pairing:
         holders=_for_newcomers(job, members, before, partners),
         orphans=_for_newcomers(job, members, _reversed(before), _reversed(partners)),
         first=paired[0].uid,
-        bystanders=tuple(node.uid for node in bystanders),
+        bystanders=tuple(bystanders),
     )
 
 
@@ -53,13 +53,22 @@ def _failure_domain(node: Node) -> tuple[object, ...]:
     return natural(node.spec.topology), node.domain, node.machine
 
 
-def _bystanders(job: Job, members: Sequence[Node]) -> list[Node]:
+def _bystanders(job: Job, members: Sequence[Node]) -> dict[str, Peer]:
     """Return the nodes that have lost their seats and are still there. They may have the only copy of a shard."""
     if job.round is None:
-        return []
+        return {}
     seated = {node.uid for node in members}
-    others = (job.nodes.get(seat.uid) for seat in job.round.seats if seat.uid not in seated)
-    return [node for node in others if node is not None and _has_mover(node) and not node.overdue][:BYSTANDERS_MAX]
+    known = job.round.pairing.peers
+    found: dict[str, Peer] = {}
+    for seat in job.round.seats:
+        node = job.nodes.get(seat.uid)
+        if node is None or node.uid in seated or node.overdue or len(found) == BYSTANDERS_MAX:
+            continue
+        if _has_mover(node):
+            found[node.uid] = _peer(node)
+        elif node.offer is None and node.uid in known and not (node.leaving or node.drain or node.unfit):
+            found[node.uid] = known[node.uid]  # the round has not waited for its next offer
+    return found
 
 
 def _reversed(partners: Map[str, str]) -> Map[str, str]:

@@ -6,7 +6,6 @@ import asyncio
 import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING
 
 from rdzv.node.agent import messages
 from rdzv.node.launcher.rescue.job_bucket import JobBucket
@@ -15,9 +14,6 @@ from rdzv.rescue.stores.slots import mover_calls as calls
 from rdzv.rescue.stores.slots.label import Label
 from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.state.errors import Refused
-
-if TYPE_CHECKING:
-    pass
 
 PROMISE_S = 1.0  # the next round waits for this
 POLL_S = 0.05

@@ -3,6 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
+from rendezvousd.core.model import Offer
+from rendezvousd.core.rules.partners import pair
 from tests.fake_node import FakeNode
 from tests.job_sim import JobSim
 
@@ -57,6 +59,16 @@ def test_partners_the_first_seat_learns_of_a_member_that_now_sits_out():
     assert [peer.node_name for peer in pairing.of(first.uid).bystanders] == ["c"]
     assert pairing.of(second.uid).bystanders == ()
     assert (pairing.of(third.uid).key, pairing.of(third.uid).partner) == (pairing.key, None)
+
+
+def test_partners_a_member_that_sits_out_is_named_before_its_next_offer():
+    sim = JobSim("1:2")
+    stays, goes = sim.run("a", "b")
+    job = replace(sim.job, nodes=sim.job.nodes.set(goes.uid, replace(sim.job.nodes[goes.uid], offer=None)))
+    member = replace(
+        job.nodes[stays.uid], offer=Offer(offer_id="next", after=sim.round.uid, address="a", port=1, mover_port=7)
+    )
+    assert pair(job, [member], 2).of(stays.uid).bystanders == (sim.round.pairing.peers[goes.uid],)
 
 
 def test_partners_a_spare_learns_which_node_has_lost_its_copies():
