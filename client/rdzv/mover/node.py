@@ -83,14 +83,16 @@ class Node:
 
     def collector(self, stem: bytes) -> Collector:
         with self._changed:
-            return self._collectors.setdefault(stem, Collector(os.fsdecode(stem), self.seat.round_uid, self.seat.ranks))
+            if stem not in self._collectors:
+                self._collectors[stem] = Collector(os.fsdecode(stem), self.seat.round_uid, self.seat.ranks)
+            return self._collectors[stem]
 
-    def records_of(self, stem: bytes) -> Bundle:
-        """Return the present records of a training. Raises OSError."""
+    def records_of(self, stem: bytes, *, is_quick: bool = False) -> Bundle:
+        """Return the present records of a training; see `Collector.collect`. Raises OSError."""
         with_files = key_of(os.fsdecode(stem)) in self.unshared
-        return self.collector(stem).collect(self._step_files.values(), with_files=with_files)
+        return self.collector(stem).collect(self._step_files.values(), with_files=with_files, is_quick=is_quick)
 
-    def keep_records(self, stem: bytes, seat: Enter) -> tuple[RecordsLabel, Bundle]:
+    def keep_records(self, stem: bytes, seat: Enter, *, is_quick: bool = False) -> tuple[RecordsLabel, Bundle]:
         """The same with their label. This node keeps them too, because its own ranks go back with the others."""
         label = RecordsLabel(
             training=key_of(os.fsdecode(stem)),
@@ -100,7 +102,7 @@ class Node:
             workers=seat.workers,
             has_files=key_of(os.fsdecode(stem)) in self.unshared,
         )
-        bundle = self.records_of(stem)
+        bundle = self.records_of(stem, is_quick=is_quick)
         if bundle.index and seat.round_uid == self.seat.round_uid:
             self.bundles.put(label, bundle)
         return label, bundle

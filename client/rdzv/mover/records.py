@@ -13,14 +13,14 @@ from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from rdzv.mover.wire import Connection, Damaged, checksum_of
 from rdzv.rescue.check import records
-from rdzv.rescue.check.records import StepRecord
 from rdzv.rescue.files import small_files
 from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES, RecordsLabel
 
-BYTES_MAX = 1 << 30  # of one node and training. Further files stay behind, and the check of a resume shows the loss
+BYTES_MAX = 1 << 30  # of one node and training
 ALL_BYTES_MAX = 4 * BYTES_MAX
 ALL_COUNT_MAX = 256
 KEPT_MAX = 6  # of one training: those of this node and of another one, from three rounds
@@ -34,6 +34,7 @@ class Bundle:
 
     index: dict[str, list[int]] = field(default_factory=dict)
     chunks: dict[int, bytes] = field(default_factory=dict)  # by checksum
+    is_partial: bool = False  # it lacks files, because of BYTES_MAX
 
     @property
     def size(self) -> int:
@@ -109,6 +110,12 @@ class Bundles:
             self._bundles = {label: bundle for label, bundle in self._bundles.items() if label.training != training}
 
 
+class _Step(NamedTuple):
+    rank: int
+    step: int
+    as_json: bytes
+
+
 class Collector:
     """Reads the records that this node's workers make of one training in one round. Any thread may call."""
 
@@ -118,7 +125,8 @@ class Collector:
         self._ranks = ranks
         self._lock = threading.Lock()
         self._pinned: deque[int] = deque(maxlen=PINNED_MAX)
-        self._steps: dict[tuple[int, int], StepRecord] = {}  # by rank and step
+        self._steps: dict[tuple[int, int], bytes] = {}  # as JSON, by rank and step
+        self._parsed: dict[records.Texts, _Step | None] = {}
         self._stamps: dict[str, object] = {}
         self._last = Bundle()
 
@@ -132,45 +140,56 @@ class Collector:
     def has_pinned_records(self) -> bool:
         """Whether the last `collect` has found the workers past the steps that check the pinned snapshots."""
         with self._lock:
-            newest = max((record.step for record in self._steps.values()), default=0)
+            newest = max((step for _, step in self._steps), default=0)
             return bool(self._pinned) and newest > max(self._pinned) + CHECKED_STEPS
 
-    def collect(self, fds: Iterable[int], *, with_files: bool) -> Bundle:
-        """Return the present records. `fds`: the workers' files with the records of their steps."""
+    def collect(self, fds: Iterable[int], *, with_files: bool, is_quick: bool) -> Bundle:
+        """Return the present records. `fds`: the workers' files with the records of their steps.
+
+        `is_quick`: large files stay as they were. They grow in each step, but only the next snapshot needs their end.
+        """
         with self._lock:
             bundle = Bundle()
             self._add_steps(bundle, fds)
             if with_files:
-                self._add_files(bundle)
+                self._add_files(bundle, is_quick=is_quick)
             self._last = bundle
             return bundle
 
     def _add_steps(self, bundle: Bundle, fds: Iterable[int]) -> None:
         needed = {step + later for step in self._pinned for later in range(1, CHECKED_STEPS + 1)}
-        self._steps = {key: record for key, record in self._steps.items() if record.step in needed}
-        for fd in fds:
-            for record in records.read_from(fd, self._stem):
-                if self._round_uid in record.rounds[:1]:
-                    self._steps[record.rank, record.step] = record
+        self._steps = {(rank, step): text for (rank, step), text in self._steps.items() if step in needed}
+        self._parsed = {texts: self._parse(texts) for fd in fds for texts in records.texts_in(fd, self._stem)}
+        for found in filter(None, self._parsed.values()):
+            self._steps[found.rank, found.step] = found.as_json
         for rank in self._ranks:
-            own = [vars(self._steps[key]) for key in sorted(self._steps) if self._steps[key].rank == rank]
+            own = [text for (owner, _), text in sorted(self._steps.items()) if owner == rank]
             if own:
-                bundle.add(small_files.STEPS.format(rank=rank), json.dumps(own).encode())
+                bundle.add(small_files.STEPS.format(rank=rank), b"[%s]" % b",".join(own))
 
-    def _add_files(self, bundle: Bundle) -> None:
-        stamps: dict[str, object] = {}
+    def _parse(self, texts: records.Texts) -> _Step | None:
+        """Return None for a record of another training or round."""
+        if texts in self._parsed:
+            return self._parsed[texts]
+        record = records.parse(texts)
+        if record is None or record.training != self._stem or self._round_uid not in record.rounds[:1]:
+            return None
+        return _Step(record.rank, record.step, json.dumps(vars(record)).encode())
+
+    def _add_files(self, bundle: Bundle, *, is_quick: bool) -> None:
         for ending, path in files_of(self._stem, self._ranks).items():
             with suppress(FileNotFoundError):
                 status = path.stat()
-                if bundle.size + status.st_size > BYTES_MAX:
-                    continue
                 stamp = status.st_ino, status.st_mtime_ns, status.st_size
-                if self._stamps.get(ending) == stamp and not small_files.is_of_node(ending):
+                may_stay = self._stamps.get(ending) == stamp or (is_quick and status.st_size > CHUNK_BYTES)
+                if bundle.size + status.st_size > BYTES_MAX:
+                    bundle.is_partial = True
+                elif may_stay and ending in self._last.index and not small_files.is_of_node(ending):
                     bundle.take(ending, self._last)
                 else:
                     bundle.add(ending, path.read_bytes())
-                stamps[ending] = stamp
-        self._stamps = stamps
+                    self._stamps[ending] = stamp
+        self._stamps = {ending: stamp for ending, stamp in self._stamps.items() if ending in bundle.index}
 
 
 def files_of(stem: str, ranks: Container[int]) -> Mapping[str, Path]:

@@ -10,22 +10,23 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from rdzv.mover import fetching, shards, wire
+from rdzv.mover import fetching, records, shards, wire
 from rdzv.mover.node import Node
 from rdzv.mover.records import Bundle
-from rdzv.mover.shards import Shard
+from rdzv.mover.shards import InSlot
 from rdzv.mover.throttle import Throttle
-from rdzv.mover.wire import Chunk, Connection
+from rdzv.mover.wire import Connection
 from rdzv.net.interfaces import interface_of
-from rdzv.rescue.stores.slots.label import Name
-from rdzv.rescue.stores.slots.mover_calls import Enter, RecordsLabel
+from rdzv.rescue.stores.slots.label import HEAD, Name
+from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES, Enter, RecordsLabel
 from rdzv.state.errors import Refused
 from rendezvousd.common.partners import Peer
+from rendezvousd.common.text import size_text
 
 log = logging.getLogger("rdzv.mover")
 
 MIRROR_S = 0.1  # between two looks at the records, at least
-MIRROR_CORE_SHARE = 0.005
+MIRROR_CORE_SHARE = 0.0025
 ALIVE_S = 2.0  # between two signs of life on an idle connection
 RETRY_S = 5.0  # of the mirror, after an error
 PAUSE_STEP_S = 0.05
@@ -42,35 +43,35 @@ class Sender:
         self.partner = partner
         self.seat = seat
         self._node = node
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._connection: Connection | None = None
         self._used_at = 0.0
         self._throttle: Throttle | None = None
         self._pauses_until = 0.0
-        self._mirrors_at = 0.0
+        self._wakes_mirror = threading.Event()
         self._mirrored: dict[RecordsLabel, dict[str, list[int]]] = {}  # on the present connection
-        self._pledged: Sequence[Shard] = ()
+        self._pledged: Sequence[InSlot] = ()
         self._is_training = True
         self._has_ended = threading.Event()
         threading.Thread(target=self._mirror, daemon=True).start()
 
-    def send(self, stem: bytes, shard: Shard | None, keep: Name | None, on_progress: Callable[[], None]) -> None:
+    def send(self, stem: bytes, shard: InSlot | None, keep: Name | None, on_progress: Callable[[], None]) -> None:
         """Return when the partner has the shard. Raises Refused.
 
         The records go first, because a shard is useless without them.
         """
-        self._mirrors_at = time.monotonic() + MIRROR_S / 2  # before the workers overwrite the next records
+        self._wakes_mirror.set()  # before the workers overwrite the next records
         with self._turn() as connection:
-            self._push_records(connection, *self._node.keep_records(stem, self.seat))
+            self._push_all_records(connection, stem)
             if shard is not None:
                 self._push(connection, shard, keep, on_progress)
 
-    def pledge(self, found: Sequence[Shard]) -> None:
+    def pledge(self, found: Sequence[InSlot]) -> None:
         """Send the last records, and let the partner wait for these shards. Raises Refused."""
         self._is_training = False
         with self._turn() as connection:
             for stem in self.seat.trainings:
-                self._push_records(connection, *self._node.keep_records(stem, self.seat))
+                self._push_all_records(connection, stem)
             if found:
                 connection.ask(wire.Pledge(sum(shard.label.end for shard in found)), wire.Accepted)
             self._pledged = found
@@ -89,6 +90,7 @@ class Sender:
     def end(self) -> None:
         """Stop all transfers, and withdraw the pledge. This does not block."""
         self._has_ended.set()
+        self._wakes_mirror.set()
 
     @contextmanager
     def _turn(self) -> Iterator[Connection]:
@@ -116,10 +118,15 @@ class Sender:
         self._mirrored = {}
         self._pledged = ()
 
-    def _push(self, connection: Connection, shard: Shard, keep: Name | None, on_progress: Callable[[], None]) -> None:
+    def _push(self, connection: Connection, shard: InSlot, keep: Name | None, on_progress: Callable[[], None]) -> None:
         if not connection.ask(wire.Push(shard.label, keep), wire.Accepted).has_it:
-            chunks = shards.chunks_in(shard.label)
-            self._stream(connection, shard.read(chunks), len(chunks), on_progress)
+            self._stream(connection, _send_slot(connection, shard), len(shards.chunks_in(shard.label)), on_progress)
+
+    def _push_all_records(self, connection: Connection, stem: bytes) -> None:
+        label, bundle = self._node.keep_records(stem, self.seat)
+        if bundle.is_partial:
+            raise Refused(f"this node's files of random draws have over {size_text(records.BYTES_MAX)}")
+        self._push_records(connection, label, bundle)
 
     def _push_records(self, connection: Connection, label: RecordsLabel, bundle: Bundle) -> None:
         if not self._is_news(label, bundle):
@@ -127,30 +134,31 @@ class Sender:
         lacking = connection.ask(wire.PushRecords(label, bundle.index), wire.Lacking).checksums
         if not bundle.chunks.keys() >= set(lacking):
             raise wire.Damaged("it asks for a chunk that was not offered")
-        self._stream(connection, ((bundle.chunks[checksum], checksum) for checksum in lacking), len(lacking), _go_on)
+        self._stream(connection, _send_records(connection, bundle, lacking), len(lacking), _go_on)
         self._mirrored[label] = bundle.index
 
     def _is_news(self, label: RecordsLabel, bundle: Bundle) -> bool:
-        return bool(bundle.index) and self._mirrored.get(label) != bundle.index
+        return bool(bundle.index) and not bundle.is_partial and self._mirrored.get(label) != bundle.index
 
     def _stream(
-        self, connection: Connection, chunks: Iterable[tuple[Chunk, int]], count: int, on_progress: Callable[[], None]
+        self, connection: Connection, sending: Iterator[int], count: int, on_progress: Callable[[], None]
     ) -> None:
-        """Send this many chunks in bursts, and return when the partner has accepted all."""
+        """Send this many chunks in bursts, and return when the partner has accepted all.
+
+        Each turn of `sending` sends one chunk, and yields its length.
+        """
         if not count:
             connection.receive(wire.Accepted)
         if self._throttle is None:
             self._throttle = Throttle(self._node.settings.bandwidth, _link_speed(connection))
-        rest = iter(chunks)
         while count:
             self._pause(connection, on_progress)
             began_at = time.monotonic()
             cpu_at = time.thread_time()
+            burst_bytes = self._throttle.burst_bytes
             size = 0
-            while count and size < self._throttle.burst_bytes:
-                chunk, checksum = next(rest)
-                connection.send_chunk(chunk, checksum)
-                size += len(chunk)
+            while count and size < burst_bytes:
+                size += next(sending)
                 count -= 1
             if count:
                 connection.sync()
@@ -174,37 +182,55 @@ class Sender:
 
     def _mirror(self) -> None:
         """Send the records when they change, also between two snapshots, and keep the connection alive."""
-        while not self._has_ended.wait(MIRROR_S):
-            if time.monotonic() < self._mirrors_at:
-                continue
+        pause_s = MIRROR_S
+        while not self._has_ended.wait(pause_s):
+            self._wakes_mirror.clear()
             cpu_at = time.thread_time()
             try:
                 self._mirror_once()
-                pause_s = self._mirror_pause_s(time.thread_time() - cpu_at)
+                idle_s = 0.0 if self._awaits_records() else ALIVE_S
             except (OSError, Refused) as error:
                 log.debug("the records are not sent: %s", error)
-                pause_s = RETRY_S
-            self._mirrors_at = time.monotonic() + pause_s
+                idle_s = RETRY_S
+            pause_s = min(max(MIRROR_S, (time.thread_time() - cpu_at) / MIRROR_CORE_SHARE), ALIVE_S)
+            if idle_s and not self._has_ended.is_set():
+                self._wakes_mirror.wait(idle_s)
+                pause_s = MIRROR_S
         with self._lock:
             self._disconnect()
 
-    def _mirror_pause_s(self, cpu_s: float) -> float:
-        """Later records are not urgent, because a dead host takes the job back to the partner's snapshot."""
+    def _awaits_records(self) -> bool:
+        """Only those that check the partner's snapshot are urgent, because a dead host takes the job back to it."""
         trainings = self.seat.trainings
-        if trainings and self._node.collector(trainings[-1]).has_pinned_records:
-            return ALIVE_S
-        return min(cpu_s / MIRROR_CORE_SHARE, ALIVE_S)
+        return not trainings or not self._node.collector(trainings[-1]).has_pinned_records
 
     def _mirror_once(self) -> None:
-        for stem in self.seat.trainings if self._is_training else ():
-            # This also keeps the pinned records while a long transfer has the connection.
-            if self._is_news(*self._node.keep_records(stem, self.seat)) and not self._lock.locked():
+        has_turn = self._lock.acquire(blocking=False)
+        try:
+            for stem in self.seat.trainings if self._is_training else ():
+                # This also keeps the pinned records while a long transfer has the connection.
+                label, bundle = self._node.keep_records(stem, self.seat, is_quick=True)
+                if has_turn and self._is_news(label, bundle):
+                    with self._turn() as connection:
+                        self._push_records(connection, label, bundle)
+            if has_turn and self._connection is not None and time.monotonic() > self._used_at + ALIVE_S:
                 with self._turn() as connection:
-                    self._push_records(connection, *self._node.keep_records(stem, self.seat))
-        is_idle = self._connection is not None and not self._lock.locked()
-        if is_idle and time.monotonic() > self._used_at + ALIVE_S:
-            with self._turn() as connection:
-                connection.sync()
+                    connection.sync()
+        finally:
+            if has_turn:
+                self._lock.release()
+
+
+def _send_slot(connection: Connection, shard: InSlot) -> Iterator[int]:
+    for number, (chunk, checksum) in enumerate(shard.read(shards.chunks_in(shard.label))):
+        connection.send_chunk_of_file(chunk, checksum, shard.slot.fd, HEAD + number * CHUNK_BYTES)
+        yield len(chunk)
+
+
+def _send_records(connection: Connection, bundle: Bundle, checksums: Iterable[int]) -> Iterator[int]:
+    for checksum in checksums:
+        connection.send_chunk(bundle.chunks[checksum], checksum)
+        yield len(bundle.chunks[checksum])
 
 
 def _link_speed(connection: Connection) -> float | None:

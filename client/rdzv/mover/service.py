@@ -6,6 +6,7 @@ import logging
 import os
 import socket
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -97,7 +98,8 @@ class Service:
         self.server.await_pledges(call.note_progress)
         spill(self.node, os.path.dirname(os.fsdecode(request.stem)), call.note_progress)
 
-    def _send(self, request: calls.Send, call: Call) -> None:
+    def _send(self, request: calls.Send, call: Call) -> float:
+        cpu_at = time.thread_time()
         if self._sender is None:
             raise Refused("the daemon has named no partner")
         if request.is_local:
@@ -107,6 +109,7 @@ class Service:
         self.node.collector(request.stem).pin(request.shard.name.step)
         shard = InSlot(Slot(call.fds[0]), request.shard) if request.with_tensors else None
         self._sender.send(request.stem, shard, request.keep, call.note_progress)
+        return time.thread_time() - cpu_at
 
     def _write(self, request: calls.Write, call: Call) -> None:
         self._writer(request.stem, call).write(InSlot(Slot(call.fds[0]), request.shard))

@@ -12,7 +12,10 @@ Any reply may be Declined.
 from __future__ import annotations
 
 import enum
+import os
+import select
 import socket
+import ssl
 import struct
 from typing import Annotated, TypeAlias, TypeVar
 
@@ -163,6 +166,19 @@ class Connection:
         self.socket.sendall(HEADER.pack(Kind.CHUNK, len(data), checksum))
         self.socket.sendall(data)
 
+    def send_chunk_of_file(self, data: Chunk, checksum: int, fd: int, offset: int) -> None:
+        """The same without a copy, for data that a file has at this offset.
+
+        The kernel reads the file until the peer has the chunk. If it changes before that, the peer rejects the chunk.
+        """
+        if isinstance(self.socket, ssl.SSLSocket):
+            self.send_chunk(data, checksum)
+            return
+        self.socket.sendall(HEADER.pack(Kind.CHUNK, len(data), checksum), socket.MSG_MORE)
+        sent = _send_from_file(self.socket, fd, offset, len(data))
+        if sent < len(data):
+            self.socket.sendall(data[sent:])
+
     def receive_chunk(self, buffer: memoryview) -> int:
         """Receive a chunk that fills this buffer, and return its checksum."""
         length, checksum = self._header(Kind.CHUNK)
@@ -191,6 +207,24 @@ class Connection:
             if (kind, length, checksum) != (Kind.SYNC, 0, 0):
                 raise Damaged("a frame is too long, or out of turn")
             self.socket.sendall(HEADER.pack(Kind.SYNCED, 0, 0))
+
+
+def _send_from_file(sock: socket.socket, fd: int, offset: int, size: int) -> int:
+    """Return how many bytes the kernel has taken before an error or the end of the file. Raises TimeoutError."""
+    poll = select.poll()
+    poll.register(sock, select.POLLOUT)
+    sent = 0
+    while sent < size:
+        if not poll.poll(1000 * SILENCE_S):
+            raise TimeoutError("timed out")
+        try:
+            count = os.sendfile(sock.fileno(), fd, offset + sent, size - sent)
+        except OSError:  # a sandbox may lack this call. If the connection is at fault, the next send raises
+            break
+        if not count:
+            break
+        sent += count
+    return sent
 
 
 def _verify(data: Chunk, checksum: int) -> None:

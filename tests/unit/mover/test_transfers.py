@@ -101,9 +101,9 @@ def test_a_slot_that_changes_during_its_transfer_leaves_no_copy(pair, monkeypatc
     sender, partner = pair
     sender.send(label_of(1))
     slot = sender.fill(label_of(2))
-    stock = wire.Connection.send_chunk
+    stock = wire.Connection.send_chunk_of_file
     with monkeypatch.context() as patch:
-        patch.setattr(wire.Connection, "send_chunk", lambda *args: (stock(*args), sender.fill(label_of(5))))
+        patch.setattr(wire.Connection, "send_chunk_of_file", lambda *args: (stock(*args), sender.fill(label_of(5))))
         with pytest.raises(Refused, match="overwritten"):
             sender.send(label_of(2), keep=label_of(1), slot=slot)
     assert partner.copied_steps() == [1]

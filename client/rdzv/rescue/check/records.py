@@ -6,7 +6,7 @@ import json
 import os
 import zlib
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from rdzv.bare.wire import RESCUE_RECORDS
 from rdzv.compat.swallowed import suppress
@@ -32,6 +32,13 @@ class StepRecord:
     changes: dict[str, Any] = field(default_factory=dict)  # see rdzv.rescue.check.carried
 
 
+class Texts(NamedTuple):
+    """A record as its file has it."""
+
+    record: bytes
+    changes: bytes
+
+
 _brought: dict[str, list[StepRecord]] = {}  # by training
 
 
@@ -50,7 +57,7 @@ def write(fd: int, record: StepRecord) -> None:
 
 def write_changes(fd: int, record: StepRecord) -> None:
     if len(text := json.dumps([_identity(record), record.changes]).encode()) < CHANGES_BYTES:
-        os.pwrite(fd, text + b"\0", _offset_of_changes(record))
+        os.pwrite(fd, text + b"\0", _offset_of_changes(record.training, record.step))
 
 
 def read(training: str) -> list[StepRecord]:
@@ -66,23 +73,41 @@ def add_brought(training: str, found: list[StepRecord]) -> None:
 
 
 def read_from(fd: int, training: str) -> list[StepRecord]:
-    found = []
-    for at in range(STEPS):
-        with suppress(OSError, ValueError, TypeError):
-            text = os.pread(fd, RECORD_BYTES, _offset(training, at)).partition(b"\0")[0]
-            found.append(record := StepRecord(**json.loads(text)))
-            identity, changes = json.loads(os.pread(fd, CHANGES_BYTES, _offset_of_changes(record)).partition(b"\0")[0])
-            if identity == _identity(record):
-                record.changes = changes
-    return [it for it in found if it.training == training]
+    found = map(parse, texts_in(fd, training))
+    return [record for record in found if record is not None and record.training == training]
+
+
+def texts_in(fd: int, training: str) -> list[Texts]:
+    """Return what the places of this training have. Another training may have the same places."""
+    with suppress(OSError):
+        steps = _texts_at(fd, _offset(training, 0), RECORD_BYTES)
+        changes = _texts_at(fd, _offset_of_changes(training, 0), CHANGES_BYTES)
+        return list(map(Texts, steps, changes))
+    return []
+
+
+def parse(texts: Texts) -> StepRecord | None:
+    """Return None for an empty or damaged record."""
+    record = None
+    with suppress(ValueError, TypeError):
+        record = StepRecord(**json.loads(texts.record))
+        identity, changes = json.loads(texts.changes)
+        if identity == _identity(record):
+            record.changes = changes
+    return record
+
+
+def _texts_at(fd: int, offset: int, size: int) -> list[bytes]:
+    data = os.pread(fd, STEPS * size, offset)
+    return [data[at : at + size].partition(b"\0")[0] for at in range(0, STEPS * size, size)]
 
 
 def _identity(record: StepRecord) -> list[object]:
     return [record.training, record.rounds, record.step]
 
 
-def _offset_of_changes(record: StepRecord) -> int:
-    return TRAININGS * STEPS * RECORD_BYTES + _offset(record.training, record.step) // RECORD_BYTES * CHANGES_BYTES
+def _offset_of_changes(training: str, step: int) -> int:
+    return TRAININGS * STEPS * RECORD_BYTES + _offset(training, step) // RECORD_BYTES * CHANGES_BYTES
 
 
 def _offset(training: str, step: int) -> int:

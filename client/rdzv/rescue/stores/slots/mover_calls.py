@@ -13,6 +13,7 @@ import struct
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Generic, TypeAlias, TypeVar
 
@@ -37,6 +38,7 @@ class NoMover(Refused):
     """The mover has died, or does not reply."""
 
 
+@lru_cache
 def key_of(training: str) -> str:
     """Return the name of a training for other nodes and for a bucket. Nodes may have its folder at different paths."""
     stem = Path(training)
@@ -139,8 +141,8 @@ class Spill(Request[None], frozen=True):
     stem: bytes
 
 
-class Send(Request[None], frozen=True, kw_only=True):
-    """Send the shard in the attached slot to the partner."""
+class Send(Request[float], frozen=True, kw_only=True):
+    """Send the shard in the attached slot to the partner. Return the CPU seconds that the mover has used for it."""
 
     stem: bytes
     shard: Label

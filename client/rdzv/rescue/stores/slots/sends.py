@@ -14,12 +14,14 @@ from rdzv.rescue.stores.slots.mover_calls import Send, keyed
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Sender
 from rdzv.rescue.stores.slots.slots import Slot
-from rdzv.rescue.stores.slots.slowdown import Span
+from rdzv.rescue.stores.slots.slowdown import CoreTimes, Span
 from rdzv.rescue.stores.slots.step_times import StepTimes
 from rdzv.rescue.stores.slots.writes import duration, require_finite
 from rdzv.state.errors import reason
+from rendezvousd.common.text_files import read_kernel_file
 
 INTERVAL_MIN_S = 0.1  # each transfer has a fixed cost of a few milliseconds
+SIDES = 2  # a node also receives a shard, which takes about the CPU time of sending one
 RETRY_MIN_S = 0.5
 FAILURES_MIN = 2  # in a row, for a line. The first one may be the death of the partner, or of its mover
 LONG_S = 10.0  # a shorter lag gets no line
@@ -53,6 +55,8 @@ class Sends:
         self._is_checked = threading.Event()
         self._label: Label | None = None  # from `begin` to `end`
         self._began = self._now()
+        self._began_with = CoreTimes(0.0, 0.0)
+        self._cpu_s = 0.0  # of the last transfer on this node, for this rank
         self._compared: tuple[Span, Span] | None = None  # the steps of the last transfer, and its end
         self._slowdown = slowdown.Slowdown()
         self._rests_until = -math.inf
@@ -80,6 +84,7 @@ class Sends:
         self.problem = ""
         self._label = label
         self._began = self._now()
+        self._began_with = _core_times()
         self._rests_until = time.monotonic() + INTERVAL_MIN_S
         self._is_checked.clear()
         self._thread = threading.Thread(target=self._send, args=(slot, label), name="rdzv-shard-send", daemon=True)
@@ -101,8 +106,9 @@ class Sends:
         rest_s = 0.0
         if self._must_compare(label):
             self._compared = during, self._now()
-            rest_s = self._slowdown.rest_s(self._node_bytes(label), took_s, during)
+            rest_s = self._slowdown.rest_s(took_s, during)
             self._rests_until = max(self._rests_until, time.monotonic() + rest_s)
+        self._note_delay(during)
         self._promise(2 * took_s + rest_s, during)
 
     def wait(self) -> None:
@@ -129,7 +135,8 @@ class Sends:
                 with_tensors=with_tensors,
             )
             if self._has_partner:
-                remote.call(request, [slot.fd])
+                sending_s = remote.call(request, [slot.fd])
+                self._cpu_s = time.thread_time() + SIDES * sending_s
         except Exception as error:  # noqa: BLE001  the other ranks must learn of any failure
             self.problem = reason(error)
         self._is_checked.set()
@@ -146,8 +153,13 @@ class Sends:
         return label.end * len(self._own_node) if self._is_only_here(label) else 0
 
     def _must_compare(self, label: Label) -> bool:
-        node_bytes = self._node_bytes(label)
-        return self._gives_way and not slowdown.is_negligible(node_bytes, self.took_s, self._since(self._began))
+        during = self._since(self._began)
+        return self._gives_way and not self._slowdown.is_negligible(self._node_bytes(label), self.took_s, during)
+
+    def _note_delay(self, during: Span) -> None:
+        now = _core_times()
+        training = CoreTimes(now.ran_s - self._began_with.ran_s, now.waited_s - self._began_with.waited_s)
+        self._slowdown.note_delay(slowdown.delay_s(self._cpu_s * len(self._own_node), during, training))
 
     def _note_failure(self, problem: str) -> None:
         """The partner may have lost its copies too, so the job no longer counts on them."""
@@ -175,3 +187,9 @@ class Sends:
     def _since(self, then: Span) -> Span:
         now = self._now()
         return Span(now.steps - then.steps, now.seconds - then.seconds)
+
+
+def _core_times() -> CoreTimes:
+    """Return those of the main thread since its start. They are 0 if the kernel does not count them."""
+    ran_ns, waited_ns, *_ = read_kernel_file("/proc/self/schedstat").split() or ("0", "0")
+    return CoreTimes(int(ran_ns) / 1e9, int(waited_ns) / 1e9)

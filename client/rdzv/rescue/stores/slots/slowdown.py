@@ -1,18 +1,19 @@
 """How long the transfers to the partners rest, so that they do not slow the steps down. Pure.
 
-A transfer shares cores, memory and the network with the training, and only the times of steps show what that costs. So
-a step without a transfer follows each large one, and the two are compared.
+A transfer shares cores, memory and the network with the training. Its CPU time shows the cost of the cores. Only the
+times of steps show the rest, so a step without a transfer follows each large one, and the two are compared.
 """
 
 from __future__ import annotations
 
+import statistics
 from collections import deque
 from typing import NamedTuple
 
-SHARE = 0.015  # of the time, which transfers may add to the steps
-SMALL_SHARE = 0.03  # of a step. No comparison could show a CPU time below this, so such a state goes in each step
-FIXED_CPU_S = 0.005  # of a transfer on each node, with the check before it
-CPU_S_A_BYTE = 1.6e-9
+SHARE = 0.0125  # of the time, which transfers may add to the steps
+TINY_BYTES = 1 << 20  # on a node
+SMALL_BYTES_A_S = 20e6  # no comparison could show the traffic of a lower rate
+QUICK_STEP_S = 0.2  # a shorter step notices even the few milliseconds of an empty transfer
 COMPARED = 15  # transfers
 COMPARED_MIN = 4
 REST_MAX = 40  # times the length of a transfer
@@ -25,36 +26,67 @@ class Span(NamedTuple):
     seconds: float
 
 
-def is_negligible(node_bytes: int, took_s: float, during: Span) -> bool:
-    """Return whether the next transfer may follow this one at once, because it cannot have cost its share."""
-    is_small = _usual_cpu_s(node_bytes) <= SMALL_SHARE * during.seconds / max(1, during.steps)
-    return is_small or took_s <= SHARE * during.seconds
+class CoreTimes(NamedTuple):
+    """How long the training's thread has run on a core, and how long it has waited for one."""
+
+    ran_s: float
+    waited_s: float
 
 
-def _usual_cpu_s(node_bytes: int) -> float:
-    return FIXED_CPU_S + node_bytes * CPU_S_A_BYTE
+def delay_s(cpu_s: float, during: Span, training: CoreTimes) -> float:
+    """Return how long a transfer with this CPU time has held these steps up.
+
+    On a shared core, it takes longer by the same factor as the training. It costs nothing while the training sleeps,
+    or has a core of its own.
+    """
+    if training.ran_s <= 0:  # gVisor does not count
+        return cpu_s
+    wanted_s = training.ran_s + training.waited_s
+    stretch = wanted_s / training.ran_s
+    awake_share = wanted_s / max(during.seconds, wanted_s)
+    return min(cpu_s * stretch * awake_share, training.waited_s)
 
 
 class Slowdown:
-    """Estimates the cost of a transfer from the last comparisons."""
+    """Estimates the cost of a transfer from the last ones."""
 
     def __init__(self) -> None:
+        self._delays_s: deque[float] = deque(maxlen=COMPARED)
         self._costs_s: deque[float] = deque(maxlen=COMPARED)
+
+    def note_delay(self, seconds: float) -> None:
+        """Add the `delay_s` of a transfer."""
+        self._delays_s.append(seconds)
 
     def compare(self, during: Span, after: Span) -> None:
         """Add the steps of a transfer, and those until the next one."""
         if during.steps and after.steps:
             self._costs_s.append(during.seconds - during.steps * after.seconds / after.steps)
 
-    def rest_s(self, node_bytes: int, took_s: float, during: Span) -> float:
+    def is_negligible(self, node_bytes: int, took_s: float, during: Span) -> bool:
+        """Return whether the next transfer may follow this one at once, without a comparison."""
+        allowed_s = SHARE * during.seconds
+        if took_s <= allowed_s:
+            return True
+        step_s = during.seconds / max(1, during.steps)
+        if step_s < QUICK_STEP_S or node_bytes > SMALL_BYTES_A_S * step_s:
+            return False
+        return node_bytes <= TINY_BYTES or self._usual_delay_s() <= allowed_s
+
+    def rest_s(self, took_s: float, during: Span) -> float:
         """Return the rest after a transfer that has taken this long, within these steps.
 
-        Its cost is taken to be its usual CPU time, unless three quarters of the comparisons show more, or less. The
+        Its cost is its usual delay, unless three quarters of the comparisons show more, or nearly all show less. The
         noise of busy cores would otherwise lead both to long lags and to runs of transfers without any rest.
         """
         costs_s = sorted(self._costs_s)
         if len(costs_s) < COMPARED_MIN:
             return 0.0
-        quarter = (len(costs_s) - 1) // 4
-        cost_s = min(max(_usual_cpu_s(node_bytes), costs_s[quarter]), costs_s[-1 - quarter], took_s)
+        last = len(costs_s) - 1
+        at_least_s = costs_s[last // 4]
+        at_most_s = min(costs_s[last - last // 8], took_s)
+        cost_s = min(max(self._usual_delay_s(), at_least_s), at_most_s)
         return max(0.0, min(cost_s / SHARE - during.seconds, REST_MAX * during.seconds))
+
+    def _usual_delay_s(self) -> float:
+        return statistics.median_low(self._delays_s or [0.0])
