@@ -8,6 +8,7 @@ import shutil
 import sys
 import time
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -27,7 +28,10 @@ PARTS = ("noticing", "saving", "restarting", "repeating")
 SAVED_STEP = 2
 STEPS_PER_EPOCH = TEXTS // 4  # of TRL's scripts: two workers with batches of two
 START_BOUND_S = 300.0
-SWAP_S = 5.0
+SWAP_S = 2.0
+WARM_UP_S = 20.0
+# By chance, glibc returns the activations of some workers to the kernel in each step, which costs them up to 20 %.
+STEADY_HEAP = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(4 << 30)}
 POLL_S = 0.02  # the same before and after a fault, so that both meet the same load
 WORKLOADS = Path(__file__).with_name("workloads")
 STEP = re.compile(r"\{'loss': .*'epoch': '?(?P<epoch>[\d.]+)|step: +(?P<step>\d+) .*loss: ")
@@ -133,7 +137,7 @@ def _write_checkpoint(program, inputs):
             raise BenchFailed(f"no checkpoint was written\n{scene.log_tails(30)}")
 
 
-def _new_job(scene, program, side_name, inputs):
+def _new_job(scene, program, side_name, inputs, **variables):
     """Return a job that will start from the program's checkpoint."""
     output = scene.folder / "disk/out"
     is_titan = program == "torchtitan"  # which finds its checkpoint itself
@@ -141,7 +145,7 @@ def _new_job(scene, program, side_name, inputs):
     checkpoint = shutil.copytree(inputs / f"saved-{program}" / name, output / name)
     resumes = [] if is_titan else [f"--resume_from_checkpoint={checkpoint}"]
     worker = (*command_of(program, inputs, output), *resumes)
-    common = {"worker": worker, "env": environment(inputs), "has_events": False}
+    common = {"worker": worker, "env": environment(inputs) | variables, "has_events": False}
     if side_name in OPTIONS and program in SHARDED:
         common["own_disk"] = output.parent
     return _Job(scene, Ours(options=OPTIONS[side_name], **common) if side_name in OPTIONS else Torchrun(**common))
@@ -149,26 +153,35 @@ def _new_job(scene, program, side_name, inputs):
 
 def _compare_steps(program, inputs, seconds):
     """Print what partners add to a step. Runs differ by more than that, so both jobs run at once, on a core each."""
-    cores = sorted(os.sched_getaffinity(0))[:2]
-    with scenario() as sending, scenario() as unsent:
-        jobs = [_new_job(sending, program, "ours", inputs), _new_job(unsent, program, "unsent", inputs)]
-        for job in jobs:
-            job.start()
-        for job in jobs:
+    with scenario() as sending, scenario() as unsent, ThreadPoolExecutor(2) as threads:
+        scenes = {"ours": sending, "unsent": unsent}
+        jobs = {scene: _new_job(scene, program, side, inputs, **STEADY_HEAP) for side, scene in scenes.items()}
+        list(threads.map(_Job.start, jobs.values()))  # together, so that they have the same batches
+        for job in jobs.values():
             job.settle()
+        _mean_steps_s(jobs, WARM_UP_S)
+        with_partners, without = _mean_steps_s(jobs, seconds)
+    times = f"{1000 * with_partners:.0f} ms with partners, and {1000 * without:.0f} ms without"
+    print(f"{program}: a step takes {times}: {with_partners / without:.3f} times as long", flush=True)
 
-        def train(for_s):
-            for _ in range(round(for_s / SWAP_S)):
-                cores.reverse()
-                _pin(sending, cores[0])
-                _pin(unsent, cores[1])
-                time.sleep(SWAP_S)
-            return [job.steps() for job in jobs]
 
-        before = train(4 * SWAP_S)
-        with_partners, without = (last - first for first, last in zip(before, train(seconds), strict=True))
-    counts = f"{with_partners} steps with partners, and {without} without"
-    print(f"{program}: {counts}; a step takes {without / with_partners:.3f} times as long", flush=True)
+def _mean_steps_s(jobs, seconds):
+    """Let the jobs of two scenes train and swap their cores. Return the mean time of each one's whole steps."""
+    cores = sorted(os.sched_getaffinity(0))[:2]
+    seen_at = {job: {} for job in jobs.values()}  # by the number of steps
+    for _ in range(round(seconds / SWAP_S)):
+        cores.reverse()
+        for scene, core in zip(jobs, cores, strict=True):
+            _pin(scene, core)
+        for _ in range(round(SWAP_S / POLL_S)):
+            time.sleep(POLL_S)
+            for job, instants in seen_at.items():
+                instants.setdefault(job.steps(), time.monotonic())
+    means_s = []
+    for instants in seen_at.values():
+        _, first, *_, last = instants
+        means_s.append((instants[last] - instants[first]) / (last - first))
+    return means_s
 
 
 def _pin(scene, core):

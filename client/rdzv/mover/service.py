@@ -111,8 +111,14 @@ class Service:
         self._sender.send(request.stem, shard, request.keep, call.note_progress)
         return time.thread_time() - cpu_at
 
-    def _write(self, request: calls.Write, call: Call) -> None:
-        self._writer(request.stem, call).write(InSlot(Slot(call.fds[0]), request.shard))
+    def _write(self, request: calls.Write, call: Call) -> float:
+        began_at = time.monotonic()
+        shard = InSlot(Slot(call.fds[0]), request.shard)
+        if request.to_folder:
+            Writer(self.node, self._bucket, request.stem, call.note_progress).write_to_folder(shard)
+        else:
+            self._writer(request.stem, call).write(shard)
+        return time.monotonic() - began_at
 
     def _writer(self, stem: bytes, call: Call) -> Writer:
         if self.node.settings.bucket:

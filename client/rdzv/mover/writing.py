@@ -33,7 +33,10 @@ class Writer:
             self._node.collector(self._stem).pin(shard.label.name.step)
             self._upload(shard, self._node.records_of(self._stem))
         else:
-            self._files.write(shard.slot, self._in_folder(shard.label), self._on_progress)
+            self.write_to_folder(shard)
+
+    def write_to_folder(self, shard: InSlot) -> None:
+        self._files.write(shard.slot, self._in_folder(shard.label), self._on_progress)
 
     def salvage(self, step: int) -> int:
         """See `Salvage`. A node's own disk would be of no use to the next job."""

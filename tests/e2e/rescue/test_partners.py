@@ -76,11 +76,11 @@ def test_hsdp_sends_no_tensors_and_resumes_from_a_replica(cluster):
 
 
 @SLOW
-def test_a_node_without_a_mover_leaves_the_others_their_partners(cluster):
+def test_a_node_that_sends_nothing_leaves_the_others_their_partners(cluster):
     cluster.start("a", "--rescue-bandwidth=0", nnodes="3")
     cluster.start("bc", nnodes="3")
     step = cluster.delivers()
-    assert cluster.mover("a") is None
+    assert "has arrived" not in cluster.nodes["a"].text()
     assert cluster.text().count("a node has no partner") == 1
     cluster.kill("b")
     cluster.start("d", nnodes="3")
@@ -177,7 +177,7 @@ def test_a_requeue_after_a_dead_host_continues_from_what_its_partner_has_written
 
 @SLOW
 def test_chaos_among_senders_partners_and_fetching_spares_changes_no_bit(cluster):
-    """The transfers take seconds, so each fault meets one."""
+    """The transfers take seconds, so each fault meets one. A run without faults follows."""
     rng = random.Random(int(os.environ.get("SEED", "0")))
     faults = ["host", "host", "spare", "worker, then host", signal.SIGKILL, signal.SIGSTOP]
     rng.shuffle(faults)
@@ -209,6 +209,14 @@ def test_chaos_among_senders_partners_and_fetching_spares_changes_no_bit(cluster
         start(victim)
         assert cluster.trains(number + 1, steps=1) >= step - 1
     cluster.delivers()
+    cluster.finish()
+
+    noted = {(note.steps, note.digest) for notes in cluster.rounds() for note in notes}
+    number = len(cluster.rounds())
+    (cluster.jobs.directory / "orders/finish").unlink()
+    cluster.start("abc", "--rescue-bandwidth=0", nnodes="3", words=["fsdp2", WIDE], run_id="calm")
+    assert cluster.trains(number + 1, steps=max(steps for steps, _ in noted)) == 0
+    assert noted <= {(note.steps, note.digest) for note in cluster.rounds()[-1]}
     cluster.finish()
 
 

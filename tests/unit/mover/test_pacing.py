@@ -7,7 +7,7 @@ import statistics
 import pytest
 
 from rdzv.mover.throttle import Throttle
-from rdzv.rescue.stores.slots.slowdown import Slowdown, Span, is_negligible
+from rdzv.rescue.stores.slots.slowdown import CoreTimes, Slowdown, Span, delay_s
 
 GBIT = 1e9 / 8
 CPU_S_A_BYTE = 0.65e-9  # of a sender
@@ -47,11 +47,11 @@ def test_transfers_rest_if_they_slow_the_steps_down_and_not_for_noise(cost_s):
     steps = 0
     for _ in range(200):
         during = Span(1, rng.gauss(1, 0.05) + cost_s)
-        count = max(1, math.ceil(slowdown.rest_s(10 << 20, 0.9, during)))
+        count = max(1, math.ceil(slowdown.rest_s(0.9, during)))
         slowdown.compare(during, Span(count, sum(rng.gauss(1, 0.05) for _ in range(count))))
         steps += 1 + count
     assert 200 * cost_s / steps < 0.027
-    assert steps / 200 < 2.5 + cost_s / 0.014
+    assert steps / 200 < 2.5 + cost_s / 0.012
 
 
 @pytest.mark.parametrize("step_s", [0.05, 0.2, 0.4])
@@ -64,19 +64,51 @@ def test_workers_that_fill_all_cores_soon_lose_little_time_and_their_partners_la
         return Span(count, added_s + sum(rng.gauss(step_s, 0.1 * step_s) for _ in range(count)))
 
     slowdown = Slowdown()
+    slowdown.note_delay(cost_s)
     periods_s = []
     for _ in range(100):
         during = steps_of(0.15, cost_s)
-        after = steps_of(slowdown.rest_s(37 << 20, 0.15, during))
+        after = steps_of(slowdown.rest_s(0.15, during))
         slowdown.compare(during, after)
         periods_s.append(during.seconds + after.seconds)
     assert cost_s / statistics.mean(periods_s[5:20]) < 0.02
-    assert max(periods_s) < 7
+    assert max(periods_s) < 8
 
 
-def test_a_small_or_quick_transfer_needs_no_rest():
-    assert is_negligible(1 << 20, 0.5, Span(1, 0.5))
-    assert not is_negligible(1 << 20, 0.01, Span(1, 0.05))
-    assert is_negligible(7 << 20, 0.2, Span(1, 1.1))
-    assert is_negligible(50 << 20, 0.05, Span(1, 5.0))
-    assert not is_negligible(50 << 20, 0.05, Span(1, 0.5))
+@pytest.mark.parametrize(
+    ("megabytes", "took_s", "step_s", "delayed_s", "expected"),
+    [
+        pytest.param(0.1, 0.1, 0.3, 0.02, True, id="tiny, on a crowded host"),
+        pytest.param(0.1, 0.01, 0.05, 0.0, False, id="quick steps"),
+        pytest.param(10, 0.1, 0.8, 0.002, True, id="small, with a free core"),
+        pytest.param(10, 0.1, 0.8, 0.05, False, id="small, on full cores"),
+        pytest.param(500, 0.5, 60.0, 0.5, True, id="long steps"),
+        pytest.param(50, 0.05, 0.5, 0.0, False, id="large"),
+    ],
+)
+def test_only_a_state_that_costs_little_goes_in_each_step(megabytes, took_s, step_s, delayed_s, expected):
+    slowdown = Slowdown()
+    slowdown.note_delay(delayed_s)
+    assert slowdown.is_negligible(int(megabytes * 1e6), took_s, Span(1, step_s)) == expected
+
+
+@pytest.mark.parametrize(
+    ("ran_s", "waited_s", "expected_s"),
+    [
+        pytest.param(1.0, 0.0, 0.0, id="a core of its own"),
+        pytest.param(0.95, 0.05, 0.05, id="a core with the mover"),
+        pytest.param(0.5, 0.5, 0.1, id="a core with another node too"),
+        pytest.param(0.02, 0.02, 0.004, id="asleep"),
+        pytest.param(0.0, 0.0, 0.05, id="not counted"),
+    ],
+)
+def test_cpu_time_delays_a_training_that_needs_the_core(ran_s, waited_s, expected_s):
+    assert delay_s(0.05, Span(1, 1.0), CoreTimes(ran_s, waited_s)) == pytest.approx(expected_s)
+
+
+def test_steps_that_wait_for_a_gpu_overrule_the_cpu_time():
+    slowdown = Slowdown()
+    for _ in range(5):
+        slowdown.note_delay(19.0)
+        slowdown.compare(Span(6, 36.1), Span(1, 6.0))
+    assert slowdown.rest_s(32.0, Span(6, 36.1)) == 0

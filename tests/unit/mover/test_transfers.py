@@ -1,6 +1,8 @@
 """Shards and records between movers."""
 
+import errno
 import json
+import os
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -111,6 +113,34 @@ def test_a_slot_that_changes_during_its_transfer_leaves_no_copy(pair, monkeypatc
     assert partner.copied_steps() == [1, 3]
 
 
+def test_a_slot_that_changes_after_its_last_checksum_leaves_no_copy(pair, monkeypatch):
+    sender, partner = pair
+    stock = os.sendfile
+
+    def overwrite_and_send(*args):
+        sender.fill(label_of(4, size=30))
+        return stock(*args)
+
+    monkeypatch.setattr(os, "sendfile", overwrite_and_send)
+    with pytest.raises(Refused):
+        sender.send(label_of(1, size=30))
+    assert partner.copied_steps() == []
+
+
+def test_a_chunk_is_completed_if_the_kernel_stops_sending_from_its_slot(pair, monkeypatch):
+    sender, partner = pair
+    stock = os.sendfile
+
+    def send_only_the_beginning(target, source, offset, count):
+        if count < CHUNK_BYTES:
+            raise OSError(errno.EINVAL, "Invalid argument")
+        return stock(target, source, offset, 1000)
+
+    monkeypatch.setattr(os, "sendfile", send_only_the_beginning)
+    sender.send(label_of(1))
+    assert partner.fetch(partner.peer, label_of(1)) == body_of(label_of(1))
+
+
 def test_a_copy_that_has_changed_in_memory_is_not_delivered(pair):
     sender, partner = pair
     sender.send(shard := label_of(1))
@@ -165,7 +195,20 @@ def test_small_files_arrive_with_a_shard_and_follow_their_changes(pair):
     assert records_at(partner) == wanted
     wanted[".draws-0-1top"] += b"more"
     sender.stem.with_name("abc.draws-0-1top").write_bytes(wanted[".draws-0-1top"])
-    wait_until(lambda: records_at(partner) == wanted)
+    sender.stem.with_suffix(".json").write_bytes(b"[]")
+    wait_until(lambda: records_at(partner)[".json"] == b"[]")
+    assert records_at(partner)[".draws-0-1top"] == body_of(label_of(9)), "a large file waits for the next shard"
+    sender.send(label_of(2))
+    assert records_at(partner) == wanted | {".json": b"[]"}
+
+
+def test_no_shard_goes_without_all_its_small_files(pair, monkeypatch):
+    monkeypatch.setattr("rdzv.mover.records.BYTES_MAX", SIZE - 1)
+    sender, partner = pair
+    sender.stem.with_name("abc.draws-0-1").write_bytes(bytes(SIZE))
+    with pytest.raises(Refused, match="files of random draws"):
+        sender.send(label_of(1))
+    assert partner.copied_steps() == []
 
 
 def test_a_node_that_has_gone_on_alone_has_newer_records_than_those_of_the_dead_one(pair):

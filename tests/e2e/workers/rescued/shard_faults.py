@@ -1,10 +1,11 @@
 """Faults that hit the copy of a shard, its write, and the resuming."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from unittest.mock import patch
 
-from rdzv.rescue.stores.slots import copier, files, image, pace
+from rdzv.rescue.stores.slots import copier, filing, image, pace
 
 pace.FREE_S = 60.0  # each step is copied, also on a busy machine
 pace.rest_s = lambda *_: 0
@@ -12,7 +13,10 @@ pace.rest_s = lambda *_: 0
 
 def faults_in_shards(case) -> ExitStack:
     """Each one comes when half of the work is done."""
-    copy, body, fill, copy_all = copier.Copier.copy, files._body, image.fill, copier.torch_private.copy_all
+    copy = copier.Copier.copy
+    copy_all = copier.torch_private.copy_all
+    write = filing.write
+    fill = image.fill
     copied = [0]
 
     def copy_at_step(self, mark, small, slot, label):
@@ -25,9 +29,12 @@ def faults_in_shards(case) -> ExitStack:
         case.at("copy", copied[0])
         copy_all(targets, sources)
 
-    def cut_body(fd, shard):
-        yield from body(fd, shard)
-        case.at("write", shard.name.step)
+    def write_and_fail(door, files, slot, shard):
+        with ThreadPoolExecutor(1) as thread:
+            writing = thread.submit(write, door, files, slot, shard)
+            time.sleep(0.002)  # until the mover has begun
+            case.at("write", shard.name.step)
+            return writing.result()
 
     def fill_and_fail(targets, images):
         fill(targets, images)
@@ -36,6 +43,6 @@ def faults_in_shards(case) -> ExitStack:
     stack = ExitStack()
     stack.enter_context(patch.object(copier.Copier, "copy", copy_at_step))
     stack.enter_context(patch.object(copier.torch_private, "copy_all", copy_in_halves))
-    stack.enter_context(patch.object(files, "_body", cut_body))
+    stack.enter_context(patch.object(filing, "write", write_and_fail))
     stack.enter_context(patch.object(image, "fill", fill_and_fail))
     return stack

@@ -1,7 +1,9 @@
 """A launcher keeps a real mover running, and does without one that cannot start."""
 
 import asyncio
+from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import psutil
 import pytest
@@ -9,11 +11,16 @@ import pytest
 from rdzv.mover.settings import Settings
 from rdzv.node.launcher.rescue import mover_process
 from rdzv.node.processes.supervisor import Supervisor
-from rdzv.rescue.stores.slots.mover_calls import Enter, NoMover, Ping, Survey
+from rdzv.rescue.stores.slots import filing
+from rdzv.rescue.stores.slots.files import Files
+from rdzv.rescue.stores.slots.mover_calls import Door, Enter, NoMover, Ping, Survey
+from rdzv.rescue.stores.slots.slots import Slot
+from rendezvousd.common.memory_file import memory_file
 from rendezvousd.common.partners import Partners, Peer
+from tests.unit.mover.movers import label_of
 
 
-def run(test, monkeypatch):
+def run(test, monkeypatch, *, on_demand=False):
     """Return the warnings."""
     monkeypatch.setattr(mover_process, "RESTART_S", 0)
     warnings = []
@@ -23,9 +30,10 @@ def run(test, monkeypatch):
         tasks = []
         group = SimpleNamespace(create_task=lambda call: tasks.append(asyncio.create_task(call)))
         mover = mover_process.MoverProcess(warnings.append)
-        mover.start(group, supervisor, Settings(launcher="a"))
+        mover.start(group, supervisor, Settings(launcher="a"), on_demand=on_demand)
         try:
-            await mover.started()
+            if not on_demand:
+                await mover.started()
             await test(mover, psutil.Process(supervisor.spawner_pid))
         finally:
             tasks[0].cancel()
@@ -61,3 +69,24 @@ def test_a_mover_that_cannot_start_gets_one_line_and_no_call_waits(monkeypatch):
     monkeypatch.setattr(mover_process, "_PROGRAM", "import missing_package")
     (line,) = run(test, monkeypatch)
     assert "missing_package" in line
+
+
+@pytest.mark.parametrize("can_start", [True, False])
+def test_the_first_write_of_a_single_node_starts_its_mover_or_does_without(monkeypatch, tmp_path, can_start):
+    files = Files(str(tmp_path / "abc"))
+    shard = replace(label_of(1), training=files.training)
+
+    async def test(mover, spawner):
+        await asyncio.sleep(0.1)
+        assert spawner.children() == []
+        await asyncio.to_thread(filing.write, Door(mover.door), files, slot, shard)
+
+    if not can_start:
+        monkeypatch.setattr(mover_process, "_PROGRAM", "import missing_package")
+    with open(memory_file("test"), "rb") as memory, patch.object(files, "write", wraps=files.write) as own_write:
+        slot = Slot(memory.fileno())
+        slot.allocate(shard.end)
+        slot.commit(shard)
+        assert run(test, monkeypatch, on_demand=True) == []
+    assert own_write.called != can_start
+    files.verify(shard)

@@ -28,7 +28,7 @@ def send(monkeypatch):
     monkeypatch.setenv("LOCAL_RANK", "0")
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
     requests = []
-    monkeypatch.setattr(remote, "call", lambda request, _: requests.append(request))
+    monkeypatch.setattr(remote, "call", lambda request, _: requests.append(request) or 0.0)
     slot = Slot(memory_file("test"))
 
     def send(replicas=(2,), value=1.0, *, has_partner=True):

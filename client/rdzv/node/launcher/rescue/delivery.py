@@ -11,9 +11,10 @@ from pathlib import Path
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.rescue.files.folder import Folder
-from rdzv.rescue.stores.slots import generations, leaving
+from rdzv.rescue.stores.slots import filing, generations, leaving
 from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.label import Label, Name
+from rdzv.rescue.stores.slots.mover_calls import Door
 from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.state.errors import Refused, reason
 
@@ -31,11 +32,15 @@ class Delivery:
         held: Sequence[tuple[Slot, Label]],
         on_progress: Callable[[], None],
         *,
+        door: Door | None = None,
         with_dropped: bool = False,
     ) -> None:
         """`with_dropped`: they are being set aside, which another node may have recorded already."""
         self._with_dropped = with_dropped
-        self._node, self._held, self._on_progress = node, held, on_progress
+        self._door = door
+        self._node = node
+        self._held = held
+        self._on_progress = on_progress
         self._files = Files(held[0][1].training)
 
     async def run(self, agreed_step: int | None, inform: Callable[[str], None], warn: Callable[[str], None]) -> None:
@@ -77,4 +82,4 @@ class Delivery:
             elif time.monotonic() > ends_at:
                 break
             time.sleep(POLL_S)
-        self._files.write(slot, shard, self._on_progress)
+        filing.write(self._door, self._files, slot, shard, self._on_progress)

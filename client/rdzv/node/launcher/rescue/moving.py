@@ -1,4 +1,4 @@
-"""Start the mover of a node that needs one, and let it follow the rounds and the workers."""
+"""Start the mover of this node, and let it follow the rounds and the workers."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ SPILL_STALL_S = 60.0
 
 
 class Moving:
-    """All calls belong to the event loop of the launcher. They do nothing in a job that needs no mover."""
+    """All calls belong to the event loop of the launcher."""
 
     def __init__(self, options: Options, warn: Callable[[str], None], inform: Callable[[str], None]) -> None:
         self._options = options
@@ -52,21 +52,29 @@ class Moving:
     def copy_bytes(self) -> int:
         return self._process.copy_bytes
 
+    @property
+    def door(self) -> calls.Door | None:
+        fd = self._process.door
+        return None if fd is None else calls.Door(fd)
+
+    @property
+    def _only_writes_folder(self) -> bool:
+        return not self._wants_partner and not self.bucket.place
+
     async def start(self, tasks: aio.TaskGroup, supervisor: Supervisor, node_uid: str) -> None:
         options = self._options
         continued = options.rescue_from_bucket or (options.lineage if options.continues else "")
         await self.bucket.probe()
-        if self._wants_partner or self.bucket.place:
-            settings = Settings(
-                launcher=node_uid,
-                uses_tls=credentials.uses_tls(),
-                bandwidth=options.rescue_bandwidth,
-                bucket=self.bucket.place,
-                lineage=options.lineage,
-                chain=options.chain,
-                continued=continued,
-            )
-            self._process.start(tasks, supervisor, settings)
+        settings = Settings(
+            launcher=node_uid,
+            uses_tls=credentials.uses_tls(),
+            bandwidth=options.rescue_bandwidth,
+            bucket=self.bucket.place,
+            lineage=options.lineage,
+            chain=options.chain,
+            continued=continued,
+        )
+        self._process.start(tasks, supervisor, settings, on_demand=self._only_writes_folder)
 
     def port(self, address: str) -> int:
         """Return the port for an offer at this address. 0: the node can be no partner."""
@@ -153,6 +161,8 @@ class Moving:
     async def forget(self, training: str) -> None:
         """Free the copies of a training whose rescue is dropped."""
         self.departure.withdraw(training)
+        if self._only_writes_folder:
+            return
         with suppress(Refused):
             await self._process.call(calls.Forget(calls.key_of(training)))
 

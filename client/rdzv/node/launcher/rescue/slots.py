@@ -223,8 +223,9 @@ class Slots:
             self._progressed_at = time.monotonic()
 
         inform, warn = (lambda _: None, lambda _: None) if is_quiet else (self._inform, self._warn)
+        door = None if self._moving is None else self._moving.door
         for shards in held.values():
-            delivery = Delivery(self._name, shards, note_progress, with_dropped=self._is_dropping)
+            delivery = Delivery(self._name, shards, note_progress, door=door, with_dropped=self._is_dropping)
             await delivery.run(self._agreed_step, inform, warn)
 
     def _all(self) -> list[Slot]:

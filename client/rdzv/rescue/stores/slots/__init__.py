@@ -11,6 +11,7 @@ pace.py         its arithmetic: the limits for memory and disk, the cost of a co
 choice.py       which snapshot a round resumes from; pure
 slots.py        the memory of a slot
 files.py        snapshots in the shared folder
+filing.py       lets the mover write one there
 generations.py  records which of them are dropped, for nodes that return with one
 leaving.py      which snapshots a launcher writes when it leaves; pure
 memory.py       the memory that is left on the node

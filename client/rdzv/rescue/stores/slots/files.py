@@ -1,4 +1,4 @@
-"""The snapshots of one training in the shared folder. Workers and launchers write them.
+"""The snapshots of one training in the shared folder. See filing.py for who writes them.
 
 NAME.shards/SNAPSHOT/RANK.shard    one shard, by the first rank that has it; RANK-provisional.shard if it has a seal
 NAME.shards/SNAPSHOT/*.tmp         a shard that is being written

@@ -14,7 +14,7 @@ from rdzv.rescue import job, launcher_link
 from rdzv.rescue.check import records
 from rdzv.rescue.files.folder import stamp_of
 from rdzv.rescue.saved_step import with_all_rows
-from rdzv.rescue.stores.slots import bringing, choice, pressure, remote, slots
+from rdzv.rescue.stores.slots import bringing, choice, filing, pressure, remote, slots
 from rdzv.rescue.stores.slots.choice import Offered
 from rdzv.rescue.stores.slots.chooser import Chooser, Holding, Task, not_used
 from rdzv.rescue.stores.slots.files import Files, label_at
@@ -127,7 +127,7 @@ class Search:
         rank = exchange.rank()
         if newest is not None and newest.slot is not None and self._files.is_written_by(rank, newest.own.label):
             with suppress(OSError, Refused):
-                self._files.write(self._slots[newest.slot], newest.own.label)
+                filing.write(remote.door(), self._files, self._slots[newest.slot], newest.own.label)
         self._ranks.barrier()
         for slot in self._slots:
             if (label := slot.label()) is not None and label.training == self._files.training:
@@ -197,7 +197,7 @@ class Search:
     def _deliver(self, shard: Label) -> None:
         if self._task.must_write:
             slot, label = self._slot_of(shard.name)
-            self._files.write(self._slots[slot], label)
+            filing.write(remote.door(), self._files, self._slots[slot], label)
         if self._chooser.sources is not None:
             self._await(self._chooser.sources.awaited)
 

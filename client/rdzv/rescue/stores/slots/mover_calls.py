@@ -11,7 +11,7 @@ import os
 import socket
 import struct
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
@@ -151,11 +151,12 @@ class Send(Request[float], frozen=True, kw_only=True):
     with_tensors: bool  # False: another rank sends them, or another host has them
 
 
-class Write(Request[None], frozen=True, kw_only=True):
-    """Write the shard in the attached slot to the bucket, or else to the folder."""
+class Write(Request[float], frozen=True, kw_only=True):
+    """Write the shard in the attached slot to the bucket, or else to the folder. Return the seconds that it took."""
 
     stem: bytes
     shard: Label
+    to_folder: bool = False  # also if the job has a bucket
 
 
 class Salvage(Request[int], frozen=True, kw_only=True):
@@ -287,7 +288,14 @@ class Door:
         self._fd = fd
         self._round = round_number
 
-    def call(self, request: Request[T], fds: Sequence[int] = (), *, stall_s: float | None = None) -> T:
+    def call(
+        self,
+        request: Request[T],
+        fds: Sequence[int] = (),
+        *,
+        stall_s: float | None = None,
+        on_progress: Callable[[], None] = lambda: None,
+    ) -> T:
         """Block until the mover has the result.
 
         Raises Refused if the call fails or makes no progress for `stall_s`, and NoMover. The mover abandons a call
@@ -299,7 +307,7 @@ class Door:
             with self._open(fds) as line:
                 line.settimeout(BEAT_S * SILENT_BEATS)
                 line.sendall(FRAME.pack(len(data), 0) + data, socket.MSG_NOSIGNAL)
-                reply = msgpack.decode(receive(line, stall_s), type=Reply)
+                reply = msgpack.decode(receive(line, stall_s, on_progress), type=Reply)
         except OSError as error:
             raise NoMover(f"the node's mover does not reply ({error.strerror or error})") from None
         if reply.problem:
@@ -319,7 +327,9 @@ class Door:
         return ours
 
 
-def receive(line: socket.socket, stall_s: float | None = None) -> bytearray:
+def receive(
+    line: socket.socket, stall_s: float | None = None, on_progress: Callable[[], None] = lambda: None
+) -> bytearray:
     """Return the next message on the socket of a call. Raises OSError, and Refused after `stall_s` without progress."""
     line.settimeout(BEAT_S)
     last_progress = 0
@@ -329,6 +339,7 @@ def receive(line: socket.socket, stall_s: float | None = None) -> bytearray:
         if length:
             return _read(line, length)
         if progress != last_progress:
+            on_progress()
             last_progress = progress
             progressed_at = time.monotonic()
         elif stall_s is not None and time.monotonic() > progressed_at + stall_s:

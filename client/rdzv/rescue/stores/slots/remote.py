@@ -28,13 +28,21 @@ from rendezvousd.common.partners import Peer
 T = TypeVar("T")
 
 
-def call(request: Request[T], fds: Sequence[int] = (), *, stall_s: float | None = None) -> T:
-    """Call the mover of this worker's node; see `Door.call`. Raises Refused, and NoMover also if there is none."""
+def door() -> Door | None:
+    """Return the way to the mover of this worker's node. None: it has none."""
     fd = inherited(os.environ.get(RESCUE_MOVER, ""))
     if fd is None:
-        raise NoMover("the node has no mover")
+        return None
     os.set_inheritable(fd, False)
-    return Door(fd, job.present().round).call(request, fds, stall_s=stall_s)
+    return Door(fd, job.present().round)
+
+
+def call(request: Request[T], fds: Sequence[int] = (), *, stall_s: float | None = None) -> T:
+    """See `Door.call`. Raises Refused, and NoMover also if there is none."""
+    found = door()
+    if found is None:
+        raise NoMover("the node has no mover")
+    return found.call(request, fds, stall_s=stall_s)
 
 
 def survey() -> list[Holding]:

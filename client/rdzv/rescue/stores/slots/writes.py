@@ -9,10 +9,10 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from rdzv.compat.swallowed import log_swallowed, suppress
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
 from rdzv.rescue.files import room
-from rdzv.rescue.stores.slots import mover_calls, pace, remote
+from rdzv.rescue.stores.slots import filing, mover_calls, pace, remote
 from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.image import Image
 from rdzv.rescue.stores.slots.label import Label
@@ -134,27 +134,23 @@ class Writes:
         began_at = time.monotonic()
         try:
             require_finite(slot, label)  # or it would replace the last good snapshot
-            store(self._files, slot, label)
+            checked_s = time.monotonic() - began_at
+            self.took_s = checked_s + store(self._files, slot, label)
         except Exception as error:  # noqa: BLE001  the other ranks must learn of any failure
             self.problem = reason(error)
-        self.took_s = time.monotonic() - began_at
+            self.took_s = time.monotonic() - began_at
 
 
 def place_of(files: Files) -> str:
     return job.present().bucket or str(files.path)
 
 
-def store(files: Files, slot: Slot, label: Label) -> None:
-    """Let the mover write a shard. Without a mover, this process writes to the folder. Raises Refused and OSError."""
+def store(files: Files, slot: Slot, label: Label) -> float:
+    """Write a shard to the bucket, or else to the folder. Return the seconds. Raises Refused and OSError."""
+    if not job.present().bucket:
+        return filing.write(remote.door(), files, slot, label)
     request = mover_calls.Write(stem=os.fsencode(files.training), shard=mover_calls.keyed(label))
-    if job.present().bucket:
-        remote.call(request, [slot.fd], stall_s=mover_calls.TRANSFER_S)
-        return
-    try:
-        remote.call(request, [slot.fd])
-    except mover_calls.NoMover:
-        log_swallowed()
-        files.write(slot, label)
+    return remote.call(request, [slot.fd], stall_s=mover_calls.TRANSFER_S)
 
 
 def require_finite(slot: Slot, label: Label) -> None:
