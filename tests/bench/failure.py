@@ -155,9 +155,9 @@ def _compare_steps(program, inputs, seconds):
     """Print what partners add to a step. Runs differ by more than that, so both jobs run at once, on a core each."""
     with scenario() as sending, scenario() as unsent, ThreadPoolExecutor(2) as threads:
         scenes = {"ours": sending, "unsent": unsent}
-        jobs = {scene: _new_job(scene, program, side, inputs, **STEADY_HEAP) for side, scene in scenes.items()}
-        list(threads.map(_Job.start, jobs.values()))  # together, so that they have the same batches
-        for job in jobs.values():
+        jobs = [_new_job(scene, program, side, inputs, **STEADY_HEAP) for side, scene in scenes.items()]
+        list(threads.map(_Job.start, jobs))  # together, so that they have the same batches
+        for job in jobs:
             job.settle()
         _mean_steps_s(jobs, WARM_UP_S)
         with_partners, without = _mean_steps_s(jobs, seconds)
@@ -166,13 +166,13 @@ def _compare_steps(program, inputs, seconds):
 
 
 def _mean_steps_s(jobs, seconds):
-    """Let the jobs of two scenes train and swap their cores. Return the mean time of each one's whole steps."""
+    """Let two jobs train and swap their cores. Return the mean time of each one's whole steps."""
     cores = sorted(os.sched_getaffinity(0))[:2]
-    seen_at = {job: {} for job in jobs.values()}  # by the number of steps
+    seen_at = {job: {} for job in jobs}  # by the number of steps
     for _ in range(round(seconds / SWAP_S)):
         cores.reverse()
-        for scene, core in zip(jobs, cores, strict=True):
-            _pin(scene, core)
+        for job, core in zip(jobs, cores, strict=True):
+            job.pin(core)
         for _ in range(round(SWAP_S / POLL_S)):
             time.sleep(POLL_S)
             for job, instants in seen_at.items():
@@ -256,6 +256,9 @@ class _Job:
         """Return the number of steps that the present workers have printed."""
         self._read()
         return self._round.steps
+
+    def pin(self, core):
+        _pin(self._scene, core)
 
     def train(self, seconds):
         """Start the job at its checkpoint, add a spare, and train this long. Return the milliseconds of a step."""

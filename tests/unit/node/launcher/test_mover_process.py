@@ -17,6 +17,7 @@ from rdzv.rescue.stores.slots.mover_calls import Door, Enter, NoMover, Ping, Sur
 from rdzv.rescue.stores.slots.slots import Slot
 from rendezvousd.common.memory_file import memory_file
 from rendezvousd.common.partners import Partners, Peer
+from tests.in_thread import in_thread
 from tests.unit.mover.movers import label_of
 
 
@@ -79,7 +80,7 @@ def test_the_first_write_of_a_single_node_starts_its_mover_or_does_without(monke
     async def test(mover, spawner):
         await asyncio.sleep(0.1)
         assert spawner.children() == []
-        await asyncio.to_thread(filing.write, Door(mover.door), files, slot, shard)
+        await in_thread(filing.write, Door(mover.door), files, slot, shard)
 
     if not can_start:
         monkeypatch.setattr(mover_process, "_PROGRAM", "import missing_package")
