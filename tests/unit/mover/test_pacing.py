@@ -51,7 +51,7 @@ def test_transfers_rest_if_they_slow_the_steps_down_and_not_for_noise(cost_s):
         slowdown.compare(during, Span(count, sum(rng.gauss(1, 0.05) for _ in range(count))))
         steps += 1 + count
     assert 200 * cost_s / steps < 0.027
-    assert steps / 200 < 2.5 + cost_s / 0.012
+    assert steps / 200 < 2.5 + cost_s / 0.014
 
 
 @pytest.mark.parametrize("step_s", [0.05, 0.2, 0.4])
@@ -72,7 +72,7 @@ def test_workers_that_fill_all_cores_soon_lose_little_time_and_their_partners_la
         slowdown.compare(during, after)
         periods_s.append(during.seconds + after.seconds)
     assert cost_s / statistics.mean(periods_s[5:20]) < 0.02
-    assert max(periods_s) < 8
+    assert max(periods_s) < 7
 
 
 @pytest.mark.parametrize(

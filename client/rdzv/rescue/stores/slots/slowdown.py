@@ -10,11 +10,12 @@ import statistics
 from collections import deque
 from typing import NamedTuple
 
-SHARE = 0.0125  # of the time, which transfers may add to the steps
+SHARE = 0.015  # of the time, which transfers may add to the steps
 TINY_BYTES = 1 << 20  # on a node
 SMALL_BYTES_A_S = 20e6  # no comparison could show the traffic of a lower rate
 QUICK_STEP_S = 0.2  # a shorter step notices even the few milliseconds of an empty transfer
-COMPARED = 15  # transfers
+TIMED = 3  # transfers. With more, the busy start of a job would keep the rests long
+COMPARED = 15
 COMPARED_MIN = 4
 REST_MAX = 40  # times the length of a transfer
 
@@ -51,7 +52,7 @@ class Slowdown:
     """Estimates the cost of a transfer from the last ones."""
 
     def __init__(self) -> None:
-        self._delays_s: deque[float] = deque(maxlen=COMPARED)
+        self._delays_s: deque[float] = deque(maxlen=TIMED)
         self._costs_s: deque[float] = deque(maxlen=COMPARED)
 
     def note_delay(self, seconds: float) -> None:
