@@ -20,7 +20,7 @@ from rdzv.rescue.check import records
 from rdzv.rescue.files import small_files
 from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES, RecordsLabel
 
-BYTES_MAX = 1 << 30  # of one node and training
+BYTES_MAX = 2 << 30  # of one node and training. The draws of eight ranks can take just over half of it
 ALL_BYTES_MAX = 4 * BYTES_MAX
 ALL_COUNT_MAX = 256
 KEPT_MAX = 6  # of one training: those of this node and of another one, from three rounds

@@ -26,7 +26,7 @@ from rendezvousd.common.text import size_text
 log = logging.getLogger("rdzv.mover")
 
 MIRROR_S = 0.1  # between two looks at the records, at least
-MIRROR_CORE_SHARE = 0.0025
+MIRROR_CORE_SHARE = 0.0025  # for each worker
 ALIVE_S = 2.0  # between two signs of life on an idle connection
 RETRY_S = 5.0  # of the mirror, after an error
 PAUSE_STEP_S = 0.05
@@ -61,17 +61,18 @@ class Sender:
         The records go first, because a shard is useless without them.
         """
         self._wakes_mirror.set()  # before the workers overwrite the next records
-        with self._turn() as connection:
-            self._push_all_records(connection, stem)
+        with self._lock:
+            self._push_all_records(stem)
             if shard is not None:
-                self._push(connection, shard, keep, on_progress)
+                with self._turn() as connection:
+                    self._push(connection, shard, keep, on_progress)
 
     def pledge(self, found: Sequence[InSlot]) -> None:
         """Send the last records, and let the partner wait for these shards. Raises Refused."""
         self._is_training = False
+        for stem in self.seat.trainings:
+            self._push_all_records(stem)
         with self._turn() as connection:
-            for stem in self.seat.trainings:
-                self._push_all_records(connection, stem)
             if found:
                 connection.ask(wire.Pledge(sum(shard.label.end for shard in found)), wire.Accepted)
             self._pledged = found
@@ -122,11 +123,13 @@ class Sender:
         if not connection.ask(wire.Push(shard.label, keep), wire.Accepted).has_it:
             self._stream(connection, _send_slot(connection, shard), len(shards.chunks_in(shard.label)), on_progress)
 
-    def _push_all_records(self, connection: Connection, stem: bytes) -> None:
-        label, bundle = self._node.keep_records(stem, self.seat)
-        if bundle.is_partial:
-            raise Refused(f"this node's files of random draws have over {size_text(records.BYTES_MAX)}")
-        self._push_records(connection, label, bundle)
+    def _push_all_records(self, stem: bytes) -> None:
+        with self._lock:
+            label, bundle = self._node.keep_records(stem, self.seat)
+            if bundle.is_partial:
+                raise Refused(f"a node's files of random draws have over {size_text(records.BYTES_MAX)}")
+            with self._turn() as connection:
+                self._push_records(connection, label, bundle)
 
     def _push_records(self, connection: Connection, label: RecordsLabel, bundle: Bundle) -> None:
         if not self._is_news(label, bundle):
@@ -182,27 +185,26 @@ class Sender:
 
     def _mirror(self) -> None:
         """Send the records when they change, also between two snapshots, and keep the connection alive."""
-        pause_s = MIRROR_S
-        while not self._has_ended.wait(pause_s):
+        while not self._has_ended.wait(MIRROR_S):
             self._wakes_mirror.clear()
             cpu_at = time.thread_time()
             try:
                 self._mirror_once()
-                idle_s = 0.0 if self._awaits_records() else ALIVE_S
+                pause_s = self._mirror_pause_s(time.thread_time() - cpu_at)
             except (OSError, Refused) as error:
                 log.debug("the records are not sent: %s", error)
-                idle_s = RETRY_S
-            pause_s = min(max(MIRROR_S, (time.thread_time() - cpu_at) / MIRROR_CORE_SHARE), ALIVE_S)
-            if idle_s and not self._has_ended.is_set():
-                self._wakes_mirror.wait(idle_s)
-                pause_s = MIRROR_S
+                pause_s = RETRY_S
+            if not self._has_ended.is_set():
+                self._wakes_mirror.wait(pause_s)
         with self._lock:
             self._disconnect()
 
-    def _awaits_records(self) -> bool:
-        """Only those that check the partner's snapshot are urgent, because a dead host takes the job back to it."""
+    def _mirror_pause_s(self, cpu_s: float) -> float:
+        """Later records are not urgent, because a dead host takes the job back to the partner's snapshot."""
         trainings = self.seat.trainings
-        return not trainings or not self._node.collector(trainings[-1]).has_pinned_records
+        if trainings and self._node.collector(trainings[-1]).has_pinned_records:
+            return ALIVE_S
+        return min(cpu_s / (MIRROR_CORE_SHARE * self.seat.workers) - MIRROR_S, ALIVE_S)
 
     def _mirror_once(self) -> None:
         has_turn = self._lock.acquire(blocking=False)

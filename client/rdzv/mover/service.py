@@ -72,8 +72,11 @@ class Service:
 
     def execute(self, envelope: calls.Envelope, call: Call) -> object:
         """Return the result of a call. Raises Refused and OSError."""
-        self.node.await_round(envelope.round, ROUND_S)
-        return self._handlers[type(envelope.request)](envelope.request, call)
+        request = envelope.request
+        needs_seat = not (isinstance(request, calls.Write) and request.to_folder)
+        if needs_seat:
+            self.node.await_round(envelope.round, ROUND_S)
+        return self._handlers[type(request)](request, call)
 
     def _listen(self, _: calls.Listen, call: Call) -> None:
         if self._is_listening.acquire(blocking=False):  # a call for the last mover may have waited in the door

@@ -106,9 +106,9 @@ def test_cpu_time_delays_a_training_that_needs_the_core(ran_s, waited_s, expecte
     assert delay_s(0.05, Span(1, 1.0), CoreTimes(ran_s, waited_s)) == pytest.approx(expected_s)
 
 
-def test_steps_that_wait_for_a_gpu_overrule_the_cpu_time():
+def test_steps_that_wait_for_a_gpu_overrule_the_cpu_time_also_beside_an_evaluation():
     slowdown = Slowdown()
-    for _ in range(5):
+    for evaluation_s in (0, 30, 0, 0, 0):
         slowdown.note_delay(19.0)
-        slowdown.compare(Span(6, 36.1), Span(1, 6.0))
+        slowdown.compare(Span(6, 36.1 + evaluation_s), Span(1, 6.0))
     assert slowdown.rest_s(32.0, Span(6, 36.1)) == 0

@@ -32,7 +32,8 @@ def faults_in_shards(case) -> ExitStack:
     def write_and_fail(door, files, slot, shard):
         with ThreadPoolExecutor(1) as thread:
             writing = thread.submit(write, door, files, slot, shard)
-            time.sleep(0.002)  # until the mover has begun
+            while not writing.done() and not files.of(shard).parent.exists():
+                time.sleep(0.0005)
             case.at("write", shard.name.step)
             return writing.result()
 

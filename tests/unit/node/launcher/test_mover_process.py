@@ -80,7 +80,7 @@ def test_the_first_write_of_a_single_node_starts_its_mover_or_does_without(monke
     async def test(mover, spawner):
         await asyncio.sleep(0.1)
         assert spawner.children() == []
-        await in_thread(filing.write, Door(mover.door), files, slot, shard)
+        await in_thread(filing.write, Door(mover.door, round_number=1), files, slot, shard)
 
     if not can_start:
         monkeypatch.setattr(mover_process, "_PROGRAM", "import missing_package")

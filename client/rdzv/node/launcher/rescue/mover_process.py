@@ -66,6 +66,10 @@ class MoverProcess:
         return self._inside is not None
 
     @property
+    def has_started(self) -> bool:
+        return self._has_started.is_set()
+
+    @property
     def is_listening(self) -> bool:
         return self._listener is not None
 

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from rdzv.node.processes.supervisor import Supervisor
 
 PORTS_MIN = 4  # in `master_port_range`. The stores need a new one for each round
+QUICK_BEATS = 2
 SPILL_STALL_S = 60.0
 
 
@@ -53,9 +54,10 @@ class Moving:
         return self._process.copy_bytes
 
     @property
-    def door(self) -> calls.Door | None:
+    def quick_door(self) -> calls.Door | None:
+        """The door for a write that a notice leaves little time for. None: no mover is ready."""
         fd = self._process.door
-        return None if fd is None else calls.Door(fd)
+        return calls.Door(fd, silent_beats=QUICK_BEATS) if fd is not None and self._process.has_started else None
 
     @property
     def _only_writes_folder(self) -> bool:

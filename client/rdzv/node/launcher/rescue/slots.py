@@ -223,7 +223,7 @@ class Slots:
             self._progressed_at = time.monotonic()
 
         inform, warn = (lambda _: None, lambda _: None) if is_quiet else (self._inform, self._warn)
-        door = None if self._moving is None else self._moving.door
+        door = None if self._moving is None else self._moving.quick_door
         for shards in held.values():
             delivery = Delivery(self._name, shards, note_progress, door=door, with_dropped=self._is_dropping)
             await delivery.run(self._agreed_step, inform, warn)

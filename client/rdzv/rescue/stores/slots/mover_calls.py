@@ -284,7 +284,9 @@ class Reply(Struct, frozen=True):
 class Door:
     """The callers' end of the door. It does not own its descriptor. Any thread may call."""
 
-    def __init__(self, fd: int, round_number: int = 0) -> None:
+    def __init__(self, fd: int, round_number: int = 0, *, silent_beats: int = SILENT_BEATS) -> None:
+        """`silent_beats`: after this many, a call gives the mover up."""
+        self._silent_beats = silent_beats
         self._fd = fd
         self._round = round_number
 
@@ -305,9 +307,9 @@ class Door:
         data = msgpack.encode(Envelope(untyped, self._round))
         try:
             with self._open(fds) as line:
-                line.settimeout(BEAT_S * SILENT_BEATS)
+                line.settimeout(BEAT_S * self._silent_beats)
                 line.sendall(FRAME.pack(len(data), 0) + data, socket.MSG_NOSIGNAL)
-                reply = msgpack.decode(receive(line, stall_s, on_progress), type=Reply)
+                reply = msgpack.decode(receive(line, stall_s, on_progress, self._silent_beats), type=Reply)
         except OSError as error:
             raise NoMover(f"the node's mover does not reply ({error.strerror or error})") from None
         if reply.problem:
@@ -328,16 +330,19 @@ class Door:
 
 
 def receive(
-    line: socket.socket, stall_s: float | None = None, on_progress: Callable[[], None] = lambda: None
+    line: socket.socket,
+    stall_s: float | None = None,
+    on_progress: Callable[[], None] = lambda: None,
+    silent_beats: int = SILENT_BEATS,
 ) -> bytearray:
     """Return the next message on the socket of a call. Raises OSError, and Refused after `stall_s` without progress."""
     line.settimeout(BEAT_S)
     last_progress = 0
     progressed_at = time.monotonic()
     while True:
-        length, progress = FRAME.unpack(_read(line, FRAME.size))
+        length, progress = FRAME.unpack(_read(line, FRAME.size, silent_beats))
         if length:
-            return _read(line, length)
+            return _read(line, length, silent_beats)
         if progress != last_progress:
             on_progress()
             last_progress = progress
@@ -346,7 +351,7 @@ def receive(
             raise Refused(f"it has made no progress for {stall_s:.0f} s")
 
 
-def _read(line: socket.socket, size: int) -> bytearray:
+def _read(line: socket.socket, size: int, silent_beats: int) -> bytearray:
     data = bytearray(size)
     rest = memoryview(data)
     silent = 0
@@ -355,7 +360,7 @@ def _read(line: socket.socket, size: int) -> bytearray:
             count = line.recv_into(rest)
         except TimeoutError:
             silent += 1
-            if silent == SILENT_BEATS:
+            if silent == silent_beats:
                 raise
             continue
         if not count:

@@ -17,6 +17,7 @@ QUICK_STEP_S = 0.2  # a shorter step notices even the few milliseconds of an emp
 TIMED = 3  # transfers. With more, the busy start of a job would keep the rests long
 COMPARED = 15
 COMPARED_MIN = 4
+NOISE_S = 0.15  # of steps on busy cores. Comparisons cannot disprove a shorter delay
 REST_MAX = 40  # times the length of a transfer
 
 
@@ -77,15 +78,15 @@ class Slowdown:
     def rest_s(self, took_s: float, during: Span) -> float:
         """Return the rest after a transfer that has taken this long, within these steps.
 
-        Its cost is its usual delay, unless three quarters of the comparisons show more, or nearly all show less. The
+        Its cost is its usual delay, unless three quarters of the comparisons show more, or less. The
         noise of busy cores would otherwise lead both to long lags and to runs of transfers without any rest.
         """
         costs_s = sorted(self._costs_s)
         if len(costs_s) < COMPARED_MIN:
             return 0.0
-        last = len(costs_s) - 1
-        at_least_s = costs_s[last // 4]
-        at_most_s = min(costs_s[last - last // 8], took_s)
+        quarter = (len(costs_s) - 1) // 4
+        at_least_s = costs_s[quarter]
+        at_most_s = min(max(costs_s[-1 - quarter], NOISE_S), took_s)
         cost_s = min(max(self._usual_delay_s(), at_least_s), at_most_s)
         return max(0.0, min(cost_s / SHARE - during.seconds, REST_MAX * during.seconds))
 
