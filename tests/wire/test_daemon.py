@@ -115,11 +115,17 @@ def test_a_pause_of_the_daemon_loses_no_node(tmp_path: Path) -> None:
             await node.offer(after="")
         await asyncio.gather(a.assigned(), b.assigned())
         pause()
-        for node in (a, b):
-            seq = node.state.seq + 1
-            await node.report()
-            desired_state = await node.until(lambda p, seq=seq: p.ack_seq >= seq)  # type: ignore[misc]
-            assert desired_state.assigned.round == 1
+        assert await asyncio.gather(round_of(a), round_of(b)) == [1, 1]
+
+    async def round_of(node: WireNode) -> int:
+        seq = node.state.seq + 1
+        await node.report()
+        await node.until(lambda state: state.ack_seq >= seq or node.error is not None)
+        if node.error is not None:  # a ping was on its way when the daemon stopped. A launcher reconnects too
+            node.places.clear()
+            await node.open()
+            await node.until(lambda _: True, "a reply")
+        return node.desired_state.assigned.round
 
     with daemon(tmp_path) as served:
 
