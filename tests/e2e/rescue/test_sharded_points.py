@@ -123,6 +123,7 @@ def test_a_spare_gets_its_shard_from_the_folder(jobs):
     more = {"folder": "out", "nnodes": "2", "run_id": "job", "options": ("--rescue", "--rescue-bandwidth=0")}
     a, b = (launch(jobs, it, 1, "wait-4", **more) for it in "ab")
     jobs.until(lambda: "4" in read(jobs, "out", "steps"), "step 4")
+    jobs.until(lambda: len(list(jobs.directory.rglob("*.shard"))) == 2, "the first write")
     b.kill()
     c = launch(jobs, "c", 1, **more)
     (jobs.directory / "out/go").touch()

@@ -1,6 +1,8 @@
 """A launcher keeps a real mover running, and does without one that cannot start."""
 
 import asyncio
+import socket
+from contextlib import contextmanager
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -11,7 +13,7 @@ import pytest
 from rdzv.mover.settings import Settings
 from rdzv.node.launcher.rescue import mover_process
 from rdzv.node.processes.supervisor import Supervisor
-from rdzv.rescue.stores.slots import filing
+from rdzv.rescue.stores.slots import filing, mover_calls
 from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.mover_calls import Door, Enter, NoMover, Ping, Survey
 from rdzv.rescue.stores.slots.slots import Slot
@@ -21,7 +23,16 @@ from tests.in_thread import in_thread
 from tests.unit.mover.movers import label_of
 
 
-def run(test, monkeypatch, *, on_demand=False):
+@contextmanager
+def slot_with(shard):
+    with open(memory_file("test"), "rb") as memory:
+        slot = Slot(memory.fileno())
+        slot.allocate(shard.end)
+        slot.commit(shard)
+        yield slot
+
+
+def run(test, monkeypatch):
     """Return the warnings."""
     monkeypatch.setattr(mover_process, "RESTART_S", 0)
     warnings = []
@@ -31,10 +42,9 @@ def run(test, monkeypatch, *, on_demand=False):
         tasks = []
         group = SimpleNamespace(create_task=lambda call: tasks.append(asyncio.create_task(call)))
         mover = mover_process.MoverProcess(warnings.append)
-        mover.start(group, supervisor, Settings(launcher="a"), on_demand=on_demand)
+        mover.start(group, supervisor, Settings(launcher="a"))
         try:
-            if not on_demand:
-                await mover.started()
+            await mover.started()
             await test(mover, psutil.Process(supervisor.spawner_pid))
         finally:
             tasks[0].cancel()
@@ -73,21 +83,27 @@ def test_a_mover_that_cannot_start_gets_one_line_and_no_call_waits(monkeypatch):
 
 
 @pytest.mark.parametrize("can_start", [True, False])
-def test_the_first_write_of_a_single_node_starts_its_mover_or_does_without(monkeypatch, tmp_path, can_start):
+def test_a_caller_writes_to_the_folder_itself_only_without_a_mover(monkeypatch, tmp_path, can_start):
     files = Files(str(tmp_path / "abc"))
     shard = replace(label_of(1), training=files.training)
 
-    async def test(mover, spawner):
-        await asyncio.sleep(0.1)
-        assert spawner.children() == []
-        await in_thread(filing.write, Door(mover.door, round_number=1), files, slot, shard)
+    async def test(mover, _):
+        door = mover.door and Door(mover.door, round_number=1)
+        await in_thread(filing.write, door, files, slot, shard)
 
     if not can_start:
         monkeypatch.setattr(mover_process, "_PROGRAM", "import missing_package")
-    with open(memory_file("test"), "rb") as memory, patch.object(files, "write", wraps=files.write) as own_write:
-        slot = Slot(memory.fileno())
-        slot.allocate(shard.end)
-        slot.commit(shard)
-        assert run(test, monkeypatch, on_demand=True) == []
+    with slot_with(shard) as slot, patch.object(files, "write", wraps=files.write) as own_write:
+        run(test, monkeypatch)
     assert own_write.called != can_start
+    files.verify(shard)
+
+
+def test_a_mover_that_hangs_does_not_keep_a_shard_from_the_folder(monkeypatch, tmp_path):
+    monkeypatch.setattr(mover_calls, "BEAT_S", 0.01)
+    files = Files(str(tmp_path / "abc"))
+    shard = replace(label_of(1), training=files.training)
+    outside, inside = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with outside, inside, slot_with(shard) as slot:
+        filing.write(Door(outside.fileno(), silent_beats=2), files, slot, shard)
     files.verify(shard)

@@ -56,13 +56,12 @@ class MoverProcess:
         self._files: dict[Listen | Attach, Sequence[int]] = {}  # each mover gets these calls once
         self._has_news = asyncio.Event()
         self._has_started = asyncio.Event()  # or has been given up
-        self._is_on_demand = False
         self._failed_starts = 0
         self._last_line = ""
 
     @property
     def is_running(self) -> bool:
-        """Whether a mover runs, or will start."""
+        """Whether a mover runs, or is about to."""
         return self._inside is not None
 
     @property
@@ -77,11 +76,7 @@ class MoverProcess:
     def door(self) -> int | None:
         return self._outside.fileno() if self._outside is not None and self.is_running else None
 
-    def start(
-        self, tasks: aio.TaskGroup, supervisor: Supervisor, settings: Settings, *, on_demand: bool = False
-    ) -> None:
-        """`on_demand`: wait for the first call, because the job may never make a snapshot."""
-        self._is_on_demand = on_demand
+    def start(self, tasks: aio.TaskGroup, supervisor: Supervisor, settings: Settings) -> None:
         self._outside, self._inside = socket.socketpair(type=socket.SOCK_SEQPACKET)
         tasks.create_task(self._keep(supervisor, replace(settings, is_verbose=log.isEnabledFor(logging.DEBUG))))
 
@@ -113,8 +108,6 @@ class MoverProcess:
 
     async def _keep(self, supervisor: Supervisor, settings: Settings) -> None:
         """Run one mover after the other, until the launcher ends. If none starts, all calls fail at once."""
-        if self._is_on_demand:
-            await self._await_call()
         while self._failed_starts < STARTS_MAX:
             self._failed_starts += 1
             try:
@@ -126,20 +119,8 @@ class MoverProcess:
             await supervisor.stop_helper(NAME)
             self.copy_bytes = 0
             await asyncio.sleep(RESTART_S)
-        if not self._is_on_demand:  # otherwise nothing is lost; see rdzv.rescue.stores.slots.filing
-            self._warn(f"the mover does not start, so no snapshot goes to a partner or a bucket: {self._last_line}")
+        self._warn(f"the mover does not start, so no snapshot goes to a partner or a bucket: {self._last_line}")
         self._close_inside()
-
-    async def _await_call(self) -> None:
-        assert self._inside is not None
-        loop = asyncio.get_running_loop()
-        has_call = asyncio.Event()
-        with self._inside.dup() as watched:  # `close` may come first
-            loop.add_reader(watched, has_call.set)
-            try:
-                await has_call.wait()
-            finally:
-                loop.remove_reader(watched)
 
     def close(self) -> None:
         if self._outside is not None:

@@ -59,10 +59,6 @@ class Moving:
         fd = self._process.door
         return calls.Door(fd, silent_beats=QUICK_BEATS) if fd is not None and self._process.has_started else None
 
-    @property
-    def _only_writes_folder(self) -> bool:
-        return not self._wants_partner and not self.bucket.place
-
     async def start(self, tasks: aio.TaskGroup, supervisor: Supervisor, node_uid: str) -> None:
         options = self._options
         continued = options.rescue_from_bucket or (options.lineage if options.continues else "")
@@ -76,7 +72,7 @@ class Moving:
             chain=options.chain,
             continued=continued,
         )
-        self._process.start(tasks, supervisor, settings, on_demand=self._only_writes_folder)
+        self._process.start(tasks, supervisor, settings)
 
     def port(self, address: str) -> int:
         """Return the port for an offer at this address. 0: the node can be no partner."""
@@ -163,8 +159,6 @@ class Moving:
     async def forget(self, training: str) -> None:
         """Free the copies of a training whose rescue is dropped."""
         self.departure.withdraw(training)
-        if self._only_writes_folder:
-            return
         with suppress(Refused):
             await self._process.call(calls.Forget(calls.key_of(training)))
 
