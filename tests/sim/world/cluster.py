@@ -208,6 +208,7 @@ def _patched(plan: Plan) -> Iterator[None]:
     made = [*nodes.patches(), *daemons.patches(plan.wide), *hosting.patches(), *pages.patches()]
     made += [*shapes.patches(plan), *rescuers.patches(plan.wide)]
     made += [*hangs.patches(), *inprocess.patches(), *workers.patches(), (grpc.aio, "insecure_channel", _channel)]
+    made.append((MoverProcess, "start", lambda *_: None))  # a mover is a real process
     before = [(where, name, getattr(where, name)) for where, name, _ in made]
     for where, name, what in made:
         setattr(where, name, what)

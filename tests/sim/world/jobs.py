@@ -94,7 +94,7 @@ class JobRun:
             *(("--on-daemon-loss=stop",) if plan.wide.stop else ()),
             *(("--recovery=inprocess",) if self._survives(name) else ()),
             *(("--late-seats",) if plan.wide.late_seats and self._survives(name) and name[-1] != "3" else ()),
-            *(("--rescue", "--rescue-bandwidth=0") if self._rescues(name) else ()),  # a mover is a real process
+            *(("--rescue",) if self._rescues(name) else ()),
             *(("--hang-timeout=1",) if plan.seed % 2 else ()),
             *(("--drain-signals=USR1", f"--drain-grace={plan.wide.grace_s:g}") if plan.wide.grace_s else ()),
         )
