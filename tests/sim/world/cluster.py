@@ -12,6 +12,7 @@ from typing import Any
 
 import grpc
 
+from rdzv.node.launcher.rescue.mover_process import MoverProcess
 from tests.sim.world import daemons, hangs, hosting, inprocess, nodes, pages, rescuers, shapes, workers
 from tests.sim.world.daemons import PORT, SimDaemon
 from tests.sim.world.etcd import Etcd
