@@ -30,7 +30,7 @@ STEPS_PER_EPOCH = TEXTS // 4  # of TRL's scripts: two workers with batches of tw
 START_BOUND_S = 300.0
 SWAP_S = 2.0
 WARM_UP_S = 20.0
-# By chance, glibc returns the activations of some workers to the kernel in each step, which costs them up to 20 %.
+# Depending on their heap, glibc returns the activations of some workers to the kernel in each step.
 STEADY_HEAP = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(4 << 30)}
 POLL_S = 0.02  # the same before and after a fault, so that both meet the same load
 WORKLOADS = Path(__file__).with_name("workloads")
