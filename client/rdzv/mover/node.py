@@ -87,6 +87,13 @@ class Node:
                 self._collectors[stem] = Collector(os.fsdecode(stem), self.seat.round_uid, self.seat.ranks)
             return self._collectors[stem]
 
+    def forget_records(self, training: str) -> None:
+        """`training` is a key."""
+        with self._changed:
+            for stem in [stem for stem in self._collectors if key_of(os.fsdecode(stem)) == training]:
+                del self._collectors[stem]
+        self.bundles.forget(training)
+
     def records_of(self, stem: bytes, *, is_quick: bool = False) -> Bundle:
         """Return the present records of a training; see `Collector.collect`. Raises OSError."""
         with_files = key_of(os.fsdecode(stem)) in self.unshared

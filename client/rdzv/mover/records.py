@@ -189,7 +189,14 @@ class Collector:
                 else:
                     bundle.add(ending, path.read_bytes())
                     self._stamps[ending] = stamp
+        self._keep_lost(bundle, is_quick=is_quick)
         self._stamps = {ending: stamp for ending, stamp in self._stamps.items() if ending in bundle.index}
+
+    def _keep_lost(self, bundle: Bundle, *, is_quick: bool) -> None:
+        """A disk may die before its host, and no resume finds a snapshot without the record of its training."""
+        if is_quick or (".json" in self._last.index and ".json" not in bundle.index):
+            for ending in self._last.index.keys() - bundle.index.keys():
+                bundle.take(ending, self._last)
 
 
 def files_of(stem: str, ranks: Container[int]) -> Mapping[str, Path]:

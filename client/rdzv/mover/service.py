@@ -203,7 +203,7 @@ class Service:
 
     def _forget(self, request: calls.Forget, _: Call) -> None:
         self.node.copies.drop(lambda copy: copy.label.training == request.training)
-        self.node.bundles.forget(request.training)
+        self.node.forget_records(request.training)
 
     def _drop(self, request: calls.Drop, call: Call) -> None:
         job = marks.VOID if request.is_final else self.node.seat.job_uid

@@ -202,6 +202,20 @@ def test_small_files_arrive_with_a_shard_and_follow_their_changes(pair):
     assert records_at(partner) == wanted | {".json": b"[]"}
 
 
+def test_a_disk_that_dies_before_its_host_takes_no_record_from_the_partner(pair):
+    sender, partner = pair
+    path = sender.stem.with_suffix(".json")
+    path.write_text("of rank 0")
+    sender.send(label_of(1))
+    path.unlink()
+    record = records.StepRecord(training=str(sender.stem), rounds=["round1", ""], rank=0, size=2, step=2)
+    records.write(sender.steps, record)
+    wait_until(lambda: ".steps-0" in records_at(partner))
+    assert records_at(partner)[".json"] == b"of rank 0"
+    sender.send(label_of(2))
+    assert records_at(partner)[".json"] == b"of rank 0"
+
+
 def test_no_shard_goes_without_all_its_small_files(pair, monkeypatch):
     monkeypatch.setattr("rdzv.mover.records.BYTES_MAX", SIZE - 1)
     sender, partner = pair
