@@ -17,13 +17,26 @@ import math
 import os
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Final
 
-from rdzv.page import compiling, mine, own_time, tally
-from rdzv.page.layout import FACTS, FACTS_BYTES, NO_STEP, PACED, PHASE_NAME, PHASE_NAME_BYTES, STEPS, WAITS, Stage, Word
+from rdzv.page import compiling, mine, motion, own_time, tally
+from rdzv.page.layout import (
+    CHECKPOINT,
+    FACTS,
+    FACTS_BYTES,
+    NO_STEP,
+    PACED,
+    PHASE_NAME,
+    PHASE_NAME_BYTES,
+    SAVE,
+    STEPS,
+    WAITS,
+    Stage,
+    Word,
+)
 from rdzv.page.mine import Page
-from rdzv.publishing import confirm
+from rdzv.publishing import confirm, wait_for_gpu
 from rdzv.worker import StateLostError
 
 __all__ = ["WAITS", "enter_round", "note_check", "note_state", "paced_phase", "phase", "progress"]
@@ -82,6 +95,8 @@ class _Reporter:
         elif words[_STEP] == NO_STEP or step not in (None, words[_STEP]) or not self.reports:
             self.reports += 1
         words[Word.STAGE] = Stage.FIRST_STEPS if self.reports < FIRST_STEPS else Stage.STEPS
+        if step is not None or not words[Word.THREAD]:  # a thread that loads data may report too
+            motion.follow(words)
         self.follows_compiler = self.follows_compiler or compiling.follow(lambda: phase("compile", timeout=COMPILE_S))
 
     def step(self, words: memoryview[int], step: int, seconds: float | None, now: int) -> None:
@@ -143,6 +158,14 @@ os.register_at_fork(after_in_child=_forget)
 def enter_round() -> None:
     """Follow this process to its next round, for which the launcher has cleared the page. See `rdzv.rounds()`."""
     _reporter.step_at, _reporter.done, _reporter.reports = 0, False, 0
+
+
+def note_training_thread() -> None:
+    """Note that the calling thread begins to train, so that a pause before its first step can be recognised."""
+    page = mine.page()
+    if page is not None and page.words[Word.WATCHES_PAUSES]:
+        _reporter.open()
+        motion.follow(page.words)
 
 
 def note_check() -> None:
@@ -268,6 +291,18 @@ def phase(name: str, *, timeout: float | None = None) -> Iterator[None]:
 def paced_phase(name: str) -> AbstractContextManager[None]:
     """Return a phase in which the worker calls `progress()` at least once within the limit of a step."""
     return _phase(name, PACED)
+
+
+def save_phase() -> AbstractContextManager[None]:
+    """Return the phase for a save that the script has not declared.
+
+    It does nothing with a `--hang-timeout` of the user, inside another phase, or in a thread beside the training.
+    """
+    page = mine.page()
+    if page is None or _reporter.phases or not motion.is_followed(page.words):
+        return nullcontext()
+    wait_for_gpu()  # as in `phase`
+    return _phase(CHECKPOINT, SAVE)
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from typing import NewType
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from rendezvousd.common.pauses import Pause
 from rendezvousd.common.risk import Risk
 
 RoundUid = NewType("RoundUid", str)
@@ -174,6 +175,12 @@ class WorkerEvidence(Struct, frozen=True, kw_only=True):
     is_awaited: bool = False  # others may wait for it until its own limit; see core.excuses
     steps: int = 0  # grows with its steps
     loader_pid: int = 0  # it waits for this process of its DataLoader, and `stack` is that one's
+    pause: Pause | None = None  # None: `limit_s` is not the default of --rescue
+
+    @property
+    def works(self) -> bool:
+        """Whether its launcher, which has watched its whole pause, takes that for work."""
+        return self.pause is not None and self.pause.works
 
     @property
     def has_pending(self) -> bool:

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from immutables import Map
 from msgspec import Struct
+from msgspec.structs import replace
 
 from rendezvousd.common.model import Collective, WorkerEvidence
 
@@ -26,12 +27,28 @@ class Seen(Struct, frozen=True):
     collectives: tuple[Collective, ...]
     stack: tuple[str, ...]
     ahead: int  # checks in a row that found it at a later step
+    working: WorkerEvidence | None = None  # its evidence, if that has shown work
 
 
 def of_this_wait(workers: Sequence[WorkerEvidence], before: Mapping[int, Seen], now: float) -> Mapping[int, Seen]:
     """Return what the last check has found, unless all workers have made progress since."""
     idle_s = max((it.idle_s for it in workers if it.idle_s >= it.limit_s > 0), default=0.0)
     return {rank: it for rank, it in before.items() if it.at > now - idle_s}
+
+
+def with_missing(workers: Sequence[WorkerEvidence], before: Mapping[int, Seen], now: float) -> list[WorkerEvidence]:
+    """Return the workers, with the last evidence of those that had work and whose node has not replied in time.
+
+    A long pause has many checks, and a node that writes a checkpoint may be late for one.
+    """
+
+    def latest(worker: WorkerEvidence) -> WorkerEvidence:
+        last = before.get(worker.rank)
+        if worker.pid or last is None or last.working is None:
+            return worker
+        return replace(last.working, idle_s=last.working.idle_s + now - last.at)
+
+    return [latest(worker) for worker in workers]
 
 
 def remember(workers: Sequence[WorkerEvidence], before: Mapping[int, Seen], now: float) -> Map[int, Seen]:
@@ -41,7 +58,7 @@ def remember(workers: Sequence[WorkerEvidence], before: Mapping[int, Seen], now:
         if it.is_awaited:
             last = before.get(it.rank)
             ahead = 0 if last is None else last.ahead + (it.steps > last.steps)
-            found[it.rank] = Seen(now, it.steps, it.collectives, it.stack, ahead)
+            found[it.rank] = Seen(now, it.steps, it.collectives, it.stack, ahead, it if it.works else None)
     return Map(found)
 
 
@@ -58,4 +75,6 @@ def excuse_s(workers: Sequence[WorkerEvidence], before: Mapping[int, Seen], seen
 def _works(worker: WorkerEvidence, last: Seen | None, now: Seen) -> bool:
     if now.ahead >= AHEAD_CHECKS:
         return False
+    if worker.works:
+        return True
     return not worker.waits or last is None or (last.collectives, last.stack) != (now.collectives, now.stack)

@@ -35,6 +35,7 @@ from rendezvousd.core.rules import (
     lost,
     node_loss,
     notifier,
+    pauses,
     peers,
     recover,
     report,
@@ -147,6 +148,7 @@ def wakes_at(job: Job) -> float | None:
 def _reported(job: Job, reported: NodeReport, limits: Limits, now: float) -> Job:
     job = report.apply(job, reported, limits, now)
     job = decisions.adopt(job, reported, limits)
+    job = pauses.adopt(job, reported)
     job = notifier.note_end(job, reported)
     job = notifier.note(bad_hosts.note(job, reported.uid, now), reported.uid)
     if reported.work is not None and reported.work.late_seat is not None:

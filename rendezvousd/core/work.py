@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from rendezvousd.common.decisions import Decisions
 from rendezvousd.common.model import LateSeat, Rescue, Rescued, RescuePlan, RescueState
+from rendezvousd.common.pauses import NO_PAUSES, Pauses
 from rendezvousd.common.verdicts import Recap
 from rendezvousd.common.vitals import Alert, Vitals
 from rendezvousd.core.streak import Streak
@@ -48,6 +49,7 @@ class Work(Struct, frozen=True, kw_only=True):
     begun_round: int = 0  # in which its workers have come to their steps; reported only while a host may be bad
     duties: int = 0  # see rendezvousd.common.hosts
     decisions: Decisions = Decisions()  # as an earlier daemon has sent them
+    pauses: Pauses = NO_PAUSES  # unless this daemon has sent the same
 
     @property
     def rescues(self) -> bool:
@@ -86,7 +88,8 @@ class JobWork(Struct, frozen=True, kw_only=True):
     rescued: Map[int, Rescued] = Map()  # by the number of the round; see rules.rescued
     not_resumed: tuple[int, str] = (0, "")  # the last round that did not continue from the last rescue, and why
     ended_round: int = 0  # as in Work
-    hangs: int = 0  # that have used a restart; each doubles the default limit of `--rescue`
+    hangs: int = 0  # that have used a restart; launchers before 0.9 double their limit with each
+    pauses: Pauses = NO_PAUSES  # see rules.pauses
     streak: Streak = Streak()  # see rules.verdicts
     streak_at: float | None = None  # when this daemon has made it; None: an earlier one has
     retry_at: float | None = None  # the end of the pause before the next try of an outage

@@ -63,7 +63,7 @@ from rendezvousd.rpc.bounds import (
 )
 from rendezvousd.rpc.spec import Specs
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1.values import PHASES, read_decisions
+from rendezvousd.v1.values import PHASES, read_decisions, read_pause, read_pauses
 
 S = TypeVar("S", bound=Struct)
 
@@ -373,6 +373,7 @@ def _evidence(it: pb.WorkerEvidence) -> WorkerEvidence:
         is_awaited=it.is_awaited,
         steps=min(it.steps, NUMBER_MAX),
         loader_pid=min(it.loader_pid, COUNT_MAX),
+        pause=read_pause(it.pause) if it.HasField("pause") else None,
     )
 
 
@@ -452,6 +453,7 @@ def _work(it: pb.Work) -> Work:
         begun_round=min(it.begun_round, NUMBER_MAX),
         duties=it.duties,
         decisions=read_decisions(it.decisions) if it.HasField("decisions") else _IDLE.decisions,
+        pauses=read_pauses(it.pauses) if it.HasField("pauses") else _IDLE.pauses,
         ended_round=min(it.ended_round, NUMBER_MAX),
         alerts=tuple(_bounded(Alert, alert) for alert in it.alerts[:ALERTS_MAX]),
         vitals=_vitals(it.vitals) if it.HasField("vitals") else _IDLE.vitals,

@@ -7,6 +7,7 @@ from msgspec.structs import asdict
 
 from rendezvousd.common.hosts import Hosts
 from rendezvousd.common.model import JobWatermark
+from rendezvousd.common.pauses import NO_PAUSES
 from rendezvousd.core import model
 from rendezvousd.core.assignment import Assigned, DesiredState, Waiting
 from rendezvousd.core.explain import getting_ready
@@ -14,7 +15,7 @@ from rendezvousd.core.model import CauseKind, Departure, Ending, Failure
 from rendezvousd.core.rules import alerts, notifier, peers, verdicts
 from rendezvousd.core.rules.work import went_back
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1.values import OUTCOME_NUMBERS, WAIT_NUMBERS, alerts_pb, decisions_pb
+from rendezvousd.v1.values import OUTCOME_NUMBERS, WAIT_NUMBERS, alerts_pb, decisions_pb, pauses_pb
 
 CAUSES = {kind: pb.CauseKind.Value(kind.name) for kind in CauseKind}
 
@@ -138,6 +139,8 @@ def add_verdict(message: pb.DesiredState, job: model.Job) -> None:
     """Add what nodes keep for the next daemon."""
     if job.work.decisions.number:
         message.work.decisions.CopyFrom(decisions_pb(job.work.decisions))
+    if job.work.pauses != NO_PAUSES:
+        message.work.pauses.CopyFrom(pauses_pb(job.work.pauses))
     if job.work.streak.round:
         message.work.verdict.CopyFrom(pb.Verdict(**asdict(verdicts.for_nodes(job.work.streak))))
 

@@ -1128,6 +1128,7 @@ class Work(google.protobuf.message.Message):
     BEGUN_ROUND_FIELD_NUMBER: builtins.int
     DUTIES_FIELD_NUMBER: builtins.int
     DECISIONS_FIELD_NUMBER: builtins.int
+    PAUSES_FIELD_NUMBER: builtins.int
     ALERTS_FIELD_NUMBER: builtins.int
     VITALS_FIELD_NUMBER: builtins.int
     LATE_SEAT_FIELD_NUMBER: builtins.int
@@ -1194,6 +1195,10 @@ class Work(google.protobuf.message.Message):
         """the newest ones, unless this daemon has sent them"""
 
     @property
+    def pauses(self) -> global___Pauses:
+        """unless this daemon has sent the same"""
+
+    @property
     def alerts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Alert]:
         """its last four that `JobWork.alerts` has not had"""
 
@@ -1229,12 +1234,13 @@ class Work(google.protobuf.message.Message):
         begun_round: builtins.int = ...,
         duties: builtins.int = ...,
         decisions: global___Decisions | None = ...,
+        pauses: global___Pauses | None = ...,
         alerts: collections.abc.Iterable[global___Alert] | None = ...,
         vitals: global___Vitals | None = ...,
         late_seat: global___LateSeat | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "late_seat", b"late_seat", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "has_resumed", b"has_resumed", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "saves", b"saves", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "late_seat", b"late_seat", "pauses", b"pauses", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "has_resumed", b"has_resumed", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "pauses", b"pauses", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "saves", b"saves", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
 
@@ -2138,6 +2144,7 @@ class WorkerEvidence(google.protobuf.message.Message):
     IS_AWAITED_FIELD_NUMBER: builtins.int
     STEPS_FIELD_NUMBER: builtins.int
     LOADER_PID_FIELD_NUMBER: builtins.int
+    PAUSE_FIELD_NUMBER: builtins.int
     rank: builtins.int
     """global rank"""
     local_rank: builtins.int
@@ -2168,6 +2175,10 @@ class WorkerEvidence(google.protobuf.message.Message):
     def collectives(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Collective]:
         """the last one in each process group"""
 
+    @property
+    def pause(self) -> global___Pause:
+        """set if `limit_ms` is the default of --rescue"""
+
     def __init__(
         self,
         *,
@@ -2185,10 +2196,135 @@ class WorkerEvidence(google.protobuf.message.Message):
         is_awaited: builtins.bool = ...,
         steps: builtins.int = ...,
         loader_pid: builtins.int = ...,
+        pause: global___Pause | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["answers", b"answers", "collectives", b"collectives", "idle_ms", b"idle_ms", "is_awaited", b"is_awaited", "limit_ms", b"limit_ms", "loader_pid", b"loader_pid", "local_rank", b"local_rank", "moves_data", b"moves_data", "no_stack", b"no_stack", "pid", b"pid", "process_state", b"process_state", "rank", b"rank", "stack", b"stack", "steps", b"steps"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["pause", b"pause"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["answers", b"answers", "collectives", b"collectives", "idle_ms", b"idle_ms", "is_awaited", b"is_awaited", "limit_ms", b"limit_ms", "loader_pid", b"loader_pid", "local_rank", b"local_rank", "moves_data", b"moves_data", "no_stack", b"no_stack", "pause", b"pause", "pid", b"pid", "process_state", b"process_state", "rank", b"rank", "stack", b"stack", "steps", b"steps"]) -> None: ...
 
 global___WorkerEvidence = WorkerEvidence
+
+@typing.final
+class Pause(google.protobuf.message.Message):
+    """Where a worker makes no progress."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    STEP_FIELD_NUMBER: builtins.int
+    PLACE_FIELD_NUMBER: builtins.int
+    IS_LONG_FIELD_NUMBER: builtins.int
+    WORKS_FIELD_NUMBER: builtins.int
+    step: builtins.int
+    """the last finished one"""
+    place: builtins.int
+    """a digest of its line in the script; 0: unknown"""
+    is_long: builtins.bool
+    """it has the long limit"""
+    works: builtins.bool
+    """so the other workers wait for it until its own limit"""
+    def __init__(
+        self,
+        *,
+        step: builtins.int | None = ...,
+        place: builtins.int = ...,
+        is_long: builtins.bool = ...,
+        works: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_step", b"_step", "step", b"step"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_step", b"_step", "is_long", b"is_long", "place", b"place", "step", b"step", "works", b"works"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
+
+global___Pause = Pause
+
+@typing.final
+class Pauses(google.protobuf.message.Message):
+    """What a job has learnt about its pauses. Both sides merge what they receive into what they know."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    LONGEST_FIELD_NUMBER: builtins.int
+    STOPPED_FIELD_NUMBER: builtins.int
+    @property
+    def longest(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LongestPause]:
+        """of at most 16 phases, the longest first"""
+
+    @property
+    def stopped(self) -> global___StoppedPause:
+        """the later round wins, then `has_passed`, then more `restarts`"""
+
+    def __init__(
+        self,
+        *,
+        longest: collections.abc.Iterable[global___LongestPause] | None = ...,
+        stopped: global___StoppedPause | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["stopped", b"stopped"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["longest", b"longest", "stopped", b"stopped"]) -> None: ...
+
+global___Pauses = Pauses
+
+@typing.final
+class LongestPause(google.protobuf.message.Message):
+    """The longest time without progress after which the training has gone on."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PHASE_FIELD_NUMBER: builtins.int
+    SECONDS_FIELD_NUMBER: builtins.int
+    phase: builtins.str
+    """empty: outside of phases"""
+    seconds: builtins.int
+    def __init__(
+        self,
+        *,
+        phase: builtins.str = ...,
+        seconds: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["phase", b"phase", "seconds", b"seconds"]) -> None: ...
+
+global___LongestPause = LongestPause
+
+@typing.final
+class StoppedPause(google.protobuf.message.Message):
+    """The last pause that the default limit has ended. It may have been no hang."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ROUND_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    PLACES_FIELD_NUMBER: builtins.int
+    WAS_LONG_FIELD_NUMBER: builtins.int
+    RESTARTS_FIELD_NUMBER: builtins.int
+    MAX_RESTARTS_FIELD_NUMBER: builtins.int
+    HAS_PASSED_FIELD_NUMBER: builtins.int
+    round: builtins.int
+    step: builtins.int
+    was_long: builtins.bool
+    restarts: builtins.int
+    """that it has used"""
+    max_restarts: builtins.int
+    """of the job at that time"""
+    has_passed: builtins.bool
+    """it has come again, and the training has gone on"""
+    @property
+    def places(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """of the workers that the others have waited for; at most 16"""
+
+    def __init__(
+        self,
+        *,
+        round: builtins.int = ...,
+        step: builtins.int | None = ...,
+        places: collections.abc.Iterable[builtins.int] | None = ...,
+        was_long: builtins.bool = ...,
+        restarts: builtins.int = ...,
+        max_restarts: builtins.int = ...,
+        has_passed: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_step", b"_step", "step", b"step"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_step", b"_step", "has_passed", b"has_passed", "max_restarts", b"max_restarts", "places", b"places", "restarts", b"restarts", "round", b"round", "step", b"step", "was_long", b"was_long"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
+
+global___StoppedPause = StoppedPause
 
 @typing.final
 class Collective(google.protobuf.message.Message):
@@ -2567,6 +2703,7 @@ class JobWork(google.protobuf.message.Message):
     RESCUE_FIELD_NUMBER: builtins.int
     CAN_RESCUE_FIELD_NUMBER: builtins.int
     HANGS_FIELD_NUMBER: builtins.int
+    PAUSES_FIELD_NUMBER: builtins.int
     TRAININGS_FIELD_NUMBER: builtins.int
     ENDED_ROUND_FIELD_NUMBER: builtins.int
     ALERTS_FIELD_NUMBER: builtins.int
@@ -2584,7 +2721,7 @@ class JobWork(google.protobuf.message.Message):
     can_rescue: builtins.bool
     """this daemon names a writer. Set only while a node reports a Rescue"""
     hangs: builtins.int
-    """rounds that have used a restart because of a hang"""
+    """rounds that have used a restart because of a hang. Only nodes before 0.9 read it"""
     ended_round: builtins.int
     """the greatest `Work.ended_round`. The steps of the next training begin at 0 again"""
     has_finished_node: builtins.bool
@@ -2599,6 +2736,8 @@ class JobWork(google.protobuf.message.Message):
     def rescue(self) -> global___RescuePlan:
         """of the last round in which a node has held a step"""
 
+    @property
+    def pauses(self) -> global___Pauses: ...
     @property
     def trainings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Where workers of this job or its lineage have kept their rescues: absolute paths without an ending, the newest last."""
@@ -2625,6 +2764,7 @@ class JobWork(google.protobuf.message.Message):
         rescue: global___RescuePlan | None = ...,
         can_rescue: builtins.bool = ...,
         hangs: builtins.int = ...,
+        pauses: global___Pauses | None = ...,
         trainings: collections.abc.Iterable[builtins.str] | None = ...,
         ended_round: builtins.int = ...,
         alerts: collections.abc.Iterable[global___Alert] | None = ...,
@@ -2634,8 +2774,8 @@ class JobWork(google.protobuf.message.Message):
         hosts: global___Hosts | None = ...,
         decisions: global___Decisions | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "hosts", b"hosts", "reached", b"reached", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "can_rescue", b"can_rescue", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "hangs", b"hangs", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "hosts", b"hosts", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "can_rescue", b"can_rescue", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "hangs", b"hangs", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
 

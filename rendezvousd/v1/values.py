@@ -24,6 +24,7 @@ from rendezvousd.common.model import (
 )
 from rendezvousd.common.partners import Partners
 from rendezvousd.common.paths import Paths
+from rendezvousd.common.pauses import PHASES_MAX, PLACES_MAX, LongestPause, Pause, Pauses, StoppedPause
 from rendezvousd.common.text import one_line
 from rendezvousd.common.vitals import Alert, Description, Vitals
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -42,6 +43,8 @@ GROWS: dict[int, Grow] = {number: it for it, number in GROW_NUMBERS.items()}
 DAEMON_LOSSES: dict[int, OnDaemonLoss] = {number: it for it, number in DAEMON_LOSS_NUMBERS.items()}
 OUTCOME_NAMES = {number: it.value for number, it in OUTCOMES.items()}  # as rdzvctl and the page show them
 DECISION_TEXT_MAX = 400  # characters
+PHASE_CHARS = 120  # as many as a worker's page holds
+RESTARTS_MAX = 1 << 16  # of one pause
 DECISIONS_MAX = 2**62
 
 
@@ -100,6 +103,7 @@ def evidence_pb(it: WorkerEvidence) -> pb.WorkerEvidence:
         is_awaited=it.is_awaited,
         steps=it.steps,
         loader_pid=it.loader_pid,
+        pause=None if it.pause is None else pb.Pause(**asdict(it.pause)),
     )
 
 
@@ -146,4 +150,31 @@ def read_decisions(message: pb.Decisions) -> Decisions:
         steered=steered if message.HasField("steered") else None,
         removals=tuple(Removal(node_name=bounded(gone.node_name), text=bounded(gone.text)) for gone in removals),
         closed=bounded(message.closed),
+    )
+
+
+def pauses_pb(pauses: Pauses) -> pb.Pauses:
+    return pb.Pauses(**to_builtins(pauses))
+
+
+def read_pause(message: pb.Pause) -> Pause:
+    step = message.step if message.HasField("step") else None
+    return Pause(step=step, place=message.place, is_long=message.is_long, works=message.works)
+
+
+def read_pauses(message: pb.Pauses) -> Pauses:
+    """Return the values of a message, within their limits."""
+    longest = tuple(LongestPause(pause.phase[:PHASE_CHARS], pause.seconds) for pause in message.longest[:PHASES_MAX])
+    return Pauses(longest=longest, stopped=_read_stopped(message.stopped) if message.HasField("stopped") else None)
+
+
+def _read_stopped(message: pb.StoppedPause) -> StoppedPause:
+    return StoppedPause(
+        round=message.round,
+        step=message.step if message.HasField("step") else None,
+        places=tuple(message.places[:PLACES_MAX]),
+        was_long=message.was_long,
+        restarts=min(message.restarts, RESTARTS_MAX),
+        max_restarts=message.max_restarts,
+        has_passed=message.has_passed,
     )

@@ -33,7 +33,7 @@ class Page(WorkerPage):
     """Both ends of a page."""
 
     def __init__(self):
-        self.words = [0] * (Word.STEP_TIMES + 20)
+        self.words = [0] * (max(Word) + 1)
         self.words[Word.STEP], self._texts = NO_STEP, {}
 
     def write_text(self, offset, text, limit):

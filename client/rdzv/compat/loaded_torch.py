@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from rdzv.compat import frames, patching
+from rdzv.compat.swallowed import suppress
 
 LOADER_LOOP = "_worker_loop"  # the function that a process of a DataLoader runs
 
@@ -45,6 +46,30 @@ def compiler_callbacks() -> Any:
 def worker_server(path: str) -> object:
     """Start the server of the flight recorder at a Unix socket."""
     return sys.modules["torch._C"]._distributed_c10d._WorkerServer(path)
+
+
+def longest_group_timeout_s() -> float:
+    """Return the longest timeout of the script's process groups. 0: it has none, or their backends show none."""
+    longest_s = 0.0
+    for group in _groups():
+        for device in getattr(group, "_device_types", ()):
+            with suppress(AttributeError, RuntimeError):
+                longest_s = max(longest_s, group._get_backend(device).options._timeout.total_seconds())
+    return longest_s
+
+
+def count_collectives() -> int:
+    """Return how many collectives this process has called in the script's groups, as far as their backends count."""
+    count = 0
+    for group in _groups():
+        with suppress(AttributeError, RuntimeError):
+            count += group._get_sequence_number_for_group()
+    return count
+
+
+def _groups() -> list[Any]:
+    world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
+    return [] if world is None else list(world.pg_map)
 
 
 def is_join_enabled(join: object) -> bool:

@@ -17,6 +17,8 @@ NO_STEP = -1
 STEPS = 20  # steps whose times are kept
 WAITS = "waiting for the other workers"  # the name of the only phase that does no work
 RESCUE = "rescue"  # the name of the phase in which workers write a rescue
+CHECKPOINT = "checkpoint"  # the name of the phase in which the script saves
+SAVE = -2  # as the limit of a phase: it has that of a save, also the first time
 PACED = -1  # as the limit of a phase: the worker reports progress in it, with the limit of a step
 
 
@@ -80,6 +82,16 @@ class Word(enum.IntEnum):
     FIRST_STEP = 58  # or NO_STEP
     LAST_STEP = 59
     STEP_TIMES = 64  # the last STEPS times (ns), in a ring
+    # See rdzv.page.motion. The launcher writes the first two.
+    WATCHES_PAUSES = 96  # 1: the worker has the default limit for hangs
+    PAUSE = 97  # the number of the pause that the worker must sample; 0: none
+    THREAD = 98  # the kernel's id of the training thread; 0: none is followed
+    SAMPLED_PAUSE = 99  # the pause that the next words are about
+    NEW_PLACES = 100
+    PLACE = 101  # a digest of the present line
+    SAVES = 102  # 1: it is inside a library's function that writes a checkpoint
+    COLLECTIVES = 103  # grows with those of the script's process groups
+    GROUP_TIMEOUT = 104  # the longest of those groups (s)
 
 
 class Stage(enum.IntEnum):

@@ -12,10 +12,15 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import nullcontext
+from types import FrameType
+from typing import TypeVar
 
 from rdzv.compat import frames, heap
 from rdzv.page.layout import Word
+
+T = TypeVar("T")
 
 SAMPLE_S = 0.04
 GOLDEN = 0.618034  # varies the pauses, so that they never follow the rhythm of the steps
@@ -40,7 +45,7 @@ def _sample(words: memoryview[int], thread: int, clock: int) -> None:
     for count in itertools.count():
         time.sleep(SAMPLE_S * (0.5 + count * GOLDEN % 1))
         try:
-            files, now = _files(thread), (time.monotonic_ns(), time.clock_gettime_ns(clock))
+            files, now = read_stack(thread, frames.file_of), (time.monotonic_ns(), time.clock_gettime_ns(clock))
         except (KeyError, OSError):
             return
         if last is not None and words[Word.TALLY_AT]:
@@ -68,8 +73,8 @@ def _has_gpu() -> bool:
     return any(getattr(sys.modules.get(it), "is_initialized", bool)() for it in ("torch.cuda", "torch.xpu"))
 
 
-def _files(thread: int) -> list[str]:
-    """Raises KeyError if the thread has ended."""
+def read_stack(thread: int, read: Callable[[FrameType], T]) -> list[T]:
+    """Return a value for each frame of a thread, the innermost first. Raises KeyError if the thread has ended."""
     # Python 3.11 can deadlock if it collects garbage while it makes the objects for another thread's frames.
     with heap.without_collections() if sys.version_info[:2] == (3, 11) else nullcontext():
-        return list(map(frames.file_of, itertools.islice(frames.stack(frames.of_threads()[thread]), FRAMES)))
+        return list(map(read, itertools.islice(frames.stack(frames.of_threads()[thread]), FRAMES)))

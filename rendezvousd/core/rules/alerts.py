@@ -8,12 +8,22 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from rendezvousd.common.text import NAMES_MAX, listed
-from rendezvousd.common.vitals import ALERTS_MAX, AT_RISK, NETWORK, NO_EXIT, NO_FIRST_STEP, SET_UP, SLOW_RANK, Alert
+from rendezvousd.common.vitals import (
+    ALERTS_MAX,
+    AT_RISK,
+    LONG_PAUSE,
+    NETWORK,
+    NO_EXIT,
+    NO_FIRST_STEP,
+    SET_UP,
+    SLOW_RANK,
+    Alert,
+)
 from rendezvousd.core.model import Job, Round, Seat
 from rendezvousd.core.vitals import RoundVitals
 
 KEPT = 32
-_OF_RUNNING_ROUND = (NO_FIRST_STEP, NO_EXIT, SET_UP, SLOW_RANK, AT_RISK)
+_OF_RUNNING_ROUND = (NO_FIRST_STEP, NO_EXIT, SET_UP, SLOW_RANK, AT_RISK, LONG_PAUSE)
 _UNMEASURED = RoundVitals()
 
 

@@ -28,13 +28,13 @@ from rendezvousd.core.model import (
     Seat,
     WorkerGroupStatus,
 )
-from rendezvousd.core.rules import alerts, quiet
+from rendezvousd.core.rules import alerts, pauses, quiet
 from rendezvousd.core.rules.root_cause import add_cause
 
 REPLIES_S = 3.0  # for all replies. A node needs about a second.
 AGAIN_S = 5.0  # until the next check, if the reason was no hang
 AGAIN_MAX_S = 30.0  # the same, after a long wait for a worker in a phase
-# A worker that reads or writes files has this many times its limit. A checkpoint can take long.
+# A worker that reads or writes files has this many times a limit of the user. A checkpoint can take long.
 PATIENCE = 3
 
 
@@ -75,7 +75,8 @@ def settle(job: Job, now: float) -> Job:
     """Return the job after a check has ended, or the next one has begun, if it is time.
 
     Rule "Hang": If a worker makes no progress for longer than its limit, all nodes are asked what their workers do.
-    Unless they wait for a worker in a phase, the round breaks after the replies, or after 3 s, and uses a restart.
+    Unless they wait for a worker in a phase or with work, the round breaks after the replies, or after 3 s, and uses a
+    restart.
     Why: In a hang all ranks have the same step, and only all of them together show which one is the reason.
     Checked in tests/unit/daemon/core/rules/test_hangs.py.
     """
@@ -118,12 +119,15 @@ def _end(job: Job, round_: Round, now: float) -> Job:
         cause = replace(cause, failure=failure, text=f"{cause.text}{OPTIONS[NO_PROGRESS]}")
     if (loads := next((it for it in culprit.workers or workers if it.loader_pid), None)) is not None:
         job = alerts.add(job, LOADER, f"{alerts.named(round_, [loads.rank])} gets no batch from {loads.place}")
+    with_work = [worker for worker in workers if worker.works]
+    job = pauses.note_hang(job, round_, [*with_work, *(culprit.workers or workers)])
     return add_cause(job, cause, now)
 
 
 def _excused(check: HangCheck, workers: list[WorkerEvidence], now: float) -> HangCheck | None:
     """Return the next check if the workers without progress may be waiting for one in a long phase."""
     before = excuses.of_this_wait(workers, check.awaited, now)
+    workers = excuses.with_missing(workers, before, now)
     seen = excuses.remember(workers, before, now)
     left_s = excuses.excuse_s(workers, before, seen)
     if left_s is None or any(it.process_state == STOPPED for it in workers):

@@ -16,7 +16,7 @@ from rendezvousd.core.counts import recompute, update_node
 from rendezvousd.core.exit_text import timeout_in
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.model import Cause, CauseKind, Ending, Job, MembershipEnd, Node, NodeUid, PeerCheck, Round, SitOut
-from rendezvousd.core.rules import flaky_hosts, verdicts
+from rendezvousd.core.rules import flaky_hosts, pauses, verdicts
 from rendezvousd.core.rules.growth import backoff_after
 from rendezvousd.core.rules.suspects import CAUSES_MAX, clear_bystanders, hopeless, weigh
 
@@ -198,6 +198,7 @@ def _charge(job: Job, round_: Round, cause: Cause, now: float) -> Job:
     watermark = replace(
         watermark, restarts_used=watermark.restarts_used + 1, charged_round=round_.number, charged_round_uid=round_.uid
     )
+    job = pauses.note_charge(job, round_)
     hangs = job.work.hangs + (cause.kind is CauseKind.WORKER_HUNG)
     return replace(job, watermark=watermark, work=replace(job.work, hangs=hangs))
 

@@ -4,17 +4,14 @@ import collections
 import statistics
 from dataclasses import dataclass
 
-from rdzv.node.agent.limits import RESCUE_MIN_S
 from tests.bench.month.schedule import UNEXPECTED, Kind
 
 FAULTS_PER_GPU_S = sum(UNEXPECTED.values()) / (16_384 * 54 * 86_400)  # Llama 3
-MONTH_S = 30 * 86_400
 
 # Nothing here has run on a GPU, so these are assumed.
 STEP_S = 6.0
 REPEATED_STEPS = 2
 CUDA_S = 20.0  # a new context, the model, and kernels from a warm cache
-NCCL_TIMEOUT_S = 600.0  # torch's default
 BYTES_PER_PARAMETER = 12
 GPUS_PER_NODE = 8
 SEND_BYTES_PER_S = 0.4e9  # half a core, which is less than 5 % of 100 Gbit/s
@@ -57,19 +54,10 @@ def mean_of_faults(cost_of):
     return sum(count * cost_of(kind) for kind, count in UNEXPECTED.items()) / sum(UNEXPECTED.values())
 
 
-def hang_limit_s(size):
-    """Return the mean time to detect a hang in a month. Each hang doubles our limit, until NCCL's comes first."""
-    faults = MONTH_S / size.between_faults_s
-    hangs = max(1, round(faults * UNEXPECTED[Kind.HANG] / sum(UNEXPECTED.values())))
-    return statistics.mean(min(RESCUE_MIN_S * 2**earlier, NCCL_TIMEOUT_S) for earlier in range(hangs))
-
-
 def assumed_s(kind, size):
     """Return what a job of this size adds to the measured cost."""
     restart_s = CUDA_S + size.nccl_s + REPEATED_STEPS * STEP_S
     seconds = restart_s * (2 if kind is Kind.FLAKY else 1)
-    if kind is Kind.HANG:
-        seconds += hang_limit_s(size) - RESCUE_MIN_S
     if kind in _CHANGE_THE_HOST:
         seconds += size.node_bytes / FETCH_BYTES_PER_S
     if kind in _LOSE_THE_MEMORY:

@@ -135,3 +135,47 @@ def test_hang_of_any_kind(jobs: JobHarness, seed: int) -> None:
     hangs = [(kind, chance.randrange(nproc), chance.randrange(1, 60)) for kind in kinds]
     expected = [[0, 1] if nproc == 2 and kind in MUTUAL else [culprit] for kind, culprit, _ in hangs]
     assert play(jobs, hangs, nodes=1, nproc=nproc) == expected
+
+
+PAUSING_LOOP = """
+import os, sys, time, torch, torch.distributed as dist, rdzv
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = torch.optim.Adam(model.parameters())
+for _, step in rdzv.batches(rdzv.State(model=model, optimizer=optimizer), range(30)):
+    if step == 10 and dist.get_rank() == 1:
+        for _ in range(14):
+            time.sleep(10)
+            if "writes" in sys.argv:
+                with open(os.devnull, "w") as file:
+                    file.write("a shard")
+    optimizer.zero_grad()
+    model(torch.ones(4)).sum().backward()
+    optimizer.step()
+    time.sleep(0.2)
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("kind", "lines", "hung"),
+    [
+        ("writes", ["rank 1 has made no progress for .* s; it reads or writes data"], []),
+        ("sleeps", ["round 2: ", "round 1 was no hang, so --max-restarts is now 2"], [[1]]),
+    ],
+    ids=["writes", "sleeps"],
+)
+def test_a_healthy_pause_beyond_the_default_limit_costs_no_restart(jobs, kind, lines, hung):
+    script = jobs.directory / "train.py"
+    script.write_text(PAUSING_LOOP)
+    jobs.daemon()
+    options = ["--rescue", f"--rescue-dir={jobs.directory}/kept"]
+    launchers = [
+        jobs.launch(name, "2", nproc=1, restarts=1, options=options, worker=[str(script), kind]) for name in "ab"
+    ]
+    for line in lines:
+        launchers[0].prints(line)
+    assert [launcher.ends() for launcher in launchers] == [0, 0]
+    assert named(launchers[0].text()) == hung

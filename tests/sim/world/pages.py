@@ -8,11 +8,11 @@ from typing import Any
 
 from rdzv import stopping
 from rdzv.node.launcher.watch import pages, watcher
-from rdzv.page.layout import STEPS, Word
+from rdzv.page.layout import Word
 from rendezvousd.common.model import Progress
 from tests.sim.world.nodes import current_node
 
-WORDS = Word.STEP_TIMES + STEPS
+WORDS = max(Word) + 1
 
 
 class SimPage(pages.WorkerPage):

@@ -89,11 +89,6 @@ def test_the_largest_job_fails_as_often_as_llama_3():
     assert lost_s == pytest.approx(419 * effective.fault_s(costs, size))
 
 
-def test_only_the_largest_job_has_enough_hangs_to_raise_their_limit():
-    limits_s = [effective.hang_limit_s(size) for size in effective.SIZES]
-    assert limits_s == pytest.approx([120, 120, (120 + 240 + 480 + 10 * 600) / 13])
-
-
 @pytest.mark.parametrize("content", [b"", b'{"program": "sft", "si', b"[]", b'{"program": "\xff"}'])
 def test_a_damaged_record_is_named(tmp_path, capsys, content):
     path = tmp_path / "run/record.json"

@@ -1,6 +1,9 @@
 """A healthy training reports to its launcher, also without a rescue. Otherwise it would be ended as one that hangs."""
 
 import copy
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -9,7 +12,7 @@ import rdzv
 from rdzv import reporting, stopping
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.page import mine
-from rdzv.page.layout import PATH
+from rdzv.page.layout import PATH, Word
 from rdzv.rescue import launcher_link
 from tests.unit.rescue.loop_job import BATCHES, Notes, Script
 from tests.unit.rescue.worker import Worker
@@ -72,6 +75,28 @@ def test_each_batch_of_a_pass_without_updates_is_progress(job, read):
         for _ in rdzv.batches(script.state, script.loader):
             read()
     assert len({it.changed for it in read[:]}) == BATCHES
+
+
+@pytest.mark.parametrize("has_default_limit", [True, False])
+def test_a_save_of_the_training_thread_is_a_phase_unless_the_user_has_chosen_a_limit(job, read, has_default_limit):
+    class Probe:
+        def __reduce__(self):
+            read()
+            return int, ()
+
+    if has_default_limit:
+        mine.page().words[Word.THREAD] = threading.get_native_id()
+    script = Script()
+    for _, batch in rdzv.batches(script.state, script.loader):
+        script.learn(batch)
+        if script.state.step == 2:
+            torch.save(Probe(), os.devnull)
+            with rdzv.phase("upload", timeout=5):
+                torch.save(Probe(), os.devnull)
+            with ThreadPoolExecutor() as pool:
+                pool.submit(torch.save, Probe(), os.devnull).result()
+    own = ("checkpoint", True) if has_default_limit else ("", False)
+    assert [(reading.phase, reading.is_save) for reading in read[:]] == [own, ("upload", False), ("", False)]
 
 
 def test_no_drain_waits_for_a_refused_rescue_point(read, worker):

@@ -15,6 +15,7 @@ from rdzv.node.agent.model import DesiredState, LoopPhase, Watch
 from rdzv.node.processes.facts import ForkedLife
 from rendezvousd.common.model import COLLECTIVE, WorkerEvidence
 from rendezvousd.common.paths import Paths
+from rendezvousd.common.pauses import Pauses
 from rendezvousd.common.vitals import Description, Quiet, RankSpeed, RefusedUpdate, ReplicaSum
 
 
@@ -162,6 +163,12 @@ class Measured(Struct, frozen=True):
     round_uid: str
     value: Quiet | tuple[RankSpeed, ...] | RefusedUpdate | ReplicaSum | AtRisk | None
     text: str = ""  # with a RefusedUpdate: where the script is
+
+
+class PausesLearnt(Struct, frozen=True):
+    """The workers have gone on after a pause that the job must know."""
+
+    pauses: Pauses
 
 
 class Alerted(Struct, frozen=True):
@@ -376,6 +383,7 @@ Fact: TypeAlias = (
     | ZygoteLearns
     | TrainingUsed
     | Alerted
+    | PausesLearnt
     | Surveyed
     | HardwareRead
     | CommandChecked

@@ -11,6 +11,7 @@ from rdzv.node.agent.model import WORKER_HUNG, Assignment, DesiredState, WorkerG
 from rdzv.node.agent.orders import CollectEvidence, Order
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.model import Hang
+from rendezvousd.common.pauses import Pauses, stopped_in
 
 # To stop workers that hang. A Python signal handler never runs inside a collective, so more time does not help.
 HUNG_GRACE_S = 1.0
@@ -42,10 +43,28 @@ def stop_grace_s(agent: Agent) -> float:
     return min(HUNG_GRACE_S, grace_s) if agent.break_kind == WORKER_HUNG else grace_s
 
 
-def count_hangs(agent: Agent, desired: DesiredState) -> Agent:
-    """Return the agent for a new round. It counts too, because a new daemon begins at 0; a new node has no count."""
-    has_hung = desired.cause is not None and desired.cause.kind == WORKER_HUNG
-    return replace(agent, hangs=max(agent.hangs + has_hung, desired.work.hangs))
+def received(agent: Agent, desired: DesiredState) -> Agent:
+    """Return the agent with the pauses that its daemon knows. Call this before it has the new watermark."""
+    is_other_job = bool(desired.job_uid) and desired.job_uid != agent.watermark.job_uid
+    pauses = desired.work.pauses if is_other_job else agent.pauses.merge(desired.work.pauses)
+    return agent if pauses == agent.pauses else replace(agent, pauses=pauses)
+
+
+def note_hang(agent: Agent, desired: DesiredState) -> Agent:
+    """Return the agent for a new round. A daemon before 0.9 remembers no hang, so the node notes its own part."""
+    last = agent.worker_group
+    if last is None or last.hang is None or desired.cause is None or desired.cause.kind != WORKER_HUNG:
+        return agent
+    if desired.work.pauses.stopped is not None:
+        return agent
+    stopped = stopped_in(last.assignment.round, (worker.pause for worker in last.hang.workers))
+    return replace(agent, pauses=agent.pauses.merge(Pauses(stopped=stopped)))
+
+
+def latest_seat(agent: Agent, group: WorkerGroup) -> Assignment:
+    """Return the seat of these workers with the job's present --max-restarts, which can change during a round."""
+    status = agent.desired_state.status if agent.desired_state is not None else None
+    return status if isinstance(status, Assignment) and status.round_uid == group.round_uid else group.assignment
 
 
 def only_warns(limits: Limits, seat: Assignment, reading: Reading) -> bool:

@@ -12,6 +12,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from rdzv.page.layout import WAITS, Stage
+from rendezvousd.common.pauses import Pause
 
 TICK_S = 0.5  # between two polls
 # The longest time between two polls that counts. If more has passed, the launcher itself did not run, and probably the
@@ -20,10 +21,10 @@ TICK_MAX_S = 3 * TICK_S
 # For --hang-timeout=auto. Undeclared checkpoints take minutes, and the first one is always the longest seen.
 LEARNT_MIN_S = 900.0
 LEARNT_FACTOR = 3
-# For --rescue without --hang-timeout. A false verdict costs one step there, so the limit can be short.
+# For --rescue without --hang-timeout. It can be short, because pauses.py extends it if anything moves.
 RESCUE_MIN_S = 120.0
 RESCUE_FACTOR = 5
-DOUBLINGS_MAX = 16
+SAVE_S = 900.0  # for a save in which nothing moves
 STEPS = ""  # the name of what is no phase
 FIRST_STEPS_FACTOR = 5  # for steps that may still compile, tune kernels or fill caches
 LOOP_CALLS = 2  # a script that has called should_stop() this often calls it in a loop
@@ -51,11 +52,13 @@ class Reading(Struct, frozen=True, kw_only=True):
     phase: str = STEPS
     phase_limit_s: float = 0.0  # 0: none was given
     is_paced: bool = False  # the phase has the limit of a step
+    is_save: bool = False  # the phase has the limit of a save
     phase_number: int = 0  # another value than last time: a phase has begun or ended
     stage: Stage = Stage.STEPS
     done: bool = False
     idle_s: float = 0.0  # since its last report; 0: it has made none
     step: int = 0
+    step_s: float = 0.0  # the usual time of a step; 0: unknown
     checks: int = 0  # calls of world.check(), which each step has
     calls: int = 0  # of should_stop()
     in_loop: bool = False  # it can leave its round with its process
@@ -78,6 +81,7 @@ class Idle(Struct, frozen=True, kw_only=True):
     idle_s: float
     limit_s: float
     is_awaited: bool = False  # others may wait for it until its own limit
+    pause: Pause | None = None  # None: the limit is not the default of --rescue
 
     @property
     def is_overdue(self) -> bool:
@@ -88,7 +92,6 @@ class ProgressWatch(Struct):
     """Counts the time without progress of each worker, round after round."""
 
     limits: Limits
-    hangs: int = 0  # of the job so far
     _at: float | None = None  # of the last poll
     _idle: dict[int, tuple[Reading, float]] = field(default_factory=dict)  # by local rank
     _slept: dict[int, float] = field(default_factory=dict)  # by local rank: seconds without interruption
@@ -150,29 +153,34 @@ class ProgressWatch(Struct):
             return self.limits.start_s or 0.0
         if reading.is_paced:
             return self.step_limit_s()
+        if reading.is_save:
+            return self._learnt_s(reading.phase)
         if reading.phase_limit_s:
             return reading.phase_limit_s if self.limits.learns or self.limits.steps_s is not None else 0.0
         if reading.phase:
-            return self._learnt_s(reading.phase) if self.limits.learns and reading.phase in self._longest else 0.0
+            return self._learnt_s(reading.phase) if self.limits.learns and self._longest_s(reading.phase) else 0.0
         if reading.stage is Stage.FIRST_STEPS and self.limits.steps_s is not None:
             return max(FIRST_STEPS_FACTOR * self.limits.steps_s, self.limits.start_s or 0.0)
         if reading.stage is Stage.FIRST_STEPS and self.limits.for_rescue:
-            first_s = self._doubled(FIRST_STEPS_FACTOR * RESCUE_MIN_S)
-            return max(first_s, self.step_limit_s(), self.limits.start_s or 0.0)
+            return max(FIRST_STEPS_FACTOR * RESCUE_MIN_S, self.step_limit_s(), self.limits.start_s or 0.0)
         return self.step_limit_s()
+
+    def limit_of(self, rank: int, reading: Reading) -> float:
+        """Return the same, with what is known of the present pause of this local rank."""
+        return self.limit_s(reading)
 
     def step_limit_s(self) -> float:
         """Return the limit of an ordinary step: --hang-timeout, or its learnt value; 0: none."""
         if self.limits.for_rescue:
-            longest_s = max(self._longest.get(STEPS, 0.0), self._first_step_s)
-            return self._doubled(max(RESCUE_MIN_S, RESCUE_FACTOR * longest_s))
+            longest_s = max(self._longest_s(STEPS), self._first_step_s)
+            return max(RESCUE_MIN_S, RESCUE_FACTOR * longest_s)
         return self._learnt_s(STEPS) if self.limits.learns else self.limits.steps_s or 0.0
 
-    def _doubled(self, limit_s: float) -> float:
-        return limit_s * (1 << min(self.hangs, DOUBLINGS_MAX))
+    def _longest_s(self, phase: str) -> float:
+        return self._longest.get(phase, 0.0)
 
     def _learnt_s(self, phase: str) -> float:
-        return max(LEARNT_MIN_S, LEARNT_FACTOR * self._longest.get(phase, 0.0))
+        return max(LEARNT_MIN_S, LEARNT_FACTOR * self._longest_s(phase))
 
 
 class BusyWatch(Struct, kw_only=True):
@@ -193,7 +201,8 @@ class BusyWatch(Struct, kw_only=True):
         checks = self._checks.setdefault(rank, it.checks)
         if it.phase and not self._trains_in_phase(rank, it):
             # A phase ends the wait at its own timeout, also if the worker cannot hang in it.
-            limit_s = self.progress.limit_s(it) or (self.progress.step_limit_s() if it.is_paced else it.phase_limit_s)
+            own_s = self.progress.step_limit_s() if it.is_paced else it.phase_limit_s
+            limit_s = self.progress.limit_of(rank, it) or own_s
             return "" if it.idle_s > limit_s > 0 else f"is in the phase {it.phase!r}"
         idle_s = it.idle_s if it.changed else waited_s
         limit_s = self.progress.limit_s(replace(it, phase=STEPS, phase_limit_s=0.0, is_paced=False))

@@ -350,6 +350,13 @@ def busy(rank: int, idle_s: float, limit_s: float) -> str:
     )
 
 
+def long_pause(rank: int, idle_s: float, work: str, long_s: float) -> str:
+    """`work`: empty if the pause repeats the last hang. `long_s`: the long limit; 0: none."""
+    why = work or "it is at the step and the line of the last hang"
+    limit = f"it counts as hung after {long_s:.0f} s without a collective" if long_s else "this pause has no limit"
+    return f"rank {rank} has made no progress for {idle_s:.0f} s; {why}; {limit}; use rdzv.phase() for long work"
+
+
 def traced(rank: int) -> str:
     return f"rank {rank} is in a debugger; this does not count as a hang"
 

@@ -30,6 +30,7 @@ from rendezvousd.common.model import (
 )
 from rendezvousd.common.partners import Partners
 from rendezvousd.common.paths import Paths
+from rendezvousd.common.pauses import NO_PAUSES, Pauses
 from rendezvousd.common.verdicts import Recap, Resume, Verdict
 from rendezvousd.common.vitals import Alert, Description, ReplicaSum, Vitals
 
@@ -155,7 +156,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     went_back: str = ""  # to print
     rescue: RescuePlan | None = None  # the last one
     can_rescue: bool = False  # the daemon will name a writer
-    hangs: int = 0  # that have used a restart
+    pauses: Pauses = NO_PAUSES
     trainings: tuple[str, ...] = ()  # where the job's rescues are
     ended_round: int = 0  # as in Work
     alerts: tuple[Alert, ...] = ()  # to print
@@ -241,6 +242,7 @@ class Work(Struct, frozen=True, kw_only=True):
     vitals: Vitals = Vitals()
     late_seat: LateSeat | None = None
     recap: Recap | None = None
+    pauses: Pauses = NO_PAUSES
     memo: bytes = b""
     begun_round: int = 0
     duties: int = 0

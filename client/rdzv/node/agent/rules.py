@@ -26,7 +26,7 @@ from rdzv.node.agent import (
     work,
 )
 from rdzv.node.agent.facts import LeaseEnds, LeaveRequested
-from rdzv.node.agent.hangs import collect_evidence, count_hangs, stop_grace_s
+from rdzv.node.agent.hangs import collect_evidence, note_hang, stop_grace_s
 from rdzv.node.agent.lease import WorkerLease
 from rdzv.node.agent.model import RESTART_REQUESTED, UNSERVED, Assignment, Ended, Offer, Removed, Waiting, WorkerGroup
 from rdzv.node.agent.orders import DropStore, Exit, LogLine, OpenStore, Order, ReachMaster, Stop, Topic
@@ -217,7 +217,7 @@ def _take_seat(agent: Agent, now: float) -> Step:
     if not worker_group.is_probe:  # a probe loses no step
         worker_group = replace(worker_group, after_step=work.step_before(agent, seat))
     agent, noticed = verdicts.begin_round(agent, seat, desired_state.cause)
-    agent = count_hangs(rescue.begin_round(late_seats.seated(agent)), desired_state)
+    agent = note_hang(rescue.begin_round(late_seats.seated(agent)), desired_state)
     if agent.config.has_worker_lease:
         lease = WorkerLease(round_uid=seat.round_uid)
         sent_at = desired_state.sent_at if desired_state.sent_at is not None else 0.0

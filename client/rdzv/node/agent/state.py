@@ -22,6 +22,7 @@ from rdzv.node.agent.starts import Starts
 from rendezvousd.common.decisions import Decisions
 from rendezvousd.common.hosts import REPORTS_END, RUNS_COMMAND, WRITES_FILE, Hosts
 from rendezvousd.common.model import Health, JobWatermark, LateSeat, WorkerGroupPhase
+from rendezvousd.common.pauses import NO_PAUSES, Pauses
 from rendezvousd.common.verdicts import Recap, Verdict
 from rendezvousd.common.vitals import Alert
 
@@ -123,7 +124,7 @@ class Agent(Struct, frozen=True, kw_only=True):
     starts: Starts = Starts()
     mixed_jobs: str = ""  # the last warning that nodes of different jobs may have shared a round
     trainings: tuple[str, ...] = ()  # of the job; see rdzv.node.agent.trainings
-    hangs: int = 0  # verdicts of the job, as far as this node knows; each doubles the default limit of --rescue
+    pauses: Pauses = NO_PAUSES  # of the job
     phases_since: float | None = None  # since when the stop waits for the end of phases
     reached_step: tuple[int, int] | None = None  # as `reached` in Work
     ended_round: int = 0  # as in Work
@@ -271,6 +272,8 @@ def _work(agent: Agent) -> Work:
         of_job = replace(of_job, memo=agent.verdict.memo)
     if agent.away is not None or desired is None or desired.work.decisions.number < agent.decisions.number:
         of_job = replace(of_job, decisions=agent.decisions)
+    if agent.away is not None or desired is None or desired.work.pauses != agent.pauses:
+        of_job = replace(of_job, pauses=agent.pauses)
     if config.late_seats and agent.no_processes and not agent.is_current:
         of_job = replace(of_job, late_seat=_late_seat(agent))
     if group is None:

@@ -26,6 +26,7 @@ from rdzv.node.agent import (
     agreed_stop,
     decisions,
     gate,
+    hangs,
     late_seats,
     left_out,
     messages,
@@ -52,6 +53,7 @@ from rdzv.node.agent.facts import (
     LeaveRequested,
     LinkClosed,
     LoopChanged,
+    PausesLearnt,
     PeerTried,
     RoundFact,
     Signalled,
@@ -164,6 +166,8 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one cas
             return trainings.used(rescue.used(agent, fact), [fact.training]), []
         case Alerted():
             return vitals.alerted(agent, fact), []
+        case PausesLearnt():
+            return replace(agent, pauses=agent.pauses.merge(fact.pauses)), []
         case Surveyed():
             return replace(agent, survey=fact), []
         case TimePassed():
@@ -204,6 +208,7 @@ def _desired_state_received(agent: Agent, desired_state: DesiredState, now: floa
             agent = replace(agent, offer=None)
     if old is not None and old.term == desired_state.term and desired_state.revision < old.revision:
         return agent, logged
+    agent = hangs.received(agent, desired_state)
     agent, warnings = decisions.received(agent, desired_state)
     logged += warnings
     earlier_term = agent.earlier_term or (old is not None and old.term != desired_state.term)

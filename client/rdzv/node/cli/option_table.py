@@ -331,7 +331,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "hang-timeout",
             "SECONDS|auto",
             "restart all workers if one makes no progress for this long; see rdzv.progress() (never; "
-            "with --rescue, five times the longest step and at least 120 s)",
+            "with --rescue, five times the longest step and at least 120 s, if nothing moves)",
             ours=True,
         ),
         Argument(

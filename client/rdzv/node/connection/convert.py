@@ -46,6 +46,7 @@ from rendezvousd.common.model import (
 )
 from rendezvousd.common.partners import BYSTANDERS_MAX, Partners, Peer
 from rendezvousd.common.paths import Path, Paths
+from rendezvousd.common.pauses import NO_PAUSES
 from rendezvousd.common.releases import RESCUE_WIRE
 from rendezvousd.common.text import cut, one_line
 from rendezvousd.common.trainings import remember
@@ -63,7 +64,9 @@ from rendezvousd.v1.values import (
     description_pb,
     evidence_pb,
     paths_pb,
+    pauses_pb,
     read_decisions,
+    read_pauses,
     vitals_pb,
 )
 
@@ -289,6 +292,7 @@ def _work_pb(work: Work) -> pb.Work:
         has_resumed=work.has_resumed,
         recap=None if work.recap is None else _recap_pb(work.recap),
         memo=work.memo,
+        pauses=None if work.pauses == NO_PAUSES else pauses_pb(work.pauses),
         begun_round=work.begun_round,
         duties=work.duties,
         decisions=decisions_pb(work.decisions) if work.decisions.number else None,
@@ -330,7 +334,7 @@ def _job_work(work: pb.JobWork) -> JobWork:
         went_back=work.went_back,
         rescue=plan if work.HasField("rescue") else None,
         can_rescue=work.can_rescue,
-        hangs=work.hangs,
+        pauses=read_pauses(work.pauses),
         verdict=_verdict(work.verdict),
         hosts=_hosts(work.hosts),
         decisions=read_decisions(work.decisions),

@@ -37,6 +37,7 @@ class Evaluations:
         self._sizes: dict[int, int] = {}  # the elements of each optimizer, by its id
         self._switched: deque[set[int]] = deque([set()], RECENT + 1)  # to `eval()`, by iteration, the newest first
         self._is_inside = False  # `train()`, which calls that of each layer
+        reporting.note_training_thread()
         stack.callback(self.end)
         TorchHooks(stack).replace(Module, "train", self._train)
         stack.enter_context(register_optimizer_step_pre_hook(torch.compiler.disable(self._before_update)))

@@ -13,6 +13,7 @@ from immutables import Map
 from rdzv.node.agent.model import NodeReport, Work, WorkerGroup
 from rdzv.node.connection import convert as node
 from rendezvousd.common.model import Collective, Hang, Rescue, RescuePlan, RescueState, RoundUid, WorkerEvidence
+from rendezvousd.common.pauses import LongestPause, Pause, Pauses, StoppedPause
 from rendezvousd.core import model
 from rendezvousd.core.assignment import Assigned
 from rendezvousd.core.settings import Limits
@@ -129,6 +130,7 @@ def test_what_a_worker_does_arrives_complete() -> None:
     values = {
         "rank": 3, "local_rank": 4, "pid": 5, "idle_s": 6.0, "limit_s": 7.0, "process_state": "S", "moves_data": True,
         "stack": ("f (x.py:1)",), "answers": True, "no_stack": "why", "is_awaited": True, "steps": 9, "loader_pid": 10,
+        "pause": Pause(step=0, place=11, is_long=True, works=True),
     }  # fmt: skip
     sent = WorkerEvidence(**values, collectives=(Collective(**call),))  # type: ignore[arg-type]
     hang = Hang(suspected=True, check=8, workers=(sent,), no_progress=True)
@@ -137,6 +139,15 @@ def test_what_a_worker_does_arrives_complete() -> None:
     assert {field.name for field, _ in message.workers[0].ListFields()} == {
         field.name for field in pb.WorkerEvidence.DESCRIPTOR.fields
     }
+
+
+@pytest.mark.parametrize("step", [None, 0])
+def test_pauses_arrive_complete(step: int | None) -> None:
+    stopped = StoppedPause(round=1, step=step, places=(2,), was_long=True, restarts=3, max_restarts=4, has_passed=True)
+    sent = Pauses(longest=(LongestPause("upload", 400),), stopped=stopped)
+    message = node._work_pb(Work(pauses=sent))
+    assert daemon._work(message).pauses == sent
+    assert node._job_work(pb.JobWork(pauses=message.pauses)).pauses == sent
 
 
 @pytest.mark.parametrize("state", list(RescueState)[1:])
@@ -155,8 +166,8 @@ def test_a_rescue_with_bad_values_is_made_harmless(state: int) -> None:
 
 
 def test_the_plan_of_a_rescue_arrives_complete_and_an_old_daemon_has_none() -> None:
-    work = node._job_work(pb.JobWork(rescue=filled(pb.RescuePlan), can_rescue=True, hangs=2))
+    work = node._job_work(pb.JobWork(rescue=filled(pb.RescuePlan), can_rescue=True))
     plan = RescuePlan(round_uid="the round_uid", writer="the writer_uid", outcome="the outcome", saved=True)
-    assert (work.rescue, work.can_rescue, work.hangs) == (plan, True, 2)
+    assert (work.rescue, work.can_rescue) == (plan, True)
     old = node._job_work(pb.JobWork())
-    assert (old.rescue, old.can_rescue, old.hangs) == (None, False, 0)
+    assert (old.rescue, old.can_rescue) == (None, False)

@@ -8,16 +8,20 @@ from rdzv.node.agent import hangs, rescue
 from rdzv.node.agent.facts import (
     CollectiveFailed,
     DaemonAway,
+    EvidenceCollected,
     LeaveRequested,
+    PausesLearnt,
     WorkerEnded,
     WorkersStarted,
 )
-from rdzv.node.agent.limits import TICK_S, Limits, ProgressWatch, Reading
+from rdzv.node.agent.limits import TICK_S, Limits, Reading
 from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG, Cause, JobWork
 from rdzv.node.agent.orders import AskHolders, LogLine, Stop, WriteRescue
+from rdzv.node.agent.pauses import DefaultWatch
 from rdzv.node.agent.step import lease_ends, lease_ends_at, report, wakes_at
 from rdzv.page.layout import Stage
-from rendezvousd.common.model import NO_PROGRESS, Rescue, RescuePlan, RescueState, WorkerGroupPhase
+from rendezvousd.common.model import NO_PROGRESS, Rescue, RescuePlan, RescueState, WorkerEvidence, WorkerGroupPhase
+from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pause, Pauses, StoppedPause
 from tests.unit.node.agent.agent_node import GATHERING, AgentSim, none, only
 from tests.unit.node.agent.rescuing_node import LOST, TRAINING, arm, armed, breaks, holding, says, wakes, writing
 
@@ -248,7 +252,7 @@ STEP = Reading(changed=1)
 
 def watched(*steps):
     """Return the watch after these steps: pairs of seconds and fields of a Reading."""
-    watch, now = ProgressWatch(FOR_RESCUE), 0.0
+    watch, now = DefaultWatch(FOR_RESCUE), 0.0
     for changed, (seconds, fields) in enumerate([*steps, (TICK_S, {})], start=1):
         for _ in range(int(seconds / TICK_S)):
             watch.update({0: Reading(changed=changed, **fields)}, now)
@@ -286,21 +290,34 @@ def test_phases_and_first_steps_keep_their_own_limits(fields, limit_s):
     assert watched((1, {})).limit_s(Reading(changed=1, **fields)) == limit_s
 
 
-def test_each_verdict_doubles_the_limits_also_with_a_new_daemon():
-    sim = AgentSim(1, watches_work=True).running()
-    for kind, verdicts in [(WORKER_HUNG, 1), (LOST, 1), (WORKER_HUNG, 2)]:
-        breaks(sim, kind)
-        next_round(sim, kind)  # its daemon has counted none
-        assert sim.agent.hangs == verdicts
-    watch = ProgressWatch(FOR_RESCUE, hangs=sim.agent.hangs)
-    assert (watch.limit_s(STEP), watch.limit_s(Reading(changed=1, **FIRST))) == (480, 2400)
-
-
-def test_a_new_node_has_the_limit_of_the_job():
-    sim = AgentSim()
+def test_a_node_keeps_the_pauses_of_its_job_and_reports_what_its_daemon_lacks():
+    of_job = Pauses(longest=(LongestPause("", 50),))
+    sim = AgentSim(1, watches_work=True)
     sim.opened()
-    sim.seat(5, cause=Cause(kind=WORKER_HUNG), work=JobWork(hangs=3))
-    assert sim.agent.hangs == 3
+    sim.seat(1, work=JobWork(pauses=of_job))
+    assert sim.agent.pauses == of_job
+    assert report(sim.agent).work.pauses == NO_PAUSES
+    sim.receive(PausesLearnt(Pauses(longest=(LongestPause("evaluation", 400),))))
+    assert [pause.seconds for pause in report(sim.agent).work.pauses.longest] == [400, 50]
+
+
+@pytest.mark.parametrize(("kind", "stopped"), [(WORKER_HUNG, StoppedPause(round=1, step=7, places=(3,))), (LOST, None)])
+def test_a_node_remembers_its_hang_for_an_older_daemon(kind, stopped):
+    sim = AgentSim(1, watches_work=True).running()
+    workers = (WorkerEvidence(rank=0, pause=Pause(step=7, place=3)),)
+    sim.receive(EvidenceCollected(round_uid=sim.agent.worker_group.round_uid, check=1, workers=workers, step=7))
+    breaks(sim, kind)
+    next_round(sim, kind)
+    assert sim.agent.pauses.stopped == stopped
+
+
+def test_a_returned_restart_counts_in_the_running_round():
+    sim = AgentSim()
+    sim.max_restarts = 1
+    sim.running()
+    sim.max_restarts = 2
+    sim.seat(1)
+    assert not hangs.only_warns(FOR_RESCUE, hangs.latest_seat(sim.agent, sim.agent.worker_group), STEP)
 
 
 @pytest.mark.parametrize(

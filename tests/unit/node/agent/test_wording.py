@@ -129,6 +129,7 @@ LINES: dict[str, list[str]] = {
     "changed": [WARNINGS + messages.changed("the installation of rendezvousd", 12)],
     "torn_save": [WARNINGS + messages.torn_save("out/last.pt")],
     "only_warns_of_hang": [WARNINGS + messages.only_warns_of_hang(63, 120)],
+    "long_pause": [WARNINGS + messages.long_pause(63, 120, *case) for case in (("it runs Python code", 1800), ("", 0))],
     "traced": [WARNINGS + messages.traced(63)],
     "bug": [WARNINGS + messages.bug(AttributeError("no attribute 'spawned'"))],
     "ignored": [WARNINGS + messages.ignored(RuntimeError("Event loop is closed"))],

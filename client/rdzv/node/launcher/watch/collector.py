@@ -114,7 +114,12 @@ class EvidenceCollector:
     async def _about(self, first_rank: int, local_rank: int, pid: int, *, may_signal: bool = False) -> WorkerEvidence:
         idle = self._watcher.idle.get(local_rank, Idle(idle_s=0.0, limit_s=0.0))
         known = WorkerEvidence(
-            rank=first_rank + local_rank, local_rank=local_rank, pid=pid, idle_s=idle.idle_s, limit_s=idle.limit_s
+            rank=first_rank + local_rank,
+            local_rank=local_rank,
+            pid=pid,
+            idle_s=idle.idle_s,
+            limit_s=idle.limit_s,
+            pause=idle.pause,
         )
         page = self._workers.pages.of_workers.get(local_rank)
         if page is None or not pid:
@@ -124,7 +129,8 @@ class EvidenceCollector:
         def save(text: str) -> None:
             self._workers.save_stack(local_rank, f"{time.strftime('%F %T')}, pid {pid}\n{text}\n\n")
 
-        hangs = may_signal or (idle.limit_s > 0 and idle.idle_s >= idle.limit_s / 2)
+        is_late = idle.is_overdue if known.works else idle.idle_s >= idle.limit_s / 2 > 0
+        hangs = may_signal or is_late
         try:
             found = await run_blocking(
                 lambda: collect(known, page.path, may_signal=hangs, save=save), within_s=COLLECT_S

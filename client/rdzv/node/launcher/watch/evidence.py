@@ -79,7 +79,8 @@ def collect(
         no_stack = str(why) or _too_slow(PYSPY_S)
     pool.shutdown(wait=False)
     time.sleep(max(0.0, watched_until - time.monotonic()))
-    moves = _moved_bytes(processes) - before >= MOVED_BYTES
+    # With the default limit the launcher has watched the whole pause, and has left out the traffic of loggers.
+    moves = about.pause is None and _moved_bytes(processes) - before >= MOVED_BYTES
     states.append(process_state(pid))
     if not stack and may_signal and not moves and states[-1] not in NO_ANSWER:
         text, stack = stack_by_signal(pid, page + STACK)
@@ -106,6 +107,7 @@ def collect(
         answers=calls is not None,
         no_stack="" if stack else no_stack,
         loader_pid=loader_pid,
+        pause=about.pause,
     )
 
 

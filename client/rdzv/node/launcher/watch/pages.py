@@ -23,6 +23,7 @@ from rdzv.page.layout import (
     PACED,
     PHASE_NAME,
     PHASE_NAME_BYTES,
+    SAVE,
     SOCKET,
     STACK,
     STEPS,
@@ -115,7 +116,7 @@ class WorkerPage:
     def step_s(self) -> float | None:
         """Return the median time of the last steps. None: there was no step with a time."""
         count = min(self.words[Word.TIMED], STEPS)
-        times = self.words[Word.STEP_TIMES : Word.STEP_TIMES + count].tolist() if count > 0 else []
+        times = list(self.words[Word.STEP_TIMES : Word.STEP_TIMES + count]) if count > 0 else []
         return max(0.0, statistics.median(times) / 1e9) if times else None
 
     @property
@@ -176,11 +177,13 @@ class WorkerPage:
             phase=self.phase,
             phase_limit_s=max(0, limit_ms) / 1000,
             is_paced=limit_ms == PACED,
+            is_save=limit_ms == SAVE,
             phase_number=number,
             stage=Stage(stage) if stage in tuple(Stage) else Stage.STEPS,
             done=bool(words[Word.DONE] or words[Word.STOPPED]),  # a worker that saves its state has its own limit
             idle_s=self.idle_s if self.reports else 0.0,
             step=words[Word.STEP],
+            step_s=self.step_s or 0.0,
             checks=words[Word.CHECKS],
             calls=words[Word.CALL],
             in_loop=in_loop,
@@ -339,6 +342,11 @@ class Pages:
         self._refused = step or self._refused
         for page in self._pages:
             page.words[Word.REFUSED], page.words[Word.IS_RETRY] = self._refused, int(step > 0)
+
+    def watch_pauses(self) -> None:
+        """Let the workers of this round show what moves in their pauses."""
+        for page in self._pages:
+            page.words[Word.WATCHES_PAUSES] = 1
 
     def forbid_steps_before(self, step: int) -> None:
         """Let a worker fail if it begins after a smaller step."""

@@ -9,16 +9,19 @@ import time
 from collections.abc import Callable
 
 from rdzv.node.agent import facts, hangs, messages, vitals, work
-from rdzv.node.agent.limits import TICK_S, BusyWatch, Idle, ProgressWatch, all_save
+from rdzv.node.agent.limits import TICK_S, BusyWatch, Idle, ProgressWatch, Reading, all_save
 from rdzv.node.agent.model import LoopPhase, Watch, WorkerGroup
+from rdzv.node.agent.pauses import DefaultWatch
 from rdzv.node.agent.state import Agent
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.watch.evidence import outer_pids, process_state
 from rdzv.node.launcher.watch.pages import SETTLE_S, Pages
+from rdzv.node.launcher.watch.pauses import PauseProbes
 from rdzv.node.processes.supervisor import Supervisor
 from rdzv.page.layout import Word
 from rendezvousd.common import aio
 from rendezvousd.common.model import WorkerGroupPhase
+from rendezvousd.common.vitals import LONG_PAUSE
 
 BEGIN_S = 0.1  # between two polls for the first step
 EARLY_S = 0.001  # a timer may fire this much before its time
@@ -42,7 +45,9 @@ class WorkerWatcher:
         self._agent, self._apply, self._warn = agent, apply, warn
         self._now = asyncio.get_running_loop().time
         self._changed = asyncio.Event()
-        self._progress = ProgressWatch(options.hang_limits)
+        limits = options.hang_limits
+        self._progress = DefaultWatch(limits) if limits.for_rescue else ProgressWatch(limits)
+        self._probes = PauseProbes(self.pids)
         self.idle: dict[int, Idle] = {}  # by local rank, at the last poll
         self._round_uid = ""  # of that poll
         self._started_at = 0.0  # of the workers of that round
@@ -89,14 +94,17 @@ class WorkerWatcher:
         if group.round_uid != self._round_uid:
             self._round_uid, self._started_at, self._suspected = group.round_uid, now, False
             self._progress.begin_round()
+            self.idle = {}
         states = {} if limits.sleep_s is None else {rank: process_state(pid) for rank, pid in self.pids().items()}
         pages = {rank: page for rank, page in self._pages.of_workers.items() if rank not in group.ended}
         is_left = self._agent().has_finished_peer
         readings = {rank: page.reading(sleeps=states.get(rank) == "D", is_left=is_left) for rank, page in pages.items()}
-        self._progress.hangs = self._agent().hangs
-        self.idle = self._progress.update(readings, now)
-        seat = group.assignment
-        overdue = [rank for rank, it in self.idle.items() if it.is_overdue]
+        if isinstance(self._progress, DefaultWatch):
+            self._poll_pauses(self._progress, group, readings)
+        else:
+            self.idle = self._progress.update(readings, now)
+        seat = hangs.latest_seat(self._agent(), group)
+        overdue = [rank for rank, it in self.idle.items() if it.is_overdue and rank in readings]
         if overdue and hangs.only_warns(limits, seat, readings[overdue[0]]):
             idle_s = self.idle[overdue[0]].idle_s
             self.warn_once("hang", messages.only_warns_of_hang(seat.first_rank + overdue[0], idle_s))
@@ -108,6 +116,21 @@ class WorkerWatcher:
         is_silent = now - self._started_at >= limit_s > 0 and not any(it.changed for it in readings.values())
         if is_silent and not limits.for_rescue:  # a script may take long to start, and rdzv.rescue names a silent one
             self.warn_once("nothing", messages.nothing_to_watch(limit_s, reports_steps=self._options.reports_steps))
+
+    def _poll_pauses(self, progress: DefaultWatch, group: WorkerGroup, readings: dict[int, Reading]) -> None:
+        """Update `idle` under the default limit, and report what the job must know of the pauses."""
+        agent = self._agent()
+        if not agent.is_current:
+            return  # the break of the round ends their pauses
+        progress.known = agent.pauses
+        progress.after_step = group.after_step
+        self._probes.poll(progress.watches, self._pages.of_workers)
+        self.idle = progress.update(readings, self._now())
+        if progress.known != agent.pauses:
+            self._apply(facts.PausesLearnt(progress.known))
+        for rank, watch in progress.watches.items():
+            if text := watch.take_alert(group.assignment.first_rank + rank):
+                self._apply(facts.Alerted(LONG_PAUSE, text))
 
     def pids(self) -> dict[int, int]:
         """Return the pid of each worker by local rank: of the process that reports progress, if there is one."""
@@ -130,6 +153,8 @@ class WorkerWatcher:
         """Call this before the workers of a round start."""
         agent = self._agent()
         self._pages.retry(vitals.retried_step(agent))
+        if self._options.hang_limits.for_rescue:
+            self._pages.watch_pauses()
         if agent.config.on_step_loss == "fail" and agent.worker_group is not None:
             self._pages.forbid_steps_before((agent.worker_group.after_step or 0) - work.REPEATED_STEPS)
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
+from rdzv import reporting
 from rdzv.rescue import launcher_link
 from rdzv.rescue.data.script_iterators import Iterators
 from rdzv.rescue.drivers.loop.declared import DeclaredTraining
@@ -56,7 +58,8 @@ class ScriptSaves:
                 run.record.update(saves=last | {self._declared.fingerprint(): step})
             self._counts.at_save(step)
         run.check.note_pause(more=1)  # an iterator that reads ahead cannot go back to its checkpoint
-        with torn_saves.noted(run.folder, f):
+        phase = nullcontext() if hasattr(f, "getvalue") else reporting.save_phase()
+        with phase, torn_saves.noted(run.folder, f):
             stock(obj, f, *more, **named)
 
 

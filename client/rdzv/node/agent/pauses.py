@@ -1,0 +1,232 @@
+"""The default limit for hangs, which ends only a pause in which nothing moves (Pause with work). Pure.
+
+It applies under `--rescue` without `--hang-timeout`. `limits.py` has the usual limits, and this module extends them.
+All times of a pause are seconds since the worker's last progress.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from rdzv.node.agent import limits, messages
+from rdzv.node.agent.limits import Idle, ProgressWatch, Reading
+from rdzv.page.layout import CHECKPOINT, NO_STEP
+from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pause, Pauses, StoppedPause
+
+LONG_MIN_S = 1800.0
+# Also before a true hang, the step goes on for a while, and the loaders fill their queues. So the looks begin later.
+SETTLE_S = 10.0
+SETTLE_STEPS = 3
+LOOK_S = 2.0  # between the first looks. The interval grows, because each one reads the Flight Recorder
+LOOK_SHARE = 0.04  # of the pause so far
+LOOK_MAX_S = 30.0
+ENDED_MAX = 8  # this many changes of the phase also show that a worker has gone on
+
+
+class Look(Struct, frozen=True, kw_only=True):
+    """What a worker has done in its pause so far. Only the growth of the counts has a meaning."""
+
+    moved_bytes: int = 0
+    collectives: Mapping[str, int] = field(default_factory=dict)  # by group; a group may be missing
+    new_places: int = 0
+    place: int = 0  # as in Pause
+    saves: bool = False  # it is inside a library's function that writes a checkpoint
+    group_timeout_s: float = 0.0
+
+
+class PauseWatch:
+    """One worker, from one report of progress to the next."""
+
+    def __init__(self, reading: Reading, stopped: StoppedPause | None) -> None:
+        """`stopped`: the job's last hang, if it was at this step."""
+        self.reading = reading
+        self.idle_s = 0.0
+        self.usual_s = 0.0  # the limit if nothing moves; 0: none
+        self.repeats: StoppedPause | None = None  # that hang, if it was also at this place
+        self._stopped = stopped
+        self._seen = Look()  # the last look, with the greatest counts
+        self._looks = 0
+        self._looked_s = 0.0
+        self._work = ""
+        self._moved_s = 0.0
+        self._long_from_s = 0.0
+        self._has_alerted = False
+
+    @property
+    def wants_look(self) -> bool:
+        if not self.usual_s and self._stopped is None:
+            return False
+        if self._looks:
+            return self.idle_s >= self._looked_s + min(max(LOOK_S, LOOK_SHARE * self.idle_s), LOOK_MAX_S)
+        settle_s = max(SETTLE_S, SETTLE_STEPS * self.reading.step_s)
+        return self.idle_s >= min(settle_s, (self.usual_s or math.inf) / 2)
+
+    @property
+    def work(self) -> str:
+        """What the worker has been seen to do, for people. Empty: nothing has moved."""
+        return self._work or ("it runs Python code" if self._seen.new_places else "")
+
+    @property
+    def saves(self) -> bool:
+        return self._seen.saves or self.reading.phase == CHECKPOINT
+
+    @property
+    def long_s(self) -> float:
+        return max(LONG_MIN_S, self._seen.group_timeout_s)
+
+    def add(self, look: Look) -> None:
+        before = self._seen if self._looks else look
+        self._looks += 1
+        self._looked_s = self.idle_s
+        self._seen = replace(
+            look,
+            moved_bytes=max(look.moved_bytes, before.moved_bytes),
+            collectives={**before.collectives, **look.collectives},
+        )
+        if any(count > before.collectives.get(group, count) for group, count in look.collectives.items()):
+            self._work = "its collectives finish"
+            self._moved_s = self._long_from_s = self.idle_s
+        elif look.moved_bytes > before.moved_bytes:
+            self._work = "it reads or writes data"
+            self._moved_s = self.idle_s
+        elif look.new_places > before.new_places or (look.saves and not before.saves):
+            self._moved_s = self.idle_s
+        if look.saves:
+            self._long_from_s = self._moved_s
+        # The worker's sampler begins at the first look, which therefore has no place.
+        if self._stopped is not None and self._looks > 1 and self._is_at(self._stopped):
+            self.repeats = self._stopped
+
+    def _is_at(self, stopped: StoppedPause) -> bool:
+        return self._seen.place in stopped.places or (stopped.was_long and bool(self.work))
+
+    def limit_s(self) -> float:
+        """Return how long this pause may last, by the looks so far. 0: it has no limit.
+
+        Rule "Pause with work": A pause in which a worker finishes collectives, reaches new places, or reads or writes
+        data gets an alert and the long limit. It is a hang only if no collective has finished for the timeout of the
+        process groups, and for at least 30 minutes. A save is a hang if nothing moves for 900 s. A pause at the step
+        and the place of the last hang gets the long limit too, or none if that hang has had it.
+        Why: No user has chosen this limit, and torchrun would wait. Load proves nothing, because NCCL spins in a wait.
+        Checked in tests/sim/test_pauses.py.
+        """
+        if not self.usual_s or (self.repeats is not None and self.repeats.was_long):
+            return 0.0
+        limit_s = self.usual_s
+        if self.saves:
+            limit_s = max(limit_s, self._moved_s + limits.SAVE_S)
+        if self._has_long_limit:
+            limit_s = max(limit_s, self._long_from_s + self.long_s)
+        return limit_s
+
+    @property
+    def _has_long_limit(self) -> bool:
+        return self.repeats is not None or (bool(self.work) and not self.saves)
+
+    def take_alert(self, rank: int) -> str:
+        """Return the text of an alert once, when the pause outlasts its usual limit. Empty: none is due."""
+        if self._has_alerted or not self._has_long_limit or not self.idle_s >= self.usual_s > 0:
+            return ""
+        self._has_alerted = True
+        return messages.long_pause(rank, self.idle_s, self.work, self.long_s if self.limit_s() else 0.0)
+
+    def evidence(self) -> Pause:
+        return Pause(
+            step=None if self.reading.step <= NO_STEP else self.reading.step,
+            place=self._seen.place,
+            is_long=self._has_long_limit,
+            works=self._has_long_limit or (self.saves and self.usual_s > 0),
+        )
+
+
+class DefaultWatch(ProgressWatch):
+    """A ProgressWatch that extends the limits of pauses with work, and learns together with the job's other nodes."""
+
+    known: Pauses = NO_PAUSES  # the caller sets it before each update, and reports what that has added
+    after_step: int | None = None  # that the job had reached before this round
+    watches: dict[int, PauseWatch] = field(default_factory=dict)  # by local rank; the caller adds the looks
+    _ended: dict[int, list[PauseWatch]] = field(default_factory=dict)  # by local rank: since it has last trained
+
+    def begin_round(self) -> None:
+        super().begin_round()
+        self.watches = {}
+        self._ended = {}
+
+    def update(self, readings: Mapping[int, Reading], now: float) -> dict[int, Idle]:
+        found = super().update(readings, now)
+        watches = {}
+        for rank, reading in readings.items():
+            watch = self.watches.get(rank)
+            if watch is not None and watch.reading.changed != reading.changed:
+                self._end(rank, watch, reading)
+                watch = None
+            watch = watches[rank] = watch or PauseWatch(reading, self._stopped_at(reading))
+            watch.reading = reading  # the worker may have been writing its page at the last poll
+            watch.idle_s = self._idle[rank][1]
+            is_default = self._is_default(reading) and found[rank].limit_s == self.limit_s(reading)
+            watch.usual_s = found[rank].limit_s if is_default else 0.0
+            if is_default:
+                found[rank] = self._extended(rank, found[rank], watch)
+        self.watches = watches
+        return found
+
+    def _is_default(self, reading: Reading) -> bool:
+        """Return whether no user has chosen the limit of this worker."""
+        has_exit_limit = reading.is_left and self.limits.exit_s is not None
+        return not (reading.starts or reading.done or reading.phase_limit_s or has_exit_limit)
+
+    def _extended(self, rank: int, idle: Idle, watch: PauseWatch) -> Idle:
+        pause = watch.evidence()
+        if pause.works:
+            self._after_phase[rank] = 0.0  # the others will need the time of a step to follow
+        return replace(idle, limit_s=watch.limit_s(), is_awaited=idle.is_awaited or pause.works, pause=pause)
+
+    def limit_of(self, rank: int, reading: Reading) -> float:
+        watch = self.watches.get(rank)
+        if watch is None or watch.reading.changed != reading.changed or not watch.usual_s:
+            return self.limit_s(reading)
+        return watch.limit_s()
+
+    def _stopped_at(self, reading: Reading) -> StoppedPause | None:
+        """Return the job's last hang, if this worker is at its step."""
+        stopped = self.known.stopped
+        if stopped is None or stopped.step is None:
+            return stopped
+        if reading.step > NO_STEP:
+            return stopped if reading.step == stopped.step else None
+        # It has finished no step since its resume. Ranks may have been a step apart at the hang.
+        return stopped if self.after_step is not None and abs(self.after_step - stopped.step) <= 1 else None
+
+    def _learn(self, reading: Reading, took_s: float) -> None:
+        """Learn nothing yet. A true hang also ends with a report, when its collective fails or its rescue begins."""
+
+    def _end(self, rank: int, watch: PauseWatch, after: Reading) -> None:
+        """Note the end of a pause, and learn from it as soon as the training has gone on."""
+        watch.idle_s += limits.TICK_S
+        ended = self._ended.setdefault(rank, [])
+        ended.append(watch)
+        before = watch.reading
+        is_plain_progress = after.phase_number == before.phase_number and not after.done
+        if after.step != before.step or is_plain_progress or len(ended) > ENDED_MAX:
+            for passed in self._ended.pop(rank):
+                super()._learn(passed.reading, passed.idle_s)
+                self._share(passed)
+
+    def _share(self, passed: PauseWatch) -> None:
+        """Add a pause to those of the job, if it changes a limit or refutes the last hang."""
+        phase = passed.reading.phase
+        seconds = math.ceil(self._longest.get(phase, 0.0))
+        harmless_s = limits.LEARNT_MIN_S / limits.LEARNT_FACTOR if phase else limits.RESCUE_MIN_S / limits.RESCUE_FACTOR
+        stopped = None
+        if passed.repeats is not None and passed.idle_s >= limits.RESCUE_MIN_S / 2:
+            stopped = replace(passed.repeats, has_passed=True)
+            seconds = max(seconds, math.ceil(passed.idle_s))  # also among the first steps, which otherwise do not count
+        if stopped is not None or seconds > max(harmless_s, self.known.longest_s(phase)):
+            self.known = self.known.merge(Pauses(longest=(LongestPause(phase, seconds),), stopped=stopped))
+
+    def _longest_s(self, phase: str) -> float:
+        return max(super()._longest_s(phase), self.known.longest_s(phase))

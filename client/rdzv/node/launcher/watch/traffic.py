@@ -1,0 +1,102 @@
+"""Count the bytes that a worker's training reads and writes in a pause, from /proc. All functions block.
+
+The training is its thread, its loaders, and the threads and processes that have begun in this pause, such as those of
+an upload. Of the worker's other threads only reads from storage count: they may load data, but a logger only writes.
+The kernel does not count the calls `send` and `recv`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from rdzv.bare import proc_tree
+from rdzv.compat.swallowed import suppress
+
+LOADER_NAME = "pt_data_worker"
+PAGE_INS = 2  # any thread reads from storage once or twice when it runs a library's code for the first time
+
+
+class Counts(NamedTuple):
+    """The bytes of one thread or process."""
+
+    in_calls: int  # it grows when a read or write returns
+    from_storage: int  # these two also grow during a long call, and with mapped files
+    to_storage: int
+
+
+class Traffic:
+    """Follows one worker through one pause."""
+
+    def __init__(self, pid: int, thread: int, stack_path: str, paused_s: float) -> None:
+        """`thread`: the id of the training thread in the worker's namespace. `stack_path`: the file to which the worker
+        writes its stack on our signal. `paused_s`: the time since the pause began."""
+        self._pid = pid
+        self._thread = thread
+        self._stack_path = stack_path
+        self._began_tick = (time.clock_gettime(time.CLOCK_BOOTTIME) - paused_s) * os.sysconf("SC_CLK_TCK")
+        self._last: dict[int, Counts] = {}  # by thread
+        self._reads: Counter[int] = Counter()  # by thread: the calls that have found new reads from storage
+        self._stack_bytes = 0
+        self._total = 0
+
+    def moved_bytes(self) -> int:
+        """Return a number that exceeds all earlier results if the training has read or written since."""
+        found = list(self._counts())
+        earlier_stack_bytes = self._stack_bytes
+        with suppress(OSError):
+            self._stack_bytes = os.path.getsize(self._stack_path)
+        for thread, counts, trains in found:
+            before = self._last.get(thread, counts)
+            self._last[thread] = counts
+            self._reads[thread] += counts.from_storage > before.from_storage
+            if self._reads[thread] > PAGE_INS:
+                self._total += counts.from_storage - before.from_storage
+            if trains:
+                self._total += counts.in_calls - before.in_calls
+            if trains and self._stack_bytes == earlier_stack_bytes:  # whole pages, so the stack cannot be subtracted
+                self._total += counts.to_storage - before.to_storage
+        return self._total - self._stack_bytes
+
+    def _counts(self) -> Iterator[tuple[int, Counts, bool]]:
+        """Yield each thread or process with its counts, and whether it belongs to the training."""
+        for task in _tasks(self._pid):
+            with suppress(OSError):  # it has ended
+                thread = int(task.name)
+                yield thread, _read(task), _inner_id(task) == self._thread or self._is_new(thread)
+        for child in proc_tree.descendants(self._pid):
+            with suppress(OSError):
+                if self._is_new(child) or self._is_loader(child):
+                    yield child, _read(Path(f"/proc/{child}")), True
+
+    def _is_new(self, thread: int) -> bool:
+        return proc_tree.started(thread) >= int(self._began_tick)
+
+    def _is_loader(self, child: int) -> bool:
+        """Return whether a process is a DataLoader's, or another fork of the worker, such as that of a pool."""
+        return proc_tree.name(child) == LOADER_NAME or _command(child) == _command(self._pid)
+
+
+def _tasks(pid: int) -> list[Path]:
+    with suppress(OSError):
+        return list(Path(f"/proc/{pid}/task").iterdir())
+    return []
+
+
+def _command(pid: int) -> bytes:
+    return Path(f"/proc/{pid}/cmdline").read_bytes()
+
+
+def _inner_id(task: Path) -> int:
+    lines = (task / "status").read_bytes().splitlines()
+    return next((int(line.split()[-1]) for line in lines if line.startswith(b"NSpid")), int(task.name))
+
+
+def _read(task: Path) -> Counts:
+    found = Counter({name: int(count) for name, count in re.findall(r"(\w+): (\d+)", (task / "io").read_text())})
+    return Counts(found["rchar"] + found["wchar"], found["read_bytes"], found["write_bytes"])
