@@ -29,6 +29,8 @@ join the next one.
   no round is sealed while it does. A worker that holds a step is stopped only when this step or a later one is saved,
   the state was refused, three nodes have tried, or its own node has stalled, cannot write or leaves. A change of the
   daemon does not alter this.
+- Silence: Cuts of the management link, pauses and freezes of up to 40 s stop no worker, and start none. Only a job with
+  `--rescue` or `--recovery=inprocess` may break its round for them, after its steps have stalled for about a lease.
 - Stop: No process acts in a stopped round for longer than its rescue and its grace.
 """
 

@@ -262,7 +262,7 @@ class Resumed(Struct, frozen=True, kw_only=True):
 
 
 class Progress(Struct, frozen=True, kw_only=True):
-    """What the workers of one node have reported of their training. It decides nothing: people see it."""
+    """What the workers of one node have reported of their training. It matters only in a silence, and to people."""
 
     workers: int  # that have reported anything
     step: int | None  # the last finished one; of the worker that is behind the others

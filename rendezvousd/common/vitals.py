@@ -30,9 +30,12 @@ NODES_DIFFER = "nodes-differ"
 SET_UP = "set-up"
 AT_RISK = "at-risk"
 LONG_PAUSE = "long-pause"
+SILENCE = "silence"
+SILENCE_OVER = "silence-over"
 KINDS = (
     *(NO_FIRST_STEP, NO_EXIT, LOADER, SHARED_MEMORY, CHECKPOINT, JOB_SIZE, SET_UP, RESUME_DIFFERS, AT_RISK),
     *(GRADIENTS, HEALED, WEIGHTS, SCALER, REPLICA, SLOW_RANK, BAD_NODE, NETWORK, NODES_DIFFER, LONG_PAUSE),
+    *(SILENCE, SILENCE_OVER),
 )
 ALERTS_MAX = 4  # in one message between a node and the daemon
 ALERT_BYTES = 1024

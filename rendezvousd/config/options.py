@@ -382,7 +382,10 @@ OPTIONS: tuple[Option, ...] = (
         "heartbeat", "heartbeat_s", "time between two reports of a node; longer with over 1,000 nodes", HEARTBEAT_MIN_S
     ),
     _times(
-        "lease-intervals", "lease_intervals", "a node is lost after this many missing heartbeats", LEASE_INTERVALS_MIN
+        "lease-intervals",
+        "lease_intervals",
+        "a node is lost after this many missing heartbeats; at the default, a member is only silent",
+        LEASE_INTERVALS_MIN,
     ),
     _timing("reconnect-grace", "grace_s", "time that a node has to reconnect, plus 5 round trips"),
     _timing("last-call-timeout", "last_call_s", "wait for more nodes before the first round"),

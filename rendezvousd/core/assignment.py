@@ -10,7 +10,7 @@ from rendezvousd.common.exit_codes import USAGE
 from rendezvousd.common.model import NO_ROUND, Grow, RoundUid, WaitReason
 from rendezvousd.core.command import NOT_RUN, was_run
 from rendezvousd.core.model import Departure, Ending, Job, Node, NodeUid, Round, Seat
-from rendezvousd.core.rules import ending, growth, peers, recover, sealing, worker_lease
+from rendezvousd.core.rules import ending, growth, peers, recover, sealing, silence, worker_lease
 from rendezvousd.core.rules.admit import DAEMON
 
 
@@ -74,6 +74,8 @@ def next_decision(job: Job, now: float) -> Waiting:
         if due_at is None:
             due_at = job.hold_until_at or job.work.retry_at or worker_lease.due_at(job) or sealing.seal_due_at(job)
         return _until(WaitReason.GATHERING, due_at, now)
+    if silence.is_taken_over(job):
+        return _until(WaitReason.GATHERING, job.silence.reconnects_until_at, now)
     if job.spec.grow is Grow.NEVER or not growth.has_room(job) or (job.spec.unit > 1 and not growth.joining(job)):
         return Waiting(WaitReason.SPARE, None)
     return _until(WaitReason.GROWING, growth.growth_due_at(job), now)

@@ -6,7 +6,10 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
+from rendezvousd.common.model import Progress
+from rendezvousd.core.lease_math import Pace
 from rendezvousd.core.model import NodeReport, NodeUid
+from rendezvousd.core.silence import Pulse
 
 
 class NodeReported(Struct, frozen=True, gc=False):
@@ -32,6 +35,16 @@ class NodeLost(Struct, frozen=True, kw_only=True):
     silent_s: float  # since its last message
     why: str  # "silent for 5 s", "its connection broke"
     step: int | None = None  # in its last heartbeat
+    progress: Progress | None = None  # the same
+    is_silence: bool = False  # nothing shows that its launcher has ended
+
+
+class PulseTaken(Struct, frozen=True, kw_only=True):
+    """The engine has summed up the heartbeats of a job with silent members."""
+
+    pulse: Pulse
+    unheard: frozenset[NodeUid]  # nodes that still have a lease, but may be silent too
+    pace: Pace
 
 
 class NodeRemoved(Struct, frozen=True, kw_only=True):
@@ -80,6 +93,7 @@ Event: TypeAlias = (
     NodeReported
     | StreamBroke
     | NodeLost
+    | PulseTaken
     | NodeRemoved
     | RestartRequested
     | CloseRequested

@@ -20,6 +20,7 @@ from rendezvousd.core.rules import (
     rescue,
     resize,
     sealing,
+    silence,
     verdicts,
     work,
     worker_lease,
@@ -69,6 +70,8 @@ def explain(job: Job, now: float) -> str:
         return _ended(job)
     if job.recovering is not None:
         return _recovering(job, job.recovering, now)
+    if silence.is_taken_over(job):
+        return _held_back(job, job.silence.noticed_at, job.silence.reconnects_until_at, now)
     if job.running is not None:
         return _running(job, job.running, now)
     return _gathering(job, now)
@@ -78,8 +81,10 @@ def explain_spare(job: Job, now: float, *, moves: bool = False) -> str:
     """Return why a spare waits, in one line for its own user, who may have wanted a new job. `moves`: the
     daemon does."""
     round_ = job.running
-    if round_ is None:
+    if round_ is None or silence.is_taken_over(job):
         return explain(job, now)
+    if job.silence.nodes:
+        return f"this node waits as a spare of job {job.run_id!r}, in which {silence.describe(job)}"
     hosts = listed([seat.name for seat in round_.seats[:NAMES_MAX]], total=len(round_.seats))
     lasted = ("" if job.timed else "more than ") + duration(now - job.began_at)
     if len(round_.seats) >= job.spec.max_nodes:
@@ -135,6 +140,8 @@ def _running(job: Job, round_: Round, now: float) -> str:
         text += (
             f"; it stops after this step: {round_.stop.cause.text}; {ended}, {_left(round_.stop.until_at, now)} left"
         )
+    if job.silence.nodes:
+        text += f"; {silence.describe(job)}"
     if verdicts.is_probing(job):
         text += "; it is a probe without the rescue"
     if round_.done:
@@ -146,7 +153,7 @@ def _running(job: Job, round_: Round, now: float) -> str:
         text += f"; {change} when the workers can leave: {busy}"
     elif (waiting := job.counts.newcomers_ready) > 0:
         due_at = growth.growth_due_at(job)
-        if due_at is None:
+        if due_at is None or job.silence.nodes:
             text += f"; {waiting} spare"
         elif job.spec.target_nodes and (missing := growth.missing(job)):
             text += f"; {waiting} more and {missing} that {'is' if missing == 1 else 'are'} missing"
@@ -210,7 +217,7 @@ def _waiting(job: Job, now: float) -> str:
             checks = all(n.health is not None and n.health.is_checking for n in stopping)
             return f"waiting for {'health checks' if checks else 'workers to stop'} on {_names(stopping)}"
         case WaitsFor.LOST_NODES:
-            return _held_back(job, now)
+            return _held_back(job, job.lost_at, job.hold_until_at, now)
         case WaitsFor.NODES:
             wanted = f"{shape.usable(job)} of {spec.min_nodes} {'nodes' if spec.min_nodes > 1 else 'node'}"
             limits = (ending.too_few_due_at(job), ending.apart_due_at(job))
@@ -230,8 +237,8 @@ def _waiting(job: Job, now: float) -> str:
             return f"{sealing.ready(job)} of up to {_nodes(spec.wanted_nodes)} ready{left}"
 
 
-def _held_back(job: Job, now: float) -> str:
-    lost_at, until_at, count = job.lost_at, job.hold_until_at, len(job.nodes)
+def _held_back(job: Job, lost_at: float | None, until_at: float | None, now: float) -> str:
+    count = len(job.nodes) - len(job.silence.nodes)
     assert lost_at is not None
     assert until_at is not None
     go = "this node continues" if count == 1 else f"{count} nodes continue"

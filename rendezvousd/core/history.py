@@ -130,6 +130,18 @@ def _nodes(before: Job | None, job: Job, events: Iterable[Event]) -> Iterator[Jo
             seen.add(uid)
             if (found := _node(before, job, uid, event)) is not None:
                 yield found
+    if before is not None and before.silence.nodes and not job.silence.nodes:
+        yield from _lost_after_silence(before, job, seen)
+
+
+def _lost_after_silence(before: Job, job: Job, named: set[NodeUid]) -> Iterator[JobEvent]:
+    """Yield the losses of silent members, except those that an event has `named`."""
+    lost_at = job.losses[-1].at if job.losses else 0.0
+    for uid, silent in sorted(before.silence.nodes.items()):
+        if uid not in job.nodes and uid not in named:
+            silent_s = max(lost_at, before.silence.noticed_at) - silent.since_at
+            text = f"node {silent.name} is lost: silent for {silent_s:.0f} s"
+            yield JobEvent(kind=JobEventKind.NODE_LOST, text=text, node=silent.name, silent_s=silent_s)
 
 
 def _node(before: Job | None, job: Job, uid: NodeUid, event: Event) -> JobEvent | None:

@@ -16,6 +16,7 @@ from rendezvousd.core.events import (
     NodeRemoved,
     NodeReported,
     OptionsChanged,
+    PulseTaken,
     RestartRequested,
     StacksRequested,
     StreamBroke,
@@ -43,6 +44,7 @@ from rendezvousd.core.rules import (
     resize,
     root_cause,
     sealing,
+    silence,
     steering,
     suspects,
     timeouts,
@@ -54,7 +56,7 @@ from rendezvousd.core.settings import Limits
 DEFAULT_LIMITS = Limits()
 
 
-def step(job: Job, event: Event, now: float, limits: Limits = DEFAULT_LIMITS) -> Job:
+def step(job: Job, event: Event, now: float, limits: Limits = DEFAULT_LIMITS) -> Job:  # noqa: C901  one case each
     """Return the job after `event`. `now` is in seconds of the daemon's clock."""
     before = job
     match event:
@@ -63,7 +65,9 @@ def step(job: Job, event: Event, now: float, limits: Limits = DEFAULT_LIMITS) ->
         case StreamBroke():
             job = node_loss.stream_broke(job, event, now)
         case NodeLost():
-            job = node_loss.lose(job, event, limits, now)
+            job = silence.lease_expired(job, event, limits, now)
+        case PulseTaken():
+            job = silence.evaluate(job, event, limits, now)
         case NodeRemoved():
             job = _remove(job, event, limits, now)
         case RestartRequested():
@@ -96,8 +100,9 @@ def step_in_crowd(job: Job, report: NodeReport, now: float, limits: Limits) -> t
 def settle(job: Job, now: float, limits: Limits) -> Job:
     """Return the job after all rules were applied at `now`."""
     job = worker_lease.note_lease(job)
+    job = silence.settle(job, limits, now)
     job = _recover(job, limits, now)
-    job = hangs.settle(job, now)  # a hang also ends an agreed stop
+    job = silence.review_hang(job, hangs.settle(job, now), limits, now)  # a hang also ends an agreed stop
     job = agreed_stop.advance(rescue.settle(job), limits, now)
     job = lost.release(lost.note_lost(job, now), now)  # the last node may just have left
     job = node_loss.give_up_overdue(job, now)
@@ -120,7 +125,8 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = verdicts.end_pause(job, now)
     job = sealing.note_enough(job, now)
     job = sealing.seal_if_due(job, now)
-    return ending.let_go(job, now)
+    job = ending.let_go(job, now)
+    return settle(job, now, limits) if silence.is_over(job) else job  # one of the rules has ended the round
 
 
 def wakes_at(job: Job) -> float | None:
@@ -146,7 +152,9 @@ def wakes_at(job: Job) -> float | None:
 
 
 def _reported(job: Job, reported: NodeReport, limits: Limits, now: float) -> Job:
+    job = silence.before_report(job, reported, limits, now)
     job = report.apply(job, reported, limits, now)
+    job = ending.succeed_late(job, reported.uid, now)
     job = decisions.adopt(job, reported, limits)
     job = pauses.adopt(job, reported)
     job = notifier.note_end(job, reported)

@@ -35,6 +35,7 @@ from rendezvousd.core.host_record import Case, HostRecord, key_of
 from rendezvousd.core.pairing import Pairing
 from rendezvousd.core.ring import Ring
 from rendezvousd.core.settings import Timing
+from rendezvousd.core.silence import Silence
 from rendezvousd.core.vitals import JobVitals
 from rendezvousd.core.work import JobWork, Work
 
@@ -172,6 +173,7 @@ class NodeReport(Struct, frozen=True, kw_only=True, gc=False):
     command: Command | None = None  # None: unknown
     release: str = ""  # empty: unknown
     rescue_wire: int = 0  # see Spec in rendezvous.proto
+    in_process: bool = False  # the same
     host: str = ""  # the address that it connects from; empty: unknown
     machine: str = ""  # the name of its host for a scheduler; empty: unknown
     resumed: bool = False  # a daemon served it before
@@ -191,6 +193,10 @@ class NodeReport(Struct, frozen=True, kw_only=True, gc=False):
     outcome_seen: str = ""  # uid of the ended job whose outcome it has read
     hosts_daemon: bool = False  # its launcher has started this daemon
     unfit: str = ""  # why no job with these options may begin on this daemon; a job that already exists may continue
+
+    def started_at(self, now: float) -> float | None:
+        """Return when the launcher was started, if this is its first report to any job."""
+        return None if self.watermark.job_uid else now - self.uptime_s
 
 
 class OfferState(enum.Enum):
@@ -262,6 +268,8 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     machine: str = ""
     release: str = ""  # as in NodeReport; not stored
     rescue_wire: int = 0  # the same
+    in_process: bool = False  # the same
+    started_at: float | None = None  # the same
     hosts_daemon: bool = False  # not stored either: such a daemon stores nothing
     inherited: bool = False  # it is known only from the record of an earlier leader, and may have died long ago
     reached: Map[str, bool] | None = None  # as in NodeReport; not stored
@@ -568,6 +576,7 @@ class Job(Struct, frozen=True, kw_only=True):
     notice: str = ""  # a warning for the next round. Not stored
     peer_check: PeerCheck = PeerCheck()  # not stored: the next broken round is checked again
     work: JobWork = JobWork()
+    silence: Silence = Silence()  # the present or the last one. Not stored
     losses: tuple[Loss, ...] = ()  # the latest ones. Not stored
     vitals: JobVitals = JobVitals()  # not stored
     counts: NodeCounts = NodeCounts()
@@ -602,6 +611,11 @@ class Job(Struct, frozen=True, kw_only=True):
         if self.ending is None and self.round is not None and self.round.broken_at is None:
             return self.round
         return None
+
+    @property
+    def is_wholly_silent(self) -> bool:
+        """Whether it has nodes, and all of them are silent members."""
+        return 0 < len(self.nodes) == len(self.silence.nodes)
 
     @property
     def gathering(self) -> bool:

@@ -15,8 +15,8 @@ class Timing(Struct, frozen=True, kw_only=True):
     # Time between two reports of a node. One core can answer 1,000 nodes at 1 s. With more nodes the interval is
     # longer.
     heartbeat_s: float = 1.0
-    # A node is lost after this many missing heartbeats. Five intervals survive a lost packet with its retransmission,
-    # and a garbage collection of some seconds.
+    # A node is silent after this many missing heartbeats. Five intervals survive a lost packet with its retransmission,
+    # and a garbage collection of some seconds. With any other value, the node is lost then (see rules.silence).
     lease_intervals: float = 5
     # Time that a node has to reconnect when its stream broke, plus 5 round trips. A reconnect takes milliseconds. A
     # killed launcher never returns, and its peers wait only for this.

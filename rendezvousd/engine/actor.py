@@ -43,7 +43,8 @@ from rendezvousd.engine.history import History
 from rendezvousd.engine.job_limit import JobLimit, next_look_at
 from rendezvousd.engine.job_log import log_changes, log_overlap
 from rendezvousd.engine.namespaces import Lifetimes, Namespaces
-from rendezvousd.engine.node_leases import TICK_S, Clock, NodeLease, NodeLeases, Stream
+from rendezvousd.engine.node_leases import AFTERMATH_S, TICK_S, Clock, NodeLease, NodeLeases, Stream
+from rendezvousd.engine.pulse import PULSES_A_HEARTBEAT, take_pulse
 from rendezvousd.engine.successors import Successors
 from rendezvousd.engine.waiting import Waiter, WaitingNodes, gave_up
 
@@ -163,6 +164,8 @@ class Engine:
         job_entry = self.job_entries.get(run_id)
         if job_entry is None or (job := job_entry.job).ending is not None or not job.nodes or newcomer.uid in job.nodes:
             return False
+        if job.is_wholly_silent:
+            return False
         if all(node.inherited for node in job.nodes.values()):
             return True
         if not newcomer.uptime_s or not (job.cause_open or runs_another(job, newcomer)):
@@ -176,10 +179,12 @@ class Engine:
         return self._waiting.get(run_id, uid)
 
     def last_report(self, run_id: str, uid: NodeUid) -> tuple[float, Progress | None]:
-        """Return how long ago the node sent its last message, in seconds, and the progress in it. 0 if it has no
-        lease."""
-        lease = self._leases.get(run_id, uid)
-        return (0.0, None) if lease is None else (self._clock.now() - lease.reported_at, lease.progress)
+        """Return how long ago the node sent its last message, in seconds, and the progress in it. 0 if it is lost."""
+        if (lease := self._leases.get(run_id, uid)) is not None:
+            return self._clock.now() - lease.reported_at, lease.progress
+        job_entry = self.job_entries.get(run_id)
+        silent = None if job_entry is None else job_entry.job.silence.nodes.get(uid)
+        return (0.0, None) if silent is None else (self._clock.now() - silent.since_at, silent.progress)
 
     @property
     def is_founding(self) -> bool:
@@ -232,9 +237,12 @@ class Engine:
         node has a newer stream. Raises NotServed."""
         self._faults.check(run_id)
         now = self._clock.now()
+        had_lease = self._leases.get(run_id, report.uid) is not None
         row = self._leases.renew(run_id, report.uid, stream, now, self.pace(run_id))
         if row is None:
             return None
+        if not had_lease and run_id in self.job_entries and report.uid in self.job_entries[run_id].job.nodes:
+            row.away_at = now
         row.record_unanswered(now)
         row.may_pause = report.hosts_daemon and report.job_spec.is_alone
         if observed[0] == self.term:
@@ -333,10 +341,9 @@ class Engine:
             for row in expired:
                 row.stream.forget()
                 self._waiting.discard(row.run_id, row.uid)
-                step_no = None if row.progress is None else row.progress.step
-                lost = NodeLost(uid=row.uid, silent_s=now - row.reported_at, why=row.why(now), step=step_no)
-                self._post(row.run_id, Envelope(lost))
+                self._post(row.run_id, Envelope(self._expiry(row, now)))
             for run_id, job_entry in list(self.job_entries.items()):
+                self._take_pulse(job_entry, now)
                 if job_entry.wakes_at is not None and now >= job_entry.wakes_at:
                     job_entry.wakes_at = None  # the fold sets it again
                     self._post(run_id, Envelope(TimePassed()))
@@ -349,6 +356,27 @@ class Engine:
                         self._check_waiting(run_id, now)
                     except Exception as error:  # noqa: BLE001 -- it is logged there
                         self.fail(run_id, "was checked for waiting nodes", error)
+
+    def _expiry(self, row: NodeLease, now: float) -> NodeLost:
+        """Return the event for an expired lease. Nodes also close their streams if this daemon has paused."""
+        heartbeat_s = self.pace(row.run_id).heartbeat_s
+        has_paused = self._clock.stalled_s(now - row.alive_at + AFTERMATH_S) >= heartbeat_s
+        return NodeLost(
+            uid=row.uid,
+            silent_s=now - row.reported_at,
+            why=row.why(now),
+            step=None if row.progress is None else row.progress.step,
+            progress=row.progress,
+            is_silence=has_paused or row.is_only_silent(heartbeat_s, now),
+        )
+
+    def _take_pulse(self, job_entry: JobEntry, now: float) -> None:
+        """Let a job with silent members evaluate its wait. Not during a write, after which the pulse would be stale."""
+        job = job_entry.job
+        if job.silence.nodes and now >= job_entry.pulse_at and job.run_id not in self._serving:
+            pace = self.pace(job.run_id)
+            job_entry.pulse_at = now + pace.heartbeat_s / PULSES_A_HEARTBEAT
+            self._post(job.run_id, Envelope(take_pulse(job, self._leases, pace, now)))
 
     def _check_waiting(self, run_id: str, now: float) -> None:
         """Admit nodes that waited for the end of another job, and refuse those that have waited too long."""
@@ -456,7 +484,8 @@ class Engine:
         """Return the job without reporting nodes that have no lease. Other events add no node."""
         for uid in [it.event.report.uid for it in envelopes if isinstance(it.event, NodeReported)]:
             if job is not None and self._leases.get(job.run_id, uid) is None and uid in job.nodes:
-                job = step(job, NodeLost(uid=uid, silent_s=0.0, why="it has no lease"), now, self.limits)
+                lost = NodeLost(uid=uid, silent_s=0.0, why="it has no lease", is_silence=True)
+                job = step(job, lost, now, self.limits)
         return job
 
     def _which_job(self, run_id: str, job: Job | None, report: NodeReport, now: float) -> Job | None:

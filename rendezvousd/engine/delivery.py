@@ -36,6 +36,7 @@ class JobEntry:
     stored: int  # revision of its record
     revision: int  # of the desired states of its nodes
     wakes_at: float | None = None
+    pulse_at: float = 0.0  # when its pulse is taken next, if members are silent
     watchers: set[asyncio.Event] = field(default_factory=set)
     # nodes get no answer, because the change that is being written ends the round that it would name
     held_back: bool = False
@@ -138,7 +139,7 @@ class Delivery:
     def renew_lease(self, row: NodeLease, job_entry: JobEntry | None) -> None:
         """Renew the lease of a node that sent a heartbeat. Its stream answers, if the job has a state to send."""
         now, job_pace = self._clock.now(), self.pace(job_entry)
-        row.alive_at = row.reported_at = now
+        row.record_message(job_pace.heartbeat_s, now)
         self._table.grant(row, job_pace.lease_s)
         if job_entry is None or job_entry.held_back:
             row.record_unanswered(now)

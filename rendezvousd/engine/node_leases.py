@@ -5,11 +5,12 @@ Only a lease that expires becomes an event.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-from rendezvousd.common.model import Progress
+from rendezvousd.common.model import Progress, Tally
 from rendezvousd.core.lease_math import Pace, grace_s
 from rendezvousd.core.model import NodeUid
 from rendezvousd.core.settings import Timing
@@ -27,6 +28,12 @@ ROUND_TRIP_MAX_S = 1.0
 LATE = 3 / 4
 # A node that waits for an answer tries again on another stream after 25 s at most. If it does not, it is gone.
 ANSWER_MAX_S = 30.0
+# A node that has sent nothing for this many heartbeats has given up its stream.
+HEARD_HEARTBEATS = 2.5
+# The time that a peer has to answer a ping. gRPC then ends its streams, exactly as if the peer had closed them.
+PING_TIMEOUT_S = 3.0
+# For this long after a cut or a pause, streams end that a node has given up during it.
+AFTERMATH_S = 2.0
 
 # The longest pause of a node that may pause: longer than a launcher is ever stopped (Ctrl-Z, a debugger).
 PAUSE_S = 6 * 24 * 3600.0
@@ -63,9 +70,12 @@ class Clock:
 
     def counted_s(self, real_s: float) -> float:
         """Return how many seconds of this clock passed in the last `real_s` seconds of real time."""
+        return max(0.0, real_s - self.stalled_s(real_s))
+
+    def stalled_s(self, real_s: float) -> float:
+        """Return the length of the pauses of this process that ended in the last `real_s` seconds of real time."""
         since = self._time() - real_s
-        lost_s = sum(lost_s for over_at, lost_s in self._stalls if over_at > since)
-        return max(0.0, real_s - lost_s)
+        return sum(lost_s for over_at, lost_s in self._stalls if over_at > since)
 
 
 class Stream(Protocol):
@@ -93,13 +103,17 @@ class NodeLease:
     __slots__ = (
         "alive_at",
         "attached",
+        "away_at",
         "broken",
         "confirmed",
+        "has_sent_heartbeat",
+        "is_gone",
         "late_at",
         "lease_s",
         "may_pause",
         "progress",
         "reported_at",
+        "restart_s",
         "round_trip_s",
         "run_id",
         "sent",
@@ -108,6 +122,7 @@ class NodeLease:
         "sent_on",
         "slot",
         "startup",
+        "stepped_at",
         "stream",
         "uid",
         "unanswered_since",
@@ -122,11 +137,16 @@ class NodeLease:
         self.reported_at = now  # last message
         self.lease_s = lease_s
         self.broken = False  # its stream broke; it may return within its grace
+        self.is_gone = False  # its launcher has closed the stream without a reason, or may no longer connect
+        self.away_at = -math.inf  # the last sign that its link or its process had stalled
         self.unanswered_since: float | None = None  # when its first message after the last answer was read
         self.late_at = -ROUND_TRIP_MAX_S  # when it was last answered late
         self.may_pause = False  # no other node needs its seat, so it is not lost while it is stopped
         self.startup = b""  # the last Startup in a heartbeat
         self.progress: Progress | None = None  # in its last heartbeat
+        self.has_sent_heartbeat = False
+        self.stepped_at: float | None = None  # the end of the last step in its heartbeats
+        self.restart_s = 0.0  # what the last start of its workers took
         self.round_trip_s = 0.0
         self.sent = 0  # the newest revision that it was sent and must apply
         self.sent_at = now  # when it was sent the oldest revision that it has not confirmed
@@ -134,6 +154,27 @@ class NodeLease:
         self.sent_lease_s = lease_s  # the lease at that time
         self.confirmed = 0  # the newest revision that it has confirmed
         self.slot = -1
+
+    def record_message(self, heartbeat_s: float, now: float) -> None:
+        """Record that a report or a heartbeat has arrived."""
+        if self._is_overdue(heartbeat_s, now):
+            self.away_at = now
+        self.alive_at = self.reported_at = now
+
+    def record_progress(self, progress: Progress | None, now: float) -> None:
+        """Record the progress in a heartbeat."""
+        steps = _steps_of(progress)
+        if progress is None or steps is None:
+            self.stepped_at = None
+        elif steps != _steps_of(self.progress):
+            self.stepped_at = now - progress.idle_s
+        self.progress = progress
+        self.has_sent_heartbeat = True
+
+    def record_tally(self, tally: Tally, now: float) -> None:
+        """Record the tally in a report. A node whose reports change all the time sends no heartbeats."""
+        if self.stepped_at is not None:
+            self.stepped_at = max(self.stepped_at, now - max(0.0, tally.age_s - tally.span_s))
 
     def record_sent(self, revision: int, lease_s: float, now: float) -> None:
         """Record that the node was sent this revision and this lease. A shorter lease applies from its next report."""
@@ -176,8 +217,28 @@ class NodeLease:
         """
         # a late answer may have crossed the end of the stream
         was_late = self._is_late(heartbeat_s, now) or now < self.late_at + ROUND_TRIP_MAX_S
+        may_be_keepalive = now - self.reported_at >= PING_TIMEOUT_S
+        self.is_gone = not (was_late or may_be_keepalive or self._was_away(heartbeat_s, now))
         # from now on, because the open stream was a sign of life until now
         self.alive_at, self.broken, self.unanswered_since = now, not was_late, None
+
+    def is_only_silent(self, heartbeat_s: float, now: float) -> bool:
+        """Return whether a cut or a pause can explain why this lease has expired.
+
+        Rule "Closed connection": The end of a stream proves the end of a launcher only if heartbeats and replies were
+        on time until then.
+        Why: After a delay, a keepalive ends the stream, or the node leaves it to connect again.
+        Checked in tests/sim/test_silence.py.
+        """
+        if self.is_gone:
+            return False
+        return self.broken or not self.has_sent_heartbeat or self._was_away(heartbeat_s, now)
+
+    def _was_away(self, heartbeat_s: float, now: float) -> bool:
+        return self._is_overdue(heartbeat_s, now) or now < self.away_at + AFTERMATH_S
+
+    def _is_overdue(self, heartbeat_s: float, now: float) -> bool:
+        return now - self.alive_at >= (1 + LATE) * heartbeat_s
 
     def _is_late(self, heartbeat_s: float, now: float) -> bool:
         return self.unanswered_since is not None and now - self.unanswered_since >= LATE * heartbeat_s
@@ -206,6 +267,13 @@ class NodeLease:
         if now - self.alive_at < self.lease_s:
             return f"it did not apply its desired state for {max(self.sent_lease_s, self.lease_s):g} s"
         return f"silent for {self.lease_s:g} s"
+
+
+def _steps_of(progress: Progress | None) -> tuple[int | None, int] | None:
+    """Return a value that changes with each step, also if steps have no numbers. None: no step has ended."""
+    if progress is None or (progress.step is None and progress.tally is None):
+        return None
+    return progress.step, 0 if progress.tally is None else progress.tally.intervals
 
 
 class NodeLeases:
@@ -246,8 +314,10 @@ class NodeLeases:
             row.stream = stream
             row.sent = row.confirmed  # it must confirm again what it receives on this stream
             row.unanswered_since = None
-        row.alive_at = row.reported_at = now
-        row.broken = False
+            row.alive_at = now  # a gap before this stream is no reason to leave it
+            row.away_at = -math.inf
+        row.record_message(pace.heartbeat_s, now)
+        row.broken = row.is_gone = False
         self.grant(row, pace.lease_s)
         return row
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import logging
 import secrets
 import time
@@ -21,12 +22,13 @@ from rendezvousd.common.model import JobUid
 from rendezvousd.config.load import Config
 from rendezvousd.core import record_reader, record_writer
 from rendezvousd.core.errors import NotLeader
+from rendezvousd.core.events import NodeLost
 from rendezvousd.core.model import Job, Node, NodeUid
 from rendezvousd.core.records import RecordError
-from rendezvousd.core.rules import hand_over
+from rendezvousd.core.rules import hand_over, silence
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import ABSENT
-from rendezvousd.engine.node_leases import NodeLease
+from rendezvousd.engine.node_leases import HEARD_HEARTBEATS, NodeLease
 from rendezvousd.leader.arbiter import Storage
 from rendezvousd.leader.election import first_error
 
@@ -38,7 +40,7 @@ LOOK_S = 0.05
 CALLS_S = 1.0  # between two looks for calls
 WITNESS_S = 0.5  # most root causes are fixed sooner, and need no note
 PAUSE_TTLS = 3  # a leader that has handed over does not stand for this many times to live
-HEARD_HEARTBEATS = 2.5  # a node that is silent for longer has given up its stream
+PROBE_S = 0.25  # between two connections to the former leader
 LAST_WRITE_S = 2.0
 CLOCKS_S = 1.0  # added to the age of an outcome, so that a new submission never receives it
 RECORDS = JobUid("leader")
@@ -90,7 +92,9 @@ class Tenure:
         self._notes = {name: data.decode(errors="replace") for name, data in records.items()}
         self._former_host, self._handed_over = self._notes.get("host", ""), self._notes.get("handed-over", "")
         found = [Stored(self._with_witness(it.job), it.revision) for it in found]
-        await self._records.write(RECORDS, {"version": b"%d" % VERSION, "host": self._host.encode()})
+        # The address names its host, because a leader before 0.9 replaces only the host.
+        notes = {"version": str(VERSION), "host": self._host, "address": f"{self._address} {self._host}"}
+        await self._records.write(RECORDS, {name: text.encode() for name, text in notes.items()})
         if (outcome := await self._storage.outcome()) is not None:
             now = self._engine.now()
             if not found and not self._storage.backend.unreadable and (job := _ended_job(*outcome, now)) is not None:
@@ -112,6 +116,8 @@ class Tenure:
                 group.create_task(self._follow_drain())
                 group.create_task(self._witness_breaks())
                 group.create_task(self._follow_calls())
+                group.create_task(self._probe_former_host())
+                group.create_task(self._allow_next_hand_over())
         except aio.BaseExceptionGroup as errors:
             raise first_error(errors.split(NotLeader)[1] or errors) from None
 
@@ -184,6 +190,38 @@ class Tenure:
             text = "it reaches fewer than half of the job's nodes, so another node may take over"
             raise HandOver(text, ttls * self._ttl_s, is_planned=False)
 
+    async def _probe_former_host(self) -> None:
+        """Lose the former leader's node if it is silent, and its host refuses connections to that daemon.
+
+        No leader has seen its stream end. A refusal shows that the host is up and reachable, so a live launcher there
+        would have reported.
+        """
+        address, _, host = self._notes.get("address", "").partition(" ")
+        if not address or host != self._former_host:
+            return
+        while awaited := [node.uid for node in self._nodes_named(host) if node.inherited]:
+            if not self._is_silent(awaited[0]):
+                await asyncio.sleep(LOOK_S)
+            elif await is_refused(address) and self._is_silent(awaited[0]):
+                lost = NodeLost(uid=awaited[0], silent_s=self._engine.up_s(), why="its connection broke")
+                await self._engine.apply(self._run_id, lost)
+            else:
+                await asyncio.sleep(PROBE_S)
+
+    def _is_silent(self, uid: NodeUid) -> bool:
+        job = self._job
+        if job is None or self._engine.unserved:
+            return False
+        return uid in job.silence.nodes and self._engine.leases.get(self._run_id, uid) is None
+
+    async def _allow_next_hand_over(self) -> None:
+        """Forget a hand-over once its round has outlived the cut, because the next cut may isolate this leader."""
+        while (job := self._job) is not None and job.running is not None and job.running.uid == self._handed_over:
+            if not any(node.inherited for node in job.nodes.values()):
+                self._handed_over = ""
+                await self._records.write(RECORDS, {"handed-over": b"none"})
+            await asyncio.sleep(CALLS_S)
+
     async def _follow_drain(self) -> None:
         """Raises HandOver when this node is drained and another one can lead."""
         if self._former_host == self._host and any(it.drain for it in self._nodes_named(self._host)):
@@ -207,17 +245,20 @@ class Tenure:
             called_at = {call: at for call, at in called_at.items() if now < at + 2.5 * CALL_S}
             if not called_at or job is None or self._host_node(job) is None:
                 continue
-            if any(node.inherited for node in job.nodes.values()):
+            reached = [node for node in job.nodes.values() if node.uid not in job.silence.nodes]
+            if any(node.inherited for node in reached):
                 continue  # they may still arrive
-            callers = len(called_at.keys() - {call_name(self._address, node.name) for node in job.nodes.values()})
+            callers = len(called_at.keys() - {call_name(self._address, node.name) for node in reached})
             text = (
-                f"{callers} of {callers + len(job.nodes)} nodes cannot reach this daemon at {self._address}: "
+                f"{callers} of {callers + len(reached)} nodes cannot reach this daemon at {self._address}: "
                 "open this port, or give this node another --local-addr"
             )
-            if self._notes.get(note) != uid and hand_over.is_unreachable(job, len(job.nodes), callers):
+            if job.silence.nodes and callers <= len(reached):
+                continue  # the other side of a cut could do no more
+            if self._notes.get(note) != uid and hand_over.is_unreachable(job, len(reached), callers):
                 self._hands_over = {note: uid.encode()}
                 raise HandOver(text, PAUSE_TTLS * self._ttl_s + START_S, is_planned=False)
-            if callers and not has_warned:
+            if callers and not has_warned and not job.silence.nodes:
                 has_warned = True
                 log.warning("%s", text)
 
@@ -256,8 +297,21 @@ class Tenure:
             return Hint(self._address)
         outcome = "" if job.ending is None else job.ending.outcome.value
         # Lost nodes that read the arbiter then stop their workers before new nodes start the next round (Left out).
-        number = job.watermark.round + (job.hold_until_at is not None and not outcome)
+        is_taken_over = job.hold_until_at is not None or silence.is_taken_over(job)
+        number = job.watermark.round + (is_taken_over and not outcome)
         return Hint(self._address, job_tag(job.uid), number, outcome=outcome)
+
+
+async def is_refused(address: str) -> bool:
+    """Return whether the host of HOST:PORT replies that nothing listens there."""
+    host, _, port = address.rpartition(":")
+    try:
+        _, writer = await aio.wait_for(asyncio.open_connection(host.strip("[]"), int(port)), CALLS_S)
+    except (OSError, ValueError, OverflowError) as error:  # TimeoutError is an OSError
+        # For a name with several addresses, asyncio joins their errors in one text.
+        return isinstance(error, ConnectionRefusedError) or f"[Errno {errno.ECONNREFUSED}]" in str(error)
+    writer.close()
+    return False
 
 
 def _too_new(subject: str, version: object) -> str:

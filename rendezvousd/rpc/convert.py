@@ -121,6 +121,7 @@ def read_report(state: pb.NodeReport, specs: Specs, limits: Limits, host: str = 
         command=specs.command,
         release=specs.release,
         rescue_wire=specs.rescue_wire,
+        in_process=specs.in_process,
         host=host,
         machine=specs.machine,
         resumed=state.resumed,
@@ -521,7 +522,7 @@ def read_end(data: bytes) -> tuple[Progress | None, bytes]:
 
 
 def read_progress(it: pb.Progress) -> Progress:
-    """Return the values of a message. They decide nothing, so what no worker can report is cut, not refused."""
+    """Return the values of a message. Values that no worker can report are cut, not refused."""
     return Progress(
         workers=min(it.workers, SLOTS_MAX),
         step=min(it.step, NUMBER_MAX) if it.HasField("step") else None,

@@ -31,7 +31,7 @@ from rendezvousd.rpc.permissions import check_job, refusal_of_open_call, token_n
 from rendezvousd.rpc.render import SEQ_BYTES, SEQ_TAG, Renderer
 from rendezvousd.rpc.shared_port import peer_host, real_peer
 from rendezvousd.rpc.spec import Specs, read_spec
-from rendezvousd.rpc.startups import note_startup
+from rendezvousd.rpc.startups import note_startup, restart_s
 from rendezvousd.rpc.status import Context, refusals, status_text
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
@@ -108,6 +108,12 @@ class JoinStream:
         if self._writer is not None:
             self._writer.cancel()
 
+    def deny(self) -> None:
+        """Note that the node's token is no longer valid. It is lost after its lease, unless it gets a new one."""
+        if self._row is not None and self._row.stream is self:
+            self._row.is_gone = True
+        self.forget()
+
     async def abort(self, code: grpc.StatusCode, text: str) -> None:
         """End the stream with a status. Always raises."""
         await self.finish_writing()
@@ -130,8 +136,10 @@ class JoinStream:
         self._seq = data[-SEQ_BYTES:]
         if not self._engine.heartbeat(row, self):
             return False
-        row.progress, row.startup = progress, startup or row.startup
+        row.record_progress(progress, row.reported_at)
         if startup:
+            row.startup = startup
+            row.restart_s = restart_s(startup)
             note_startup(self._engine, self.run_id, startup)
         if progress is not None:
             self._engine.history.progress(self.run_id, progress.step, progress.tally)
@@ -172,8 +180,17 @@ class JoinStream:
             return
         seen = (state.observed.term, state.observed.revision)
         self._row = self._engine.report(self.run_id, report, self, seen)
+        if self._row is not None:
+            self._note_signs(state, self._row)
+
+    def _note_signs(self, state: pb.NodeReport, row: NodeLease) -> None:
+        """Record the parts of a report that do not change its job."""
+        if state.reconnects:
+            row.away_at = row.reported_at
         if state.HasField("tally"):
-            engine.history.progress(self.run_id, None, read_tally(state.tally))
+            tally = read_tally(state.tally)
+            row.record_tally(tally, row.reported_at)
+            self._engine.history.progress(self.run_id, None, tally)
 
     def _meet(self, report: NodeReport, *, may_host: bool) -> None:
         """Apply the first message of a stream. Raises NotServed."""
@@ -325,7 +342,7 @@ class RendezvousStreams:
             return stream.unserved_code, stream.failed
         denied = refusal_of_open_call()
         if denied is not None:
-            stream.forget()  # the node keeps its lease, in which it can return with a new token
+            stream.deny()
         return denied
 
     async def end_all(self, why: str) -> None:

@@ -12,6 +12,7 @@ from grpc_reflection.v1alpha import reflection
 from rendezvousd import legacy
 from rendezvousd.common.calls import OPERATOR, RENDEZVOUS, STORE
 from rendezvousd.core.settings import Limits
+from rendezvousd.engine.node_leases import PING_TIMEOUT_S
 from rendezvousd.rpc.daemon_info import About
 from rendezvousd.rpc.events import EventStreams
 from rendezvousd.rpc.join import RendezvousStreams
@@ -35,8 +36,8 @@ def server_options(limits: Limits, connections: int) -> list[tuple[str, int]]:
     pending = 2 * limits.nodes_per_job
     return [
         ("grpc.keepalive_time_ms", 5000),
-        ("grpc.keepalive_timeout_ms", 3000),
-        ("grpc.http2.ping_timeout_ms", 3000),
+        ("grpc.keepalive_timeout_ms", round(PING_TIMEOUT_S * 1000)),
+        ("grpc.http2.ping_timeout_ms", round(PING_TIMEOUT_S * 1000)),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.http2.min_ping_interval_without_data_ms", 1000),

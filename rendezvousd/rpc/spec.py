@@ -27,7 +27,7 @@ ENTRY_BYTES = 8  # bytes of a digest that are kept, enough to distinguish script
 COMMAND_MAX = 512  # characters of each field of a command
 # Fields of a Spec that differ between most nodes of a job, and those that may differ or have no bounded size.
 _OF_EACH_NODE: Final = ("node_rank", "topology", "host", "machine", "command")
-_OF_NODE: Final = ("slots", "role", "entry_digest", "version", "options", "rescue_wire")
+_OF_NODE: Final = ("slots", "role", "entry_digest", "version", "options", "rescue_wire", "in_process")
 SHARED_BYTES = 1024  # a longer Spec is not cached
 
 
@@ -43,6 +43,7 @@ class Specs(Struct, frozen=True):
     release: str = ""
     rescue_wire: int = 0
     machine: str = ""  # the host's name for a scheduler
+    in_process: bool = False
 
 
 def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float = 0.0) -> Specs:
@@ -92,7 +93,7 @@ def _shared(data: bytes, timing: Timing, limits: Limits, takeover_s: float) -> S
     job, unfit = _job_spec(of_job.SerializeToString(), timing, limits, takeover_s)
     node = model.NodeSpec(slots=spec.slots, role=spec.role, stop_grace_s=min(spec.stop_grace_ms / 1000, DURATION_MAX_S))
     entry, release = spec.entry_digest[:ENTRY_BYTES].hex(), one_line(release_of(spec.version[:VERSION_MAX]))
-    return Specs(job, node, entry, "", unfit, None, release, spec.rescue_wire)
+    return Specs(job, node, entry, "", unfit, None, release, spec.rescue_wire, in_process=spec.in_process)
 
 
 def _command(spec: pb.Spec) -> Command | None:

@@ -41,6 +41,12 @@ def note_startup(engine: Engine, run_id: str, data: bytes) -> None:
     engine.history.started(run_id, startup.round, phases, resumed)
 
 
+def restart_s(data: bytes) -> float:
+    """Return how long a restart would take by this serialised Startup, without the wait for other nodes."""
+    startup = pb.Startup.FromString(data)
+    return (_own_ms(startup) + startup.first_step_ms) / 1000
+
+
 def _own_ms(it: pb.Startup) -> int:
     """Return the time of the phases in which a node does not wait for others."""
     return it.stop_ms + it.start_ms + it.imports_ms

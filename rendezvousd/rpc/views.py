@@ -215,18 +215,20 @@ def _nodes_view(
     view = pb.JobView()
     for node in nodes:
         silent_s, progress = engine.last_report(job.run_id, node.uid)
+        is_silent = node.uid in job.silence.nodes
+        state_s = silent_s if is_silent else engine.now() - node.state_at
         shown = view.nodes.add(
             node_uid=node.uid,
             node_name=node.name,
             slots=node.spec.slots,
-            state=_state(job, node),
+            state="silent" if is_silent else _state(job, node),
             worker_group_phase=PHASE_NUMBERS[node.worker_group.phase]
             if node.worker_group is not None
             else pb.WORKER_GROUP_PHASE_UNSPECIFIED,
             alive=node.alive,
             address=node.offer.address if node.offer is not None else "",
             silent_ms=int(silent_s * 1000),
-            state_ms=int((engine.now() - node.state_at) * 1000),
+            state_ms=int(state_s * 1000),
             unfit=_why_unfit(node),
             health_warning=_health_warning(job, node),
             domain=node.domain,

@@ -462,6 +462,7 @@ class NodeReport(google.protobuf.message.Message):
     DRAIN_FIELD_NUMBER: builtins.int
     DESCRIPTION_FIELD_NUMBER: builtins.int
     PATHS_FIELD_NUMBER: builtins.int
+    RECONNECTS_FIELD_NUMBER: builtins.int
     STOP_PROMISE_FIELD_NUMBER: builtins.int
     PEERS_FIELD_NUMBER: builtins.int
     WORK_FIELD_NUMBER: builtins.int
@@ -494,6 +495,8 @@ class NodeReport(google.protobuf.message.Message):
     """A user set the token, or did not set the run id. If two nodes of a live job both have this and their tokens differ,
     the second one waits until the job is over. Otherwise they join one job, and the users get a warning.
     """
+    reconnects: builtins.bool
+    """the node receives no replies, and is about to close this stream and to open another one"""
     seq: builtins.int
     """Grows by one with each message of a stream. It has the highest field number and a fixed width. So if only `progress`
     and `seq` have changed, two messages begin with the same bytes. A daemon may then treat the second one as a
@@ -553,15 +556,17 @@ class NodeReport(google.protobuf.message.Message):
 
     @property
     def tally(self) -> global___Tally:
-        """Only for people. As it was when the fields before it last changed, so the daemon learns how a round ended."""
+        """Mostly for people. As it was when the fields before it last changed, so the daemon learns how a round ended."""
 
     @property
     def startup(self) -> global___Startup:
-        """Only for people. A heartbeat has it, before `progress`, if it is new on this stream. At most 4,096 bytes."""
+        """For people, and for the length of the wait for a silent member.
+        A heartbeat has it, before `progress`, if it is new on this stream. At most 4,096 bytes.
+        """
 
     @property
     def progress(self) -> global___Progress:
-        """Only for people. It changes with each message, so it comes after the fields that matter."""
+        """For the same purposes. It changes with each message, so it comes after the fields that matter."""
 
     def __init__(
         self,
@@ -585,6 +590,7 @@ class NodeReport(google.protobuf.message.Message):
         drain: global___Drain | None = ...,
         description: global___Description | None = ...,
         paths: global___Paths | None = ...,
+        reconnects: builtins.bool = ...,
         stop_promise: global___StopPromise | None = ...,
         peers: global___PeerReplies | None = ...,
         work: global___Work | None = ...,
@@ -595,7 +601,7 @@ class NodeReport(google.protobuf.message.Message):
         seq: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["description", b"description", "drain", b"drain", "health", b"health", "leaving", b"leaving", "observed", b"observed", "offer", b"offer", "paths", b"paths", "peers", b"peers", "progress", b"progress", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "tally", b"tally", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["description", b"description", "drain", b"drain", "health", b"health", "lease_ms", b"lease_ms", "leaving", b"leaving", "node_name", b"node_name", "node_uid", b"node_uid", "observed", b"observed", "offer", b"offer", "outcome_seen", b"outcome_seen", "paths", b"paths", "peers", b"peers", "progress", b"progress", "resumed", b"resumed", "run_id", b"run_id", "seq", b"seq", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "stream_no", b"stream_no", "submission", b"submission", "submission_exclusive", b"submission_exclusive", "tally", b"tally", "uptime_ms", b"uptime_ms", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["description", b"description", "drain", b"drain", "health", b"health", "lease_ms", b"lease_ms", "leaving", b"leaving", "node_name", b"node_name", "node_uid", b"node_uid", "observed", b"observed", "offer", b"offer", "outcome_seen", b"outcome_seen", "paths", b"paths", "peers", b"peers", "progress", b"progress", "reconnects", b"reconnects", "resumed", b"resumed", "run_id", b"run_id", "seq", b"seq", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "stream_no", b"stream_no", "submission", b"submission", "submission_exclusive", b"submission_exclusive", "tally", b"tally", "uptime_ms", b"uptime_ms", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> None: ...
 
 global___NodeReport = NodeReport
 
@@ -1869,6 +1875,7 @@ class Spec(google.protobuf.message.Message):
     OPTIONS_FIELD_NUMBER: builtins.int
     COMMAND_FIELD_NUMBER: builtins.int
     RESCUE_WIRE_FIELD_NUMBER: builtins.int
+    IN_PROCESS_FIELD_NUMBER: builtins.int
     MAY_HOST_FIELD_NUMBER: builtins.int
     NODE_MULTIPLE_FIELD_NUMBER: builtins.int
     SEGMENT_SIZE_FIELD_NUMBER: builtins.int
@@ -1904,6 +1911,8 @@ class Spec(google.protobuf.message.Message):
     """The version of the messages between its workers under --rescue. 0: it has no --rescue, or a release before 0.5.
     Nodes with different values above 0 cannot share a job, nor can one of them with a node whose `version` is before 0.5.
     """
+    in_process: builtins.bool
+    """its workers survive a round, so a break costs little; may differ"""
     may_host: builtins.bool
     """its launcher can start the next daemon, if the daemon moves; may differ"""
     node_multiple: builtins.int
@@ -1945,12 +1954,13 @@ class Spec(google.protobuf.message.Message):
         options: collections.abc.Iterable[builtins.str] | None = ...,
         command: global___Command | None = ...,
         rescue_wire: builtins.int = ...,
+        in_process: builtins.bool = ...,
         may_host: builtins.bool = ...,
         node_multiple: builtins.int = ...,
         segment_size: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "node_rank", b"node_rank", "timeouts", b"timeouts"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "entry_digest", b"entry_digest", "grow", b"grow", "host", b"host", "machine", b"machine", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "may_host", b"may_host", "min_nodes", b"min_nodes", "node_multiple", b"node_multiple", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "rescue_wire", b"rescue_wire", "role", b"role", "segment_size", b"segment_size", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "entry_digest", b"entry_digest", "grow", b"grow", "host", b"host", "in_process", b"in_process", "machine", b"machine", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "may_host", b"may_host", "min_nodes", b"min_nodes", "node_multiple", b"node_multiple", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "rescue_wire", b"rescue_wire", "role", b"role", "segment_size", b"segment_size", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_node_rank", b"_node_rank"]) -> typing.Literal["node_rank"] | None: ...
 
 global___Spec = Spec
@@ -2518,7 +2528,7 @@ class DesiredState(google.protobuf.message.Message):
     heartbeat_ms: builtins.int
     """the longest time between two reports"""
     lease_ms: builtins.int
-    """a node that is silent for this long is lost; see also step 5 above"""
+    """a node without a report for this long is silent or lost; see also step 5 above"""
     retry_max_ms: builtins.int
     """the longest random delay before a reconnect"""
     up_ms: builtins.int

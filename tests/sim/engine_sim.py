@@ -45,7 +45,7 @@ class SimNode:
         self.engine = engine
         self.run_id = run_id
         self.name = name
-        self.spec = spec or JobSpec(min_nodes=2, max_nodes=2)
+        self.spec = spec or JobSpec(min_nodes=2, max_nodes=2, given=("lease_s",))  # lost when its lease expires
         self.stream_no = 1
         self.notified = 0
         self.refused = ""
@@ -63,6 +63,8 @@ class SimNode:
         self.paths = b""
         self.description: frozenset[tuple[str, str]] = frozenset()
         self.work: Work | None = None
+        self.in_process = False
+        self.label = name  # its node name, which a later launcher may have too
 
     @property
     def uid(self) -> NodeUid:
@@ -83,7 +85,7 @@ class SimNode:
     def report(self, *, seen: int = -1) -> None:
         event = NodeReport(
             uid=self.uid,
-            name=self.name,
+            name=self.label,
             job_spec=self.spec,
             spec=NodeSpec(),
             watermark=self.watermark,
@@ -95,6 +97,7 @@ class SimNode:
             paths=self.paths,
             description=self.description,
             work=self.work,
+            in_process=self.in_process,
         )
         job_entry = self.engine.job_entries.get(self.run_id)
         revision = seen if seen >= 0 else job_entry.revision if job_entry is not None else 0

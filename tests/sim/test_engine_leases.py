@@ -22,11 +22,11 @@ from tests.slow import HUNT
 
 
 def attended(engine: Engine) -> bool:
-    """Return whether every node of every job has a row, without which it would never be lost. (A job with unread events
+    """Return whether every node of every job has a row or is silent, so that it can be lost. (A job with unread events
     may have a node whose loss is among them.)"""
     busy = engine._serving | engine._inbox.keys()
     return all(
-        engine._leases.get(run_id, uid) is not None
+        engine._leases.get(run_id, uid) is not None or uid in engine.job_entries[run_id].job.silence.nodes
         for run_id in engine.job_entries.keys() - busy
         for uid in engine.job_entries[run_id].job.nodes
     )

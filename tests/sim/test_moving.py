@@ -14,6 +14,7 @@ from tests.mutations import mutated
 from tests.sim.marks import KILLS_PROCESSES
 from tests.sim.world import moving
 from tests.sim.world.plan import Fault, Wide
+from tests.sim.world.training import Training
 from tests.slow import HUNT, slow
 
 pytestmark = KILLS_PROCESSES
@@ -73,7 +74,7 @@ def test_no_worker_restarts_if_only_the_daemon_dies(arbiter, stop):
 def test_a_leader_that_is_cut_off_from_its_peers_hands_over(arbiter, has_rule):
     bug = (hand_over.is_cut_off, "2 * sum(map(hears, members)) < len(members)", "False")
     with contextlib.nullcontext() if has_rule else mutated(*bug):
-        history = story(arbiter, "2:3", Fault(10.0, "host-apart", "d0", for_s=1000.0))
+        history = story(arbiter, "2:3", Fault(10.0, "host-apart", "d0", for_s=1000.0), lease_s=5.0)
     again = starts(history, 10.0)
     assert len(again) == 2
     # without the rule, the leader gives up both peers before their calls arrive
@@ -85,9 +86,18 @@ def test_a_leader_that_is_cut_off_from_its_peers_hands_over(arbiter, has_rule):
 @pytest.mark.parametrize("has_rule", [True, False])
 def test_of_two_nodes_the_leader_stays_and_the_other_stops_its_workers(arbiter, has_rule):
     with contextlib.nullcontext() if has_rule else mutated(left_out.note, "desired_state is None or", "True or"):
-        history = story(arbiter, "1:2", Fault(10.0, "host-apart", "d0", for_s=1000.0), nodes=2)
+        history = story(arbiter, "1:2", Fault(10.0, "host-apart", "d0", for_s=1000.0), nodes=2, lease_s=5.0)
     assert len(starts(history, 10.0)) == 1
     assert sum(line.endswith("as requested)") for _, line in history) == (2 if has_rule else 1)
+
+
+@pytest.mark.deep
+@EITHER_ARBITER
+def test_a_killed_host_is_lost_at_once_although_no_worker_notices_it(arbiter, monkeypatch):
+    monkeypatch.setattr(Training, "_suffer", lambda *_: None)
+    death = [Fault(10.0, fault, "d0", for_s=1000.0) for fault in ("daemon-kill", "host-kill")]
+    again = starts(story(arbiter, "1:2", *death, nodes=2), 10.0)
+    assert [at < 10.0 + 9 for at in again.values()] == [True]
 
 
 @ARBITERS

@@ -17,6 +17,7 @@ of some nodes or of all survive a round and go on in the next one.
 A fifth of the seeds from a million on may be jobs with node multiples, segments and GPUs that break (world/shapes.py).
 A seventh of those from two million on are jobs with --rescue (world/rescuers.py, world/one_writer.py).
 Most of those from three million on are jobs with --late-seats, whose new workers set up, or fail to, without a round.
+An eleventh of those from four million on have only events that torchrun sits out (world/calm.py).
 """
 
 from __future__ import annotations

@@ -141,6 +141,19 @@ def _backend(facts: Facts) -> Diagnosis | None:
     return Diagnosis(topic=topic, text=f"{job.id} {effect}: {facts.trouble}.", todo=REMEDIES[topic])
 
 
+def _silent(facts: Facts) -> Diagnosis | None:
+    silent = [node for node in facts.nodes if node.state == "silent"]
+    if not silent:
+        return None
+    job = facts.job
+    names = listed([node.name for node in silent])
+    lasted = duration(max(node.silent_s for node in silent))
+    text = f"{job.id} runs, but the daemon has received nothing from {names} for {lasted}. The workers may train on."
+    command = f"rdzvctl remove --job={shlex.quote(job.id)} {argument(silent[0].name)}"
+    todo = f"Wait if a link is down or a host is paused. If the host is dead: {command}"
+    return Diagnosis(topic=Topic.LOST, text=text, todo=todo)
+
+
 def _outage(facts: Facts) -> Diagnosis | None:
     job = facts.job
     if not job.outage or job.last_break is None or job.waits_for == "nodes":
@@ -319,6 +332,7 @@ def _running(facts: Facts) -> Diagnosis:
 RULES: tuple[Callable[[Facts], Diagnosis | None], ...] = (
     _ended,
     _backend,
+    _silent,
     _outage,
     _fails_again,
     _busy,

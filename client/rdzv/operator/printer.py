@@ -21,6 +21,7 @@ STYLES = {
     "waiting": "yellow",
     "stopping": "yellow",
     "cooling down": "yellow",
+    "silent": "yellow",
     "getting ready": "yellow",
 }
 

@@ -58,6 +58,7 @@ def instance(job: Job | None, report: NodeReport, now: float) -> Instance:
         return Instance.NEW
     if report.uid in job.nodes or report.uid in job.gone or report.watermark.job_uid == job.uid:
         return Instance.THIS
+    job = lost.for_newcomer(job)
     if restored.is_outdated(job, report):
         return Instance.NEW
     if yields_to(job, report, now):
@@ -132,6 +133,7 @@ def in_the_way(job: Job, now: float) -> bool:
     """Return whether a new submission must wait until this job is over."""
     if job.ending is not None:  # its workers stop, and its nodes read the outcome first
         return job.counts.busy > 0 or (bool(job.nodes) and now < job.ending.at + worker_lease.longest_lease_s(job))
+    job = lost.for_newcomer(job)
     return bool(job.nodes) or job.recovering is not None or lost.expected(job, now)
 
 
@@ -140,6 +142,7 @@ def why_it_waits(job: Job, report: NodeReport, now: float) -> str:
     if job.ending is not None:
         rest = "its last workers are stopping" if job.counts.busy else "its nodes are reading the outcome"
         return f"job {job.run_id!r} has ended, and {rest}; then a new one starts"
+    job = lost.for_newcomer(job)
     if kept_apart(job, report):
         who = f"belongs to submission {job.exclusive}, and this node to {report.submission}"
     elif _other_submission(job, report) and not job.nodes:
@@ -243,7 +246,9 @@ def admit(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple[Job
     if len(job.nodes) >= limits.nodes_per_job:
         reason = f"job {job.run_id!r} has {len(job.nodes)} nodes, the limit of this daemon (--max-nodes-per-job)"
         return block(job, report.uid, Departure(by=DAEMON, reason=reason, exit_code=RUN_AGAIN), limits), None
-    node = Node(uid=report.uid, name=report.name, arrival=job.arrivals, spec=report.spec)
+    node = Node(
+        uid=report.uid, name=report.name, arrival=job.arrivals, spec=report.spec, started_at=report.started_at(now)
+    )
     job = lost.admitted(job, report.uid, report.name, now)
     if job.provisional_until_at and now < limits.first_round_delay_s:
         until_at = float(limits.first_round_delay_s)

@@ -16,6 +16,7 @@ from rendezvousd.common.vitals import (
     NO_EXIT,
     NO_FIRST_STEP,
     SET_UP,
+    SILENCE,
     SLOW_RANK,
     Alert,
 )
@@ -23,7 +24,7 @@ from rendezvousd.core.model import Job, Round, Seat
 from rendezvousd.core.vitals import RoundVitals
 
 KEPT = 32
-_OF_RUNNING_ROUND = (NO_FIRST_STEP, NO_EXIT, SET_UP, SLOW_RANK, AT_RISK, LONG_PAUSE)
+_OF_RUNNING_ROUND = (NO_FIRST_STEP, NO_EXIT, SET_UP, SLOW_RANK, AT_RISK, SILENCE, LONG_PAUSE)
 _UNMEASURED = RoundVitals()
 
 

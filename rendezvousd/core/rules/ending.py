@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rendezvousd.common.model import Outcome
+from rendezvousd.common.model import Outcome, WorkerGroupPhase
 from rendezvousd.core import shape
 from rendezvousd.core.command import summary
 from rendezvousd.core.lease_math import worker_bound_s
-from rendezvousd.core.model import Cause, CauseKind, Ending, Job
+from rendezvousd.core.model import Cause, CauseKind, Ending, Job, NodeUid, Round
 from rendezvousd.core.rules import health
-from rendezvousd.core.rules.root_cause import conclude, end_failed
+from rendezvousd.core.rules.root_cause import conclude, end_failed, has_succeeded
 from rendezvousd.core.rules.worker_lease import longest_lease_s, stops
 
 
@@ -19,6 +19,33 @@ def succeed(job: Job, now: float) -> Job:
     round_ = job.running
     if round_ is None or round_.done < len(round_.seats):
         return job
+    return _succeeded(job, round_, now)
+
+
+def succeed_late(job: Job, uid: NodeUid, now: float) -> Job:
+    """Return the job after a report of this node, ended as succeeded if only that success was missing.
+
+    Rule "Late success": If a round broke because members were lost, and the workers of all members turn out to have
+    succeeded, the job has succeeded. This holds until the next round is sealed.
+    Why: Another round would train again, and overwrite the final model.
+    Checked in tests/sim/test_silence.py.
+    """
+    round_ = job.round
+    if job.ending is not None or round_ is None or round_.cause is None or round_.uid != job.watermark.round_uid:
+        return job
+    if round_.cause.kind is not CauseKind.NODE_LOST or not _reports_success(job, round_, uid):
+        return job
+    if all(has_succeeded(job, member) or _reports_success(job, round_, member) for member in round_.index):
+        return _succeeded(job, round_, now)
+    return job
+
+
+def _reports_success(job: Job, round_: Round, uid: NodeUid) -> bool:
+    group = job.nodes[uid].worker_group if uid in job.nodes else None
+    return group is not None and group.round_uid == round_.uid and group.phase is WorkerGroupPhase.SUCCEEDED
+
+
+def _succeeded(job: Job, round_: Round, now: float) -> Job:
     ran = summary(job.nodes[seat.uid].command for seat in round_.seats if seat.uid in job.nodes)
     return conclude(job, Ending(outcome=Outcome.SUCCEEDED, at=now, exit_code=0, ran=ran), now)
 

@@ -17,7 +17,7 @@ def is_cut_off(job: Job, lost: Collection[NodeUid], hears: Callable[[NodeUid], b
     survivor goes on.
 
     Rule "Hand over": A daemon that moves resigns instead of storing a loss if it reaches fewer than half of the
-    members. This happens once in each round.
+    members. This happens once in each round, or again after all members have returned.
     Why: A leader that is cut off from its peers would fail a healthy job. A true last survivor must still go on.
     Checked in tests/sim/test_moving.py.
     """

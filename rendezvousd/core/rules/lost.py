@@ -1,4 +1,4 @@
-"""Keep a job for its nodes when all of them fell silent (Lost nodes).
+"""Keep a job for its nodes when all of them were lost (Lost nodes).
 
 The nodes may only be cut off from the daemon, and their workers may still train. So the job stays theirs for
 `recovery_max` after the last loss. A member that returns continues it at once, and so does a launcher with the node
@@ -7,6 +7,7 @@ name of a lost member. Other nodes wait for `recovery`, and then continue the jo
 
 from __future__ import annotations
 
+from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.core.model import Job, MembershipEnd, NodeUid
@@ -21,10 +22,15 @@ def note_lost(job: Job, now: float) -> Job:
     return replace(job, lost_at=now)
 
 
+def for_newcomer(job: Job) -> Job:
+    """Return the job as a new launcher must see it: if all its nodes are silent, they count as lost."""
+    return replace(job, nodes=Map(), lost_at=job.silence.noticed_at) if job.is_wholly_silent else job
+
+
 def may_return(job: Job, now: float) -> bool:
     """Return whether the job is kept for its lost nodes and for others that continue it.
 
-    Rule "Lost nodes": If all nodes of a job fall silent, the job stays theirs for a minute.
+    Rule "Lost nodes": If all nodes of a job are silent or lost, the job stays theirs for a minute.
     Why: They may be cut off from the daemon only, and their workers still train.
     Checked in tests/unit/daemon/core/rules/test_lost.py.
     """

@@ -5,7 +5,9 @@ that is *gone* has left for good: report.py keeps its tombstone.
 
     from      when                                  to        its seat                can this launcher return?
     attached  its stream breaks                     attached  kept, without an offer  within the reconnect grace
-    attached  its lease or reconnect grace expires  lost      given up; round breaks  as a newcomer
+    attached  its lease expires in a running round  silent    kept; see silence.py    as a member
+    attached  its lease expires otherwise           lost      given up                as a newcomer
+    attached  it has closed its stream for good     lost      given up; round breaks  as a newcomer
     attached  it reports, but misses a limit        overdue   given up in a break     with its next offer
     attached  it leaves, or is removed              leaving   given up                no
     leaving   its workers or its lease have ended   gone      none                    no

@@ -74,7 +74,8 @@ def _flaws(job: Job, node: Node) -> tuple[int, ...]:
     """Return a sort key. If the host of the daemon dies, another node must be left to report that."""
     duties = 0 if node.work is None else node.work.duties
     is_unsound = bool(node.unfit) or job.case_of(node) is not None
-    return -duties, node.leaving is not None or node.drain is not None, is_unsound, node.hosts_daemon
+    leaves = node.leaving is not None or node.drain is not None
+    return -duties, node.uid in job.silence.nodes, leaves, is_unsound, node.hosts_daemon
 
 
 def _choose(job: Job, node: Node | None) -> Job:

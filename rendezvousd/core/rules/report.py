@@ -69,6 +69,7 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
         command=report.command,
         release=report.release,
         rescue_wire=report.rescue_wire,
+        in_process=report.in_process,
         reached=report.reached,
         health=report.health,
         work=report.work,

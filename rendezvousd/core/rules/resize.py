@@ -17,7 +17,7 @@ from rendezvousd.core.rules.root_cause import add_cause, give_up_surplus
 from rendezvousd.core.rules.work import answered
 from rendezvousd.core.work import Change
 
-ANSWER_S = 10.0  # a node answers within milliseconds, and a silent one is lost
+ANSWER_S = 10.0  # a node answers within milliseconds
 
 
 def settle(job: Job, now: float) -> Job:
@@ -44,6 +44,8 @@ def settle(job: Job, now: float) -> Job:
 
 def due_at(job: Job) -> float | None:
     """Return when `settle` has something to do. None: only after a report."""
+    if job.silence.nodes:
+        return None
     return growth.growth_due_at(job) if job.work.change is None else job.work.change.due_at
 
 
@@ -65,6 +67,8 @@ def _wanted(job: Job, now: float) -> Cause | None:
         return None
     if has_surplus(job):
         return Cause(kind=CauseKind.OPERATOR, at=now, text=job.work.steered or "an operator wants fewer nodes")
+    if job.silence.nodes:
+        return None  # a break would lose the silent members
     at = growth.growth_due_at(job)
     if at is None or now < at:
         return _repair(job, now)

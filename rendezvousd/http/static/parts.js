@@ -7,7 +7,7 @@ const COLOURS = {
   training: "#2da44e", "starting workers": "#218bff", "forming a round": "#a475f9", "waiting for nodes": "#bf8700",
   "stopping workers": "#fa4549", "repeating steps": "#1b9aaa",
   running: "#2da44e", succeeded: "#1b9aaa", starting: "#218bff", ready: "#6366f1", spare: "#a475f9", waiting: "#bf8700",
-  "getting ready": "#c77dbb",
+  "getting ready": "#c77dbb", silent: "#d1603d",
   stopping: "#e16f24", stopped: "#8c959f", "cooling down": "#e85aad", failed: "#fa4549", "lease expired": "#a0522d",
   drained: "#7c9a1e", leaving: "#5f7fa3", ended: "#6e6a5e", unfit: "#b3206b", checking: "#4cb7e8", "slow or odd": "#d4a72c",
   stop: "#fa4549", rendezvous: "#a475f9", start: "#218bff", imports: "#bf8700", "first step": "#1b9aaa",

@@ -43,7 +43,7 @@ def test_lost_nodes_a_newcomer_does_not_take_over_a_job_whose_nodes_are_cut_off(
         first = jobs.world(2)
         job = jobs.job()
         cable.hold()
-        until(lambda: not jobs.job().nodes, "the daemon has lost both")
+        until(lambda: {node.state for node in jobs.job().nodes} == {"silent"}, "both are silent")
         newcomer = jobs.launch("d", "1:4", endpoint=served.endpoint)
         newcomer.prints(
             r"^waiting: this job's nodes were lost \d+ s ago; this node continues the job in \d+ s unless they "

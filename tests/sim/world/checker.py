@@ -25,6 +25,7 @@ from tests.sim.world.training import Worker
 LEADER = b"/rendezvousd/leader"
 SEQ_BYTES = 8
 ROUND_UID = re.compile(rb"(?<![0-9a-f])[0-9a-f]{24}(?![0-9a-f])")
+SILENT = re.compile(r"; nodes? (\w+)[^;]* (?:is|are) silent")
 # Workers end within the grace, and their end is noticed.
 CLEAR_S = 1.5
 LEASE_S = 5.0
@@ -275,6 +276,7 @@ class HistoryChecker:
         self.world.log(f"{node.uid} hears {place_text(desired_state)}")
         self._known(node, desired_state)
         self._cause(node, desired_state)
+        self._silent(desired_state)
         kind = desired_state.WhichOneof("status")
         if kind == "assigned":
             self._assigned(node, desired_state.assigned)
@@ -364,6 +366,15 @@ class HistoryChecker:
                 self.world.fail("Stall", f"nodes are given up ({cause.text}), and none was away")
         elif lost is not None and lost.uid == cause.node_uid and not self.in_trouble(lost.name, 60.0):
             self.world.fail("Stall", f"{lost.uid} is given up ({cause.text}), and was there all the time")
+
+    def _silent(self, desired_state: Any) -> None:
+        """Check that no connected node counts as silent."""
+        found = SILENT.search(desired_state.explain)
+        if found is None or not self.cluster.plan.all_punctual:
+            return
+        namesakes = [name for name, node in self.job.nodes.items() if node.kind == "name"]
+        if not any(self.in_trouble(name, 120.0) for name in (found[1], *namesakes)):
+            self.world.fail("Stall", f"{found[1]} counts as silent, and was there all the time")
 
     def in_trouble(self, machine: str, within_s: float) -> bool:
         return self.world.now - within_s < self.troubled.get(machine, -1e9)

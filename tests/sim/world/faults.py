@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import signal
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -273,6 +274,45 @@ def _return_drained(cluster: Cluster, node: NodeMachine, uid: str, after_s: floa
         cluster.world.after(after_s, cluster.restart_node, node)
 
 
+# ------------------------------------------------------------------------------------------------ calm events
+
+
+def _machines(cluster: Cluster, fault: Fault) -> list[str]:
+    """Return the machines of a calm event. Any node may lose its daemon because of it."""
+    for name in cluster.nodes:
+        cluster.checker.trouble(name, fault.for_s + NOTICED_S)
+    return [name if name in cluster.nodes else cluster.daemons[name].machine for name in fault.who.split(",")]
+
+
+def _link(cluster: Cluster, fault: Fault) -> None:
+    """Cut the management link of machines. If they are only "deaf", their own packets still arrive."""
+    everything = [*cluster.nodes, *cluster.daemons, *(cluster.etcd.members if cluster.etcd is not None else ())]
+    for machine, other in itertools.product(_machines(cluster, fault), everything):
+        if machine != other:
+            cluster.net.cut(other, machine, fault.for_s)
+            if fault.what != "deaf":
+                cluster.net.cut(machine, other, fault.for_s)
+
+
+def _starve(cluster: Cluster, fault: Fault) -> None:
+    """Let the launchers and daemons of machines get no CPU, while the workers train on."""
+    machines = _machines(cluster, fault)
+    for process in list(cluster.world.processes):
+        if process.machine in machines:
+            _stop(cluster, process, fault.for_s)
+
+
+def _suspend(cluster: Cluster, fault: Fault) -> None:
+    _starve(cluster, fault)
+    if any(cluster.nodes[name].acting() for name in _machines(cluster, fault) if name in cluster.nodes):
+        cluster.job.training.stall(fault.for_s)
+
+
+def _freeze(cluster: Cluster, fault: Fault) -> None:
+    _suspend(cluster, fault)
+    _link(cluster, fault)
+
+
 # ------------------------------------------------------------------------------------------------ in general
 
 
@@ -325,4 +365,9 @@ FAULTS: dict[str, Callable[[Cluster, Fault], None]] = {
     "remove": _operator,
     "drain": _drain,
     "warned": _warned,
+    "link": _link,
+    "deaf": _link,
+    "starve": _starve,
+    "suspend": _suspend,
+    "freeze": _freeze,
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, Any
 
+from tests.sim.world import calm
 from tests.sim.world.calls import ExpectedStore, User
 from tests.sim.world.checker import LEADER, HistoryChecker
 from tests.sim.world.grpc_calls import JOIN, SimStream
@@ -17,7 +18,6 @@ from tests.sim.world.training import Training, Worker
 if TYPE_CHECKING:
     from tests.sim.world.cluster import Cluster
 
-SPARE_JOIN_S = 60.0
 ETCD = "/etcdserverpb."
 # For a node that differs from the plan: the option that differs.
 KINDS = ("same", "name", "token", "options")
@@ -42,7 +42,7 @@ class JobRun:
         self.training.on_meet = self.checker.worker_met
         self.training.on_leave = self._worker_left
         self.training.on_train = self.checker.survival.trains
-        self.training.on_stop = self.checker.rescues.stopped
+        self.training.on_stop = self._worker_stopped
         self.training.on_end = self._worker_ended
         self.training.on_call = self.checker.stops.called
         self.training.find_store = self._find_store
@@ -72,7 +72,8 @@ class JobRun:
     def _argv(self, name: str, kind: str) -> tuple[str, ...]:
         plan, node = self.plan, self.nodes[name]
         token = self.token_of(node)
-        conf = [f"join_timeout={SPARE_JOIN_S:g}", f"grow={plan.grow}"]
+        conf = [f"join_timeout={plan.wide.join_s:g}", f"grow={plan.grow}"]
+        conf += [f"lease={plan.wide.lease_s:g}"] if plan.wide.lease_s else []
         scheduled = plan.wide.scheduled
         conf += [f"submission={token}"] if token and not scheduled else []
         shape = plan.wide.shape
@@ -122,9 +123,14 @@ class JobRun:
         return master.stores.get(port, "")
 
     def _worker_started(self, worker: Worker) -> None:
+        calm.check_restart(self, worker)
         self.checker.worker_started(worker)
         if self.plan.wide.calls and worker.rank == 0:
             self._users[worker] = User(self, worker)
+
+    def _worker_stopped(self, worker: Worker) -> None:
+        calm.check_restart(self, worker)
+        self.checker.rescues.stopped(worker)
 
     def _worker_left(self, worker: Worker) -> None:
         self.checker.worker_left(worker)

@@ -181,6 +181,15 @@ def _watch(meeting, on_later_round):
     return LeaderWatch(resolver, meeting.node_name, meeting.max_nodes, on_later_round, cluster.look)
 
 
+async def _is_refused(address):
+    process = nodes._worlds[-1].current
+    net = process.owner.net
+    host = address.partition(":")[0]
+    if host in net.off or net.is_cut(process.machine, host) or net.is_cut(host, process.machine):
+        return False
+    return address not in net.listeners
+
+
 async def _open_folder(config, waits):
     process = nodes._worlds[-1].current
     cluster = process.owner.checker._jobs[config.only_job].cluster
@@ -215,6 +224,7 @@ def carry_out(its_plan, arbiter):
         (moving, "OwnDaemon", _OwnDaemon),
         (leader_watch, "run_blocking", nodes.run_blocking),
         (leadership, "FolderArbiter", SimpleNamespace(open=_open_folder)),
+        (tenure, "is_refused", _is_refused),
         (tenure, "time", SimpleNamespace(time=lambda: nodes._worlds[-1].now)),
         *((module, "random", random) for module in (moving, leader_watch)),
         *((module, "secrets", secrets) for module in (tenure, baton, folder_state)),

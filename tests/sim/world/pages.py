@@ -53,11 +53,12 @@ class SimPages(pages.Pages):
         return None
 
     def progress(self) -> Progress | None:
-        """Return a step of about a second, so that no two heartbeats are equal."""
-        if not self._node.workers:
+        """Return one step for each second in which the workers train."""
+        node = self._node
+        stepped_at = node.training.stepped_at(self.round_uid)
+        if not node.workers or stepped_at is None or not node.checker.job.plan.wide.reports_steps:
             return None
-        now = self._node.world.now
-        return Progress(workers=1, step=int(now), idle_s=now % 1, step_s=1.0)
+        return Progress(workers=1, step=int(stepped_at), idle_s=node.world.now - int(stepped_at), step_s=1.0)
 
 
 class _Waits(Exception):

@@ -67,6 +67,10 @@ class Wide:
     rescue: float = 0.0  # the share of nodes with --rescue
     old_daemon: bool = False  # it ignores what nodes report of a rescue
     shape: Shape | None = None
+    is_calm: bool = False  # see calm.py
+    join_s: float = 60.0
+    lease_s: float = 0.0  # that the user has set; 0: none
+    reports_steps: bool = True
     story: str = ""  # the sequence that was added to the faults
 
 
@@ -112,7 +116,7 @@ class Plan:
     @property
     def harsh(self) -> bool:
         """Return whether a node may be too late with its offer."""
-        return any(fault.what in ("slow", "slow-reader", "pause", "unreachable") for fault in self.faults)
+        return any(fault.what in ("slow", "slow-reader", "pause", "unreachable", *CALM) for fault in self.faults)
 
     # Both jobs share the daemons and etcd, so a fault of these affects both.
 
@@ -162,6 +166,7 @@ KINDS = (
     *("restart", "close", "remove"),
 )
 OF_ETCD = ("etcd-late", "etcd-leaderless", "etcd-alone", "etcd-cut") * 2
+CALM = ("link", "deaf", "freeze", "suspend", "starve")
 GENTLE = (
     "kill",
     "power",

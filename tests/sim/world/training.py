@@ -108,6 +108,7 @@ class Group:
     saved_s: float = 0.0  # ... and after its last checkpoint
     made_s: float = 0.0  # the work that it had done when its training stopped
     trains: int = 0  # how often training began; events planned for an earlier time are void
+    stepped_at: float | None = None  # when its training stopped
     met: bool = False  # all of them, at some time
     hangs: Worker | None = None
     in_step: set[Worker] = field(default_factory=set)
@@ -130,6 +131,8 @@ class Training:
         self.on_call: Callable[[Worker, bool], None] = lambda worker, stops: None  # should_stop() has returned
         self.find_store: Callable[[Worker], str] = lambda worker: ""  # the offer whose store is there; empty: none
         self.opaque = False  # see Wide
+        self.longest_stall_s = 0.0
+        self._stalled_at = self._stalled_until = 0.0
         self._groups: dict[str, Group] = {}
         self._chance = world.random("training")
 
@@ -197,6 +200,9 @@ class Training:
     def _complete(self, group: Group, trains: int) -> None:
         if group.since is None or group.trains != trains:
             return
+        if self.world.now < self._stalled_until:
+            self.world.at(self._stalled_until, self._complete, group, trains)
+            return
         self._keep(group)
         for worker in list(group.ranks.values()):
             self._finish(worker, self._chance.uniform(0.0, 0.2))
@@ -214,6 +220,7 @@ class Training:
         if group.since is None:
             return
         made_s = group.made_s = self.world.now - group.since
+        group.stepped_at = self._last_step_at()
         group.since = None
         group.saved_s = max(0.0, group.left_s - made_s // save_every_s * save_every_s)
         self.left_s = min(self.left_s, group.saved_s)
@@ -221,6 +228,22 @@ class Training:
             if worker.loop is not None:
                 behind_s = STEP_S if self._chance.random() < BEHIND else 0.0
                 worker.left_s = min(group.left_s, max(0.0, group.left_s - made_s) + behind_s)
+
+    def stall(self, seconds: float) -> None:
+        """Let all workers wait for a frozen one. None of them fails."""
+        self._stalled_at = self._last_step_at()
+        self._stalled_until = max(self._stalled_until, self.world.now + seconds)
+        self.longest_stall_s = max(self.longest_stall_s, seconds)
+
+    def stepped_at(self, round_uid: str) -> float | None:
+        """Return when the workers of this round finished their last step. None: they have finished none."""
+        group = self._groups.get(round_uid)
+        if group is None:
+            return None
+        return group.stepped_at if group.since is None else self._last_step_at()
+
+    def _last_step_at(self) -> float:
+        return self._stalled_at if self.world.now < self._stalled_until else self.world.now
 
     def interrupt(self, group: Group) -> None:
         """A worker holds its step for a rescue, so no worker gets further."""

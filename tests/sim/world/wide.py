@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import TypeAlias
 
 from tests.sim.world import plan as plans
+from tests.sim.world.calm import calm
 from tests.sim.world.plan import QUIET_AT_S, Fault, Mode, Plan, Wide
 from tests.sim.world.shapes import shaped
 
@@ -23,12 +24,15 @@ FULL = 0.15  # of the runs with etcd: it is out of space for a while
 SHAPED_FROM, SHAPED = 10**6, 5  # one seed in so many is a job on GPUs
 RESCUED_FROM, RESCUED = 2 * 10**6, 7  # one seed in so many is a job with --rescue
 LATE_FROM = 3 * 10**6  # a million jobs have --late-seats unless they have --rescue, and some of the later ones
+CALM_FROM, CALM = 4 * 10**6, 11  # one seed in so many has only events that torchrun sits out
 DRIFT = 0.0005  # of the clocks where workers end with a lease; the code allows for twice as much
 
 
 def plan(seed: int, mode: Mode | None = None) -> Plan:
     """Return the plan of a seed. Without a mode, the seed also chooses the mode."""
     narrow = plans.plan(seed, mode)
+    if seed >= CALM_FROM and (seed - CALM_FROM) % CALM == 0:
+        return calm(narrow, random.Random(f"calm {seed}"))
     chance = random.Random(f"plan2 {seed}")
     found = narrow if chance.random() < 0.5 else _widened(narrow, chance)
     is_plain = found.nodes == narrow.nodes and found.wide.beside is None and not found.wide.story

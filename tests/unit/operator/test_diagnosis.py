@@ -195,3 +195,9 @@ def test_a_job_that_trains_after_an_outage_does_not_fail_on_every_start():
     found = why_job(replace(trains, events=[event("round-broke", number, "worker-failed") for number in (1, 2)]))
     assert found.topic == Topic.RUNNING
     assert "next try" not in found.text
+
+
+def test_a_silent_node_is_named_with_the_command_that_ends_the_wait() -> None:
+    found = why_job(facts(state="running", nodes=[node("a", "running"), node("b", "silent")]))
+    assert "has received nothing from b" in found.text
+    assert found.todo.endswith("rdzvctl remove --job=job b")

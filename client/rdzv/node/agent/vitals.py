@@ -17,6 +17,7 @@ from rendezvousd.common.vitals import (
     ALERTS_MAX,
     HEALED,
     RESUME_DIFFERS,
+    SILENCE_OVER,
     WEIGHTS,
     Alert,
     RefusedUpdate,
@@ -42,7 +43,9 @@ def follow(agent: Agent, _: float) -> tuple[Agent, list[Order]]:
         return agent, []
     new = [it for it in dict.fromkeys((*of_job, *agent.alerts)) if it not in agent.alerts_printed]
     own, printed = tuple(it for it in agent.alerts if it not in of_job), (*agent.alerts_printed, *new)[-PRINTED_MAX:]
-    lines: list[Order] = [LogLine(Topic.NEWS if it.kind == HEALED else Topic.WARN, it.text) for it in new]
+    lines: list[Order] = [
+        LogLine(Topic.NEWS if it.kind in (HEALED, SILENCE_OVER) else Topic.WARN, it.text) for it in new
+    ]
     return replace(agent, alerts=own, alerts_printed=printed), lines
 
 

@@ -58,6 +58,7 @@ class NodeOptions:
     health_command: str = ""  # the site's own check, for `sh -c`; empty: none
     on_event: str = ""  # for `sh -c`; empty: none
     bad_hosts_file: str = ""
+    recovery: Literal["process", "inprocess"] = "process"
     late_seats: bool = False  # new workers set up while the others train
     outage_timeout_s: float | None = None  # None: auto
     rescue: bool = False  # a survivor of a broken round saves the last finished step

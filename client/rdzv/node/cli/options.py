@@ -79,7 +79,6 @@ class Options(NodeOptions):
     # default at their first use. It takes about as long as torch itself.
     preload_later: tuple[str, ...] = ("torch._dynamo",)
     isolate: Literal["", "pid"] = ""
-    recovery: Literal["process", "inprocess"] = "process"
     inprocess_timeout_s: float = 10.0  # how long a worker may take to leave a broken round
     on_step_loss: str = "warn"
     bad_numbers: str = "retry"  # with --rescue

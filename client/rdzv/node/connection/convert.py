@@ -131,6 +131,7 @@ def identity(options: NodeOptions, node_uid: str) -> Identity:
         machine="" if options.machine == os.uname().nodename else options.machine,
         version=rdzv.__version__,
         rescue_wire=RESCUE_WIRE if options.rescue else 0,
+        in_process=options.recovery == "inprocess",
         options=_needs_daemon(options),
         command=None if options.command is None else pb.Command(**asdict(options.command)),
     )

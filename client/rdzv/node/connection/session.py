@@ -161,6 +161,7 @@ class Session:
         self._stream_no = streams_before
         self._open = False
         self._answered = False  # the daemon has replied on this stream
+        self._reconnects = False  # the next message announces the end of the stream
         self._seq = 0
         self._sent_heartbeats: SentHeartbeats | None = None  # only if the worker lease is counted from them
         self._body: tuple[int, bytes] | None = None  # a version and its bytes
@@ -346,7 +347,7 @@ class Session:
             while raw is not grpc.aio.EOF:
                 await self._receive(raw, endpoint)
                 with _reading(call) as reading:
-                    raw = await _within(2 * self._heartbeat_s + SILENT_SLACK_S, reading)
+                    raw = await self._next(reading)
         except grpc.aio.AioRpcError as error:
             served = bool(self._leader.daemon_id)
             if self._tries >= TLS_TRIES and not self._answered and (problem := await find_tls_problem(endpoint)):
@@ -364,6 +365,20 @@ class Session:
             if not await _ends(reading, connect_s) and channel.get_state() is not grpc.ChannelConnectivity.READY:
                 raise _Unreached(f"no connection within {connect_s:.1f} s")
             return await _within(timeout_s - connect_s, reading)
+
+    async def _next(self, reading: asyncio.Future[Any]) -> Any:
+        """Return the next reply. Raises _Left if it is overdue.
+
+        If only the replies are lost, the daemon would take the end of the stream for the death of this launcher. So
+        the last message announces it.
+        """
+        if await _ends(reading, 2 * self._heartbeat_s):
+            return reading.result()
+        self._reconnects = True
+        self._send_now()
+        if await _ends(reading, SILENT_SLACK_S):
+            return reading.result()
+        raise _Left(f"silent for {2 * self._heartbeat_s + SILENT_SLACK_S:.1f} s")
 
     def _first_reply_s(self) -> float:
         several = len(self._endpoints) > 1
@@ -449,7 +464,13 @@ class Session:
             self._sent = (self._version, self._seq)
         if self._seq == 1:
             self._sent_startup = None
+            self._reconnects = False
             return self._serialize(first=True) + _SEQ_KEY + _SEQ.pack(self._seq)
+        if self._reconnects:
+            self._reconnects = False
+            self._body = None
+            notice = pb.NodeReport(reconnects=True).SerializeToString()
+            return self._serialize(first=False) + notice + _SEQ_KEY + _SEQ.pack(self._seq)
         if self._body is None or self._body[0] != self._version or self._has_traceback:
             self._body = (self._version, self._serialize(first=False))
             return self._body[1] + _SEQ_KEY + _SEQ.pack(self._seq)

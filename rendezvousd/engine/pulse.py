@@ -1,0 +1,34 @@
+"""Sum up the heartbeats of a job for its core, which needs them only while a member is silent."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rendezvousd.core.events import PulseTaken
+from rendezvousd.core.lease_math import Pace
+from rendezvousd.core.model import Job
+from rendezvousd.core.silence import Pulse, with_progress
+from rendezvousd.engine.node_leases import HEARD_HEARTBEATS, NodeLeases
+
+PULSES_A_HEARTBEAT = 4
+
+
+def take_pulse(job: Job, leases: NodeLeases, pace: Pace, now: float) -> PulseTaken:
+    """Return what the nodes with a lease have last sent. Looks at every node."""
+    pulse = Pulse()
+    unheard = set()
+    steps_at = []
+    restart_s = 0.0
+    for row in leases.of(job.run_id, job.nodes):
+        node = job.nodes[row.uid]
+        is_quiet = now - row.reported_at > HEARD_HEARTBEATS * pace.heartbeat_s
+        # Only a heartbeat shows whether a member trains.
+        if is_quiet or node.inherited or (node.member and not row.has_sent_heartbeat):
+            unheard.add(row.uid)
+        if node.member and row.progress is not None:
+            pulse = with_progress(pulse, row.progress)
+            restart_s = max(restart_s, row.restart_s)
+            if row.stepped_at is not None:
+                steps_at.append(row.stepped_at)
+    pulse = replace(pulse, stepped_at=max(steps_at, default=None), restart_s=restart_s)
+    return PulseTaken(pulse=pulse, unheard=frozenset(unheard), pace=pace)
