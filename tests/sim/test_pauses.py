@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from rdzv.node.agent.limits import TICK_MAX_S, BusyWatch, Limits, Reading
-from rdzv.node.agent.pauses import DefaultWatch, Look
+from rdzv.node.agent.pauses import DefaultWatch, Look, PauseWatch
 from rdzv.page.layout import CHECKPOINT, NO_STEP, RESCUE, Stage
 from rendezvousd.common.model import Collective
 from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pauses, StoppedPause
@@ -158,6 +158,15 @@ def test_a_change_of_size_waits_for_a_save_that_moves():
     progress = training.watches[1]
     reading = replace(progress.watches[0].reading, idle_s=1000)
     assert BusyWatch(progress=progress, must_leave=False, patience_s=1).update({0: reading}, 1000)
+
+
+def test_a_rank_whose_wait_for_a_save_ends_gets_no_alert():
+    watch = PauseWatch(Reading(changed=1), None)
+    watch.usual_s = 120
+    for seconds, finished in ((10, 5), (130, 5), (136, 6), (140, 7)):
+        watch.idle_s = seconds
+        watch.add(Look(collectives={"0": finished}))
+        assert watch.take_alert(0) == ""
 
 
 def test_the_timeout_of_a_phase_holds_also_with_work():

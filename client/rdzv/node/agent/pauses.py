@@ -54,7 +54,7 @@ class PauseWatch:
         self._work = ""
         self._moved_s = 0.0
         self._long_from_s = 0.0
-        self._has_alerted = False
+        self._alert_s = 0.0  # the earliest time for the alert
 
     @property
     def wants_look(self) -> bool:
@@ -62,8 +62,11 @@ class PauseWatch:
             return False
         if self._looks:
             return self.idle_s >= self._looked_s + min(max(LOOK_S, LOOK_SHARE * self.idle_s), LOOK_MAX_S)
-        settle_s = max(SETTLE_S, SETTLE_STEPS * self.reading.step_s)
-        return self.idle_s >= min(settle_s, (self.usual_s or math.inf) / 2)
+        return self.idle_s >= self._settle_s
+
+    @property
+    def _settle_s(self) -> float:
+        return min(max(SETTLE_S, SETTLE_STEPS * self.reading.step_s), (self.usual_s or math.inf) / 2)
 
     @property
     def work(self) -> str:
@@ -79,6 +82,9 @@ class PauseWatch:
         return max(LONG_MIN_S, self._seen.group_timeout_s)
 
     def add(self, look: Look) -> None:
+        if not self._has_long_limit:
+            # A worker that has waited for another one moves too, until its step ends. That needs no alert.
+            self._alert_s = max(self._alert_s, self.idle_s + self._settle_s)
         before = self._seen if self._looks else look
         self._looks += 1
         self._looked_s = self.idle_s
@@ -129,9 +135,9 @@ class PauseWatch:
 
     def take_alert(self, rank: int) -> str:
         """Return the text of an alert once, when the pause outlasts its usual limit. Empty: none is due."""
-        if self._has_alerted or not self._has_long_limit or not self.idle_s >= self.usual_s > 0:
+        if not self._has_long_limit or not self.usual_s or self.idle_s < max(self.usual_s, self._alert_s):
             return ""
-        self._has_alerted = True
+        self._alert_s = math.inf
         return messages.long_pause(rank, self.idle_s, self.work, self.long_s if self.limit_s() else 0.0)
 
     def evidence(self) -> Pause:
