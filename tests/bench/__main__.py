@@ -29,6 +29,7 @@ from tests.bench import (
 )
 from tests.bench.harness import BenchFailed
 from tests.bench.month import command as month
+from tests.bench.month.calm import command as calm
 from tests.bench.report import Case, machine, write_json
 from tests.bench.structures import measure
 from tests.bench.structures import options as cell_options
@@ -49,6 +50,7 @@ PUBLIC = public_programs.BENCHES
 HELP = """\
 benchmarks:
   month       torchtitan and TRL's SFT through 20 faults, with --rescue and under torchrun (needs root and 2.5 hours)
+              with --calm: a small loop through events that torchrun sits out, at each kind of endpoint (30 minutes)
   failure     a node or a worker dies -> back at the same step, with --rescue and under torchrun (15 minutes a program)
   sft         worker SIGKILL -> first step of TRL's SFT script, with the parts of this time; time and memory of learning
   torchtitan  the same for torchtitan's debug model
@@ -149,6 +151,10 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     month.add_options(parser)
     cell_options.add_to(parser)
     options = parser.parse_args(arguments)
+    if options.calm and (options.plot or set(options.names) - {"month", "saved"}):
+        parser.error("--calm is only for month and saved, and has no plot")
+    if options.endpoint and not options.calm:
+        parser.error("--endpoint needs --calm")
     if options.repeat < 1 or (options.peer_repeat or 1) < 1:
         parser.error("--repeat and --peer-repeat are at least 1")
     if options.period <= 0:
@@ -210,12 +216,26 @@ def _show_saved(options: argparse.Namespace) -> bool:
     return month.show(options)
 
 
+def _calm_month(options: argparse.Namespace) -> bool:
+    """Play the calm month if it is named, and print its saved runs. Return whether all have passed their checks."""
+    try:
+        if "month" in options.names:
+            print(", ".join(f"{key} {value}" for key, value in machine().items()))
+            calm.run(options)
+        return calm.show(options)
+    except BenchFailed as error:
+        print(error, file=sys.stderr)
+        return False
+
+
 def main(arguments: list[str] | None = None) -> int:
     """Run the selected benchmarks. Return 0, or 1 if something could not be measured."""
     options = parse(arguments)
     for each in (signal.SIGINT, signal.SIGTERM):
         signal.signal(each, signal.default_int_handler)  # so that started processes are ended in both cases
     names = ALL if "all" in options.names else list(dict.fromkeys(options.names))
+    if options.calm:
+        return int(not _calm_month(options))
     if names == ["saved"]:
         return int(not _show_saved(options))
     _compile_packages()

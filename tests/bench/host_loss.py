@@ -18,7 +18,7 @@ from tests.bench.report import Case
 from tests.bench.sides import Ours, Torchrun
 from tests.etcd import etcd
 
-BOUND_S = 20.0
+BOUND_S = 90.0  # a job without --rescue waits 60 s for a silent node
 CALM_S = 1.5  # between the first round and the fault
 NODES = 3
 FAULTS = {

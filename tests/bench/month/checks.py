@@ -24,6 +24,7 @@ CAUSES = {
     Kind.PREEMPTION: r"^node {host} is drained",
     Kind.OUTAGE: r"exited with code 1",
 }
+_MAY_BE_SAT_OUT = {Kind.CUT}  # if a restart would take longer
 REPEATED_MAX = 15  # an older snapshot is no better than a checkpoint
 SAMPLES_MIN = 40  # a shorter run is still warming up at its end
 NOISE_SHARE = 0.05
@@ -74,7 +75,7 @@ def _root_causes(record):
     for line in record.lines:
         if found := ROUND_IS_OVER.match(line.text):
             last_lines[line.host, found[1]] = (line, found[2])
-    unnamed = [blow for blow in record.blows if blow.kind in CAUSES]
+    unnamed = [blow for blow in record.blows if blow.kind in CAUSES.keys() - _MAY_BE_SAT_OUT]
     for line, cause in last_lines.values():
         earlier = [blow for blow in record.blows if blow.at <= line.at]
         named = [blow for blow in earlier if blow.step == earlier[-1].step and _names(cause, blow)]

@@ -6,6 +6,7 @@ from pathlib import Path
 from tests.bench.harness import BenchFailed, scenario
 from tests.bench.month import checks, plot, programs, runs, schedule, tables
 from tests.bench.month import record as records
+from tests.bench.month.calm.record import ENDPOINTS
 from tests.bench.month.jobs import SIDES
 from tests.bench.public_programs import write_inputs
 from tests.chaos import sandbox
@@ -17,6 +18,10 @@ SEEDS = (1, 2)
 def add_options(parser):
     parser.add_argument("--seed", type=int, action="append", help="month: of the faults; may be repeated (1 and 2)")
     parser.add_argument("--short", action="store_true", help="month: only six faults, to test the benchmark")
+    parser.add_argument("--calm", action="store_true", help="month, saved: only events that torchrun sits out (seed 1)")
+    parser.add_argument(
+        "--endpoint", action="append", choices=ENDPOINTS, help="month --calm: only this kind; may be repeated"
+    )
     parser.add_argument(
         "--runs",
         type=Path,

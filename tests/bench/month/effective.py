@@ -4,6 +4,7 @@ import collections
 import statistics
 from dataclasses import dataclass
 
+from rendezvousd.core.silence import OVERDUE_STEPS, WAIT_MAX_S
 from tests.bench.month.schedule import UNEXPECTED, Kind
 
 FAULTS_PER_GPU_S = sum(UNEXPECTED.values()) / (16_384 * 54 * 86_400)  # Llama 3
@@ -19,7 +20,8 @@ FETCH_BYTES_PER_S = 1.5e9
 LAG_TRANSFERS = 1.5  # the mean age of a partner's whole copy
 HEALTHY_SHARE = 0.005  # 31 ms in a step, as for Llama's structure. The copies overlap the step
 
-_LOSE_THE_MEMORY = {Kind.DEAD, Kind.SILENT, Kind.CUT}
+_FALL_SILENT = {Kind.SILENT, Kind.CUT}  # a broken switch or cable is assumed to outlast the wait
+_LOSE_THE_MEMORY = _FALL_SILENT | {Kind.DEAD}
 _CHANGE_THE_HOST = _LOSE_THE_MEMORY | {Kind.UNFIT, Kind.FLAKY}
 
 
@@ -62,6 +64,8 @@ def assumed_s(kind, size):
         seconds += size.node_bytes / FETCH_BYTES_PER_S
     if kind in _LOSE_THE_MEMORY:
         seconds += LAG_TRANSFERS * size.node_bytes / SEND_BYTES_PER_S
+    if kind in _FALL_SILENT:  # the job first waits for as long as the break will cost
+        seconds += OVERDUE_STEPS * STEP_S + min(seconds, WAIT_MAX_S)
     return seconds
 
 

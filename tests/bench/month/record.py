@@ -66,8 +66,12 @@ class Record:
 
 def load(folder):
     """Return the record of the run in this folder. Raises BenchFailed if it is damaged."""
-    path = folder / FILE_NAME
+    return read(folder / FILE_NAME, Record)
+
+
+def read(path, kind):
+    """Return a record of this class. Raises BenchFailed if its file is damaged."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Record)
+        return msgspec.json.decode(path.read_bytes(), type=kind)
     except (OSError, UnicodeError, msgspec.DecodeError) as error:
         raise BenchFailed(f"cannot read {path}: {error}") from None

@@ -7,7 +7,7 @@ from tests.bench.month.schedule import UNEXPECTED, Kind
 LAUNCHERS = {"ours": "rdzvrun --rescue", "torchrun": "torchrun"}
 
 
-def _table(head, rows):
+def table(head, rows):
     return "\n".join(f"| {' | '.join(map(str, row))} |" for row in (head, ["---"] * len(head), *rows))
 
 
@@ -24,7 +24,7 @@ def peer_of(record, records):
 
 def of_runs(records):
     head = ("program", "seed", "launcher", "a step", "steps repeated", "lost", "ratio", "detecting hangs", "outages")
-    return _table(head, [_row_of_run(record, peer_of(record, records)) for record in records])
+    return table(head, [_row_of_run(record, peer_of(record, records)) for record in records])
 
 
 def _row_of_run(record, peer):
@@ -47,7 +47,7 @@ def of_incidents(record):
         seconds = [*(loss.parts.get(part, 0) for part in losses.PARTS), loss.wait_s, loss.lost_s]
         faults = " and ".join(kind.value for kind in loss.kinds)
         rows.append((faults, *(f"{value:.1f} s" for value in seconds), loss.repeated_steps))
-    return _table((record.name, *losses.PARTS, "of which waiting", "lost", "steps repeated"), rows)
+    return table((record.name, *losses.PARTS, "of which waiting", "lost", "steps repeated"), rows)
 
 
 def of_usage(record):
@@ -56,7 +56,7 @@ def of_usage(record):
         for name, samples in sorted(record.usage.items())
         if len(samples) >= checks.SAMPLES_MIN
     ]
-    return _table((record.name, "second quarter", "last quarter"), rows)
+    return table((record.name, "second quarter", "last quarter"), rows)
 
 
 def of_large_jobs(records):
@@ -77,4 +77,4 @@ def of_large_jobs(records):
         for size in effective.SIZES
     ]
     of_a_fault = ("between two faults", "a fault, measured", "with the assumptions")
-    return _table(("GPUs", "parameters", *of_a_fault, "effective time", "less what healthy steps pay"), rows)
+    return table(("GPUs", "parameters", *of_a_fault, "effective time", "less what healthy steps pay"), rows)

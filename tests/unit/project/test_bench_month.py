@@ -82,6 +82,18 @@ def test_wrong_results_are_noticed(name, value, violation):
     assert violation in next(checks.violations(record))
 
 
+def test_a_cut_link_need_not_end_a_round():
+    record = one_kill()
+    record.blows.append(Blow(15.5, 7, Kind.CUT, "b"))
+    assert list(checks.violations(record)) == []
+
+
+def test_a_silent_host_costs_a_large_job_its_wait_and_a_hang_no_doubled_limit():
+    size = effective.SIZES[-1]
+    assert effective.assumed_s(Kind.SILENT, size) - effective.assumed_s(Kind.DEAD, size) == pytest.approx(9 + 60)
+    assert effective.assumed_s(Kind.HANG, size) == effective.assumed_s(Kind.KILL, size)
+
+
 def test_the_largest_job_fails_as_often_as_llama_3():
     size = effective.SIZES[-1]
     costs = dict.fromkeys(Kind, 10.0)
