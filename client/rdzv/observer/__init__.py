@@ -25,7 +25,7 @@ aliases.py       finds the tensor that owns the memory of another one, by the ad
 array_views.py   the memory of read-only and reversed arrays
 blocks.py        joins other tensors again that have overlapped
 equals.py        finds the objects that a restore need not replace
-loads.py         protects what an iterable has set when it loaded its own state
+loads.py         protects what an iterable has set when it loaded its own state, or was read again
 memory.py        reads their elements in slices, and recognises mapped files
 contents.py      the content of buffers, queues and tables
 columns.py       the insides of the items of long containers; digests.py notices their changes
@@ -44,12 +44,12 @@ It may import rdzv.state and rdzv.compat.
 
 from rdzv.observer import allowance, beginning, policy
 from rdzv.observer.assignments import SanityChanges
-from rdzv.observer.codec import Uncarried, detached
+from rdzv.observer.codec import OVER_SEQUENCES, Uncarried, detached
 from rdzv.observer.data_state import DataState
 from rdzv.observer.decoding import attached, unpacked
 from rdzv.observer.graph import Restoring, spelled
-from rdzv.observer.loads import OwnLoad
-from rdzv.observer.reach import Members, Positioned
+from rdzv.observer.loads import OwnLoad, OwnReading
+from rdzv.observer.reach import Members, Positioned, is_iterator
 from rdzv.observer.results import EpochTop
 from rdzv.observer.rows import digest_of, has_digest
 from rdzv.observer.variables import Arguments, Variables, outer_counters
@@ -59,5 +59,6 @@ from rdzv.observer.watch import LeftOut, Watch
 __all__ = [  # noqa: RUF022  by subject
     "Watch", "GraphPart", "Restoring", "LeftOut", "Members", "Positioned", "Uncarried", "spelled", "policy",
     "DataState", "EpochTop", "beginning", "SanityChanges", "attached", "detached", "unpacked", "digest_of",
-    "Variables", "Arguments", "outer_counters", "allowance", "has_digest", "OwnLoad",
+    "Variables", "Arguments", "outer_counters", "allowance", "has_digest", "OwnLoad", "OwnReading", "is_iterator",
+    "OVER_SEQUENCES",
 ]  # fmt: skip

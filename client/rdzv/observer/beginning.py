@@ -6,6 +6,7 @@ capture has none. Texts stay as they are, because they may be the paths of this 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Container, Iterator, Mapping
 from typing import Any
 
@@ -20,6 +21,17 @@ from rdzv.state import tensors
 
 _PARTS = (GraphPart.OBJECTS, GraphPart.SETTINGS, GraphPart.OUTER)
 _NUMBERS = frozenset({int, float, bool, type(None)})
+_OF_PROCESS = re.compile(r"^__|(^|_)(pid|fd|fileno|handle|port|rank|device|gpu|workers?|threads?)(_|$)", re.IGNORECASE)
+_COUNT_MAX = 1 << 46  # a greater number may be an address
+
+
+def may_name_count(key: object) -> bool:
+    """Return False for the name of a number that describes the process."""
+    return type(key) is str and not _OF_PROCESS.search(key)
+
+
+def is_count(value: object) -> bool:
+    return type(value) is int and value < _COUNT_MAX
 
 
 def read(graph: ObjectGraph) -> dict[str, Any]:
@@ -60,6 +72,19 @@ def put(graph: ObjectGraph, saved: Mapping[str, Any], spared: Container[int] = (
     other = [name for name, it in graph.tensors.idle_checksums().items() if _differ(sums.get(name, it), it)]
     graph.tensors.put({name: saved["tensors"][name] for name in other if name in saved["tensors"]})
     return [it for it in other if it not in saved["tensors"]]
+
+
+def put_counts(graph: ObjectGraph, saved: Mapping[str, Any]) -> None:
+    """After a restore, give the integers that no step has changed the values of this beginning."""
+    for name, node in _nodes(graph):
+        found = saved["members"].get(name)
+        if type(found) is not dict or not node.is_mapping:
+            continue
+        for key, number in found.items():
+            present = node.place.get(key)
+            is_other = is_count(number) and is_count(present) and present != number
+            if is_other and key not in node.dirty and present is node.first.get(key) and may_name_count(key):
+                node.place[key] = number
 
 
 def _differ(one: list[int | None], other: list[int | None]) -> bool:

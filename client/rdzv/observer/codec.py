@@ -19,6 +19,7 @@ import sys
 import types
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Mapping
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
@@ -37,6 +38,7 @@ from rdzv.observer.aliases import Links, Owner, Owners
 from rdzv.observer.growth import Chunk, Logs
 from rdzv.observer.policy import CHUNK, INLINE_BYTES
 from rdzv.state import generators, shards, tensors
+from rdzv.state.errors import reason
 from rdzv.state.tensors import CONSTANT
 
 PROCESS_LOCAL = ("kept",)  # it belongs to the process, like a log file
@@ -112,14 +114,28 @@ class Encoder:
 
     def encode(self, value: Any, key: str) -> Any:
         """`key` names the place of the value. Raises Uncarried."""
-        kind, result = type(value), self.result
-        if kind in CONSTANT:
+        if type(value) in CONSTANT:
             return value
-        # Which names share such a tuple depends on whether the process has loaded a checkpoint.
+        try:
+            return self._encode(value, key)
+        except Uncarried:
+            raise
+        except Exception as error:
+            if issubclass(type(value), Tensor) or type(value) in (dict, list, tuple):  # such as an error of a GPU
+                raise
+            raise Uncarried(reason(error)) from error
+
+    def _encode(self, value: Any, key: str) -> Any:
+        kind = type(value)
+        result = self.result
+        # Which names share such a tuple, or a member of an Enum, depends on whether a checkpoint was loaded.
         is_constant = kind is tuple and len(value) <= CHUNK and CONSTANT.issuperset(map(type, value))
+        is_constant = is_constant or (issubclass(kind, Enum) and _is_global_member(value))
         if (name := self._names.get(id(value))) is not None and not is_constant:
             result.names.add(name)
             return "named", name
+        if reach.is_proxy(value):
+            raise Uncarried("a new weakref.proxy")
         if known := result.keys.get(id(value)) or self.others.get(id(value)) or self.earlier.get(id(value)):
             result.is_volatile |= id(value) not in result.keys
             return "new", known
@@ -137,14 +153,17 @@ class Encoder:
 
     def _new(self, value: Any, key: str) -> Any:
         result = self.result
+        places = len(result.places)
         while key in result.table:
             key += "'"
         result.keys[id(value)], result.table[key] = key, PROCESS_LOCAL
         result.alive.append(value)
         try:
             result.table[key] = found = self._mutable(value, key)
-        except Uncarried:  # its other places must not refer to a half of it
+        except Exception as error:  # its other places must not refer to a half of it
             del result.keys[id(value)]
+            if not isinstance(error, Uncarried):  # a comparison of its members would raise too
+                del result.places[places:]
             raise
         if found is PROCESS_LOCAL:  # so its other places keep their own value too
             result.has_code = True
@@ -188,7 +207,9 @@ class Encoder:
     def _content(self, table: dict[Any, Any], key: str) -> Any:
         if self.logs is not None and len(table) > 2 * CHUNK and dict in self.logs.kinds:
             return PAIRS, self.items(table, key)
-        return self._pairs(table.items() if type(table) is dict else _without_hooks(table), key)
+        pairs = list(table.items()) if type(table) is dict else _without_hooks(table)
+        # A pending task ends with its process, and nothing would remove its entry in the next one.
+        return self._pairs([(name, member) for name, member in pairs if type(member) is not Future], key)
 
     def _pairs(self, found: Iterable[tuple[Any, Any]], key: str) -> list[tuple[Any, Any]]:
         names = self._names
@@ -469,6 +490,11 @@ class Encoder:
         return like, None if same else (list(value.shape), [getattr(it, "dim", None) for it in value.placements])
 
 
+def _is_global_member(member: Enum) -> bool:
+    kind = type(member)
+    return find(name_of(kind)) is kind and member.name in kind.__members__
+
+
 def _memory_of(tensor: Tensor) -> Tensor | None:
     """Return a plain tensor with this rank's elements. None: there are none, or they are in several tensors."""
     if type(tensor) not in tensors.PLAIN:
@@ -504,7 +530,7 @@ def _is_plain_view(view: Tensor, base: Tensor | None) -> bool:
 
 def _without_hooks(table: dict[Any, Any]) -> list[tuple[Any, Any]]:
     """torch numbers the hooks of an optimizer or a layer. Ours belong to the process, which adds them again."""
-    found = table.items()
+    found = list(table.items())
     return [(at, it) for at, it in found if type(at) is not int or not (callable(it) and _is_ours(it))]
 
 

@@ -49,13 +49,14 @@ from rdzv.observer.visits import (
     has_iterator,
     has_own_object,
     is_entered,
+    is_needed,
     is_of_weights,
     parts_in,
     visits_beside,
     without_none,
 )
 from rdzv.state import generators, shards, tensors, values
-from rdzv.state.errors import reason
+from rdzv.state.errors import Refused, reason
 from rdzv.state.tensors import CONSTANT
 
 
@@ -115,6 +116,7 @@ class ObjectGraph:
         self.refused: dict[int, object] = {}  # too large to be carried
         self._dropped: dict[str, str] = {}  # the names of those, and of states that cannot be read, with the reason
         self._unseen: set[str] = set()  # the names of objects with memory in an extension
+        self.unreadable: dict[str, str] = {}  # the names of objects whose visit has raised, with the error
         self._unjoined: set[str] = set()  # the names of tensors that a restore would part from another one
         self._in_states: dict[GraphPart, dict[str, Tensor]] = {}  # all tensors of the objects with their own state
         self._early_moments: dict[str, Tensor] = {}  # made for their aliases, until the optimizers get them
@@ -414,6 +416,7 @@ class ObjectGraph:
             del self.names[at]
         self._declared -= ids
         self._unseen -= names
+        self.unreadable = {name: error for name, error in self.unreadable.items() if name not in names}
         self._layers.drop(ids)
         for kind, found in self._kinds.items():
             if not found.keys().isdisjoint(names):
@@ -490,7 +493,8 @@ class ObjectGraph:
         """Visit all that a root reaches, the nearest first."""
         queue = deque([root])
         while queue:
-            for it in (*self._visit(of := queue.popleft(), tag), *visits_beside(of)):
+            of = queue.popleft()
+            for it in self._try_visit(of, tag):
                 if type(it.value) not in CONSTANT and it.depth < DEPTH:
                     is_first = (at := id(it.value)) not in seen and not it.is_named_last
                     if it.is_named_last and not self.has_names_of_0_7:
@@ -501,6 +505,22 @@ class ObjectGraph:
                     if (it.is_of_layer or of.is_of_layer) and (tag is not None or at in self.names):
                         layers.note(of, it, is_first=is_first)
             yield of
+
+    def _try_visit(self, visit: Visit, tag: str | None) -> list[Visit]:
+        """Name a value, and return all that it leads to.
+
+        Rule "Odd object": If the visit of an object raises, only that object is left out, and its variable is named.
+        Models, their weights and optimizers cannot be left out.
+        Why: A script may have any kind of object, and most of them do not affect the training.
+        Checked in tests/unit/rescue/drivers/loop/test_odd_objects.py.
+        """
+        try:
+            return [*self._visit(visit, tag), *visits_beside(visit)]
+        except Exception as error:
+            if is_needed(visit) or isinstance(error, Refused):
+                raise
+            self.unreadable[self.names.get(id(visit.value), visit.name)] = reason(error)
+            return []
 
     def _is_long(self, node: Node) -> bool:
         """Return whether the members of a node are too many to give each one its own."""
@@ -531,7 +551,10 @@ class ObjectGraph:
 
     def _visit_object(self, it: Visit, tag: str | None, *, is_new: bool) -> list[Visit]:
         value = it.value
+        if reach.is_proxy(value):
+            return [it._replace(value=reach.behind_proxy(value), is_named_last=True)]
         if is_new:
+            getattr(value, "__class__", None)  # if that raises, so would each later `isinstance`
             fsdp.show_shards(value)
         if (tensor := reach.as_tensor(value, as_bytes=True)) is not None:
             inner = self._visit_tensor(it, tensor, is_new=is_new)
@@ -619,7 +642,7 @@ class ObjectGraph:
                 continue
             name, part = path_of(stem, key, self.names), GraphPart.OBJECTS if of.part is GraphPart.OUTER else of.part
             if tag is not None and has_iterator(value) and not isinstance(node.place, tuple):
-                value = node.place[key] = self._followed(value, name + tag)
+                value = self._put_follower(node, key, value, name + tag)
                 if is_new:
                     node.first[key] = value
             if issubclass(kind, torch.optim.Optimizer) and key == "state":
@@ -629,6 +652,15 @@ class ObjectGraph:
             is_last = has_attributes and type(key) is str and key.startswith(NAMED_LAST)
             found.append(Visit(name, value, part, depth, is_rarely_checked, of.static, family, modules, is_last))
         return found
+
+    def _put_follower(self, node: Node, key: Any, value: Any, name: str) -> Any:
+        """Return the new member. An iterator that cannot be replaced is left out."""
+        try:
+            node.place[key] = follower = self._followed(value, name)
+        except Exception as error:  # noqa: BLE001  it may have no `__iter__`, or its holder may be frozen
+            self._dropped[name] = reason(error)
+            return value
+        return follower
 
     def _followed(self, value: Any, name: str) -> Any:
         if type(value) is tuple and has_iterator(value):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from typing import Any
 
@@ -25,7 +25,7 @@ from rdzv.state import tensors, values
 from rdzv.state.tensors import CONSTANT
 
 _MISSING = object()
-_pending: weakref.WeakSet[OwnLoad] = weakref.WeakSet()
+_pending: weakref.WeakSet[OwnLoad | OwnReading] = weakref.WeakSet()
 
 _Members = dict[int, dict[Any, Any]]  # by the id of their object. The key None stands for all items or elements
 
@@ -41,7 +41,7 @@ class OwnLoad:
         Why: A capture describes a running iterator, and a loaded one may keep its position elsewhere.
         Checked in tests/unit/observer/test_own_loads.py.
         """
-        self._objects = _reached_by(iterable)
+        self._objects = _reached_by([iterable])
         self._owned: dict[int, set[Any]] = {}
         self._calls: dict[int, tuple[Any, dict[Any, Any]]] = {}  # by id: the state, and the members after its load
         self._before = self._read()
@@ -101,6 +101,24 @@ class OwnLoad:
         return {at: _members_of(value) for at, value in self._objects.items()}
 
 
+class OwnReading:
+    """Keeps restores from the objects of a source while that is read again, and after `end` from what has changed."""
+
+    def __init__(self, parts: Iterable[object]) -> None:
+        self._objects = _reached_by(parts)
+        self._before = {at: _members_of(value) for at, value in self._objects.items()}
+        self._changed: dict[int, set[Any]] | None = None
+        _pending.add(self)
+
+    def end(self) -> None:
+        self._changed = _changes(self._before, {at: _members_of(value) for at, value in self._objects.items()})
+
+    def owned_keys(self, value: object, saved: Any) -> set[Any]:
+        if self._changed is not None or id(value) not in self._objects:
+            return (self._changed or {}).get(id(value), set())
+        return {None, *_members_of(value), *(saved if isinstance(saved, dict) else ())}
+
+
 def owned_keys(value: object, saved: Any = None) -> set[Any]:
     """Return the `OwnLoad.owned_keys` of all pending loads."""
     if not _pending:
@@ -116,11 +134,12 @@ def is_loaded(value: object) -> bool:
 def repeat_pending() -> None:
     """Call this at the end of a restore."""
     for load in list(_pending):
-        load.repeat()
+        if isinstance(load, OwnLoad):
+            load.repeat()
 
 
 def _begins_late(value: object) -> bool:
-    return inspect.isgeneratorfunction(getattr(type(value), "__iter__", None))
+    return inspect.isgeneratorfunction(inspect.unwrap(getattr(type(value), "__iter__", iter)))
 
 
 def _changes(before: _Members, after: _Members) -> dict[int, set[Any]]:
@@ -142,10 +161,10 @@ def _members_of(value: Any) -> dict[Any, Any]:
     return dict(members.place) if isinstance(members.place, Mapping) else {None: tuple(members.place)}
 
 
-def _reached_by(iterable: object) -> dict[int, Any]:
+def _reached_by(roots: Iterable[object]) -> dict[int, Any]:
     """Return the nearest objects by id, without models and without the rows of long containers."""
-    found = {id(iterable): iterable}
-    order = [iterable]
+    found = {id(root): root for root in roots}
+    order = list(found.values())
     for value in order:
         for part in _parts_of(value):
             if id(part) not in found and len(found) < LONG:

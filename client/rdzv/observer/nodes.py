@@ -371,12 +371,14 @@ class Node:
         own, refused = self._left, dict[str, tuple[str, object]]()
         for key, it in (it for it in new if type(it[1]) not in CONSTANT and self.accepted.get(it[0]) is not it[1]):
             is_added = self._counts is None and not (self.is_mapping and key in self.first)
-            is_import = isinstance(it, type | FunctionType) and it.__name__ == key
+            is_import = issubclass(type(it), type | FunctionType) and it.__name__ == key
             try:
                 if setups.is_of_process(it, encoder, self.imported, may_be_code=is_added or is_import):
                     own[key] = it
             except Uncarried as what:
                 refused[path_of(self.name, key, names)] = str(what), it
+            except Exception:  # noqa: BLE001  it cannot list its members, and `_encode` has named it
+                log_swallowed()
         if own and self.is_mapping:
             self.accepted |= own
             self._encode(encoder, names)

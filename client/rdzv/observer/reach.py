@@ -14,6 +14,7 @@ import socket
 import sys
 import threading
 import types
+import weakref
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, MutableMapping
@@ -173,7 +174,7 @@ def members_of(value: Any) -> Members | None:
     kind: Any = type(value)
     if kind is Members:
         return Members(*value)
-    if issubclass(kind, (type, types.ModuleType, Enum, Positioned, io.IOBase)) or is_iterator(value):
+    if issubclass(kind, (type, types.ModuleType, Enum, Positioned, io.IOBase)) or is_iterator(value) or is_proxy(value):
         return None
     if issubclass(kind, CONTAINERS):  # a library's own kind may compute its members, and import modules for that
         is_lazy = any(type(getattr(kind, it, None)) is types.FunctionType for it in ("items", "values", "__iter__"))
@@ -198,15 +199,29 @@ def members_of(value: Any) -> Members | None:
     return None
 
 
+def is_proxy(value: object) -> bool:
+    """Return whether this is a `weakref.proxy`. Its type has all special methods, whatever it refers to."""
+    return issubclass(type(value), weakref.ProxyTypes)
+
+
+def behind_proxy(proxy: Any) -> object:
+    """Return the object of a `weakref.proxy`. None: it has been freed, or is a class."""
+    with suppress(ReferenceError, AttributeError):
+        return proxy.__sizeof__.__self__
+    return None
+
+
 def is_iterator(value: object) -> bool:
     """Return whether this has a position that its attributes do not show."""
     kind = type(value)
-    if not hasattr(kind, "__next__") or issubclass(kind, Positioned | io.IOBase):
+    if not hasattr(kind, "__next__") or issubclass(kind, Positioned | io.IOBase) or is_proxy(value):
         return False
     if isinstance(value, types.GeneratorType):  # not one that has ended, or that runs the loop itself
         frame = frames.of_generator(value)
         is_ours = frame is None or frames.module_of(frame, "").startswith("rdzv.rescue.drivers.loop")
         return not (is_ours or inspect.getgeneratorstate(value) == inspect.GEN_RUNNING)
+    if issubclass(kind, threading.Thread):  # its next items are in a queue
+        return True
     return kind.__module__.partition(".")[0] in ("builtins", "torchdata", *FOREIGN)
 
 

@@ -55,6 +55,8 @@ class EpochTop:
         early: Collection[str],
     ) -> None:
         self._graph, self._variables, self._assigned, self._held, own = graph, variables, assigned, held, set(names)
+        names = [name for name in names if name not in graph.unreadable and not reach.is_proxy(graph.named.get(name))]
+        own.intersection_update(names)
         older = {at: it for at, it in graph.names.items() if it not in own}
         self._encoder = encoder = TopEncoder(graph, older)
         new = {name: it for name in names if name in graph.named and not _is_value(it := graph.named[name], graph)}

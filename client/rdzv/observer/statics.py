@@ -19,7 +19,6 @@ from torch.nn import Parameter
 
 from rdzv.compat import heap, library_private
 from rdzv.observer import policy, reach
-from rdzv.state import generators
 
 _OF_PYTHON = re.compile(r"__|\w*_\d+_c\d+$")  # or of torch.compile, which keeps objects in the modules that it compiles
 
@@ -89,7 +88,7 @@ def is_entered(value: object) -> bool:
     """Return whether a walk goes into this value of a variable, even if no code that it has found reads it."""
     kind = type(value)
     is_data = kind.__name__ == "ndarray" or issubclass(kind, (Tensor, *reach.CONTAINERS))
-    return is_data or generators.generator_functions(value) is not None
+    return is_data or reach.is_generator(value)
 
 
 def is_own(module: str | None) -> bool:

@@ -9,7 +9,8 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from torch import Tensor
-from torch.nn import Module
+from torch.nn import Module, Parameter
+from torch.optim import Optimizer
 
 from rdzv.compat.swallowed import suppress
 from rdzv.observer import reach, statics, uses
@@ -84,6 +85,14 @@ def is_entered(of: Visit, member: object) -> bool:
 
 def has_iterator(value: Any) -> bool:
     return any(map(has_iterator, value[:SAMPLED])) if type(value) is tuple else reach.is_iterator(value)
+
+
+def is_needed(visit: Visit) -> bool:
+    """Return whether no rescue can do without this object."""
+    is_of_update = visit.part in (GraphPart.SETTINGS, GraphPart.MOMENTS)
+    is_root = not visit.depth and visit.static is None
+    is_of_model = issubclass(type(visit.value), Module | Parameter | Optimizer)
+    return is_of_update or is_root or is_of_model
 
 
 def visits_beside(of: Visit) -> list[Visit]:

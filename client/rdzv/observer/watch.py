@@ -71,6 +71,7 @@ class Watch(ObjectGraph):
         """Return what the last capture lacks, by name, apart from `handles`."""
         found = dict.fromkeys(sorted(self._unseen), LeftOut(UNSEEN, has_changed=False))
         found |= {name: LeftOut(OF_SETUP, has_changed=False) for it in parts for name in self.section(it).guesses}
+        found |= {name: LeftOut(error, has_changed=False) for name, error in self.unreadable.items()}
         found |= dict.fromkeys(sorted(self._unjoined), LeftOut(codec.SHARES_MEMORY))
         found |= {name: LeftOut(what) for name, (what, _) in self.uncarried(parts).items()}
         return found | {name: LeftOut(what) for name, what in self._dropped.items()}

@@ -53,6 +53,14 @@ def plain_alias(tensor: Tensor) -> Tensor:
         return tensor.as_subclass(Tensor)
 
 
+def without_subclass(value: Any) -> Any:
+    """Return the `plain_alias` of a tensor whose subclass only adds attributes or methods, and all else as it is."""
+    kind = type(value)
+    if kind in PLAIN or not issubclass(kind, Tensor) or kind.__torch_dispatch__ is not Tensor.__torch_dispatch__:
+        return value
+    return plain_alias(value) if value.layout is torch.strided else value
+
+
 def writable(tensor: Tensor) -> Tensor:
     """Return an alias that can be overwritten, also if a graph has saved the tensor or `expand` has made it."""
     if tensor.is_inference():
