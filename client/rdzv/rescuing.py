@@ -52,6 +52,7 @@ def batches(state: State, iterable: Iterable[T], /) -> Iterator[tuple[int, T]]:
     """
     _require_state(state, "batches")
     if not launcher_link.is_open():
+        launcher_link.name_spawned_rank()
         return enumerate(iterable)
     from rdzv.rescue.drivers.loop import calls
 
@@ -88,6 +89,7 @@ def rescue_point(path: str | os.PathLike[str], state: Any = None, /, **values: A
     Raises TypeError if `state` is something else, or if there is no value.
     """
     if not launcher_link.is_open():
+        launcher_link.name_spawned_rank()
         return
     from rdzv.rescue.drivers.loop import calls
     from rdzv.rescue.drivers.script_checkpoint import driver

@@ -128,7 +128,11 @@ def _wrap(path: str, target: str, module: ModuleType) -> None:
 
     @functools.wraps(stock)
     def wrapper(*args: Any, **named: Any) -> Any:
-        return _function(target)(stock, *args, **named)
+        try:
+            hook = _function(target)
+        except AttributeError:  # the workers' Python has an earlier release
+            return stock(*args, **named)
+        return hook(stock, *args, **named)
 
     vars(wrapper)["rdzv_hook"] = True
     setattr(owner, name, wrapper)

@@ -32,6 +32,10 @@ log = debug_log.get_logger("rdzv.rescue")
 _WITH_ADAPTER = ("transformers", "lightning", "pytorch_lightning", "torchtitan")
 FRAMES = 12  # of a victim's traceback, so that it fits a message
 UNEVEN = "its ranks may make different numbers of steps, in DDP's join()"
+SPAWNED = (
+    "--rescue cannot save a training in processes that the script starts by itself. A failure repeats their steps "
+    "since the script's last checkpoint. Let rdzvrun start each rank, with --nproc-per-node"
+)
 UNNOTICED_STEPS = 20  # of an optimizer, until a script that cannot be rescued is named
 
 
@@ -139,6 +143,32 @@ def name_obstacle(why: str) -> None:
     say_once(
         f"--rescue cannot save this training: {why}. A failure repeats the steps since the script's last checkpoint"
     )
+
+
+def name_spawned_rank() -> None:
+    """Call this in a training without a link. If a worker has started this process, its first rank prints the cost."""
+    address = os.environ.get(RESCUE_SOCKET, "").split(":")
+    if address[2:] in ([], [str(os.getpid())]):
+        return
+    dist = sys.modules.get("torch.distributed")
+    if dist is None or not dist.is_initialized() or dist.get_rank() == 0:
+        say_once(SPAWNED)
+
+
+def start_processes(stock: Callable[..., Any], *args: Any, **named: Any) -> Any:
+    """Stands for the function behind `torch.multiprocessing.spawn`, whose children may never call this package.
+
+    A worker that has trained, or is one of several on its node, starts them for another purpose.
+    """
+    if not is_open() or _worker.is_used or _worker.steps or os.environ.get("LOCAL_WORLD_SIZE") != "1":
+        return stock(*args, **named)
+    say_once(SPAWNED)
+    _worker.is_used = False  # it may yet train by itself
+    address = os.environ.pop(RESCUE_SOCKET)  # so that no child repeats the line
+    try:
+        return stock(*args, **named)
+    finally:
+        os.environ[RESCUE_SOCKET] = address
 
 
 def name_untested(what: str) -> None:
