@@ -11,7 +11,7 @@ class Loss(Struct, frozen=True, kw_only=True):
     """The training that the next round would repeat."""
 
     steps: int = 0  # with the interrupted one
-    ms: int = 0  # their usual time; 0: unknown
+    ms: int = 0  # their usual time, with that of reading data again; 0: unknown
     to_checkpoint: bool = False  # no saved step would survive, and `steps` counts only those of this round
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import threading
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -70,12 +72,17 @@ def _hooks() -> _LoaderHooks:
 
     def begin(batches: Any, loader: Any, *more: Any, **named: Any) -> None:
         stock_begin(batches, loader, *more, **named)
+        if hooks.follower is not None and getattr(loader, "in_order", True):
+            batches.rdzv_asked = deque(maxlen=1 + loader.num_workers * (loader.prefetch_factor or 0))
         if hooks.follower is not None and is_followed(batches):
             batches.rdzv_loader = id(loader)
             batches._base_seed = hooks.follower.seed_of(LoaderProcesses(batches))
 
     def take(batches: Any) -> object:
+        batches.rdzv_thread = threading.get_ident()
         indexes = stock_next(batches)
+        if "rdzv_asked" in vars(batches):
+            batches.rdzv_asked.append(indexes)
         for call in hooks.fetches:
             call(batches._dataset, indexes)
         return indexes
@@ -156,6 +163,23 @@ def keeps_iterator(loader: Any) -> bool:
 def yielded(batches: Any) -> int:
     """Return how many batches the iterator of a DataLoader has returned."""
     return int(batches._num_yielded)
+
+
+def last_indexes(batches: Any) -> object:
+    """Return the indexes of the batch that an iterator has just returned. None: they are not known."""
+    asked = vars(batches).get("rdzv_asked", ())
+    ahead = batches._send_idx - batches._rcvd_idx if batches._num_workers else 0
+    return asked[-1 - ahead] if ahead < len(asked) else None
+
+
+def is_read_by_other_thread(batches: Any) -> bool:
+    return vars(batches).get("rdzv_thread") not in (None, threading.get_ident())
+
+
+def without_bookkeeping(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes of a DataLoader without those that belong to its process."""
+    own = ("_iterator", "_IterableDataset_len_called", "prefetch_factor", "timeout")
+    return {name: value for name, value in attributes.items() if name not in own}
 
 
 def has_indexes(value: Any) -> bool:

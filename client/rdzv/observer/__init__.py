@@ -44,6 +44,7 @@ It may import rdzv.state and rdzv.compat.
 
 from rdzv.observer import allowance, beginning, policy
 from rdzv.observer.assignments import SanityChanges
+from rdzv.observer.beginning import is_count, may_name_count
 from rdzv.observer.codec import OVER_SEQUENCES, Uncarried, detached
 from rdzv.observer.data_state import DataState
 from rdzv.observer.decoding import attached, unpacked
@@ -60,5 +61,5 @@ __all__ = [  # noqa: RUF022  by subject
     "Watch", "GraphPart", "Restoring", "LeftOut", "Members", "Positioned", "Uncarried", "spelled", "policy",
     "DataState", "EpochTop", "beginning", "SanityChanges", "attached", "detached", "unpacked", "digest_of",
     "Variables", "Arguments", "outer_counters", "allowance", "has_digest", "OwnLoad", "OwnReading", "is_iterator",
-    "OVER_SEQUENCES",
+    "OVER_SEQUENCES", "is_count", "may_name_count",
 ]  # fmt: skip

@@ -112,6 +112,7 @@ class Snapshots(Message):
     finished: int = 0  # the sender's newest step, counted like the others; 0: unknown
     promised_steps: int = 0  # the most that a dead worker repeats, with the interrupted one; 0: no promise
     promised_host_s: float | None = None  # the most that a dead host costs; 0: as a dead worker; None: no promise
+    reading_s: float = 0.0  # for which a resume would read data again
     why: str = ""  # the latest steps are not saved; empty: they are
 
 

@@ -85,8 +85,16 @@ def outermost() -> Iterator[bool]:
         _running.pop()
 
 
+def go_back(why: str) -> None:
+    """End this worker. The launchers set the saved step aside, and the next round starts without it."""
+    launcher_link.send(messages.Unfit("its resume differs"))
+    launcher_link.end_worker(f"{why}. The job goes back to its checkpoint; --rescue-inexact would train on")
+
+
 class Run:
     """Follows one training. All ranks call `resume`, `begin`, the methods of a subclass in each step, and `close`."""
+
+    _is_loop = False
 
     def __init__(self, adapter: Adapter) -> None:
         self.folder = Folder(Path(HIDDEN, "none"))  # until `resume`
@@ -366,10 +374,14 @@ class Run:
         self.left_out.note(self._processes.left_out())
         text = difference.text(self.left_out.names(), has_changed=self.left_out.has_changed)
         is_explained = self.left_out.has_changed and not difference.may_be_rounding
-        if is_explained and self._may_be_set_aside and not self._job.is_inexact:
-            launcher_link.send(messages.Unfit("its resume differs"))
-            launcher_link.end_worker(f"{text}. The job goes back to its checkpoint; --rescue-inexact would train on")
+        # The sources of a loop check their own positions; see rdzv.rescue.data.way_back.
+        is_misplaced = difference.part is Part.POSITION and not difference.may_be_chance and not self._is_loop
+        if (is_explained or is_misplaced) and self._may_go_back():
+            go_back(text)
         launcher_link.send(messages.Differs(text))
+
+    def _may_go_back(self) -> bool:
+        return self._may_be_set_aside and not self._job.is_inexact
 
     def _at_break(self) -> None:
         with suppress(Exception):  # such as a sticky error of CUDA

@@ -16,11 +16,12 @@ import threading
 import time
 import types
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
 
 import pytest
 
-from rdzv.compat import branches, bytecode, frames, heap, library_private, liveness, native, patching
+from rdzv.compat import branches, bytecode, frames, heap, library_private, liveness, native, patching, thread_states
 
 
 class Thing:
@@ -266,3 +267,13 @@ def test_patches_may_end_in_any_order():
     first.undo()
     second.undo()
     assert vars(one) == {}
+
+
+def test_an_idle_thread_of_a_pool_waits():
+    with ThreadPoolExecutor(1) as pool:
+        thread = pool.submit(threading.current_thread).result()
+        assert thread_states.module_of(thread) == "concurrent.futures.thread"
+        deadline = time.monotonic() + 30
+        while thread_states.activity_of(thread) is not thread_states.Activity.WAITS:
+            assert time.monotonic() < deadline
+            time.sleep(0.001)

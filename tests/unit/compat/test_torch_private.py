@@ -62,6 +62,7 @@ NAMES = {
     "batches._worker_init_fn": (2, 4),
     "loader._index_sampler": (2, 4),
     "loader._iterator": (2, 4),
+    "loader._IterableDataset_len_called": (2, 4),
     "torch.distributed:_compute_bucket_assignment_by_size": (2, 4),
     "wrapper._build_params_for_reducer": (2, 4),
     "wrapper.reducer._get_zeros_like_grad_buckets": (2, 4),
@@ -192,7 +193,7 @@ def test_the_source_of_the_installed_torch_has_the_other_ones():
 
 def test_the_lists_have_every_private_name_of_rdzv_compat():
     listed = {part for name in NAMES for part in name.replace(":", ".").split(".")}.union(OPTIONAL, *IN_SOURCE.values())
-    listed |= {"_getframe", "_current_frames", "_target", "_wrapper"}  # of CPython; see test_cpython.py
+    listed |= {"_getframe", "_current_frames", "_target", "_worker", "_wrapper"}  # of CPython; see test_cpython.py
     paths = (it for it in (Path(rdzv.__file__).parent / "compat").glob("*.py") if it.stem != "library_private")
     nodes = [node for it in paths for node in ast.walk(ast.parse(it.read_text()))]
     used = [it.attr for it in nodes if isinstance(it, ast.Attribute) and ast.unparse(it.value) != "self"]

@@ -29,6 +29,7 @@ class Difference(NamedTuple):
     part: Part
     detail: str  # a sentence without its full stop
     may_be_rounding: bool = False  # on a GPU whose kernels claim to be deterministic
+    may_be_chance: bool = True  # False: no shuffle without a seed would make a recorded batch again
 
     def text(self, left_out: str, *, has_changed: bool) -> str:
         """Return the line for people. `left_out` lists the values that no rescue has, of which one `has_changed`."""

@@ -76,6 +76,7 @@ class StepCheck:
         self._earlier: dict[int, dict[str, Sketch]] = {}  # by step: what is left to compare
         self._compared: dict[int, list[str]] = {}
         self._is_rounded = False
+        self._has_rows = False  # a repeated batch has several samples
         self._earlier_changes: dict[int, dict[str, Any]] = {}  # by step
         self._earlier_batches: dict[str, str] = {}  # see `StepRecord.batches`
         self._recent_batches: deque[tuple[str, str]] = deque(maxlen=RECENT_BATCHES)
@@ -108,6 +109,8 @@ class StepCheck:
 
     def note_batch(self, batch: Any, kind: str = BATCH) -> Any:
         if self._wants(kind, 1 if kind == INPUT else EACH_MAX):
+            if self._earlier and kind == BATCH:
+                self._has_rows = batch_marks.has_rows(batch)
             found = list(islice(batch_marks.tensors_in(batch), tensors.SPREAD))
             self._note_tensors(kind, found, _of_elements)
         return batch
@@ -199,6 +202,7 @@ class StepCheck:
     def _before_backward(self, *args: Any, **named: Any) -> None:
         if self._wants(LOSS, EACH_MAX) and not (self._earlier and infers_shapes()):
             found = map(shards.local_of, tensors.leaves(args[0] if args else named.get("tensors")))
+            found = map(tensors.without_subclass, found)
             if losses := [it.detach().clone() for it in found if tensors.is_readable(it) and it.numel() == 1]:
                 self._note_tensors(LOSS, losses[:1], lambda it: _folded([it[0].real.item()], LEAST_LOSS))
 
@@ -259,7 +263,8 @@ class StepCheck:
         self._earlier = {}
         self._compared = {}
         launcher_link.send(messages.Checked(-1))
-        self._on_difference(Difference(part, f"step {step} on rank {exchange.rank()} {finding}", may_be_rounding))
+        detail = f"step {step} on rank {exchange.rank()} {finding}"
+        self._on_difference(Difference(part, detail, may_be_rounding, may_be_chance=not self._has_rows))
 
     def _accept(self, step: int, kind: str) -> None:
         self._compared.setdefault(step, []).append(kind)

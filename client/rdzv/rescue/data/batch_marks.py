@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import zlib
+from collections import UserDict
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any
@@ -10,10 +12,34 @@ import torch
 from torch import Tensor
 
 from rdzv.compat.swallowed import suppress
+from rdzv.rescue.data.ways import Mark
 from rdzv.state import tensors
 
 ELEMENTS = 256  # of a tensor
 LEAVES = 32  # of a batch
+
+
+class Fetched:
+    """A batch that a pass has returned. Most need no mark, so that is computed on demand."""
+
+    def __init__(self, sample: list[Any], indexes: object = None, mark: Mark | None = None) -> None:
+        self.sample = sample
+        self._indexes = indexes
+        self._mark = mark
+
+    @property
+    def mark(self) -> Mark:
+        if self._mark is None:
+            is_at_hand = self.sample and all(leaf.is_cpu for leaf in self.sample if isinstance(leaf, Tensor))
+            self._mark = Mark(zlib.crc32(bytes_of(self.sample)) if is_at_hand else None, checksum_of(self._indexes))
+        return self._mark
+
+
+def checksum_of(indexes: object) -> int | None:
+    """Return that of the first indexes of a batch. None: they are no numbers or texts."""
+    found = indexes[:LEAVES] if type(indexes) is list else [indexes]
+    is_plain = all(type(index) in (int, str) or type(index).__module__ == "numpy" for index in found)
+    return zlib.crc32(repr(found).encode()) if is_plain else None
 
 
 def sample_of(batch: Any) -> list[Any]:
@@ -24,6 +50,12 @@ def sample_of(batch: Any) -> list[Any]:
 def tensors_in(batch: Any) -> Iterator[Tensor]:
     """The same without texts and numbers, which may be times or temporary paths."""
     return (it for it in islice(_leaves(batch), LEAVES) if isinstance(it, Tensor))
+
+
+def has_rows(batch: Any) -> bool:
+    """Return whether a batch has several samples. That of a tokenizer is a UserDict."""
+    first = next(tensors.leaves(batch.data if isinstance(batch, UserDict) else batch), None)
+    return first is not None and first.ndim > 0 and first.size(0) > 1
 
 
 def is_sample_of(sample: list[Any], batch: Any) -> bool:
@@ -39,6 +71,7 @@ def bytes_of(sample: list[Any]) -> bytes:
 
 
 def _leaves(batch: Any) -> Iterator[Any]:
+    batch = tensors.without_subclass(batch)
     if tensors.is_plain(batch):
         yield tensors.sample(batch, ELEMENTS).clone()
     elif type(batch) in tensors.CONSTANT:

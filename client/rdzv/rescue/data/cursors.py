@@ -61,6 +61,11 @@ def bounds_of(iterator: Any) -> tuple[int, int | None]:
     return start if (step, taken) == (1, 0) else 0, None if stop < 0 else stop
 
 
+def stops_of(iterator: Any) -> list[int | None]:
+    """Return the stop of each `islice` in an iterator."""
+    return [bounds_of(part)[1] for part in nested(iterator) if type(part) is itertools.islice]
+
+
 def origin_of(iterator: Any) -> list[object]:
     """The same with the arguments of a generator, such as its first epoch or a loader without the finished samples."""
     frame = frames.of_generator(iterator) if type(iterator) is GeneratorType else None

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import json
+from collections.abc import Container
 from pathlib import Path
 
 from rdzv.compat.swallowed import suppress
@@ -41,10 +42,16 @@ class Draws:
             with suppress(OSError):
                 self._path.unlink(missing_ok=True)
 
-    def before_batch(self, *, is_replayed: bool) -> None:
+    def before_batch(self, *, is_replayed: bool, spared: Container[str] = ()) -> None:
+        """`spared`: the generators that another thread is using."""
         if is_replayed:
-            generators.put(self._recorded.get(self._batches, {}))
+            recorded = self._recorded.get(self._batches, {})
+            generators.put({name: state for name, state in recorded.items() if name not in spared})
         self._before = {} if self._rests else generators.read()
+
+    def begin_at(self, batches: int) -> None:
+        """Count batches that were taken before this record began."""
+        self._batches = batches
 
     def rest_if_idle(self) -> None:
         """Stop reading the generators, if the stream has never drawn from them."""

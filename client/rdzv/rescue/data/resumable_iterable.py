@@ -1,23 +1,24 @@
-"""One pass over an iterable, which can begin in the middle. It skips in one of these ways:
+"""One pass over an iterable, which can begin in the middle. way_back.py chooses one of these methods:
 
-- An iterable with a state loads it.
-- A DataLoader leaves out the indexes of its sampler.
-- So does a DataLoader inside a wrapper that yields one batch for each of its batches, also if that begins it again and
-  again. The wrapper may count them, so it gets an iteration's first batch in the place of each skipped one. So it must
-  not keep them, as `itertools.cycle` does.
-- All else is read again, with the same random numbers.
+- `load_state`, for an iterable with a state.
+- `leave_out`, for a sequence, and for the indexes of a DataLoader's sampler. That may be inside a wrapper that yields
+  one batch for each of its batches, also if that begins it again and again. The wrapper may count them, so it gets an
+  iteration's first batch in the place of each skipped one. So it must not keep them, as `itertools.cycle` does.
+- `read_again`, with the same random numbers.
 """
 
 from __future__ import annotations
 
 import itertools
 import logging
+import threading
+import time
 import weakref
 from collections import UserDict, deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from types import GeneratorType
-from typing import Any
+from typing import Any, TypeVar
 
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
@@ -26,14 +27,19 @@ from rdzv import reporting
 from rdzv.compat import frames, library_private, loader_private
 from rdzv.observer import DataState, Members, OwnLoad, Positioned
 from rdzv.rescue.budget import meter
-from rdzv.rescue.data import cursors, loader_restart, samplers
-from rdzv.rescue.data.batch_marks import LEAVES, sample_of
+from rdzv.rescue.data import cursors, loader_restart, read_ahead, samplers
+from rdzv.rescue.data.batch_marks import LEAVES, Fetched, checksum_of, sample_of
 from rdzv.rescue.data.draws import Draws
+from rdzv.rescue.data.reading_time import ReadingTime
+from rdzv.rescue.data.source_parts import SourceParts
+from rdzv.rescue.data.ways import FIRST_MARKS, LAST_MARKS, Mark, Trail, Way, choose
 from rdzv.state import generators, tensors, values
 from rdzv.state.changes import is_audit
 from rdzv.state.link import is_secondary
 
 log = logging.getLogger("rdzv.rescue")
+
+T = TypeVar("T")
 
 END = object()  # in the place of a batch
 fetching: list[Pass] = []  # the passes that are fetching a batch, the innermost one last
@@ -71,6 +77,11 @@ def _is_table(iterable: Any) -> bool:
     return isinstance(iterable, Tensor) or (type(iterable).__name__ == "ndarray" and iterable.dtype.kind in "biufc")
 
 
+def is_plain_loader(iterable: object) -> bool:
+    """Return whether the batches come straight from torch. A subclass with its own `__iter__` is a wrapper."""
+    return getattr(type(iterable), "__iter__", None) is DataLoader.__iter__
+
+
 def sources_of(iterable: Any, depth: int = samplers.DEPTH) -> list[object]:
     """Return the loaders or the table behind an iterable. No variable need have them, and skipping does not bring back
     what the reading of their samples has changed."""
@@ -88,17 +99,37 @@ class Pass:
     Make it with the random state with which the pass begins.
     """
 
-    def __init__(self, iterable: Any, draws: Draws | None) -> None:
-        self.iterable, self.index = iterable, 0  # of the next batch
-        self.has_caught_up, self.left_out = False, 0  # items of earlier rounds before its first one
-        self.loaders: list[Any] = []  # that have begun an iteration in its fetches
-        self.skipped: list[Any] = []  # a sample of the last batch that `resume` has loaded again
+    def __init__(self, iterable: Any, draws: Draws | None, *, with_transforms: bool = False) -> None:
+        """`with_transforms`: see `SourceParts`."""
+        self.iterable = iterable
+        self.has_caught_up = False
+        self.left_out = 0  # items of earlier rounds before its first one
         self.is_replayed = False  # an earlier round has read the next batch too
+        self.has_state = _has_state(iterable)
+        self.is_sequence = isinstance(iterable, range | list | tuple)
+        self.parts = SourceParts(None if self.is_sequence else iterable, with_transforms=with_transforms)
         self.began: dict[str, Any] = {"random": generators.read(), "own": samplers.read(iterable)}
         self.began["cursor"] = cursors.cursor_of(iterable) if hasattr(iterable, "__next__") else []
-        self._has_state = _has_state(iterable)
-        is_plain = self._has_state or isinstance(iterable, range | list | tuple | itertools.count)
+        self.began |= {"counts": self.parts.counts(), "order": self.parts.read_orders()}
+        self.began |= {"stops": cursors.stops_of(iterable), "length": self._length_of_parts()}
+        self.trail: Trail | None = None  # gets the batches that are skipped
+        self.drawn_ahead: set[str] = set()  # see `ReadAhead.drawn`
+        self.begin_again()
+        is_plain = self.has_state or self.is_sequence or isinstance(iterable, itertools.count)
         self._draws = None if is_plain else draws
+
+    def begin_again(self) -> None:
+        """Drop the iterator, so that the next fetch makes another one."""
+        self.index = 0  # of the next batch
+        self.loaders: list[Any] = []  # that have begun an iteration in its fetches
+        self.skipped: list[Any] = []  # a sample of the last batch that was read again
+        self.first: list[Fetched] = []
+        self.last: deque[Fetched] = deque(maxlen=LAST_MARKS)
+        self.threads = read_ahead.readers_among(self.parts.threads)
+        self._reads_ahead = bool(self.threads)
+        self._time = ReadingTime()
+        self._processes: list[int] = []  # the ids of those that its last loader has started
+        self._draws = None
         self._batches: Iterator[Any] | None = None
         self._load: OwnLoad | None = None  # until the next fetch
         self._inner: Any = None  # the iterator of its only loader, while that yields one batch for each of ours
@@ -120,11 +151,21 @@ class Pass:
 
     @property
     def _is_wrapper(self) -> bool:
-        return bool(self.loaders) and self.iterable is not self.loaders[0]
+        return bool(self.loaders) and not is_plain_loader(self.iterable)
+
+    @property
+    def reading_s(self) -> float:
+        """The time for which the next round would read this pass again."""
+        way = choose(has_state=self.has_state, has_indexes=self.is_sequence or self.can_skip)
+        return self._time.seconds if way is Way.READING else 0.0
+
+    def _length_of_parts(self) -> int | None:
+        """Only counters can change it. A `__len__` may be slow, so it is not called without need."""
+        return self.parts.length() if self.began.get("counts") and not self.has_state else None
 
     def _keeps_batches(self) -> bool:
         """Return whether a wrapper may have a batch that the script's variables no longer have."""
-        if len(self._recent) != self._recent.maxlen or self.iterable is self.loaders[0]:
+        if len(self._recent) != self._recent.maxlen or not self._is_wrapper:
             return False
         return bool(self._recent[0]) and all(it() is not None for it in self._recent[0])
 
@@ -135,11 +176,13 @@ class Pass:
     def position(self) -> dict[str, Any]:
         """Return what is needed to repeat the next fetch. A wrapper may have read its batch in the last one."""
         state = None
-        if self._has_state:
+        if self.has_state:
             self.open()
             state = values.snapshot(self.iterable.state_dict())
         found = {"iterations": loader_restart.read(self.iterable), "has_caught_up": self.has_caught_up, "state": state}
         found |= {"left_out": self.left_out, "data": self._data_before}
+        found |= {"counts": self.parts.counts(), "reads_ahead": self._reads_ahead}
+        found["marks"] = [[tuple(batch.mark) for batch in batches] for batches in (self.first, self.last)]
         return found | {"previous": self._previous if self._is_wrapper else {}}
 
     def fetch(self) -> Any:
@@ -149,52 +192,76 @@ class Pass:
         if self._data is not None:
             self._read_data(self._data)
         if self._draws is not None:
-            self._draws.before_batch(is_replayed=self.is_replayed)
+            self._draws.before_batch(is_replayed=self.is_replayed, spared=self.drawn_ahead)
         if not self.index:
             loader_restart.note_unread(self.iterable)
-        fetching.append(self)
-        try:
-            batch = next(self.open(), END)
-        finally:
-            fetching.remove(self)
-        if self._has_state:
+        began_at = time.monotonic()
+        batch = self._call(next, self.open(), END)
+        self._note_time(time.monotonic() - began_at)
+        if self.has_state:
             library_private.forget_start(_stream_in(self.iterable))
         if batch is END:
             return END
         if self._draws is not None:
             self._draws.after_batch(is_replayed=self.is_replayed)
         self.index += 1
-        if self._inner is not None and self._earlier + loader_private.yielded(self._inner) - self.index not in (0, 1):
+        if self._inner is not None and not self._is_in_step_with(self._inner):
             self._inner = None
+        self._note_batch(batch)
         if self._inner is not None:
             self._recent.append(list(map(weakref.ref, itertools.islice(_tensors(batch), LEAVES))))
         if self._inner is not None and self._is_one_iteration():
             self._draws = None  # its sampler has drawn its order at the beginning
         return batch
 
-    def resume(
-        self,
-        began: Mapping[str, Any],
-        position: Mapping[str, Any],
-        first_at: Callable[[int | None], int],
-        after_first: Callable[[], object] = do_nothing,
-        *,
-        can_skip: bool,
+    def load_state(self, state: Any, index_at: Callable[[int | None], int]) -> None:
+        """Go to a position by the iterable's state. `index_at` returns its index for a length of the pass."""
+        self._load_state(values.mapped(state, Tensor.clone), has_begun=index_at(self.length) > 0)
+        self.index = index_at(self.length)
+
+    def leave_out(
+        self, position: Mapping[str, Any], index_at: Callable[[int | None], int], after_first: Callable[[], object]
     ) -> None:
-        """Go to a `position`, except for its random state. `first_at` returns its index for a length of the pass.
-        `after_first` is called after the first batch that is read again."""
-        samplers.put(self.iterable, began["own"])
-        self.began = dict(began)
-        if self._has_state and position["state"] is not None:
-            self._load_state(values.mapped(position["state"], Tensor.clone), has_begun=first_at(self.length) > 0)
-            self.index = first_at(self.length)
-        elif isinstance(self.iterable, range | list | tuple):
-            self.index = first_at(self.length)
+        """Go to a position without loading the batches before it."""
+        if self.is_sequence:
+            self.index = index_at(self.length)
             self._batches = iter(self.iterable[self.index :])
-        elif can_skip and type(self.iterable).__iter__ is DataLoader.__iter__ and self._batches is None:
-            self._jump(first_at(self.length))
+        elif is_plain_loader(self.iterable) and self._batches is None:
+            self._jump(index_at(self.length))
         else:
-            self._read_again(position, first_at, after_first, can_skip=can_skip)
+            self._first_at = index_at
+            self.read_again(position, index_at, after_first)
+            self._first_at = None
+
+    def join(self, batches: Any, began: Mapping[str, Any]) -> None:
+        """Continue a generator that has yielded each batch of this iterator. `began`: see `loader_restart.begin`."""
+        self.index = loader_private.yielded(batches)
+        self.loaders = [loader_private.loader_of(batches)]
+        self._inner = batches
+        self.began = {"random": began["random"], "own": {}, "loader": began["own"], "starts": False}
+        if self._draws is not None:
+            self._draws.begin_at(self.index)
+
+    def take_marks(self, first: Sequence[Mark] | None, last: Sequence[Mark]) -> None:
+        """Continue the marks of an earlier round. None: this pass has begun at another batch."""
+        if first is not None or self.can_skip:
+            self.first = [Fetched([], mark=mark) for mark in first or ()]
+        self.last = deque((Fetched([], mark=mark) for mark in last), maxlen=LAST_MARKS)
+
+    def count_as(self, index: int, *, keeps_indexes: bool) -> None:
+        """Note that the script has left out the batches that this pass lacks to that index."""
+        if keeps_indexes:
+            self._earlier += index - self.index
+            self.index = index
+        else:
+            self.left_out += index - self.index
+
+    def stop_as(self, began: Mapping[str, Any]) -> None:
+        """Give an `islice` its first stop again. The script may have taken off the steps before its checkpoint."""
+        stops = began.get("stops")
+        is_whole = type(self.iterable) is itertools.islice and began.get("cursor", [])[:1] == [0]
+        if is_whole and stops and stops[0] and stops[0] != cursors.stops_of(self.iterable)[0]:
+            self._batches = itertools.islice(cursors.nested(self.iterable)[1], stops[0] - self.index)
 
     def catch_up(self, position: Mapping[str, Any], index: int, cursor: object = None) -> bool:
         """Go to a `position` that is `index` items after the script's checkpoint, to which the script has skipped.
@@ -205,7 +272,7 @@ class Pass:
             return False
         start, stop = cursors.bounds_of(self.iterable)
         if start and (count := start + min(index, 0)) >= 0:
-            Pass(parts[1], None)._read_again(position, lambda _: count, do_nothing, can_skip=False)
+            Pass(parts[1], None).read_again(position, lambda _: count)
             self.iterable = self._batches = itertools.islice(parts[1], stop and max(0, stop - count))
             index = max(index, 0)
         if index > self.index and not loader_restart.inside(self.iterable):
@@ -215,11 +282,11 @@ class Pass:
         if not loader_restart.lead_to(self.iterable, saved, index - self.index) or (goes_back and has_hidden_count):
             return False
         if index > self.index:  # a wrapper may keep a batch of its last fetch
-            self._read_again({"previous": {}}, lambda _: index - 1, do_nothing, can_skip=False)
+            self.read_again({"previous": {}}, lambda _: index - 1)
             self.loaders += loader_restart.put(self.iterable, saved, before=1)
             generators.put(position["previous"])
             self._draws = None
-            self._read_again(position, lambda _: index, do_nothing, can_skip=False)
+            self.read_again(position, lambda _: index)
         self.loaders += loader_restart.put(self.iterable, saved)
         self._inner = None
         self.has_caught_up = not goes_back or cursor == cursors.cursor_of(self.iterable)
@@ -227,6 +294,13 @@ class Pass:
 
     def iterate(self, loader: Any, begin: Callable[[], Any]) -> Any:
         """Return the iterator of a DataLoader that begins in a fetch."""
+        if not self.loaders:
+            samplers.put(loader, self.began.get("loader", {}))
+        batches = self._iterate(loader, begin)
+        self._processes = loader_private.process_ids(batches)
+        return batches
+
+    def _iterate(self, loader: Any, begin: Callable[[], Any]) -> Any:
         begin = partial(loader_restart.begin, loader, begin)
         last, self.loaders = self.loaders[-1:], [*self.loaders[:1], loader]
         if last:
@@ -249,12 +323,49 @@ class Pass:
 
     def open(self) -> Iterator[Any]:
         if self._batches is None:
-            fetching.append(self)
-            try:
-                self._batches = iter(self.iterable)
-            finally:
-                fetching.remove(self)
+            self._batches = self._call(iter, self.iterable)
         return self._batches
+
+    def _call(self, function: Callable[..., T], *arguments: object) -> T:
+        """Run code of the source, and note the threads that it starts."""
+        if function is next and not self.index:
+            self.parts.forget_arguments()
+        may_start = (self._reads_ahead or not self.index) and not is_plain_loader(self.iterable)
+        before = set(threading.enumerate()) if may_start else None
+        fetching.append(self)
+        try:
+            return function(*arguments)
+        finally:
+            fetching.remove(self)
+            if before is not None and (new := read_ahead.readers_among(set(threading.enumerate()) - before)):
+                self.threads = [*filter(threading.Thread.is_alive, self.threads), *new]
+                self._reads_ahead = True
+
+    def _is_in_step_with(self, inner: Any) -> bool:
+        if loader_private.is_read_by_other_thread(inner):
+            self._reads_ahead = True
+            self._data = None
+            return False
+        return self._earlier + loader_private.yielded(inner) - self.index in (0, 1)
+
+    def _note_batch(self, batch: Any) -> None:
+        has_indexes = self._inner is not None and not self.has_state
+        fetched = Fetched(sample_of(batch), loader_private.last_indexes(self._inner) if has_indexes else None)
+        if has_indexes and self._earlier + loader_private.yielded(self._inner) > self.index:
+            fetched = Fetched(fetched.sample)  # those are the indexes of the next batch
+        self.last.append(fetched)
+        if len(self.first) + 1 == self.index <= FIRST_MARKS:
+            self.first.append(fetched)
+        if self.trail is not None and self._first_at is None:
+            self.trail.note(fetched.mark)
+
+    def _note_time(self, waited_s: float) -> None:
+        if self.index:  # any resume waits for the first batch
+            self._time.waited_s += waited_s
+        if self._time.is_due and not (self.has_state or self.is_sequence):
+            older = (part for part in cursors.nested(self.iterable) if type(part).__module__ == DataLoader.__module__)
+            processes = [pid for part in older for pid in loader_private.process_ids(part)]
+            self._time.poll([*self._processes, *processes, *(thread.native_id or 0 for thread in self.threads)])
 
     @meter.metered
     def _read_data(self, data: DataState) -> None:
@@ -268,8 +379,10 @@ class Pass:
     def _without(self, loader: Any, begin: Callable[[], Any], count: int) -> Any:
         if not count:
             return begin()
-        is_wrapped = loader is not self.iterable
-        with samplers.skipping(loader, int(is_wrapped), count) as sampler:
+        is_wrapped = self._is_wrapper
+        trail = self.trail
+        on_skip = id if trail is None else lambda indexes: trail.note(Mark(None, checksum_of(indexes)))
+        with samplers.skipping(loader, int(is_wrapped), count, on_skip) as sampler:
             batches = begin()
         if is_wrapped:
             loader_private.repeat_first(batches, count, sampler.skip_now)
@@ -300,22 +413,21 @@ class Pass:
             self.open()
             self._first_at, self.index = None, index
 
-    def _read_again(
+    def read_again(
         self,
         position: Mapping[str, Any],
-        first_at: Callable[[int | None], int],
-        after_first: Callable[[], object],
-        *,
-        can_skip: bool,
+        index_at: Callable[[int | None], int],
+        after_first: Callable[[], object] = do_nothing,
     ) -> None:
-        self._first_at, self.is_replayed = first_at if can_skip else None, True
-        while self.index < (first := first_at(self.length)):
-            if self.index == first - 1 and self.index:
+        """Fetch and drop the batches before a position. `after_first` is called after the first one."""
+        self.is_replayed = True
+        while self.index < (first := index_at(self.length)):
+            if self.index == first - 1 and self.index and not position.get("reads_ahead"):
                 generators.put(position["previous"])
                 if self._data is not None and position.get("data"):
                     self._data.put(position["data"])
             try:
-                if (batch := self.fetch()) is END:
+                if self.fetch() is END:
                     break
             except Exception as error:
                 if not is_secondary(error):
@@ -323,9 +435,9 @@ class Pass:
                         "rdzv: batch %d was being skipped, so the loop's body has not run before it", self.index
                     )
                 raise
-            self.skipped = sample_of(batch) if self.index == first and not can_skip else []
+            self.skipped = self.last[-1].sample
             if self.index == 1:
                 after_first()
             reporting.note_skip()
             reporting.report_step(None)
-        self._first_at, self.is_replayed = None, False
+        self.is_replayed = False

@@ -114,9 +114,10 @@ def start_processes(loader: Any, begin: Callable[[], object]) -> None:
 
 
 @contextmanager
-def skipping(loader: Any, first: int, end: int) -> Iterator[Skipping]:
-    """Leave these batches out of the iteration that begins in the block."""
-    with loader_private.other_sampler(loader, sampler := Skipping(loader_private.index_sampler(loader), first, end)):
+def skipping(loader: Any, first: int, end: int, on_skip: Callable[[Any], object] = id) -> Iterator[Skipping]:
+    """Leave these batches out of the iteration that begins in the block. `on_skip` gets the indexes before `end`."""
+    sampler = Skipping(loader_private.index_sampler(loader), first, end, on_skip)
+    with loader_private.other_sampler(loader, sampler):
         yield sampler
     sampler.is_active = False
 
@@ -124,7 +125,8 @@ def skipping(loader: Any, first: int, end: int) -> Iterator[Skipping]:
 class Skipping:
     """Stands for a sampler. While it is active, a new iteration leaves out the indexes from `first` to before `end`."""
 
-    def __init__(self, sampler: Iterable[Any], first: int, end: int) -> None:
+    def __init__(self, sampler: Iterable[Any], first: int, end: int, on_skip: Callable[[Any], object]) -> None:
+        self._on_skip = on_skip
         self._sampler, self._first, self._end = sampler, first, end
         self.is_active, self.skip_batches = True, 0  # left out of this iteration so far; the name is Accelerate's
         self._unskipped: Iterator[Any] | None = None
@@ -142,10 +144,12 @@ class Skipping:
         """Let the sampler draw its order. It must not get further than it was, because it may draw at its end too."""
         if self._unskipped is not None:
             self.skip_batches += (count := self._end - self._first)
-            deque(islice(self._unskipped, max(0, count)), maxlen=0)
+            deque(map(self._on_skip, islice(self._unskipped, max(0, count))), maxlen=0)
             self._unskipped = None
 
     def _rest(self, indexes: Iterator[Any]) -> Iterator[Any]:
-        yield from islice(indexes, self._first)
+        for batch in islice(indexes, self._first):
+            self._on_skip(batch)
+            yield batch
         self.skip_now()
         yield from indexes

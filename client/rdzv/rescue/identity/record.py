@@ -16,6 +16,7 @@ last_point   the step from which a loop that has ended is repeated
 saves        the steps at which a loop's script has saved, by the fingerprint of its weights
 taken        the items that it had taken from each of its iterators, by the step of a save
 resumed      the step from which the last try of an outage has resumed; the next one does not print it again
+has_named_reading  the job has printed that a resume would read its data for long
 has_ended, final_weights
 """
 

@@ -170,3 +170,58 @@ def test_a_record_of_release_0_7_opens(job):
     old["values"] = {"loss#1": ["float", "0.5", [0.5, 0.01]]}
     os.pwrite(job.records, json.dumps(old).encode() + b"\0", 4096)
     assert records.read("") == [records.StepRecord(**old)]
+
+
+class Image(torch.Tensor):
+    """Stands for a tensor with metadata."""
+
+
+@pytest.mark.parametrize("part", ["batch", "input", "loss"])
+def test_a_subclass_of_tensor_is_compared(job, part):
+    def run(script):
+        shift = {name: unseen.is_resumed and name == part for name in ("batch", "input", "loss")}
+        for _, batch in rdzv.batches(script.state, list(torch.rand(6, 2, 4).as_subclass(Image) + shift["batch"])):
+            script.optimizer.zero_grad()
+            (script.model(batch + shift["input"]).sin().sum() + shift["loss"]).backward()
+            script.at("backward")
+            script.optimizer.step()
+            script.state.step += 1
+
+    [alert] = alerts_after_a_resume(job, run)
+    assert f"has another {part}" in alert
+
+
+@pytest.mark.deep
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("framework", ["lightning"], indirect=True)
+def test_a_trainer_does_not_train_on_at_a_wrong_position(job, framework):
+    import pytorch_lightning as lightning
+
+    from rdzv.integrations.lightning import rescue
+
+    class Forgetful(torch.utils.data.DataLoader):
+        def state_dict(self):
+            return {"epoch": 0}
+
+        def load_state_dict(self, saved):
+            pass
+
+    class Model(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = torch.nn.Linear(4, 4)
+
+        def training_step(self, batch):
+            if self.global_step == 4:
+                raise Broken
+            return self.layer(batch).square().mean()
+
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.layer.parameters())
+
+    def run(_):
+        trainer = lightning.Trainer(default_root_dir="trained", max_epochs=1, barebones=True)
+        rescue.fit(lightning.Trainer.fit, trainer, Model(), Forgetful(torch.rand(16, 4), 2))
+
+    job.fail(run, Script())
+    assert "differs in the data's position" in job.goes_back(run, Script())

@@ -94,7 +94,7 @@ def test_a_rescue_that_the_iterator_has_passed_is_not_used(job, source):
 
 
 def test_data_with_another_seed_gets_an_alert_and_keeps_the_rescue(job):
-    run = partial(train, make=lambda start: (it + start for it in ROWS), has_epochs=False)
+    run = partial(train, make=lambda start: (row for row in ROWS + start), has_epochs=False)
     job.fail(run, Script(("backward", 6)))
     run(Script())
     assert "has another input" in job.said("differs")[0]
@@ -111,7 +111,7 @@ def test_an_iterable_that_is_cut_at_the_checkpoint_is_not_skipped_again(job, ste
                 torch.save(script.model.state_dict(), "last.pt")
 
     job.fail(run, Script(("backward", step)))
-    job.goes_back(partial(run, start=4), Script(), "its iterable begins at another batch")
+    job.goes_back(partial(run, start=4), Script(), "begins at another batch|has ended before its batch 9")
     run(last := Script(), start=4)
     assert last.state.step == 8
 

@@ -137,7 +137,8 @@ class TrainingRisk:
     def _loss(self, step: int, now: Counters) -> Loss:
         """Return the loss if the job went back to this saved step. 0: it has none."""
         steps = self._steps_after(step or self._first_step or 0, now)
-        return Loss(steps=steps, ms=round(1000 * self._pace.time_of(steps)), to_checkpoint=not step)
+        reading_s = self._saved.reading_s if step and self._saved is not None else 0.0
+        return Loss(steps=steps, ms=round(1000 * (self._pace.time_of(steps) + reading_s)), to_checkpoint=not step)
 
     def _steps_after(self, step: int, now: Counters) -> int:
         finished = 0 if self._saved is None else self._saved.finished

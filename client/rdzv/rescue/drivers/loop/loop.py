@@ -9,7 +9,8 @@ A pass without an update is an evaluation, and the next round repeats it as it i
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+import inspect
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import islice
@@ -22,14 +23,15 @@ from torch.utils.data import DataLoader
 from rdzv import reporting
 from rdzv.compat import bytecode, frames, loader_private
 from rdzv.compat.swallowed import suppress
-from rdzv.observer import Arguments, EpochTop, GraphPart, LeftOut, Variables, beginning, detached
+from rdzv.observer import Arguments, EpochTop, GraphPart, LeftOut, Variables, beginning, detached, policy
 from rdzv.rescue import launcher_link, messages, rehearsal
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.budget import meter
 from rdzv.rescue.check.steps import INPUT
-from rdzv.rescue.data import batch_marks, samplers
+from rdzv.rescue.data import batch_marks, loader_restart, reading_time, samplers, script_iterators
 from rdzv.rescue.data.draws import Draws
-from rdzv.rescue.data.resumable_iterable import END, Pass, fetching, sources_of
+from rdzv.rescue.data.resumable_iterable import END, Pass, fetching, is_plain_loader, sources_of
+from rdzv.rescue.data.way_back import WayBack
 from rdzv.rescue.drivers.loop.declared import DeclaredTraining
 from rdzv.rescue.drivers.loop.place import Loaded, LoopPlace, is_later, may_be_later, range_in
 from rdzv.rescue.drivers.loop.position import Began, LoopPosition, SmallState
@@ -76,6 +78,8 @@ class ResumableLoop:
         self._batch_sample: list[Any] | None = None
         self._fetched: set[tuple[str, str]] = set()  # the members that fetches change
         self._expected: list[Any] | None = None  # a sample of the batch that this round begins with
+        self._way_back: WayBack | None = None  # until that batch
+        self._reading_s = 0.0  # see `LoopPosition`
         self._has_beginning = False
         self._boundaries = self._steps_before = 0  # of this round; before the present pass
 
@@ -96,6 +100,8 @@ class ResumableLoop:
         position = LoopPosition(
             in_pass=self._in_pass,
             batch=self._batch_sample,
+            next_marks=dict(self.run.iterators.next_marks),
+            reading_s=self._reading_s,
             place=replace(self.place, length=self.present.length),
             can_skip=self.present.can_skip,
             fetched=sorted(self._fetched),
@@ -122,6 +128,7 @@ class ResumableLoop:
         """
         run = self.run
         steps = self.steps
+        reading_time.restart_s()
         run.resume(None, asks_newest=False, advice="")
         self.numbers = range_in(iterable)
         self._first = Variables([self.caller]).frames[-1]
@@ -129,7 +136,7 @@ class ResumableLoop:
         run.begin()
         self._counts = SavedCounts(run.record, run.iterators)
         if run.resumed is not None and run.resumed.size == exchange.size():
-            run.iterators.has_checkpoint = bool(loaded.step or loaded.updates) or (loaded.start or 0) > 1
+            run.iterators.resume.has_checkpoint = bool(loaded.step or loaded.updates) or (loaded.start or 0) > 1
             run.iterators.at_checkpoint = loaded.taken
         if not run.is_armed:
             return
@@ -150,6 +157,8 @@ class ResumableLoop:
         steps.begin()
         self._stack.callback(run.guard_updates(lambda: None if self.resumer else steps.present(), self._batch).close)
         if (resumer := self.resumer) is not None:
+            run.expect(resumer.position.next_marks or {})
+            reading_time.announce(resumer.position.reading_s or 0.0, run.record)
             self.place = replace(resumer.place, earlier=[])
             self._processes.earlier = list(resumer.position.processes)
             self._orders = samplers.Orders(resumer.began.orders)
@@ -280,6 +289,7 @@ class ResumableLoop:
             resumer.skip(self.present, self._inner)
             self.place.index = self.present.index
             if not isinstance(resumer, V05LoopResumer):
+                self._way_back = resumer.way_back
                 self.seek(resumer.position.stored())
                 self._arrive()
         if not self._boundaries:
@@ -307,7 +317,8 @@ class ResumableLoop:
             run.state.graph.changes() if present.index < 3 or (is_boundary and is_audit(self._boundaries)) else None
         )
         with meter.present.of_script():
-            batch = present.fetch()
+            batch = (self._way_back or present).fetch()
+        self._way_back = None
         self._require_batch(present, batch)
         if batch is END:
             run.check.note_pause(ends_step=True)
@@ -319,7 +330,8 @@ class ResumableLoop:
             run.after_fetch(is_boundary=is_boundary)
         steps.begin_body()
         if is_boundary:
-            self._batch_sample = batch_marks.sample_of(batch)
+            self._batch_sample = present.last[-1].sample
+            run.iterators.note_next(script_iterators.ITERABLE, present)
         run.check.note_position(batch, present.index - 1)
         if self._steps_before != steps.count:  # otherwise this pass may be an evaluation of one rank
             run.check.note_batch(batch)
@@ -377,9 +389,9 @@ class ResumableLoop:
             self.steps.find_models()
             if self._outer is None:
                 run.watch_loaders()
-            for loader in state.of_kind(DataLoader).values():
-                if type(loader).__iter__ is not DataLoader.__iter__:
-                    self._hooks.replace(type(loader), "__iter__", self._follow_iterator)
+            for kind in set(map(type, state.of_kind(Iterable).values())):
+                if _may_hide_position(kind):
+                    self._hooks.replace(kind, "__iter__", self._follow_iterator)
             for loader in filter(loader_private.keeps_iterator, () if self._outer is None else self._sources):
                 raise Refused(f"its {type(loader).__name__} keeps one iterator for all epochs. Use a plain DataLoader")
         self._uncarried = {}
@@ -477,12 +489,30 @@ class ResumableLoop:
         place.updates = steps.updates
         with run.disabling_on_error():
             self._inner.read()
+            if self._boundaries == 1:
+                self._adopt_generators()
             steps.read_gradients()
             self._in_pass = detached(present.position())
             self._batch_sample = None
+        run.iterators.at_boundary()
+        times = run.iterators.reading_times() | {script_iterators.OF_LOOP: present.reading_s}
+        self._reading_s = sum(times.values())
+        run.note_reading(self._reading_s)
+        reading_time.name_if_long(times, run.record)
         run.must_compare_all |= steps.count == self._steps_before + 1  # the top of the epoch has made new objects
         remade = {f"{name}.{key}" for name, key in self._fetched}
         run.take(steps.count, (place.epoch, place.passes, place.index), remade, is_audit=is_audit(self._boundaries))
+
+    def _adopt_generators(self) -> None:
+        graph = self.run.state.graph
+        adopted: dict[int, object] = {}
+        for (owner, key), value in graph.changes().items():
+            follower = adopted.get(id(value)) or self.run.iterators.adopt(value, f"{owner}.{key}")
+            if follower is not None:
+                adopted[id(value)] = follower
+                graph.section(GraphPart.OBJECTS).nodes[owner].place[key] = follower
+        if adopted:
+            self._inner.write()
 
     def _confirm_boundary(self, *, waits: bool = False) -> None:
         """The iteration of the boundary that was taken trains. `waits`: its copy begins with the forward pass."""
@@ -518,7 +548,7 @@ class ResumableLoop:
         """Raises RuntimeError if the script has skipped to its own checkpoint, and the round has skipped again."""
         before = self._expected
         self._expected = None
-        if before is not None and self.run.iterators.has_checkpoint:
+        if before is not None and self.run.iterators.resume.has_checkpoint:
             is_cut = type(present.iterable) in (zip, islice, enumerate)
             if batch is END or (is_cut and not batch_marks.is_sample_of(before, batch)):
                 self.run.reject(SKIPS_TWICE)
@@ -528,8 +558,8 @@ class ResumableLoop:
     # ------------------------------------------------------------------------------------- stand-ins for torch's
 
     def _iterate(self, stock: Callable[..., Any], loader: Any) -> Any:
-        if not fetching and bytecode.calls_iter(frames.caller(2)):
-            return self.run.iterators.follow(loader, "")
+        if not fetching and is_plain_loader(loader) and bytecode.calls_iter(frames.caller(2)):
+            return self.run.iterators.begin(loader)
         begin = functools.partial(stock, loader)
         starts = loader_private.starts_for_good(loader)
         had_started = starts and self._processes.note_start(loader)
@@ -538,14 +568,37 @@ class ResumableLoop:
         is_first = is_of_pass and self._orders.begin(loader, starts=starts and not had_started)
         if had_started and not is_first and (is_of_pass or not fetching or fetching[-1].loaders):
             samplers.start_processes(loader, begin)
-        return fetching[-1].iterate(loader, begin) if fetching else begin()
+        if fetching:
+            return fetching[-1].iterate(loader, begin)
+        is_first_step = self.steps.is_in_body and not self._boundaries
+        return loader_restart.begin(loader, begin) if is_first_step else begin()
 
-    def _follow_iterator(self, stock: Callable[..., Any], loader: Any) -> Any:
-        is_kept = not fetching and bytecode.calls_iter(frames.caller(2))
-        return self.run.iterators.follow(loader, "") if is_kept else stock(loader)
+    def _follow_iterator(self, stock: Callable[..., Any], iterable: Any) -> Any:
+        """Stands for the `__iter__` of a class of the script. The next pass finds the iterators of an epoch's top."""
+        caller = frames.caller(2)
+        if fetching or not bytecode.calls_iter(caller):
+            return stock(iterable)
+        if inspect.unwrap(stock) is not inspect.unwrap(type(iterable).__iter__):  # a call through `super()`
+            return stock(iterable)
+        if isinstance(iterable, DataLoader):
+            return self.run.iterators.begin(iterable)
+        is_of_step = self.steps.is_in_body and not policy.is_library(frames.module_of(caller))
+        name = self.run.state.graph.names.get(id(iterable)) if is_of_step else None
+        if name is None or self.run.iterators.is_used_up_in_steps(name):
+            return stock(iterable)
+        return self.run.iterators.begin(iterable, name)
 
     def _is_before_resumed_pass(self) -> bool:
         return self.resumer is not None and self.present is None
+
+
+def _may_hide_position(kind: Any) -> bool:
+    """Return whether this is a class of the script, or a subclass of DataLoader, that makes its own iterators."""
+    if issubclass(kind, DataLoader):
+        return kind.__iter__ is not DataLoader.__iter__
+    is_other = issubclass(kind, Mapping | torch.nn.Module) or hasattr(kind, "__next__")
+    method = getattr(kind, "__iter__", None)
+    return not is_other and inspect.isfunction(method) and not policy.is_library(method.__module__)
 
 
 def _keep_nothing() -> bool:

@@ -15,7 +15,8 @@ from rdzv.rescue import launcher_link
 from rdzv.rescue.data import loader_restart
 from rdzv.rescue.data.cursors import bounds_of
 from rdzv.rescue.data.resumable_iterable import Pass, do_nothing
-from rdzv.rescue.data.script_iterators import ITERABLE
+from rdzv.rescue.data.script_iterators import ITERABLE, OF_LOOP
+from rdzv.rescue.data.way_back import Target, WayBack
 from rdzv.rescue.drivers.loop.declared import DeclaredTraining
 from rdzv.rescue.drivers.loop.place import range_in
 from rdzv.rescue.drivers.loop.position import Began, LoopPosition, SmallState
@@ -52,6 +53,7 @@ class LoopResumer:
         self._before: SmallState | None = None
         self._loaded: dict[str, Any] | None = None  # the beginning of this round
         self.has_later_values = False  # from the script's checkpoint
+        self.way_back: WayBack | None = None  # of the saved pass
         self.position, self.began = self._read()
         self.place = self.position.place
 
@@ -60,10 +62,7 @@ class LoopResumer:
         if not self.has_later_values or self._saved.size != exchange.size():
             return
         graph = self._run.state.graph
-        try:
-            saved = unpacked(beginning_file(self._run.folder).read_bytes())
-        except Exception:  # noqa: BLE001  release 0.6 has no such file, and a kill may have torn it
-            log_swallowed()
+        if (saved := self._beginning()) is None:
             return
         self._loaded = beginning.read(graph)
         other = beginning.put(graph, saved, () if with_variables else {id(variables.values)})
@@ -103,7 +102,7 @@ class LoopResumer:
         if record is None or not (other := top.put(record, path, again, may_resize=self._saved.is_of_this_job)):
             return record
         # A script that skips to its own checkpoint has another iterable, and the check shows whether that is right.
-        is_skip = other == [EpochTop.ITERABLE] and self._run.iterators.has_checkpoint
+        is_skip = other == [EpochTop.ITERABLE] and self._run.iterators.resume.has_checkpoint
         self._run.left_out.note(dict.fromkeys(other, OF_TOP), is_quiet=is_skip)
         return None
 
@@ -164,7 +163,27 @@ class LoopResumer:
             restore.restore_small(small)
             restore.restore_optimizer()
             restore.restore_large(is_last=True)
+        if self._counts_from_beginning(present) and (first := self._beginning()) is not None:
+            beginning.put_counts(self._run.state.graph, first)
         variables.write()
+        self._run.iterators.settle()
+        if self.way_back is not None:
+            self.way_back.settle()
+
+    def _beginning(self) -> Any:
+        """Return the `beginning` of the round that has begun this training. None: this node does not have it."""
+        try:
+            return unpacked(beginning_file(self._run.folder).read_bytes())
+        except Exception:  # noqa: BLE001  release 0.6 has no such file, and a kill may have torn it
+            log_swallowed()
+            return None
+
+    def _counts_from_beginning(self, present: Pass) -> bool:
+        """Return whether the indexes include the steps of the script's checkpoint, so that it must not add those."""
+        resume = self._run.iterators.resume
+        is_only_pass = self.began.epoch is None and self.place.start is None
+        is_whole = "counts" in present.began and not (present.began.get("is_cut") or present.has_caught_up)
+        return resume.is_of_this_job and resume.has_checkpoint and is_only_pass and is_whole
 
     def _read(self) -> tuple[LoopPosition, Began]:
         return LoopPosition.of(unpacked(self._saved.position)), Began.of(unpacked(self._saved.row.began or b""))
@@ -176,10 +195,23 @@ class LoopResumer:
         position = position if sizes[0] == sizes[1] else {"state": None, "previous": {}}
         if self._catches_up(present, position, after_first):
             return
-        can_skip = self.position.can_skip
-        first_at = partial(place.index_at, sizes=sizes)
+        resume = self._run.iterators.resume
+        target = Target(
+            name=OF_LOOP,
+            began=self.began.of_pass,
+            position=position,
+            index=place.index,
+            index_at=partial(place.index_at, sizes=sizes),
+            length=place.length,
+            can_skip=self.position.can_skip,
+            expected=resume.expected.get(ITERABLE),
+            keeps_indexes=self.began.epoch is not None,
+        )
+        self.way_back = WayBack(present, target, resume)
         with self._run.restoring():
-            present.resume(self.began.of_pass, position, first_at, after_first, can_skip=can_skip)
+            self.way_back.rewind()
+            self.way_back.skip(after_first)
+            self.way_back.finish()
         if sizes[0] != sizes[1]:
             self.position = replace(self.position, batch=None)
             places = (place.index, place.length), (present.index, present.length)
@@ -213,3 +245,4 @@ class LoopResumer:
             Restore(self._saved, self._run.state).restore_earlier(small)
         self._run.iterators.is_before_boundary = False
         variables.write()
+        self._run.iterators.settle()

@@ -30,6 +30,7 @@ from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.capture.large_state import UPDATED
 from rdzv.rescue.check.carried import CarriedTensors
+from rdzv.rescue.check.differences import Part
 from rdzv.rescue.drivers.loop.agreement import Agreement
 from rdzv.rescue.drivers.loop.boundary import Boundary, Reading
 from rdzv.rescue.drivers.loop.channel import LAST_VOTES_S, SideChannel, open_channel
@@ -73,6 +74,8 @@ class _CommonProbe(NamedTuple):
 
 class LoopRun(run.Run):
     """The `Run` of a hand-written loop. Unlike a trainer's, its ranks need not make the same calls in their steps."""
+
+    _is_loop = True
 
     def __init__(self, adapter: Adapter) -> None:
         super().__init__(adapter)
@@ -196,6 +199,21 @@ class LoopRun(run.Run):
         with self.disabling_on_error():
             self._carried.look(self.state.large.trained, counts=False)
         self.make_room()
+
+    def expect(self, next_marks: dict[str, Any]) -> None:
+        """Let the sources of a resumed loop check their next batches."""
+        assert self.resumed is not None
+        resume = self.iterators.resume
+        resume.is_of_this_job = self.resumed.is_of_this_job
+        resume.expected = next_marks
+        left_out = self.left_out
+        resume.lacks_value = lambda: left_out.has_changed
+        if resume.is_of_this_job and self._may_go_back():
+            resume.reject = lambda finding: run.go_back(f"the resume differs in {Part.POSITION.value}: {finding}")
+
+    def note_reading(self, seconds: float) -> None:
+        """Add the time for which a resume would read data again to the stated cost of a failure."""
+        self._keeper.voter.reading_s = seconds
 
     def reject(self, why: str) -> None:
         """Raise RuntimeError, because the restored boundary does not fit. A later job may have other data."""

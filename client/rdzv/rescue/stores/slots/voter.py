@@ -63,6 +63,7 @@ class Voter:
         self.outlets = outlets
         self.times = StepTimes()
         self.is_spoiled = False  # the weights of this rank are not finite
+        self.reading_s = 0.0  # see `messages.Snapshots`
         self.capture_interval = 1
         self.finished = 0  # the step before the newest boundary
         self.may_overlap = True  # a copy may run beside the next step, because no hook has changed its tensors
@@ -218,6 +219,7 @@ class Voter:
             finished=max(self.finished, in_memory),
             promised_steps=self.plan.promised_steps,
             promised_host_s=min(promises, default=None),
+            reading_s=self.reading_s,
             why=REASONS[Reason.LATE_TICKET if self.plan.stride.boundaries > 1 else decision.reason],
         )
         launcher_link.send(report)
