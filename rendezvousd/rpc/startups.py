@@ -12,6 +12,7 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 NODES_MAX = 100
 TEXT_BYTES = 256
 CHECK_BYTES = 1024
+_LEARNS = ("waiting", "learning", "learned")
 
 
 def get_startups(engine: Engine, run_id: str) -> pb.GetStartupsReply:
@@ -42,9 +43,18 @@ def note_startup(engine: Engine, run_id: str, data: bytes) -> None:
 
 
 def restart_s(data: bytes) -> float:
-    """Return how long a restart would take by this serialised Startup, without the wait for other nodes."""
+    """Return how long a restart would take by this serialised Startup, without the wait for other nodes.
+
+    A node's first start has waited for imports that its zygote keeps, so those do not count.
+    """
     startup = pb.Startup.FromString(data)
-    return (_own_ms(startup) + startup.first_step_ms) / 1000
+    is_first_fork = startup.HasField("imports_ms") and not startup.HasField("stop_ms")
+    if not is_first_fork:
+        return (_own_ms(startup) + startup.first_step_ms) / 1000
+    imports_ms = startup.imports_ms
+    if startup.learning in _LEARNS:
+        imports_ms = min(imports_ms, sum(package.cost_ms for package in startup.not_preloaded))
+    return (imports_ms + startup.first_step_ms) / 1000
 
 
 def _own_ms(it: pb.Startup) -> int:

@@ -24,6 +24,7 @@ from rendezvousd.core.model import CauseKind, Failure, JobSpec, WorkerGroupStatu
 from rendezvousd.core.rules import alerts, silence
 from rendezvousd.core.settings import Timing
 from rendezvousd.core.work import Work
+from rendezvousd.rpc.startups import restart_s
 from rendezvousd.rpc.views import Views
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.mutations import mutated
@@ -165,6 +166,20 @@ def test_wait_for_silence_of_a_host_that_has_lost_its_power(case):
         assert sum(text.startswith("node b is lost") for text in pair.events()) == 1
 
     play(story, **options)
+
+
+@pytest.mark.parametrize(
+    ("phases", "seconds"),
+    [
+        ({"imports_ms": 20_000, "learning": "learned", "not_preloaded": [{"cost_ms": 2000}]}, 5),
+        ({"imports_ms": 20_000, "learning": "off"}, 23),
+        ({"imports_ms": 20_000, "learning": "learned", "stop_ms": 1000, "rendezvous_ms": 99_000}, 34),
+        ({"learning": "off"}, 13),
+    ],
+    ids=["first start", "without learning", "restart", "without a zygote"],
+)
+def test_the_estimate_of_a_restart_leaves_out_the_imports_that_the_zygote_keeps(phases, seconds):
+    assert restart_s(pb.Startup(start_ms=10_000, first_step_ms=3000, **phases).SerializeToString()) == seconds
 
 
 @with_pair(work=RESCUE)

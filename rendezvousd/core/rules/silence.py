@@ -164,7 +164,7 @@ def evaluate(job: Job, event: PulseTaken, limits: Limits, now: float) -> Job:
     if job.silence.is_announced or now < job.silence.began_at + ALERT_S:
         return job
     job = replace(job, silence=replace(job.silence, is_announced=True))
-    text = f"{describe(job)} for {ALERT_S:g} s now; {_plan(job)}"
+    text = f"{describe(job)}, for over {ALERT_S:g} s now; {_plan(job)}"
     if job.silence.number:
         text += f" (silence {job.silence.number + 1})"
     return alerts.add(job, SILENCE, text)
