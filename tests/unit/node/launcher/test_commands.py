@@ -61,6 +61,9 @@ for argv in json.load(sys.stdin):
 def _programs(tmp_path, monkeypatch):
     write_programs(tmp_path)
     (tmp_path / "2.json").write_text("{}")  # for --rescue-from
+    (tmp_path / "slurm").mkdir()
+    (tmp_path / "slurm/scontrol").touch(0o755)  # for --drain-notices=slurm
+    monkeypatch.setenv("PATH", str(tmp_path / "slurm"), prepend=":")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(numa, "NODES", "/no/such/file")
     monkeypatch.setattr(arguments, "parser", functools.cache(arguments.parser))  # most of the time of a case
