@@ -286,7 +286,7 @@ class Run:
             if self.store is not None:
                 if self.is_copied:  # a scheduler may kill the launcher before those handlers have ended
                     self.store.save_now(is_final=True)
-                self.store.close()
+                self.store.close_together()
             return True
 
         is_saved = self.save_now()

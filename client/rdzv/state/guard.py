@@ -39,6 +39,7 @@ class StepGuard:
         self._known: set[tuple[str, ...]] = set()  # the optimizers of finished steps, in their order
         self._turn = threading.Condition()
         self._is_asked = self._is_frozen = self._has_arrived = False
+        self._is_closed = False
         self._active_at = self._updated_at = time.monotonic()
         self._step_s = 0.0
 
@@ -56,9 +57,10 @@ class StepGuard:
         self._is_skipped = True
 
     def begin_update(self) -> None:
-        """Record that parameters are about to change. After `freeze`, this never returns."""
+        """Record that parameters are about to change. After `freeze`, this never returns, unless it is closed."""
         with self._turn:
-            while self._is_frozen:
+            is_held = self._is_frozen and not self._is_closed
+            while is_held:
                 self._turn.wait()
             now = time.monotonic()
             if not self.is_updating:
@@ -90,7 +92,7 @@ class StepGuard:
     def pause(self) -> None:
         """Stop here if another thread waits in `freeze`. The training thread calls this between two steps."""
         self._active_at = time.monotonic()
-        if self._is_asked:
+        if self._is_asked and not self._is_closed:
             self.arrive()
             threading.Event().wait()
 
@@ -113,6 +115,10 @@ class StepGuard:
                 self._turn.wait(left_s)
             self._is_frozen = True
             return self.is_whole and not self.is_updating
+
+    def close(self) -> None:
+        """Hold no later call, because no thread will read the state. A thread that is held already stays so."""
+        self._is_closed = True
 
     def _outcome(self) -> Outcome:
         if not self._begun:

@@ -8,6 +8,7 @@ import psutil
 import pytest
 
 from tests.e2e.step_logs import reach, steps
+from tests.slow import slow
 
 SLOW = pytest.mark.slow
 
@@ -53,6 +54,15 @@ def test_own_handler_runs_once_and_the_script_ends_by_itself(jobs, kind, to_all)
     assert {it.read_text() for it in jobs.directory.glob("handled-*")} == {"1"}
     assert kind == "lightning" or "the script has saved" in node.text()  # Lightning ends at the signal
     assert to_all or (node.printed("has rescued step") and not node.printed("exited with code 3"))
+
+
+@pytest.mark.parametrize("kind", ["batches", slow("loop"), slow("trainer")])
+def test_own_handler_saves_although_one_rank_is_late_at_the_stop(jobs, kind):
+    node = start(jobs, "a", kind, "handler", "late", options=(f"--rescue-dir={jobs.directory / 'kept'}",))
+    reach(jobs, 3)
+    node.send(signal.SIGTERM)
+    assert node.ends() == 128 + signal.SIGTERM
+    assert node.text().count("the script has saved") == 2
 
 
 @SLOW

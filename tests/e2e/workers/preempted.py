@@ -1,9 +1,10 @@
 """A training with loader processes that goes on until it is stopped. Each step is a line of the file `steps`.
 
-python -m tests.e2e.workers.preempted loop|trainer|lightning OUTPUT [long] [handler]
+python -m tests.e2e.workers.preempted loop|batches|trainer|lightning OUTPUT [long] [handler] [late]
 
 With `long`, the fourth step never ends. A loop that Slurm has requeued ends after its second step.
 With `handler`, the script counts its SIGTERMs, and exits with 3 two steps after the first one.
+With `late`, rank 1 closes its store a second after rank 0.
 """
 
 import os
@@ -26,6 +27,22 @@ def handle(*_):
 
 if "handler" in WORDS:
     signal.signal(signal.SIGTERM, handle)
+
+
+def delay_close():
+    from rdzv.rescue.stores.store import StepStore
+
+    close = StepStore.close
+
+    def close_later(store):
+        time.sleep(store.is_armed)  # long enough for a launcher to hold this worker
+        close(store)
+
+    StepStore.close = close_later
+
+
+if "late" in WORDS and os.environ["RANK"] == "1":
+    delay_close()
 
 
 def after_step(step):
@@ -68,6 +85,19 @@ def with_loop():
     torch.distributed.destroy_process_group()
 
 
+def with_batches():
+    import rdzv
+
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(Net())
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    for index, batch in rdzv.batches(rdzv.State(model=model, optimizer=optimizer), ROWS):
+        optimizer.zero_grad()
+        model(**batch)["loss"].backward()
+        optimizer.step()
+        after_step(index + 1)
+
+
 def with_trainer():
     import transformers
 
@@ -104,4 +134,4 @@ def with_lightning():
     trainer.fit(Model(), torch.utils.data.DataLoader(ROWS, num_workers=1))
 
 
-{"loop": with_loop, "trainer": with_trainer, "lightning": with_lightning}[KIND]()
+{"loop": with_loop, "batches": with_batches, "trainer": with_trainer, "lightning": with_lightning}[KIND]()

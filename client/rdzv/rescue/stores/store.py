@@ -111,7 +111,7 @@ class StepStore(ABC):
 
     @abstractmethod
     def answer(self, order: str) -> None:
-        """Follow an order of the launcher, and report the result. After `hold`, the state never changes again."""
+        """Follow an order of the launcher, and report the result. After `hold`, the state stays until `close`."""
 
     def keep(self) -> bool:
         """Save the last step however long that takes, and stop following the training. Return whether it is saved."""
@@ -144,7 +144,16 @@ class StepStore(ABC):
         self._has_given_up = True
         self.close()
 
+    def close_together(self) -> None:
+        """Return when all ranks have closed their stores. Call it before any rank goes on for its handler of SIGTERM.
+
+        The first such rank ends the round. Launchers then hold each worker whose store is open, and kill it.
+        """
+        self.close()
+        self._ranks.barrier()
+
     def close(self) -> None:
         with self._writing:
             launcher_link.disarm(self, has_given_up=self._has_given_up)
             self.is_armed, self.last = False, None
+            self.guard.close()

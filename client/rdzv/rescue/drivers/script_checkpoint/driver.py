@@ -130,7 +130,8 @@ class PointDriver:
             if stops:
                 with reporting.phase(RESCUE):
                     self.kind.save(target, position)
-                if sigterm.has_handler():
+                if exchange.Exchange().any(sigterm.has_handler()):
+                    store.close_together()
                     self.close()
                 stopping.hand_over()
                 return
