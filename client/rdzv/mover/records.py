@@ -181,7 +181,8 @@ class Collector:
             with suppress(FileNotFoundError):
                 status = path.stat()
                 stamp = status.st_ino, status.st_mtime_ns, status.st_size
-                may_stay = self._stamps.get(ending) == stamp or (is_quick and status.st_size > CHUNK_BYTES)
+                is_large = status.st_size > CHUNK_BYTES or len(self._last.index.get(ending, ())) > 1
+                may_stay = self._stamps.get(ending) == stamp or (is_quick and is_large)
                 if bundle.size + status.st_size > BYTES_MAX:
                     bundle.is_partial = True
                 elif may_stay and ending in self._last.index and not small_files.is_of_node(ending):

@@ -30,6 +30,7 @@ from rdzv.observer.rows import ContentDigests
 from rdzv.observer.visits import GraphPart
 from rdzv.state import shards, tensors, values
 from rdzv.state.tensors import CONSTANT
+from rendezvousd.common.whole_files import write_whole
 
 ITERABLE = "the iterable of batches()"
 
@@ -82,7 +83,7 @@ class EpochTop:
         if len(data := self._packed()) <= RECORD_BYTES:
             return data
         with suppress(OSError):  # the next round needs it only if its own results differ
-            path.write_bytes(data)
+            write_whole(path, data)
         return zlib.crc32(data)
 
     def put(self, record: bytes | int, path: Path, again: Callable[[], EpochTop], *, may_resize: bool) -> list[str]:

@@ -25,6 +25,7 @@ from rdzv.integrations.lightning.private import NAMES
 from rdzv.observer import LeftOut, attached, detached, digest_of, has_digest, unpacked
 from rdzv.rescue.drivers.trainer import FrameworkRescue
 from rdzv.state import exchange, generators, values
+from rendezvousd.common.whole_files import write_whole
 
 LARGE_BYTES = 64 << 20  # of the tensors that are kept for a call
 _Call = dict[str, Any]  # the inputs of a call, as data
@@ -255,7 +256,7 @@ class Reloads:
             return None
         data = values.encode(found)
         with suppress(OSError):  # the digest shows whether the next round needs it
-            self._path(source, exchange.rank()).write_bytes(data)
+            write_whole(self._path(source, exchange.rank()), data)
         return zlib.crc32(data)
 
     def _read_large(self, source: _Source, checksum: int | None, rank: int) -> dict[str, Tensor]:

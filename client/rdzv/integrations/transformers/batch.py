@@ -26,6 +26,7 @@ from rdzv.integrations.peers import batch_to_send, received_batch
 from rdzv.integrations.transformers.private import NAMES
 from rdzv.integrations.world_size import keep
 from rdzv.reporting import note_world_sizes
+from rendezvousd.common.whole_files import write_whole
 
 log = logging.getLogger("rdzv.integrations.transformers")
 
@@ -218,5 +219,4 @@ def _write_record(args: Any, batch: Batch) -> None:
     names = {"run_id": os.environ[worker.RUN_ID], "job_uid": os.environ.get(worker.JOB_UID, "")}
     with suppress(OSError):  # the trainer reports a directory that it cannot write to
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.with_suffix(".tmp").write_text(json.dumps({"version": RECORD_VERSION, **names, "batch": batch.to_json()}))
-        path.with_suffix(".tmp").replace(path)
+        write_whole(path, json.dumps({"version": RECORD_VERSION, **names, "batch": batch.to_json()}).encode())

@@ -16,6 +16,7 @@ from rdzv.compat.swallowed import suppress
 from rdzv.rescue.files.folder import Folder
 from rdzv.state import exchange, generators
 from rdzv.state.generators import States
+from rendezvousd.common.whole_files import write_whole
 
 BYTES_MAX = 64 << 20  # of one epoch. Beyond it, the mark of the replayed batch shows the loss
 
@@ -76,10 +77,15 @@ class Draws:
         if is_replayed and self._kept is not None:
             self._kept.append(line)
         elif self._path is not None and self._bytes < BYTES_MAX and (line or self._recorded):
-            text, mode = ("".join(self._kept) + line, "w") if self._kept is not None else (line, "a")
+            is_new = self._kept is not None
+            text = "".join(self._kept or ()) + line
             self._kept, self._recorded, self._bytes = None, {}, self._bytes + len(text)
-            with suppress(OSError), self._path.open(mode) as file:
-                file.write(text)
+            with suppress(OSError):
+                if is_new:
+                    write_whole(self._path, text.encode())
+                else:
+                    with self._path.open("a") as file:
+                        file.write(text)
 
     def _read(self, path: Path) -> dict[int, States]:
         found = {}

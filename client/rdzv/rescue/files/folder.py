@@ -21,6 +21,7 @@ NAME.saving-* the file that a rank is saving; see rdzv.rescue.files.torn_saves
 NAME.named-*  a line that the job has printed; see rdzv.rescue.process.watch
 NAME.torn     such a file was removed, and the script has not saved since
 NAME.*.tmp    a rescue that is being written
+NAME.*.new    a small file that is being written
 
 A file server has its own clock, so the time of a file is only ever compared with that of a file.
 """
@@ -44,6 +45,7 @@ from rdzv.publishing import flush, keep_modes
 from rdzv.rescue import job
 from rdzv.rescue.files import privacy
 from rdzv.state.errors import Hopeless
+from rendezvousd.common.whole_files import write_whole
 
 OF_REHEARSAL = ".rehearsal"  # so that it leaves the rescues of real jobs alone
 HIDDEN = OF_REHEARSAL if worker.REHEARSAL in os.environ else ".rescue"
@@ -110,12 +112,10 @@ class Folder:
 
     def put(self, ending: str, record: dict[str, Any]) -> None:
         """Replace a record with this one, unchanged. Raises OSError."""
-        new = self.file(f"{ending}.new")
+        text = json.dumps(record)
         try:
-            new.write_text(text := json.dumps(record))
-            new.replace(self.file(ending))
+            write_whole(self.file(ending), text.encode())
         except OSError:  # a full disk still has the block of the old record
-            new.unlink(missing_ok=True)
             if not self.file(ending).exists():
                 raise
             with self.file(ending).open("r+b", buffering=0) as file:

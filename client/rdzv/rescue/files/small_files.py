@@ -9,7 +9,7 @@ from pathlib import Path
 
 STEPS = ".steps-{rank}"  # no file has this ending; the content is a JSON list of rdzv.rescue.check.records
 _OF_NODE = re.compile(r"\.(json|doubts|batch|generation-\d{1,18}-\d{1,18})")
-_OF_RANK = re.compile(r"\.(?:draws|steps)-(\d{1,9})(?:-[^/\0]{1,200})?")
+_OF_RANK = re.compile(r"\.(?:draws|steps)-(\d{1,9})(?:-[^/\0]{1,200})?(?<!\.new)")  # a .new is still being written
 
 
 def is_of_node(ending: str) -> bool:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import secrets
 import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
@@ -21,6 +20,7 @@ from rdzv.rescue.files import ended_launches
 from rdzv.rescue.files.course import course_of
 from rdzv.rescue.files.folder import HIDDEN, Folder
 from rendezvousd.common.text import one_line, size_text
+from rendezvousd.common.whole_files import write_whole
 
 RENEW_S = 30.0
 DEAD_S = 600.0  # without a renewal
@@ -43,8 +43,7 @@ def renew(claim: JobClaim) -> None:
             os.utime(folder.file(".job"))
         with suppress(OSError):
             if _claim_of(folder) != claim:
-                (new := folder.file(f".job-{secrets.token_hex(4)}")).write_text(json.dumps(asdict(claim)))
-                new.replace(folder.file(".job"))
+                write_whole(folder.file(".job"), json.dumps(asdict(claim)).encode())
 
 
 def of_same_job(training: str) -> dict[str, str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
 from pathlib import Path
 from stat import S_IWOTH
 
@@ -13,6 +12,7 @@ from rdzv.net.arbiters import Folder
 from rdzv.node.cli.command import working_directory
 from rdzv.node.cli.options import Options
 from rendezvousd.common.trainings import remember
+from rendezvousd.common.whole_files import write_whole
 
 VERSION = 1
 BYTES_MAX = 256 << 10
@@ -63,14 +63,5 @@ def is_trusted(path: Path, status: os.stat_result) -> bool:
 
 
 def _replace(path: Path, text: str) -> None:
-    new = path.with_name(f"{path.name}.{secrets.token_hex(4)}")  # several nodes write
     path.parent.mkdir(parents=True, exist_ok=True)
-    try:
-        with new.open("x") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        new.replace(path)
-    finally:
-        with suppress(OSError):
-            new.unlink()
+    write_whole(path, text.encode(), is_durable=True)

@@ -48,6 +48,7 @@ from rdzv.state import exchange, tensors, values
 from rdzv.state.changes import is_audit
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange
+from rendezvousd.common.whole_files import write_whole
 
 OUTER, INNER = "^", "@"  # the ends of the names of objects that the variables of a training, and of a pass, reach
 ITERABLE = EpochTop.ITERABLE
@@ -424,7 +425,7 @@ class ResumableLoop:
             self.resumer.restore_beginning(variables, with_variables=with_variables)
         elif not has_beginning:
             with run.disabling_on_error(), suppress(OSError):
-                beginning_file(run.folder).write_bytes(values.encode(beginning.read(run.state.graph)))
+                write_whole(beginning_file(run.folder), values.encode(beginning.read(run.state.graph)))
 
     def _keep_top(self) -> None:
         def read() -> EpochTop:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import itertools
 import json
 import os
-import secrets
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -27,6 +26,7 @@ from rdzv.rescue.stores.slots.mover_calls import FetchRecords, FetchStoredRecord
 from rdzv.state import exchange
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange
+from rendezvousd.common.whole_files import write_whole
 
 _calls = itertools.count()  # of this process
 
@@ -112,6 +112,4 @@ def _restore(stem: Path, contents: Mapping[str, bytes], *, of_node: bool, of_ran
                 records.add_brought(str(stem), [records.StepRecord(**fields) for fields in json.loads(content)])
         elif is_wanted and small_files.is_needed_by(ending, [rank]):
             privacy.make(stem.parent)
-            new = Folder(stem).file(f".{secrets.token_hex(4)}.new")
-            new.write_bytes(content)
-            os.replace(new, Folder(stem).file(ending))
+            write_whole(Folder(stem).file(ending), content)

@@ -1,0 +1,59 @@
+"""The mover reads a training's small files while the workers replace them."""
+
+import resource
+from pathlib import Path
+
+import pytest
+
+from rdzv.mover.records import Collector
+from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES
+from rendezvousd.common.whole_files import write_whole
+
+ENDING = ".draws-0-1top"
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / f"abc{ENDING}"
+
+
+@pytest.fixture
+def collect(tmp_path):
+    collector = Collector(str(tmp_path / "abc"), "round1", range(1))
+    return lambda *, is_quick=False: collector.collect([], with_files=True, is_quick=is_quick).contents()
+
+
+def test_a_file_that_is_being_replaced_travels_with_its_old_content(path, collect, monkeypatch):
+    seen = []
+    rename = Path.replace
+
+    def collect_and_rename(new, target):
+        seen.append(collect())
+        rename(new, target)
+
+    write_whole(path, b"old")
+    monkeypatch.setattr(Path, "replace", collect_and_rename)
+    write_whole(path, b"new")
+    assert seen == [{ENDING: b"old"}]
+    assert collect() == {ENDING: b"new"}
+
+
+def test_a_large_file_that_shrinks_waits_for_the_next_shard(path, collect):
+    large = bytes(CHUNK_BYTES + 1)
+    path.write_bytes(large)
+    collect()
+    path.write_bytes(b"")
+    assert collect(is_quick=True) == {ENDING: large}
+    assert collect() == {ENDING: b""}
+
+
+def test_a_write_that_fails_halfway_leaves_only_the_old_file(path):
+    write_whole(path, b"old")
+    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 24, hard))
+    try:
+        with pytest.raises(OSError, match="too large"):
+            write_whole(path, bytes(1 << 25))
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
+    assert [found.read_bytes() for found in path.parent.iterdir()] == [b"old"]
