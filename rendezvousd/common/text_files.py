@@ -4,24 +4,34 @@ from __future__ import annotations
 
 import codecs
 import contextlib
+import errno
 import os
 from collections.abc import Iterator
 from pathlib import Path
 
 from rendezvousd.common.memory_file import memory_file
 
+BYTES_MAX = 16 << 20  # room for 100,000 tokens
+
 
 def read_text(path: str) -> str:
     """Return the text of a file in UTF-8, or in UTF-16 with a byte order mark. The mark is removed, and lines end with
     a newline. Raises OSError and UnicodeDecodeError."""
-    with open(path, "rb") as file:
-        return decode(file.read(), "strict")
+    return decode(_read_bounded(path), "strict")
 
 
 def read_ascii(path: str) -> str:
     """Like `read_text`, for a file that has other characters than ASCII only in comments. Raises OSError."""
+    return decode(_read_bounded(path), "replace")
+
+
+def _read_bounded(path: str) -> bytes:
+    """A wrong path may name a checkpoint, or a device without an end. Raises OSError."""
     with open(path, "rb") as file:
-        return decode(file.read(), "replace")
+        data = file.read(BYTES_MAX + 1)
+    if len(data) > BYTES_MAX:
+        raise OSError(errno.EFBIG, f"expected a text file of at most {BYTES_MAX >> 20} MiB", path)
+    return data
 
 
 @contextlib.contextmanager

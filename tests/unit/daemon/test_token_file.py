@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -84,3 +85,18 @@ def test_an_empty_file_closes_the_daemon_unless_it_is_being_written(tmp_path, mo
         assert (tokens.find(SECRET) is not None) is is_valid
     with pytest.raises(ValueError, match="it has no token"):
         Tokens(str(file))
+
+
+def test_a_file_of_3_gb_is_refused_in_one_line_and_the_old_tokens_stay(tmp_path, caplog):
+    file = tmp_path / "tokens"
+    file.write_text(f"a:node:*:{SECRET}\n")
+    tokens = Tokens(str(file))
+    os.truncate(file, 3 << 30)
+    limit = "expected a text file of at most 16 MiB"
+    assert tokens.find("an unknown secret") is None
+    assert limit in caplog.text
+    assert tokens.find(SECRET) is not None
+    with pytest.raises(credentials.CredentialsError, match=limit):
+        credentials.token({credentials.TOKEN_FILE: str(file)})
+    with pytest.raises(config.ConfigError, match=limit):
+        config.load([f"--config={file}"], {})
