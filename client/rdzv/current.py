@@ -20,7 +20,7 @@ class DaemonUnreachableError(ConnectionError):
     """No daemon answered in time. Either the daemon is away while this round continues, or this host is cut off."""
 
 
-def is_current(timeout_s: float = TIMEOUT_S, environ: Mapping[str, str] = os.environ) -> bool:
+def is_current(timeout_s: float = TIMEOUT_S, environ: Mapping[str, str] | None = None) -> bool:
     """Return True if this worker's round is the active one, and False if it is over. Call it before you publish a
     checkpoint: after False other workers may be training already, and this process is about to be stopped.
     It first waits for the GPU, so True also means that the results of all collectives so far are complete.
@@ -28,6 +28,7 @@ def is_current(timeout_s: float = TIMEOUT_S, environ: Mapping[str, str] = os.env
     Raises DaemonUnreachableError if no daemon answers within `timeout_s` seconds; the caller then decides whether to
     publish. Raises NotAWorkerError outside of rdzvrun. Needs no torch.
     """
+    environ = os.environ if environ is None else environ
     scope = pb.Scope(
         run_id=worker.required(environ, worker.RUN_ID),
         job_uid=worker.required(environ, worker.JOB_UID),

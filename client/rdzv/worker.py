@@ -45,8 +45,9 @@ class Round:
     job_uid: str  # changes when the run id is submitted again
 
 
-def current_round(environ: Mapping[str, str] = os.environ) -> Round:
-    """Return the round of this worker. Raises NotAWorkerError."""
+def current_round(environ: Mapping[str, str] | None = None) -> Round:
+    """Return the round of this worker. `environ` stands for `os.environ`. Raises NotAWorkerError."""
+    environ = os.environ if environ is None else environ
     return Round(
         number=_number(environ, ROUND),
         uid=required(environ, ROUND_UID),

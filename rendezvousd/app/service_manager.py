@@ -11,8 +11,9 @@ READY = b"READY=1"
 STOPPING = b"STOPPING=1"
 
 
-def notify(state: bytes, environ: Mapping[str, str] = os.environ) -> None:
+def notify(state: bytes, environ: Mapping[str, str] | None = None) -> None:
     """Send a state, if a service manager waits for it."""
+    environ = os.environ if environ is None else environ
     address = environ.get("NOTIFY_SOCKET", "")
     if address:
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:

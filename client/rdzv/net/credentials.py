@@ -32,8 +32,9 @@ class CredentialsError(OSError):
     """A file with a token or a certificate cannot be used. The text is for users."""
 
 
-def token(environ: Mapping[str, str] = os.environ) -> str:
+def token(environ: Mapping[str, str] | None = None) -> str:
     """Return the token; empty: none. Raises CredentialsError."""
+    environ = os.environ if environ is None else environ
     if given := environ.get(TOKEN, "").strip():
         return _sendable(given.removeprefix("\ufeff"), TOKEN)
     path = environ.get(TOKEN_FILE, "")
@@ -56,23 +57,25 @@ def _sendable(secret: str, source: str) -> str:
     return secret
 
 
-def is_given(environ: Mapping[str, str] = os.environ) -> bool:
+def is_given(environ: Mapping[str, str] | None = None) -> bool:
     """Return whether there is a token."""
+    environ = os.environ if environ is None else environ
     return bool(environ.get(TOKEN, "").strip() or environ.get(TOKEN_FILE))
 
 
-def may_be_replaced(environ: Mapping[str, str] = os.environ) -> bool:
+def may_be_replaced(environ: Mapping[str, str] | None = None) -> bool:
     """Return whether the token is in a file, which may get another one."""
+    environ = os.environ if environ is None else environ
     return bool(environ.get(TOKEN_FILE)) and not environ.get(TOKEN, "").strip()
 
 
-def metadata(environ: Mapping[str, str] = os.environ) -> tuple[tuple[str, str], ...]:
+def metadata(environ: Mapping[str, str] | None = None) -> tuple[tuple[str, str], ...]:
     """Return what proves the token with each call. Raises CredentialsError."""
     found = token(environ)
     return (("authorization", f"Bearer {found}"),) if found else ()
 
 
-def worker_token(run_id: str, environ: Mapping[str, str] = os.environ) -> str:
+def worker_token(run_id: str, environ: Mapping[str, str] | None = None) -> str:
     """Return a token that opens the store of this job and nothing else; empty: there is no token. Raises
     CredentialsError. The daemon's side is rendezvousd/rpc/tokens.py."""
     secret = token(environ)
@@ -97,28 +100,32 @@ def without_token(environ: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in environ.items() if name not in (TOKEN, TOKEN_FILE)}
 
 
-def use(conf: Mapping[str, str], environ: MutableMapping[str, str] = os.environ) -> None:
+def use(conf: Mapping[str, str], environ: MutableMapping[str, str] | None = None) -> None:
     """Set the variables for these keys of --rdzv-conf."""
+    environ = os.environ if environ is None else environ
     for key, path in conf.items():
         environ[CONF[key]] = os.path.abspath(path)
 
 
-def use_own(environ: MutableMapping[str, str] = os.environ) -> None:
+def use_own(environ: MutableMapping[str, str] | None = None) -> None:
     """Use a token that only this launcher has, for a daemon of its own on this machine. A secret in RENDEZVOUSD_TOKEN
     stays, so that its owner can ask this daemon too. The other settings are for another daemon."""
+    environ = os.environ if environ is None else environ
     for name in CONF.values():
         environ.pop(name, None)
     if not environ.get(TOKEN, "").strip() or environ[TOKEN].startswith(f"{WORKER}."):
         environ[TOKEN] = secrets.token_hex()
 
 
-def uses_tls(environ: Mapping[str, str] = os.environ) -> bool:
+def uses_tls(environ: Mapping[str, str] | None = None) -> bool:
     """Return whether connections to the daemon use TLS."""
+    environ = os.environ if environ is None else environ
     return bool(environ.get(CA) or environ.get(CERT))
 
 
-def certificates(environ: Mapping[str, str] = os.environ) -> tuple[object, ...]:
+def certificates(environ: Mapping[str, str] | None = None) -> tuple[object, ...]:
     """Return a value that changes when a file with a certificate is replaced."""
+    environ = os.environ if environ is None else environ
     found: list[object] = []
     for path in filter(None, (environ.get(name) for name in (CA, CERT, KEY))):
         with contextlib.suppress(OSError):
@@ -137,10 +144,11 @@ def certificate_warnings(conf: Mapping[str, str], environ: Mapping[str, str]) ->
     return [warning] if (warning := ca_warning(path)) else []
 
 
-def ssl_context(environ: Mapping[str, str] = os.environ) -> ssl.SSLContext:
+def ssl_context(environ: Mapping[str, str] | None = None) -> ssl.SSLContext:
     """Return the certificates for Python's own TLS. Raises CredentialsError."""
     import ssl  # most clusters use no TLS
 
+    environ = os.environ if environ is None else environ
     ca, cert, key = (environ.get(name, "") for name in (CA, CERT, KEY))
     try:
         with plain_pem(ca) as file:
@@ -161,8 +169,9 @@ def ssl_context(environ: Mapping[str, str] = os.environ) -> ssl.SSLContext:
     return context
 
 
-def tls(environ: Mapping[str, str] = os.environ) -> Any:
+def tls(environ: Mapping[str, str] | None = None) -> Any:
     """Return gRPC's credentials for TLS. None: the daemon has no TLS. Raises CredentialsError."""
+    environ = os.environ if environ is None else environ
     if not uses_tls(environ):
         return None
     import grpc

@@ -70,8 +70,9 @@ class Resolver:
             self.hint(LOOK_S)  # a listing may take long, but a folder that hangs is reported sooner
         return self._bounded(self._run_ids, 10 * LOOK_S)
 
-    def metadata(self, environ: Mapping[str, str] = os.environ) -> tuple[tuple[str, str], ...]:
+    def metadata(self, environ: Mapping[str, str] | None = None) -> tuple[tuple[str, str], ...]:
         """Return what proves the token with each call: the user's own token, or the secret in the folder."""
+        environ = os.environ if environ is None else environ
         if credentials.is_given(environ) or not isinstance(self.arbiter, Folder):
             return credentials.metadata(environ)
         self._secret = self._secret or self._bounded(self._read_secret, LOOK_S)

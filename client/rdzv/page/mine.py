@@ -52,8 +52,9 @@ def forget() -> None:
 os.register_at_fork(after_in_child=forget)  # the child may be another worker
 
 
-def open_page(environ: Mapping[str, str] = os.environ) -> Page | None:
+def open_page(environ: Mapping[str, str] | None = None) -> Page | None:
     """Return this worker's page. None if the process has no launcher, or one of another version."""
+    environ = os.environ if environ is None else environ
     path = environ.get(PATH)
     if not path:
         return None

@@ -25,8 +25,9 @@ STALE_NAME_S = 40  # Kubernetes' name servers keep an answer for 30 s, and then 
 AGAIN_S = 0.5  # between two looks at a daemon that answers at the endpoint
 
 
-def lacks_certificate(environ: Mapping[str, str] = os.environ) -> bool:
+def lacks_certificate(environ: Mapping[str, str] | None = None) -> bool:
     """Return whether this node needs TLS, and a daemon that it hosts would have none."""
+    environ = os.environ if environ is None else environ
     return credentials.uses_tls(environ) and not environ.get(SERVER_CERT)
 
 

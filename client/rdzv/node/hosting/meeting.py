@@ -24,9 +24,10 @@ ETCD_TTL_S = 2  # etcd's minimum
 LOOPBACK = "127.0.0.1"
 
 
-def meet(options: NodeOptions, environ: MutableMapping[str, str] = os.environ) -> Meeting:
+def meet(options: NodeOptions, environ: MutableMapping[str, str] | None = None) -> Meeting:
     """Check the arbiter's files. With a folder, make the job's tree, and use its secret unless there is a token.
     Blocks. Raises CannotHost, or NotServing if the same command may work later."""
+    environ = os.environ if environ is None else environ
     arbiter, conf, may_host = options.arbiter, options.rdzv_conf, options.host_daemon != "never"
     assert arbiter is not None
     tree_id, warnings = "", list[str]()

@@ -31,9 +31,10 @@ NO_TOKEN = "the metadata service sends no token; for a container, set the instan
 
 
 async def notice(
-    source: str, environ: Mapping[str, str] = os.environ, warn: Callable[[str], None] = lambda _: None
+    source: str, environ: Mapping[str, str] | None = None, warn: Callable[[str], None] = lambda _: None
 ) -> str:
     """Return the reason when this host is about to be taken away. Warns once for each series of failures."""
+    environ = os.environ if environ is None else environ
     ask, failures = SOURCES[source], 0
     while True:
         try:
