@@ -183,7 +183,8 @@ class KeptHistories:
         records: dict[str, bytes | None] = dict.fromkeys(before.keys() - after.keys())
         records |= {name: _events(events) for name, events in chunks.items() if before.get(name) != after[name]}
         records[STATE] = self._state(history)
-        if sum(len(data or b"") for data in records.values()) <= self._stores.bytes_max:
+        size = sum(len(data or b"") for data in records.values())
+        if size <= self._stores.bytes_max and len(records) <= self._stores.records_max:
             await self._stores.write(history.job_uid, records)
         else:
             for name, data in records.items():

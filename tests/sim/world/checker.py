@@ -182,6 +182,7 @@ class HistoryChecker:
                 missed=word.missed,
                 leaving=state.HasField("leaving"),
                 gets_ready=state.work.HasField("late_seat") and not state.work.late_seat.is_ready,
+                failed_at_start=any(failure.at_start for failure in state.worker_group.failures),
             )
         self.books[uid] = ObservedRound(uid, now, self._round_before(daemon), facts, daemon)
         self.sealed += 1
@@ -496,8 +497,9 @@ class HistoryChecker:
         self.stops.exited(node, code, line)
         if not line.startswith("job "):
             return
-        first = self.first_exit.setdefault(self.instances.of.get(node.uid, ""), (code, line))
-        if self.cluster.etcd is not None and first != (code, line):
+        outcome = code, line.partition("; warning:")[0]  # a node repeats only the warnings of its own rounds
+        first = self.first_exit.setdefault(self.instances.of.get(node.uid, ""), outcome)
+        if self.cluster.etcd is not None and first != outcome:
             self.world.fail("One outcome", f"{node.uid} exits with {code}: {line}; others with {first}")
         self.exits.append((node.uid, code, line))
 

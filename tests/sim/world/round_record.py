@@ -38,6 +38,7 @@ class Facts:
     missed: str
     leaving: bool
     gets_ready: bool
+    failed_at_start: bool
 
 
 @dataclass

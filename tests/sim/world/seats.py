@@ -79,7 +79,7 @@ class Seats:
                 continue
             if fact.missed == record.before or self._missed_another(record, last, uid):
                 continue  # it was lost, and is a newcomer now
-            if self._failed_twice(uid, last):
+            if self._failed_twice(uid, last) or (fact.failed_at_start and uid.partition(".")[0] in _failed(last)):
                 continue  # it may have to sit out
             shapes = self._checker.shapes
             if shapes.may_be_unfit(uid) or shapes.may_be_left_over(uid, record.members - last.members):
