@@ -47,7 +47,7 @@ demo: $(VENV)/.installed-demo  ## train on two nodes, kill a worker and a node, 
 
 # Most tests wait for processes, so several fit on each core. The short ones come last and fill the gaps.
 JOBS ?= 6
-PYTEST = $(BIN)/python -m pytest --dist loadgroup --durations=10
+PYTEST = $(BIN)/python -m pytest --dist loadgroup --durations=10 $(WITH_JOURNAL)
 FOLDERS = tests/e2e tests/docs tests/wire tests/sim tests/transcripts tests/unit
 
 test: $(VENV)/.installed  ## test each main feature, in 8 minutes on two cores; needs no root and no other programs
@@ -81,24 +81,27 @@ day:
 	@echo $(DAY)
 
 SLICE_SECONDS ?= 480
-test-slice: $(VENV)/.installed  ## run the slow cases of one DAY (that of the last commit), for at most 8 minutes
-	$(PYTEST) -n 3 -m slow --slice=$(DAY) --slice-seconds=$(SLICE_SECONDS) $(FOLDERS)
+test-slice: $(VENV)/.installed $(WEED)  ## run the slow cases of one DAY (that of the last commit), for about 8 minutes
+	$(PYTEST) -n 3 -m slow -o faulthandler_timeout=1900 --slice=$(DAY) --slice-seconds=$(SLICE_SECONDS) $(FOLDERS)
 
 # Each part fits the six hours of a job on GitHub.
-PARTS ?= rescue jobs others packages
+PARTS ?= rescue jobs others chaos packages
 SLOW = $(PYTEST) -m slow -o faulthandler_timeout=0
-.PHONY: slow-rescue slow-jobs slow-others slow-packages
-test-slow: $(PARTS:%=slow-%)  ## run all slow cases, or those of some PARTS; takes hours, and needs root
+JOURNAL ?= build/slow-journal.jsonl
+.PHONY: slow-rescue slow-jobs slow-others slow-chaos slow-packages
+test-slow:  ## run the slow cases that have not passed in the JOURNAL, or those of some PARTS; takes hours, and needs root
+	$(MAKE) --keep-going $(PARTS:%=slow-%) WITH_JOURNAL="--journal='$(JOURNAL)'"
 slow-rescue: $(VENV)/.installed-packages newest-torch $(WEED)
 	$(SLOW) -n 3 tests/e2e/rescue
 slow-jobs: $(VENV)/.installed-packages
 	$(SLOW) -n 3 tests/e2e --ignore=tests/e2e/rescue
 slow-others: $(VENV)/.installed-packages
 	$(SLOW) -n 3 $(filter-out tests/e2e,$(FOLDERS))
+slow-chaos: $(VENV)/.installed-packages
 	$(SLOW) -n 2 tests/chaos
 slow-packages: CUDA_CASES = slow
 slow-packages: KEPT_TESTS += tests/e2e/inprocess/test_soak.py
-slow-packages: test-packages test-kept-wrappers test-cuda
+slow-packages: test-packages test-frameworks test-kept-wrappers test-cuda
 
 # Takes hours. New seeds, at least ten times as many simulated histories as `make test`, and all cases of failover.
 NEW_SEED := $(or $(SEED),$(shell date +%s))
@@ -233,9 +236,9 @@ $(VENV)/.installed-packages: $(VENV)/.installed
 WITH_PACKAGES = PYTHONPATH='$(abspath $(NEW_TORCH)):$(abspath build/packages)'
 
 test-packages: $(VENV)/.installed-packages newest-torch build/frameworks/.installed build/torchtitan-0.4/.installed  ## compare the learned packages in forked workers and in new Pythons
-	$(WITH_PACKAGES) $(BIN)/python -m pytest --no-skips tests/e2e/bare/test_learned_packages.py tests/chaos/test_month.py \
+	$(WITH_PACKAGES) $(PYTEST) --no-skips tests/e2e/bare/test_learned_packages.py tests/chaos/test_month.py \
 	  tests/e2e/rescue/test_shards.py::test_seeded_faults_change_no_training_of_torchtitan
-	$(BIN)/python -m pytest --no-skips tests/e2e/rescue/test_layouts.py
+	$(PYTEST) --no-skips tests/e2e/rescue/test_layouts.py
 
 test-wheel: $(VENV)/.installed  ## build the packages, install them in a new environment, and run the tests there
 	$(BIN)/python -m tests.installed

@@ -14,6 +14,7 @@ import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
+from tests.journal import Journal
 from tests.paths import python_path
 from tests.slices import Slice
 from tests.slow import HUNT, SEED
@@ -90,12 +91,15 @@ def browser():
 def pytest_addoption(parser):
     parser.addoption("--no-skips", action="store_true", help="fail each test that would be skipped")
     parser.addoption("--slice", metavar="YYYY-MM-DD", help="run this day's cases")
-    parser.addoption("--slice-seconds", type=float, default=480, help="end the slice after this time")
+    parser.addoption("--slice-seconds", type=float, default=480, help="the time in which cases of the slice begin")
+    parser.addoption("--journal", metavar="FILE", help="record each result, and leave out the cases that have passed")
 
 
 def pytest_configure(config):
     if day := config.getoption("--slice"):
         config.pluginmanager.register(Slice(datetime.date.fromisoformat(day), config.getoption("--slice-seconds")))
+    if path := config.getoption("--journal"):
+        config.pluginmanager.register(Journal(Path(path), config))
 
 
 def pytest_report_header():

@@ -6,6 +6,7 @@ A case's name alone decides its slice, so new tests move no other case, and DAYS
 from __future__ import annotations
 
 import datetime
+import functools
 import hashlib
 import time
 
@@ -38,36 +39,28 @@ def _timeout_s(item: pytest.Item) -> float:
 
 
 class Slice:
-    """The plug-in of pytest that `--slice` adds. A case that the end of the time cuts off is listed as skipped."""
+    """The plug-in of pytest that `--slice` adds. Only its own timeout ends a case that has begun."""
 
     def __init__(self, day: datetime.date, seconds: float) -> None:
         self._day = day
-        self._ends_at = time.monotonic() + seconds
+        self._seconds = seconds
+
+    @functools.cached_property
+    def _ends_at(self) -> float:
+        """The time counts from the first case, so that a slow machine runs some too."""
+        return time.monotonic() + self._seconds
 
     @pytest.hookimpl(wrapper=True)  # before xdist adds the groups to the names
     def pytest_collection_modifyitems(self, items):
         items[:] = [item for item in items if is_due(item.nodeid, self._day) and _timeout_s(item) <= TIMEOUT_MAX_S]
-        # Jobs take longest, so they begin first. A slow machine cuts off other cases when this slice is due again.
+        # Jobs take longest, so they begin first. A slow machine leaves out other cases when this slice is due again.
         items.sort(key=lambda item: (not item.nodeid.startswith("tests/e2e/"), _digest(f"{self._day}{item.nodeid}")))
         return (yield)
 
-    @pytest.hookimpl(wrapper=True, tryfirst=True)  # before pytest-timeout reads the mark
-    def pytest_runtest_protocol(self, item):
-        left_s = self._ends_at - time.monotonic()
-        if left_s < LAST_CASES_S:
-            item.add_marker(pytest.mark.skip(reason=TIME_IS_OVER))
-        elif left_s < _timeout_s(item):
-            item.add_marker(pytest.mark.timeout(left_s), append=False)
-        return (yield)
-
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(self, item):
-        report = yield
-        # The timeout can interrupt any code, which may then raise another exception.
-        if report.failed and time.monotonic() >= self._ends_at:
-            report.outcome = "skipped"
-            report.longrepr = (str(item.path), 0, f"{TIME_IS_OVER}, and {item.name} has not finished")
-        return report
+    @pytest.hookimpl(tryfirst=True)  # before its fixtures
+    def pytest_runtest_setup(self):
+        if self._ends_at - time.monotonic() < LAST_CASES_S:
+            pytest.skip(TIME_IS_OVER)
 
     def pytest_terminal_summary(self, terminalreporter):
         number = self._day.toordinal() % DAYS + 1

@@ -31,7 +31,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [rescue, jobs, others, packages]
+        part: [rescue, jobs, others, chaos, packages]
     uses: ./.github/workflows/stage.yml
     with:
       stage: slow

@@ -3,6 +3,7 @@
 import datetime
 import os
 import re
+import shutil
 import subprocess
 import sys
 
@@ -32,12 +33,15 @@ def run(*command, **variables):
 @pytest.fixture
 def ci(tmp_path):
     """Return a function that runs .ci/run with programs that do nothing. `make` fails for the target FAILS."""
+    (tmp_path / ".ci").mkdir()
+    script = shutil.copy(ROOT / ".ci/run", tmp_path / ".ci")
     programs = {"make": 'echo "make $*"; [ "$1" != "$FAILS" ]', "git": "", "apt-get": ""}
+    programs[".ci/as-newcomer"] = 'echo "as a newcomer"; "$@"'
     for name, line in programs.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{line}\n")
         (tmp_path / name).chmod(0o755)
     defaults = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "DAY": str(DAY)}
-    return lambda *stages, **variables: run("bash", ".ci/run", *stages, **defaults | variables)
+    return lambda *stages, **variables: run("bash", script, *stages, **defaults | variables)
 
 
 def test_ci_runs_each_stage_and_prints_its_time(ci):
@@ -46,6 +50,7 @@ def test_ci_runs_each_stage_and_prints_its_time(ci):
     assert re.findall(r"^(\w+) +\d+ min", done.stdout, re.MULTILINE) == ci("--list").stdout.split()
     targets = {f"test-{name}" for name in ("deep", "frameworks", "system", "promises", "dependencies", "slice")}
     assert {"test", *targets} <= set(re.findall(r"^make (\S+)", done.stdout, re.MULTILINE))
+    assert "as a newcomer\nmake test\n" in done.stdout
 
 
 def test_a_failure_ends_the_run_and_names_its_stage(ci):
@@ -88,10 +93,10 @@ def test_each_case_is_in_one_slice_of_a_cycle():
 @pytest.mark.deep
 @pytest.mark.parametrize(
     ("body", "seconds", "code", "result"),
-    [("time.sleep(1000)", 3, 0, "2 skipped"), ("assert number == 1", 500, 1, "1 failed, 1 passed")],
+    [("time.sleep(1000)", 3, 1, "1 failed, 1 skipped"), ("assert number == 1", 500, 1, "1 failed, 1 passed")],
 )
 def test_a_slice_ends_in_time_and_hides_no_failure(tmp_path, body, seconds, code, result):
-    (tmp_path / "pytest.ini").write_text("[pytest]\ntimeout = 900\n")
+    (tmp_path / "pytest.ini").write_text("[pytest]\ntimeout = 4\n")
     (tmp_path / "test_cases.py").write_text(CUT_OFF.format(body=body))
     options = ("-p", "tests.conftest", f"--slice={DAY}", f"--slice-seconds={seconds}")
     done = run(sys.executable, "-m", "pytest", *options, tmp_path, PYTHONPATH=python_path(ROOT))
