@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import os
 import re
+import socket
 import subprocess
+import sys
 import tarfile
 from pathlib import Path
 
@@ -20,6 +22,7 @@ COMMITS = {
     "0.5": "11ecb4a1",
     "0.6": "2a3d104a",
     "0.7": "a17ba9b4",
+    "0.8": "29626d0e",
 }
 LAST = list(COMMITS)[-1]
 TRAININGS = HERE / "trainings.py"
@@ -41,6 +44,12 @@ def check_out(version, directory):
     (metadata := directory / f"rendezvousd-{number}.dist-info").mkdir(exist_ok=True)
     (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: rendezvousd\nVersion: {number}\n")
     return {"PYTHONPATH": f"{directory}:{directory / 'client'}", "PYTHONSAFEPATH": "1"}
+
+
+def assert_anonymous(path, data):
+    """A recorded file must name neither this machine nor its user."""
+    names = map(os.fsencode, (HERE.parents[1], sys.prefix, f"{Path.home()}/", socket.gethostname()))
+    assert not [name for name in names if len(name) > 4 and name in data], f"{path} names this machine"
 
 
 def restore_folder(version, directory):

@@ -8,6 +8,7 @@ folder.json    the same for --backend=folder: its entries, and the replies (sinc
 state.pt       a file of `State.save` (since 0.3)
 trainings/     the output folder of each kind in trainings.py, and what the release makes of it (since 0.4);
                also those of requeued.py, and how the recording machine rounds (since 0.5)
+bucket.tar.xz  see chains.py, also for finished.tar.xz and bad-hosts (since 0.8); this needs root and bindfs
 surface.txt    see surface.py
 """
 
@@ -18,7 +19,6 @@ import io
 import json
 import os
 import shutil
-import socket
 import subprocess
 import sys
 import tarfile
@@ -29,6 +29,7 @@ from google.protobuf.json_format import MessageToDict
 
 from rendezvousd.backends.etcd_client import prefix_end
 from rendezvousd.common import aio
+from rendezvousd.common.releases import is_before
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
 from tests.daemon import daemon
@@ -40,6 +41,8 @@ from tests.releases import (
     REQUEUED,
     TRAININGS,
     arithmetic,
+    assert_anonymous,
+    chains,
     check_out,
     lineage_of,
     results,
@@ -160,14 +163,13 @@ def train(mode, directory, kind):
 
 def pack(kind, target):
     """Write an archive of the files of the recording. It names neither this machine nor its user."""
-    private = [os.fsencode(it) for it in (HERE.parents[1], sys.prefix, f"{Path.home()}/", socket.gethostname())]
     lineage = lineage_of(kind, RECORDING)
     with tarfile.open(target, "w:xz") as archive:
         for path in sorted(it for it in RECORDING.rglob("*") if it.is_file()):
             data = path.read_bytes()
             if path.suffix in (".json", ".wrote"):
                 data = data.replace(bytes(RECORDING), FOLDER).replace(lineage.encode(), LINEAGE.encode())
-            assert not [it for it in private if len(it) > 4 and it in data], f"{path} names this machine"
+            assert_anonymous(path, data)
             member = tarfile.TarInfo(str(path.relative_to(RECORDING)).replace(lineage, LINEAGE))
             member.size, member.pax_headers = len(data), {"RDZV.mtime_ns": str(path.stat().st_mtime_ns)}
             archive.addfile(member, io.BytesIO(data))
@@ -215,6 +217,8 @@ def main(version):
             for kind in (*KINDS, *(REQUEUED if version != "0.4" else ())):
                 record_training(version, kind)
             (folder / "arithmetic.json").write_text(json.dumps(arithmetic()) + "\n")
+        if not is_before(version, (0, 8)):
+            chains.record(version)
         (folder / "surface.txt").write_bytes(subprocess.check_output([sys.executable, HERE / "surface.py"]))
 
 

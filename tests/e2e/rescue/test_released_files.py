@@ -2,14 +2,18 @@
 
 import json
 import re
+import shutil
 
 import pytest
 
+from rdzv.node.launcher.events import hosts_file
+from tests import needs
 from tests.e2e.harness import RDZVRUN
-from tests.releases import HERE, REQUEUED, TRAININGS, arithmetic, results, unpack_training, variables_of
+from tests.releases import HERE, REQUEUED, TRAININGS, arithmetic, chains, results, unpack_training, variables_of
 from tests.slow import slow
 
 RELEASES = sorted(it.parent.name for it in HERE.glob("*/trainings"))
+WITH_CHAINS = sorted(path.parent.name for path in HERE.glob("*/bucket.tar.xz"))
 # The files have step 6 of 12. A trainer repeats the step of its rescue.
 FIRST_STEPS = {"dictionary": 7, "state": 7, "saved": 7, "accelerator": 7, "trainer": 6, "ended": 12, "lightning": 6}
 
@@ -61,3 +65,56 @@ def test_the_checkpoint_of_release_0_4_names_its_private_modules(tmp_path):
     unpack_training("0.4", "saved", tmp_path)
     data = (tmp_path / "saved" / "ckpt.pt").read_bytes()
     assert all(it in data for it in (b"rdzv.inprocess.contents", b"_tensor", b"rdzv.inprocess.own", b"_Large"))
+
+
+def run_next_job(jobs, option):
+    """Return the console of a later job of the command in tests/releases/chains.py."""
+    command = str(RDZVRUN), *chains.OPTIONS, option, "train.py"
+    node = jobs.start("a", *command, env=variables_of(chains.KIND, "resume"), directory=chains.RUN)
+    assert node.ends() == 0
+    return node.text()
+
+
+def assert_resumes_from_bucket(jobs, version, option):
+    assert re.search(r"resuming from the snapshot of step 6 in the bucket", run_next_job(jobs, option))
+    released = json.loads((HERE / version / "trainings" / f"{chains.KIND}.json").read_text())
+    for now, then in zip(results(chains.KIND, chains.PLACE), released, strict=True):
+        assert now["values"] == expected(version, then["values"])
+
+
+@pytest.mark.xdist_group("requeued")
+@pytest.mark.parametrize("version", WITH_CHAINS)
+def test_a_new_host_resumes_a_named_training_in_the_bucket_of_a_release(jobs, version):
+    with chains.new_host():
+        chains.unpack(version, "bucket")
+        [training] = [path for path in chains.OBJECTS.iterdir() if path.name != "trainings"]
+        assert_resumes_from_bucket(jobs, version, f"--rescue-from={training}")
+
+
+@pytest.mark.system(needs.root() or needs.program("bindfs"))
+@pytest.mark.xdist_group("requeued")
+@pytest.mark.parametrize("version", WITH_CHAINS)
+def test_a_requeue_on_a_new_host_finds_its_training_in_the_bucket_of_a_release(jobs, version):
+    with chains.new_host(), chains.mounted_bucket() as mount:
+        chains.unpack(version, "bucket")
+        assert_resumes_from_bucket(jobs, version, f"--rescue-dir={mount}")
+
+
+@pytest.mark.xdist_group("requeued")
+@pytest.mark.parametrize("version", WITH_CHAINS)
+def test_a_chain_that_a_release_has_finished_does_not_train_again(jobs, version):
+    with chains.new_host():
+        chains.unpack(version, "finished")
+        assert "has already succeeded" in run_next_job(jobs, "--rescue-from=latest")
+        assert not list(chains.PLACE.glob("*.json"))
+
+
+@pytest.mark.parametrize("version", WITH_CHAINS)
+def test_the_bad_hosts_of_a_release_apply_for_a_day_and_outlive_a_new_one(tmp_path, version):
+    path = shutil.copy(HERE / version / "bad-hosts", tmp_path)
+    filed = [hosts_file.Entry(host, chains.FILED_AT, reason) for host, reason in chains.BAD_HOSTS.items()]
+    new = hosts_file.Entry("gpu-9", chains.FILED_AT + 60, "new")
+    assert hosts_file.read(path, new.unix_s) == (filed, [])
+    hosts_file.update(path, {new.host: new.reason}, (), new.unix_s)
+    assert hosts_file.read(path, new.unix_s) == ([*filed, new], [])
+    assert hosts_file.read(path, chains.FILED_AT + 24 * 3600) == ([new], [])
