@@ -63,12 +63,12 @@ def draw(seed: int) -> tuple[Event, ...]:
 
 
 def with_faults(calm: tuple[Event, ...], seed: int) -> tuple[Event, ...]:
-    """Return the events of our runs. Even seeds begin with the killed worker.
+    """Return the events of our runs. Even seeds kill the worker after the first event, when the zygote is warm.
 
     With --rescue, the start of the present round sets the wait for a silent node. That of round 1 has the imports too.
     """
     early = 0 if seed % 2 else 1
-    return *FAULTS[:early], *calm, *FAULTS[early:]
+    return calm[0], *FAULTS[:early], *calm[1:], *FAULTS[early:]
 
 
 def short() -> tuple[Event, ...]:
