@@ -100,6 +100,9 @@ async def _cause(job: Job, event: Event, hosts: list[Host]) -> None:
             for host in hosts:
                 stack.enter_context(_disturbed(host, event.kind))
             await asyncio.sleep(event.seconds)
+        if event.kind is Kind.MANAGEMENT_CUT:
+            # The steps do not show TCP's back-off on this link. The next cut would extend it beyond torchrun's timeout.
+            await asyncio.sleep(event.seconds)
 
 
 async def _meet_events(job: Job, record: Record) -> None:
