@@ -6,6 +6,7 @@ capture has none. Texts stay as they are, because they may be the paths of this 
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Container, Iterator, Mapping
 from typing import Any
@@ -22,6 +23,7 @@ from rdzv.state import tensors
 _PARTS = (GraphPart.OBJECTS, GraphPart.SETTINGS, GraphPart.OUTER)
 _NUMBERS = frozenset({int, float, bool, type(None)})
 _OF_PROCESS = re.compile(r"^__|(^|_)(pid|fd|fileno|handle|port|rank|device|gpu|workers?|threads?)(_|$)", re.IGNORECASE)
+_OF_ROUND = re.compile("restart|attempt|round|retr[yi]", re.IGNORECASE)
 _COUNT_MAX = 1 << 46  # a greater number may be an address
 
 
@@ -82,9 +84,15 @@ def put_counts(graph: ObjectGraph, saved: Mapping[str, Any]) -> None:
             continue
         for key, number in found.items():
             present = node.place.get(key)
-            is_other = is_count(number) and is_count(present) and present != number
+            is_other = is_count(number) and is_count(present) and present != number and not _is_round(key, present)
             if is_other and key not in node.dirty and present is node.first.get(key) and may_name_count(key):
                 node.place[key] = number
+
+
+def _is_round(key: object, number: object) -> bool:
+    """Return whether the script has read this number from its launcher, and not from its checkpoint."""
+    given = map(os.environ.get, ("TORCHELASTIC_RESTART_COUNT", "RENDEZVOUSD_ROUND"))
+    return str(number) in given and bool(_OF_ROUND.search(str(key)))
 
 
 def _differ(one: list[int | None], other: list[int | None]) -> bool:

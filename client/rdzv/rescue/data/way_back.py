@@ -7,6 +7,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from torch.utils.data import IterableDataset
+
 from rdzv.compat import torch_private
 from rdzv.observer import DataState, Members, OwnReading
 from rdzv.rescue.budget import meter
@@ -19,6 +21,10 @@ from rdzv.state import exchange, generators
 log = logging.getLogger("rdzv.rescue")
 
 REPAIRS = "rdzv: %s was at another batch on rank %d after its restore %s, so its first %d batches are read again"
+FOUND_EARLY = (
+    "rdzv: %s begins with other batches on rank %d, and has reached its position %d batches early. Unless the script "
+    "has skipped those, its shuffle has no fixed seed, and this epoch may repeat or leave out samples"
+)
 
 
 @dataclass(kw_only=True)
@@ -115,7 +121,9 @@ class WayBack:
         self._makes_collectives = collectives != torch_private.collectives()
         if present.index != self._target.index:
             present.began |= {key: own[key] for key in ("counts", "length", "order", "stops")} | {"is_cut": True}
-        elif self._resume.is_of_this_job and self._resume.has_checkpoint and not self._trail.begins_elsewhere:
+        elif not self._resume.is_of_this_job:
+            self._keep_settings(own)
+        elif self._resume.has_checkpoint and not self._trail.begins_elsewhere:
             present.stop_as(self._target.began)
 
     def finish(self) -> None:
@@ -152,6 +160,9 @@ class WayBack:
         if self._is_expected(batch):
             return batch
         finding = self._finding(batch)
+        # A sampler that draws during the training leaves its order on the way, although its count is right.
+        is_misplaced = bool(finding) or self._trail.has_met_last
+        finding = finding or self._finding_of_indexes(batch)
         tried = self.way.value
         # The other ranks would not make these collectives again.
         is_alone = not self._makes_collectives and collectives == torch_private.collectives()
@@ -161,9 +172,19 @@ class WayBack:
             log.warning(REPAIRS, self._target.name, exchange.rank(), tried, self._target.index)
             batch = self._fetch_again(Way.READING, at_boundary, random)
             tried = f"{tried}, and then {Way.READING.value}"
-        if finding and not self._is_expected(batch) and self._resume.reject is not None:
+        if finding and is_misplaced and not self._is_expected(batch) and self._resume.reject is not None:
             self._resume.reject(f"{self._target.name} on rank {exchange.rank()} {finding}. It was restored {tried}")
         return batch
+
+    def _keep_settings(self, own: Mapping[str, Any]) -> None:
+        """Record this round's beginning. The saved one has the settings of another job or size, such as its shards."""
+        began = self._pass.began
+        if "counts" not in began or "counts" not in own:
+            return
+        rewound = {path: count for path, count in began["counts"].items() if path in self._rewound}
+        began.update(counts=own["counts"] | rewound, order=own["order"], stops=own["stops"], is_inherited=True)
+        if not rewound:
+            began["length"] = own["length"]
 
     def _new_trail(self) -> Trail:
         first, last = ([Mark(*mark) for mark in marks] for marks in self._target.position.get("marks", ([], [])))
@@ -190,8 +211,11 @@ class WayBack:
             return f"is not at its batch {index}, because the script's checkpoint has moved it too"
         if self.way is Way.STATE and trail.first and trail.first[0].matches(self._pass.last[-1].mark):
             return f"is at its first batch, and not at batch {index}"
-        if trail.has_same_order and self._pass.last[-1].mark.indexes is not None:
-            return f"begins as before, but has other indexes in its batch {index}"
+        return ""
+
+    def _finding_of_indexes(self, batch: object) -> str:
+        if batch is not END and self._trail.has_same_order and self._pass.last[-1].mark.indexes is not None:
+            return f"begins as before, but has other indexes in its batch {self._target.index}"
         return ""
 
     def _move(self, way: Way, after_first: Callable[[], object] = do_nothing) -> None:
@@ -221,6 +245,9 @@ class WayBack:
         present.read_again(target.position, index_at, lambda: self._keeping_counts(after_first))
         if self._resume.has_checkpoint and self._trail.has_arrived and present.index < self._index_at(present.length):
             self._is_moved = True
+            # Shards in another order look the same as a skip by the script.
+            if any(IterableDataset in type(part).__mro__ for part in present.parts.objects.values()):
+                log.warning(FOUND_EARLY, target.name, exchange.rank(), target.index - present.index)
             present.count_as(target.index, keeps_indexes=target.keeps_indexes or bool(self._rewound))
 
     def _watch_threads(self) -> None:

@@ -58,6 +58,7 @@ class Trail:
         self.expected = expected
         self.begins_elsewhere = False
         self.has_passed = False  # the position
+        self.has_met_last = False  # the batches before the position, so the order is the same up to there
         self._count = 0
         self._same_indexes = 0  # among the first batches
         self._recent: deque[Mark] = deque(maxlen=LAST_MARKS + 1)
@@ -70,6 +71,7 @@ class Trail:
             self._same_indexes += mark.indexes is not None and mark.indexes == before.indexes
         self._count += 1
         self._recent.append(mark)
+        self.has_met_last |= all(map(Mark.matches, reversed(self.last), reversed(self._recent)))
         if self.expected is not None and self._ends_with([*self.last, self.expected]):
             self.has_passed = True
 

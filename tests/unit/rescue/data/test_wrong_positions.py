@@ -1,6 +1,7 @@
 """Rule "Wrong position": a source at another batch is read again, and no step trains with it."""
 
 import json
+import os
 import random
 import threading
 from functools import partial
@@ -9,10 +10,11 @@ from pathlib import Path
 
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 import rdzv
 from rdzv import worker
+from rdzv.rescue.restore import ResumedStep
 from tests.unit.rescue.loop_job import Script
 from tests.unit.rescue.pipelines import BATCHES, Rows, StatefulLoader, Trainer
 from tests.unit.rescue.scripts import lines
@@ -159,3 +161,77 @@ def test_a_named_value_gets_no_repair_and_round_1_states_that_cost(job, caplog):
     assert line.endswith("the job goes back to the script's checkpoint; --rescue-inexact would train on")
     assert "`noise`, which no rescue has" in job.goes_back(run, Script())
     assert "read again" not in caplog.text
+
+
+class Strided(IterableDataset):
+    def __init__(self, stride):
+        self.stride = stride
+
+    def __iter__(self):
+        for number in range(0, 64, self.stride):
+            yield torch.full((4,), float(number))
+
+
+@pytest.mark.parametrize("change", ["size", "job"])
+def test_a_failure_after_a_change_keeps_the_new_settings(job, monkeypatch, change):
+    def run(script, stride=1, stop=11):
+        train(script, lambda: islice(DataLoader(Strided(stride), 2), stop))
+        assert (stride, stop) == (1, 11)
+
+    job.fail(partial(run, stride=2, stop=9), Script(KILL))
+    with pytest.MonkeyPatch.context() as patch:
+        if change == "size":
+            patch.setattr(ResumedStep, "size", property(lambda _: 2, lambda *_: None), raising=False)
+        else:
+            monkeypatch.setenv(worker.JOB_UID, "second")
+            monkeypatch.setenv(worker.RESCUE_JOB, json.dumps({"adopted": ["job"]}))
+        job.fail(run, Script(("backward", 7)))
+    run(third := Script())
+    assert third.trained == list(range(6, 11))
+    assert not job.said("differs")
+
+
+def test_the_script_keeps_the_restart_count_of_its_round(job, monkeypatch):
+    def run(script):
+        attempt = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
+        if attempt:
+            script.model.load_state_dict(torch.load("last.pt"))
+        for index, batch in rdzv.batches(script.state, script.loader):
+            script.learn(batch)
+            script.trained.append(attempt)
+            if index == 1:
+                torch.save(script.model.state_dict(), "last.pt")
+
+    monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "0")
+    job.fail(run, Script(KILL))
+    monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "1")
+    run(second := Script())
+    assert second.trained == [1, 1]
+
+
+class LateDraws:
+    def __iter__(self):
+        for _ in range(2 * BATCHES):
+            yield int(torch.randint(2 * BATCHES, ()))
+
+
+def test_a_sampler_that_draws_during_the_training_keeps_its_resume(job):
+    run = partial(train, make=lambda: DataLoader(Rows(), 2, sampler=LateDraws(), num_workers=1))
+    job.fail(run, Script(("backward", 7)))
+    run(second := Script())
+    assert len(second.trained) == 2
+    assert job.said("differs")
+
+
+class UnseededShards(IterableDataset):
+    def __iter__(self):
+        for shard in (1, 2, 0) if unseen.start else (0, 1, 2):
+            for number in range(8):
+                yield torch.full((4,), 8.0 * shard + number)
+
+
+def test_shards_in_another_order_get_a_warning(job, caplog):
+    run = partial(train, make=lambda: DataLoader(UnseededShards(), 2))
+    job.fail(run, Script(("backward", 7)))
+    run(Script())
+    assert "its shuffle has no fixed seed" in caplog.text

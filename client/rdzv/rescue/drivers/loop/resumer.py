@@ -180,6 +180,8 @@ class LoopResumer:
 
     def _counts_from_beginning(self, present: Pass) -> bool:
         """Return whether the indexes include the steps of the script's checkpoint, so that it must not add those."""
+        if present.began.get("is_inherited"):  # the beginning has the settings of another job or size
+            return False
         resume = self._run.iterators.resume
         is_only_pass = self.began.epoch is None and self.place.start is None
         is_whole = "counts" in present.began and not (present.began.get("is_cut") or present.has_caught_up)
