@@ -226,7 +226,8 @@ def test_the_notes_and_the_outcome_of_a_leader_have_a_version(place, version, ca
             assert await Tenure(config, engine, storage, 1.0, "here:1").begin([]) == []
             return await notes.load(RECORDS)
 
-    assert aio.run(story()) == {"version": b"1", "host": b"b", **({} if version else {"handed-over": b"r"})}
+    kept = {} if version else {"handed-over": b"r"}
+    assert aio.run(story()) == {"version": b"1", "host": b"b", "address": b"here:1 b", **kept}
     assert ("notes have version 2, and this daemon reads version 1" in caplog.text) is bool(version)
     assert "the outcome of the last job has version 2" in caplog.text
 
