@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import time
 from collections.abc import Container, Iterator, Mapping
 from typing import Any
 
@@ -25,6 +26,7 @@ _NUMBERS = frozenset({int, float, bool, type(None)})
 _OF_PROCESS = re.compile(r"^__|(^|_)(pid|fd|fileno|handle|port|rank|device|gpu|workers?|threads?)(_|$)", re.IGNORECASE)
 _OF_ROUND = re.compile("restart|attempt|round|retr[yi]", re.IGNORECASE)
 _COUNT_MAX = 1 << 46  # a greater number may be an address
+_YEAR_S = 365 * 24 * 3600
 
 
 def may_name_count(key: object) -> bool:
@@ -76,17 +78,27 @@ def put(graph: ObjectGraph, saved: Mapping[str, Any], spared: Container[int] = (
     return [it for it in other if it not in saved["tensors"]]
 
 
-def put_counts(graph: ObjectGraph, saved: Mapping[str, Any]) -> None:
-    """After a restore, give the integers that no step has changed the values of this beginning."""
+def put_counts(graph: ObjectGraph, saved: Mapping[str, Any]) -> list[str]:
+    """After a restore, give the integers that no step has changed the values of this beginning. Return their keys."""
+    keys = []
     for name, node in _nodes(graph):
         found = saved["members"].get(name)
         if type(found) is not dict or not node.is_mapping:
             continue
         for key, number in found.items():
             present = node.place.get(key)
-            is_other = is_count(number) and is_count(present) and present != number and not _is_round(key, present)
-            if is_other and key not in node.dirty and present is node.first.get(key) and may_name_count(key):
+            is_other = is_count(number) and is_count(present) and present != number
+            if not is_other or _is_round(key, present) or _are_instants(number, present):
+                continue
+            if key not in node.dirty and present is node.first.get(key) and may_name_count(key):
                 node.place[key] = number
+                keys.append(key)
+    return keys
+
+
+def _are_instants(*numbers: int) -> bool:
+    """Return whether the script has read these numbers from the clock, as for a deadline."""
+    return all(abs(number - time.time()) < _YEAR_S for number in numbers)
 
 
 def _is_round(key: object, number: object) -> bool:

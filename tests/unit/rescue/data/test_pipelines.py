@@ -37,7 +37,7 @@ def compare(job, monkeypatch, caplog):
             first = kill
         assert script.result()[0] == plain.result()[0], pipeline
         assert not job.said("differs"), pipeline
-        assert lines(caplog) == [], pipeline
+        assert [line for line in lines(caplog) if "the resume takes `start` from" not in line] == [], pipeline
 
     return compare
 

@@ -4,6 +4,7 @@ import json
 import os
 import random
 import threading
+import time
 from functools import partial
 from itertools import islice, pairwise
 from pathlib import Path
@@ -207,6 +208,24 @@ def test_the_script_keeps_the_restart_count_of_its_round(job, monkeypatch):
     monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "1")
     run(second := Script())
     assert second.trained == [1, 1]
+
+
+def test_a_deadline_stays_and_the_integers_that_go_back_are_named(job, caplog):
+    now = int(time.time())
+
+    def run(script, start=0, deadline=now):
+        if start:
+            script.model.load_state_dict(torch.load("last.pt"))
+        for index, batch in rdzv.batches(script.state, script.loader):
+            script.learn(batch)
+            script.trained.append((start, deadline))
+            if index == 1:
+                torch.save(script.model.state_dict(), "last.pt")
+
+    job.fail(run, Script(KILL))
+    run(second := Script(), start=2, deadline=now + 60)
+    assert second.trained == [(0, now + 60)] * 2
+    assert "the resume takes `start` from there" in caplog.text
 
 
 class LateDraws:

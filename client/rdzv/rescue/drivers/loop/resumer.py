@@ -25,6 +25,7 @@ from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.restore import Restore, ResumedStep
 from rdzv.state import exchange, generators
 from rdzv.state.errors import Refused
+from rendezvousd.common.text import listed
 
 OF_TOP = LeftOut("the top of its epoch has made another")
 LOADED = LeftOut("it may have the values of a later checkpoint", has_changed=False)
@@ -164,7 +165,7 @@ class LoopResumer:
             restore.restore_optimizer()
             restore.restore_large(is_last=True)
         if self._counts_from_beginning(present) and (first := self._beginning()) is not None:
-            beginning.put_counts(self._run.state.graph, first)
+            _name_counts(beginning.put_counts(self._run.state.graph, first))
         variables.write()
         self._run.iterators.settle()
         if self.way_back is not None:
@@ -248,3 +249,10 @@ class LoopResumer:
         self._run.iterators.is_before_boundary = False
         variables.write()
         self._run.iterators.settle()
+
+
+def _name_counts(keys: list[str]) -> None:
+    """One of them may be a setting that the script changes on purpose at a restart."""
+    if keys:
+        names = listed([f"`{key}`" for key in sorted(set(keys))])
+        launcher_link.say_once(f"the loop counts from its first start, so the resume takes {names} from there too")
