@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 from tests.sim.world.round_record import ObservedRound
@@ -81,6 +82,8 @@ class Seats:
                 continue  # it was lost, and is a newcomer now
             if self._failed_twice(uid, last) or (fact.failed_at_start and uid.partition(".")[0] in _failed(last)):
                 continue  # it may have to sit out
+            if self._may_be_flaky(uid, last):
+                continue
             shapes = self._checker.shapes
             if shapes.may_be_unfit(uid) or shapes.may_be_left_over(uid, record.members - last.members):
                 continue
@@ -115,6 +118,18 @@ class Seats:
 
     def _names_twice(self) -> bool:
         return any(node.kind == "name" for node in self._checker.job.nodes.values())
+
+    def _may_be_flaky(self, uid: str, last: ObservedRound) -> bool:
+        """Return whether this host had a fault in two faulty rounds in a row, with any launcher (Flaky host)."""
+        faulty = []
+        record: ObservedRound | None = last
+        while record is not None:
+            hosts = {worker.node.name for worker in record.failures if worker.own_fault}
+            hosts |= {dead.partition(".")[0] for dead in record.deaths}
+            if hosts:
+                faulty.append(hosts)
+            record = self._checker.books.get(record.before)
+        return any(uid.partition(".")[0] in later & earlier for later, earlier in pairwise(faulty))
 
     def _failed_twice(self, uid: str, last: ObservedRound) -> bool:
         """Return whether workers of this node failed in this round and in an earlier one, and no others between that
