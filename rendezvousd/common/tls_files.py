@@ -13,7 +13,7 @@ WRONG_NAME, WRONG_ADDRESS = 62, 64  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and
 
 def find_problem(ca: tuple[str, str], cert: tuple[str, str], key: tuple[str, str]) -> str:
     """Return which option names an unusable file, and why. Empty: all can be used. Each is an option and its path;
-    empty paths are ignored."""
+    empty paths are ignored. Raises OSError."""
     for option, path in (ca, cert):
         if path and not _has_certificate(path):
             return f"{option}={path}: expected a certificate in PEM format"

@@ -335,7 +335,12 @@ def _check_tls(ca: tuple[str, str], cert: tuple[str, str], key: tuple[str, str])
     if ca[1] or cert[1]:
         from rendezvousd.common.tls_files import find_problem  # most daemons use no TLS
 
-        if problem := find_problem(ca, cert, key):
+        try:
+            problem = find_problem(ca, cert, key)
+        except OSError as error:
+            names = {path: f"{option}={path}" for option, path in (key, cert, ca)}
+            problem = f"{names.get(error.filename, 'a file for TLS')}: {error.strerror}"
+        if problem:
             raise ConfigError(problem)
 
 

@@ -100,3 +100,11 @@ def test_a_file_of_3_gb_is_refused_in_one_line_and_the_old_tokens_stay(tmp_path,
         credentials.token({credentials.TOKEN_FILE: str(file)})
     with pytest.raises(config.ConfigError, match=limit):
         config.load([f"--config={file}"], {})
+
+
+@pytest.mark.parametrize(("name", "reason"), [("large", "at most 16 MiB"), (".", "Is a directory")])
+def test_a_certificate_that_cannot_be_read_is_refused_with_its_option(tmp_path, name, reason):
+    with (tmp_path / "large").open("wb") as file:
+        file.truncate(3 << 30)
+    with pytest.raises(config.ConfigError, match=f"--tls-cert=.*{reason}"):
+        config.load([f"--tls-cert={tmp_path / name}", f"--tls-key={tmp_path / name}"], {})
