@@ -83,7 +83,7 @@ def explain_spare(job: Job, now: float, *, moves: bool = False) -> str:
     round_ = job.running
     if round_ is None or silence.is_taken_over(job):
         return explain(job, now)
-    if job.silence.nodes:
+    if job.silence.nodes and (job.silence.is_announced or silence.are_all_members_silent(job)):
         return f"this node waits as a spare of job {job.run_id!r}, in which {silence.describe(job)}"
     hosts = listed([seat.name for seat in round_.seats[:NAMES_MAX]], total=len(round_.seats))
     lasted = ("" if job.timed else "more than ") + duration(now - job.began_at)

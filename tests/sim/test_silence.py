@@ -19,7 +19,9 @@ from rendezvousd.common.model import (
     WorkerGroupPhase,
 )
 from rendezvousd.common.risk import Loss, Risk
+from rendezvousd.common.vitals import SILENCE, SILENCE_OVER
 from rendezvousd.core.events import NodeRemoved
+from rendezvousd.core.explain import explain_spare
 from rendezvousd.core.model import CauseKind, Failure, JobSpec, WorkerGroupStatus
 from rendezvousd.core.rules import alerts, silence
 from rendezvousd.core.settings import Timing
@@ -280,6 +282,17 @@ async def test_a_silence_that_lasts_is_shown_and_one_that_ends_gets_one_line(pai
     assert pair.job.work.notifier == "a"
     await pair.run(2, pair.a, pair.b)
     assert (alerts.standing(pair.job), pair.job.losses, pair.job.hosts.cases) == ([], (), ())
+
+
+@with_pair()
+async def test_spares_show_only_a_silence_that_lasts_and_its_alert_is_not_sent_afterwards(pair):
+    await pair.run(10, pair.a)
+    assert "silent" not in explain_spare(pair.job, pair.engine.now())
+    await pair.run(21, pair.a)
+    assert explain_spare(pair.job, pair.engine.now()).endswith("node b is silent")
+    assert [alert.kind for alert in alerts.to_print(pair.job)] == [SILENCE]
+    await pair.run(2, pair.a, pair.b)
+    assert [alert.kind for alert in alerts.to_print(pair.job)] == [SILENCE_OVER]
 
 
 @with_pair(in_process=True)

@@ -74,7 +74,9 @@ def standing(job: Job) -> list[Alert]:
 
 def to_print(job: Job) -> list[Alert]:
     """Return the alerts for the nodes. A node may see no desired state between two rounds."""
-    return [it for it in job.vitals.alerts[-ALERTS_MAX:] if it.round >= job.watermark.round - 1]
+    recent = (alert for alert in job.vitals.alerts[-ALERTS_MAX:] if alert.round >= job.watermark.round - 1)
+    # A node that returns or joins must not report a silence that is over.
+    return [alert for alert in recent if alert.kind != SILENCE or alert in standing(job)]
 
 
 def remember(job: Job, **changes: object) -> Job:

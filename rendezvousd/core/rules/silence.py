@@ -189,7 +189,7 @@ def _lost_at(job: Job, event: PulseTaken) -> float:
     limit_at = lease_ends_at + join_s
     if is_taken_over(job):
         due_at = lease_ends_at
-    elif _are_all_members_silent(job):
+    elif are_all_members_silent(job):
         due_at = limit_at
     else:
         due_at = _wait_ends_at(job, event, since_at)
@@ -222,13 +222,13 @@ def _fallback(job: Job) -> Fallback:
     return Fallback.CHECKPOINT
 
 
-def _are_all_members_silent(job: Job) -> bool:
+def are_all_members_silent(job: Job) -> bool:
     return 0 < job.counts.members <= len(job.silence.nodes)
 
 
 def is_taken_over(job: Job) -> bool:
     """Return whether all members are silent, and spares or new launchers are about to continue the job."""
-    if not _are_all_members_silent(job) or job.is_wholly_silent:
+    if not are_all_members_silent(job) or job.is_wholly_silent:
         return False
     return job.silence.short_at is None and not _has_own_lease(job)
 

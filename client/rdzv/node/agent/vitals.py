@@ -44,9 +44,18 @@ def follow(agent: Agent, _: float) -> tuple[Agent, list[Order]]:
     new = [it for it in dict.fromkeys((*of_job, *agent.alerts)) if it not in agent.alerts_printed]
     own, printed = tuple(it for it in agent.alerts if it not in of_job), (*agent.alerts_printed, *new)[-PRINTED_MAX:]
     lines: list[Order] = [
-        LogLine(Topic.NEWS if it.kind in (HEALED, SILENCE_OVER) else Topic.WARN, it.text) for it in new
+        LogLine(Topic.NEWS if it.kind in (HEALED, SILENCE_OVER) else Topic.WARN, it.text)
+        for it in new
+        if _concerns(agent, it)
     ]
     return replace(agent, alerts=own, alerts_printed=printed), lines
+
+
+def _concerns(agent: Agent, alert: Alert) -> bool:
+    """Return whether this node prints the alert. Only the members of a round print that it goes on after a silence."""
+    if alert.kind != SILENCE_OVER:
+        return True
+    return agent.worker_group is not None and agent.worker_group.assignment.round == alert.round
 
 
 def reservation(agent: Agent) -> str:

@@ -18,7 +18,7 @@ from rdzv.node.cli.options import parse
 from rdzv.node.connection.convert import _work_pb
 from rdzv.page.own_time import split
 from rendezvousd.common.model import Outcome
-from rendezvousd.common.vitals import Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum, Vitals
+from rendezvousd.common.vitals import SILENCE_OVER, Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum, Vitals
 from rendezvousd.rpc.convert import _work
 from tests.unit.node.agent.agent_node import AgentSim, only
 
@@ -31,6 +31,13 @@ def test_an_alert_is_printed_once_and_reported_until_the_daemon_has_it(text):
     orders = sim.seat(1, work=JobWork(alerts=(*returned, Alert("loader", "of another node", 1))))
     assert only(orders, LogLine).text == "of another node"
     assert report(sim.agent).work.alerts == ()
+
+
+def test_only_the_members_of_its_round_print_the_end_of_a_silence():
+    work = JobWork(alerts=(Alert(SILENCE_OVER, "node b was silent", 1),))
+    assert only(AgentSim().running().seat(1, work=work), LogLine).text == "node b was silent"
+    assert "was silent" not in str(AgentSim().running(2).seat(2, work=work))
+    assert "was silent" not in str(AgentSim().seat(2, work=work))
 
 
 @pytest.mark.parametrize(("number", "line"), [(2, "job succeeded, but NaN"), (1, "job succeeded")])
