@@ -96,7 +96,7 @@ _ROWS = (
     Key("growth_delay", "growth_delay_s", _seconds, "the delay for grow=quiet (5)", "growth_delay_ms"),
     Key("growth_delay_max", "growth_delay_max_s", _seconds, sent_as="growth_delay_max_ms"),
     Key("heartbeat", "heartbeat_s", _seconds, "time between two reports of a node (1)", "heartbeat_ms"),
-    Key("lease", "lease_s", _seconds, "a node is silent after this time, or lost if you set it (5)", "lease_ms"),
+    Key("lease", "lease_s", _seconds, "a node is silent after this time, or lost if given (5)", "lease_ms"),
     Key("keep_alive_interval", "", _seconds),
     Key("keep_alive_max_attempt", "", whole(1)),
     Key("short_round", "short_round_s", _seconds, sent_as="short_round_ms"),
