@@ -246,7 +246,8 @@ class Folder:
         self._remove_temporary()
         kinds = "draws", "generation", "job", "named", "saving"
         numbered = (self.stem.parent.glob(f"{glob.escape(self.stem.name)}.{it}-*") for it in kinds)
-        for path in chain(map(self.file, _ENDINGS), *numbered):
+        unfinished = self.stem.parent.glob(f"{glob.escape(self.stem.name)}.*.new")
+        for path in chain(map(self.file, _ENDINGS), *numbered, unfinished):
             remove(path)
         with suppress(OSError):
             self.stem.parent.rmdir()
@@ -273,9 +274,8 @@ class Folder:
             remove(path)
 
     def _remove_temporary(self) -> None:
-        for ending in (f".{'[0-9a-f]' * 8}.tmp", ".*.new"):
-            for path in self.stem.parent.glob(glob.escape(self.stem.name) + ending):
-                remove(path)
+        for path in self.stem.parent.glob(f"{glob.escape(self.stem.name)}.{'[0-9a-f]' * 8}.tmp"):
+            remove(path)
 
 
 def _written_ns(path: Path) -> int:

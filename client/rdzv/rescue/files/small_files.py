@@ -24,4 +24,5 @@ def is_needed_by(ending: str, ranks: Container[int]) -> bool:
 
 def has_changing(stem: Path, rank: int) -> bool:
     """Return whether a rank has a small file that it writes during its training, and not only at the beginning."""
-    return any(not path.endswith("-begin") for path in glob.glob(f"{glob.escape(str(stem))}.draws-{rank}-*"))
+    paths = glob.glob(f"{glob.escape(str(stem))}.draws-{rank}-*")
+    return any(not path.endswith(("-begin", ".new")) for path in paths)
