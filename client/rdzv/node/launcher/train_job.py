@@ -25,6 +25,7 @@ from rdzv.node.agent import messages
 from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.agent.orders import Exit
 from rendezvousd.common.model import Progress
+from rendezvousd.common.text_files import read_text
 
 URL = "KUBEFLOW_TRAINER_SERVER_URL"
 CA_FILE = "KUBEFLOW_TRAINER_SERVER_CA_CERT"
@@ -154,8 +155,7 @@ def post(environ: Mapping[str, str], status: Mapping[str, Any]) -> None:
     url = urlsplit(environ[URL])
     if url.scheme != "https" or not url.hostname:
         raise ValueError(f"{URL}={environ[URL]}: expected an address that begins with https://")
-    with open(environ.get(TOKEN_FILE, "")) as file:
-        token = file.read().strip()
+    token = read_text(environ.get(TOKEN_FILE, "")).strip()
     context = ssl.create_default_context(cafile=environ.get(CA_FILE) or None)
     body = json.dumps(
         {"trainerStatus": {**status, "lastUpdatedTime": f"{datetime.now(timezone.utc):%Y-%m-%dT%H:%M:%SZ}"}}
