@@ -14,20 +14,19 @@ import socket
 import struct
 from collections.abc import Callable, Iterable, Mapping
 
+from rdzv.net import netlink
 from rdzv.net.address import outward_address
 from rendezvousd.common.addresses import is_ours, look_up
 
 # Variables that set the interface of each library.
 VARIABLES = ("GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
 
-# From linux/netlink.h, linux/rtnetlink.h and linux/if_addr.h
-_GETADDR, _NEWADDR, _ERROR, _DONE = 22, 20, 2, 3
-_REQUEST, _DUMP = 0x1, 0x300
+# From linux/rtnetlink.h and linux/if_addr.h
+_GETADDR = 22
+_NEWADDR = 20
 _ADDRESS, _LOCAL, _LABEL = 1, 2, 3
 _GET_FLAGS, _RUNNING = 0x8913, 0x40  # from linux/sockios.h and linux/if.h
-_HEADER, _MESSAGE, _ATTRIBUTE = struct.Struct("=IHHII"), struct.Struct("=BBBBI"), struct.Struct("=HH")
-_NETLINK_S = 1.0  # for the kernel to answer
-_READ_BYTES = 1 << 16
+_MESSAGE = struct.Struct("=BBBBI")
 
 
 def interface_variables(environ: Mapping[str, str], address: str) -> dict[str, str]:
@@ -102,33 +101,12 @@ def _name_leads_to_loopback() -> bool:
 
 def _interface_addresses() -> list[tuple[str, bytes]]:
     """Return each address of this host as bytes, with the name of its interface. Raises OSError."""
-    request = _HEADER.pack(_HEADER.size + _MESSAGE.size, _GETADDR, _REQUEST | _DUMP, 1, 0)
     found: list[tuple[str, bytes]] = []
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as kernel:
-        kernel.settimeout(_NETLINK_S)
-        kernel.send(request + _MESSAGE.pack(socket.AF_UNSPEC, 0, 0, 0, 0))
-        while True:
-            for kind, body in _split(kernel.recv(_READ_BYTES), _HEADER):
-                if kind == _DONE:
-                    return found
-                if kind == _ERROR:
-                    raise OSError("netlink refuses to list addresses")
-                if kind == _NEWADDR:
-                    index = _MESSAGE.unpack_from(body)[4]
-                    attributes = dict(_split(body[_MESSAGE.size :], _ATTRIBUTE))
-                    if (packed := attributes.get(_LOCAL, attributes.get(_ADDRESS))) is not None:
-                        label = attributes.get(_LABEL, b"").rstrip(b"\0").decode(errors="replace")
-                        found.append((label or socket.if_indextoname(index), packed))
-
-
-def _split(data: bytes, header: struct.Struct) -> list[tuple[int, bytes]]:
-    """Return the type and body of each part. The header of a part starts with its length, header included, and its
-    type."""
-    parts, at = [], 0
-    while at + header.size <= len(data):
-        length, kind, *_ = header.unpack_from(data, at)
-        if length < header.size:
-            break
-        parts.append((kind, data[at + header.size : at + length]))
-        at += (length + 3) & ~3
-    return parts
+    for kind, body in netlink.dump(socket.NETLINK_ROUTE, _GETADDR, _MESSAGE.pack(socket.AF_UNSPEC, 0, 0, 0, 0)):
+        if kind == _NEWADDR:
+            index = _MESSAGE.unpack_from(body)[4]
+            attributes = netlink.attributes(body[_MESSAGE.size :])
+            if (packed := attributes.get(_LOCAL, attributes.get(_ADDRESS))) is not None:
+                label = attributes.get(_LABEL, b"").rstrip(b"\0").decode(errors="replace")
+                found.append((label or socket.if_indextoname(index), packed))
+    return found

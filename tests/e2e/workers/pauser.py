@@ -1,6 +1,6 @@
 """A worker that pauses in the way that a line of its input names, until the next line. It prints a line at each end.
 
-Loggers write all the time, in a thread and in a process.
+Loggers write all the time, in a thread, in a process, and to a connection that the loader has inherited.
 """
 
 import contextlib
@@ -8,6 +8,7 @@ import datetime
 import hashlib
 import os
 import select
+import socket
 import subprocess
 import sys
 import threading
@@ -49,6 +50,19 @@ def writes(until=is_over):
             file.write(b"x")
 
 
+def connect():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return socket.create_connection(server.getsockname()), server.accept()[0]
+
+
+def fetches(ends=None, until=is_over):
+    client, server = ends or connect()
+    with client, server:
+        while not until():
+            server.send(b"x")
+            client.recv(1)
+
+
 def uploads():
     thread = threading.Thread(target=writes)
     thread.start()
@@ -85,6 +99,10 @@ def loader_writes():
     load(writes)
 
 
+def loader_fetches():
+    load(fetches)
+
+
 def loader_sleeps():
     load(sleeps)
 
@@ -94,7 +112,9 @@ tasks = []
 loader = torch.utils.data.DataLoader(
     Tasks(), sampler=tasks, num_workers=1, persistent_workers=True, multiprocessing_context="fork"
 )
+inherited = connect()
 load(int)
+threading.Thread(target=fetches, args=(inherited, lambda: time.sleep(NAP_S)), daemon=True).start()
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=datetime.timedelta(hours=3))
 threading.Thread(target=writes, args=(lambda: time.sleep(NAP_S),), daemon=True).start()
 logger = subprocess.Popen([sys.executable, "-c", LOGGER], stdout=subprocess.DEVNULL)

@@ -67,6 +67,7 @@ def worker(tmp_path_factory):
         ("writes", "it reads or writes data"),
         ("uploads", "it reads or writes data"),
         ("loader_writes", "it reads or writes data"),
+        ("loader_fetches", "it reads or writes data"),
         ("reduces", "its collectives finish"),
     ],
 )

@@ -2,7 +2,8 @@
 
 The training is its thread, its loaders, and the threads and processes that have begun in this pause, such as those of
 an upload. Of the worker's other threads only reads from storage count: they may load data, but a logger only writes.
-The kernel does not count the calls `send` and `recv`.
+/proc does not count `send` and `recv`, so the TCP connections of those processes are added. Those of the worker itself
+cannot be assigned to a thread.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import NamedTuple
 
 from rdzv.bare import proc_tree
 from rdzv.compat.swallowed import suppress
+from rdzv.node.launcher.watch import tcp_bytes
 
 LOADER_NAME = "pt_data_worker"
 PAGE_INS = 2  # any thread reads from storage once or twice when it runs a library's code for the first time
@@ -42,12 +44,15 @@ class Traffic:
         self._began_tick = (time.clock_gettime(time.CLOCK_BOOTTIME) - paused_s) * os.sysconf("SC_CLK_TCK")
         self._last: dict[int, Counts] = {}  # by thread
         self._reads: Counter[int] = Counter()  # by thread: the calls that have found new reads from storage
+        self._carried: dict[int, int] = {}  # by socket
         self._stack_bytes = 0
         self._total = 0
 
     def moved_bytes(self) -> int:
         """Return a number that exceeds all earlier results if the training has read or written since."""
-        found = list(self._counts())
+        children = list(self._children())
+        self._total += self._newly_carried(children)
+        found = list(self._counts(children))
         earlier_stack_bytes = self._stack_bytes
         with suppress(OSError):
             self._stack_bytes = os.path.getsize(self._stack_path)
@@ -63,16 +68,29 @@ class Traffic:
                 self._total += counts.to_storage - before.to_storage
         return self._total - self._stack_bytes
 
-    def _counts(self) -> Iterator[tuple[int, Counts, bool]]:
+    def _counts(self, children: list[int]) -> Iterator[tuple[int, Counts, bool]]:
         """Yield each thread or process with its counts, and whether it belongs to the training."""
         for task in _tasks(self._pid):
             with suppress(OSError):  # it has ended
                 thread = int(task.name)
                 yield thread, _read(task), _inner_id(task) == self._thread or self._is_new(thread)
+        for child in children:
+            with suppress(OSError):
+                yield child, _read(Path(f"/proc/{child}")), True
+
+    def _children(self) -> Iterator[int]:
+        """Yield the processes that belong to the training."""
         for child in proc_tree.descendants(self._pid):
             with suppress(OSError):
                 if self._is_new(child) or self._is_loader(child):
-                    yield child, _read(Path(f"/proc/{child}")), True
+                    yield child
+
+    def _newly_carried(self, children: list[int]) -> int:
+        """Return the bytes of their connections since the last call. Those inherited from the worker do not count."""
+        sockets = {inode for child in children for inode in tcp_bytes.sockets_of(child)}
+        before = self._carried
+        self._carried = tcp_bytes.carried_by(sockets - tcp_bytes.sockets_of(self._pid))
+        return sum(count - before.get(inode, count) for inode, count in self._carried.items())
 
     def _is_new(self, thread: int) -> bool:
         return proc_tree.started(thread) >= int(self._began_tick)
