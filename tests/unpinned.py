@@ -40,6 +40,7 @@ def main() -> None:
     tests = [test for group in TESTS.values() for test in group]
     try:
         made.test("-n", "4", "--dist=loadgroup", "-m", "not slow and not system", *tests)
+        made.test("-m", "system and not slow", *TESTS["nvidia-ml-py"])  # its stand-in needs a compiler
     except subprocess.CalledProcessError:
         sys.exit("If `make test` passes, compare the versions above with constraints.txt.")
 

@@ -19,7 +19,7 @@ from tests.slow import slow
 from tests.wire.http_client import get
 
 pytestmark = pytest.mark.torch(False)
-needs_nvml = pytest.mark.skipif(bool(NO_COMPILER), reason=NO_COMPILER)
+needs_nvml = pytest.mark.system(NO_COMPILER)
 
 
 def ctl(jobs, *arguments):
@@ -31,7 +31,6 @@ def states(jobs):
     return {node.node_name: node.state for node in jobs.job().nodes}
 
 
-@pytest.mark.smoke
 @needs_nvml
 def test_a_spare_takes_over_from_a_broken_gpu_without_a_restart(jobs):
     port = free_port()

@@ -12,6 +12,7 @@ import pytest
 
 from rdzv.net.interfaces import interface_of, interface_variables, leads_to_loopback
 from rdzv.node.agent import messages
+from tests import needs
 
 OURS = ("127.0.1.1", "127.0.0.1", "::1", "10.0.0.7", "fd00::7")
 
@@ -74,6 +75,7 @@ def on_a_host(tmp_path: Path, hosts: str, cases: str) -> str:
     return done.stdout.strip()
 
 
+@pytest.mark.system(needs.program("ip"))
 def test_the_interface_is_set_on_a_host_whose_name_resolves_to_loopback_unless_the_user_set_it(tmp_path: Path) -> None:
     both = '{"GLOO_SOCKET_IFNAME": "lo", "TP_SOCKET_IFNAME": "lo"}'
     cases = (
@@ -83,6 +85,7 @@ def test_the_interface_is_set_on_a_host_whose_name_resolves_to_loopback_unless_t
     assert output == f'[{both}, {both}, {{"TP_SOCKET_IFNAME": "lo"}}, {{}}, {{}}]'
 
 
+@pytest.mark.system(needs.program("ip"))
 def test_no_interface_is_set_on_a_host_whose_name_resolves_to_its_address(tmp_path: Path) -> None:
     assert on_a_host(tmp_path, "127.0.0.1 localhost\n10.9.8.7 debian\n", '[[{}, "10.9.8.7"]]') == "[{}]"
 

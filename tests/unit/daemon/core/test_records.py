@@ -67,6 +67,7 @@ from rendezvousd.core.records import RecordError, find_unknown
 from rendezvousd.core.ring import Ring
 from rendezvousd.core.rules.admit import found
 from rendezvousd.core.settings import Timing
+from rendezvousd.core.silence import Silence
 from rendezvousd.core.vitals import JobVitals
 from rendezvousd.core.work import JobWork
 from tests.job_sim import JobSim, failure
@@ -90,6 +91,7 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "tuple[Loss, ...]": st.just(()),
     "Description": st.just(frozenset()),
     "bytes": st.just(b""),
+    "Silence": st.just(Silence()),
     "Pairing": st.just(Pairing()),
     "Ring": st.just(Ring()),
     "JobWork": st.just(JobWork()),
@@ -272,6 +274,8 @@ def as_stored(job: Job) -> Job:
             entry="",
             release="",
             rescue_wire=0,
+            in_process=False,
+            started_at=None,
             command=None,
             host="",
             hosts_daemon=False,

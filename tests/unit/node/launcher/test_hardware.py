@@ -16,7 +16,7 @@ from rdzv.node.launcher.health.script_choice import script_choice
 from rdzv.node.processes.supervisor import Supervisor
 from tests.cuda.host import NO_COMPILER, Host, NvmlError
 
-needs_nvml = pytest.mark.skipif(bool(NO_COMPILER), reason=NO_COMPILER)
+needs_nvml = pytest.mark.system(NO_COMPILER)
 TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 9, in <module>\n'
 CRASHED = hardware.failed([f"{TRACEBACK}torch.AcceleratorError: CUDA error: uncorrectable NVLink error detected"])
 BAD_SAMPLE = hardware.failed([f"{TRACEBACK}ValueError: a bad sample\n[W ProcessGroupNCCL.cpp:1] WARNING: not called"])
