@@ -73,6 +73,7 @@ def worker(tmp_path, monkeypatch):
     yield Worker(tmp_path / "out/ckpt.pt", Channel(ours))
     while driver._drivers:
         driver._drivers.pop().close()
+    theirs.shutdown(socket.SHUT_RD)  # the processes of a loader may still have a copy of our end
     ours.close()
     for thread in threading._enumerate():
         if thread.name == "rdzv-rescue":
