@@ -15,9 +15,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from rdzv.mover.wire import checksum_of
-from rdzv.rescue.stores.slots.label import HEAD
-from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES
-from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.rescue.catalogue.core.label import HEAD
+from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES
+from rdzv.rescue.catalogue.places.slots import Slot
 from rendezvousd.common.memory_file import memory_file
 from tests.unit.mover.movers import Mover, label_of
 

@@ -13,9 +13,10 @@ from dataclasses import replace
 
 import pytest
 
-from rdzv.rescue.stores.slots import choice, plan
+from rdzv.rescue.catalogue.core import choice
+from rdzv.rescue.catalogue.core.label import Label, Name, Seal
+from rdzv.rescue.stores.slots import plan
 from rdzv.rescue.stores.slots.announcements import REASONS, describe
-from rdzv.rescue.stores.slots.label import Label, Name, Seal
 from rdzv.rescue.stores.slots.pace import SLOTS_MAX, Pace
 from rdzv.rescue.stores.slots.plan import LOOP_TICKETS, Destination, Reason, Sender, Vote, decide, first_plan
 from tests.mutations import mutated

@@ -5,7 +5,7 @@ Its death costs only the copies that it keeps for another node. See docs/dead-ho
 
 main.py        starts the process
 settings.py    what it gets from its launcher
-door.py        receives the calls of rdzv.rescue.stores.slots.mover_calls
+door.py        receives the calls of rdzv.rescue.catalogue.mover_calls
 service.py     executes them
 
 What it has:

@@ -9,11 +9,11 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
-from rdzv.mover import shards
-from rdzv.mover.shards import Copy
+from rdzv.rescue.catalogue.core.label import Label, Name
+from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES
+from rdzv.rescue.catalogue.places import shards
+from rdzv.rescue.catalogue.places.shards import Copy
 from rdzv.rescue.stores.slots import memory, pace
-from rdzv.rescue.stores.slots.label import Label, Name
-from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES
 from rdzv.state.errors import NoRoom, Refused
 
 COUNT_MAX = 512

@@ -12,8 +12,8 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 from msgspec import Raw, msgpack
 
-from rdzv.rescue.stores.slots import mover_calls
-from rdzv.rescue.stores.slots.mover_calls import FRAME, Envelope, Reply
+from rdzv.rescue.catalogue import mover_calls
+from rdzv.rescue.catalogue.mover_calls import FRAME, Envelope, Reply
 from rdzv.state.errors import Refused, reason
 
 log = logging.getLogger("rdzv.mover")

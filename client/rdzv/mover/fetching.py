@@ -6,14 +6,16 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
-from rdzv.mover import shards, wire
+from rdzv.mover import records, wire
 from rdzv.mover.handshake import WrongKey
 from rdzv.mover.node import Node
-from rdzv.mover.records import Bundle
-from rdzv.mover.wire import Chunk, Connection
-from rdzv.rescue.stores.slots.label import Label
-from rdzv.rescue.stores.slots.mover_calls import Holding, RecordsLabel
-from rdzv.rescue.stores.slots.slots import chunk_buffer
+from rdzv.mover.wire import Connection
+from rdzv.rescue.catalogue.core.label import Label
+from rdzv.rescue.catalogue.mover_calls import Holding, RecordsLabel
+from rdzv.rescue.catalogue.places import shards
+from rdzv.rescue.catalogue.places.bundle import Bundle
+from rdzv.rescue.catalogue.places.shards import Chunk
+from rdzv.rescue.catalogue.places.slots import chunk_buffer
 from rdzv.state.errors import Refused
 from rendezvousd.common.partners import Peer
 
@@ -74,5 +76,5 @@ def holding_of(node: Node, peer: Peer) -> Holding:
 def records_of(node: Node, peer: Peer, label: RecordsLabel, rank: int) -> Bundle:
     with closing(connect(node, peer)) as connection:
         bundle = Bundle(connection.ask(wire.PullRecords(label, rank), wire.Index).index)
-        bundle.receive(connection, bundle.checksums())
+        records.receive(bundle, connection, bundle.checksums())
     return bundle

@@ -5,15 +5,16 @@ from __future__ import annotations
 import os
 import threading
 
-from rdzv.mover import shards
 from rdzv.mover.copies import Copies
 from rdzv.mover.handshake import Handshakes
-from rdzv.mover.records import Bundle, Bundles, Collector
+from rdzv.mover.records import Bundles, Collector
 from rdzv.mover.settings import Settings
-from rdzv.mover.shards import InSlot, Shard
-from rdzv.rescue.stores.slots.label import Label, Name
-from rdzv.rescue.stores.slots.mover_calls import Enter, RecordsLabel, key_of, keyed
-from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.rescue.catalogue.core.label import Label, Name
+from rdzv.rescue.catalogue.mover_calls import Enter, RecordsLabel, key_of, keyed
+from rdzv.rescue.catalogue.places import shards
+from rdzv.rescue.catalogue.places.bundle import Bundle
+from rdzv.rescue.catalogue.places.shards import InSlot, Shard
+from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.state.errors import Refused
 from rendezvousd.common.partners import Peer
 

@@ -10,11 +10,12 @@ import logging
 import threading
 from contextlib import closing
 
-from rdzv.mover import fetching, shards
+from rdzv.mover import fetching
 from rdzv.mover.node import Node
-from rdzv.mover.records import Bundle
-from rdzv.rescue.stores.slots.label import Label, Name
-from rdzv.rescue.stores.slots.mover_calls import Enter, Holding
+from rdzv.rescue.catalogue.core.label import Label, Name
+from rdzv.rescue.catalogue.mover_calls import Enter, Holding
+from rdzv.rescue.catalogue.places import shards
+from rdzv.rescue.catalogue.places.bundle import Bundle
 from rdzv.state.errors import Refused
 from rendezvousd.common.partners import Peer
 

@@ -11,66 +11,30 @@ import threading
 from collections import deque
 from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from rdzv.mover.wire import Connection, Damaged, checksum_of
+from rdzv.mover.wire import Connection, Damaged
+from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES, RecordsLabel
+from rdzv.rescue.catalogue.places import small_files
+from rdzv.rescue.catalogue.places.bundle import ALL_BYTES_MAX, BYTES_MAX, Bundle
+from rdzv.rescue.catalogue.places.shards import checksum_of
 from rdzv.rescue.check import records
-from rdzv.rescue.files import small_files
-from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES, RecordsLabel
 
-BYTES_MAX = 2 << 30  # of one node and training. The draws of eight ranks can take just over half of it
-ALL_BYTES_MAX = 4 * BYTES_MAX
 ALL_COUNT_MAX = 256
 KEPT_MAX = 6  # of one training: those of this node and of another one, from three rounds
 CHECKED_STEPS = 2  # after a snapshot
 PINNED_MAX = 3  # snapshots: the one that is sent, and two that the partner has
 
 
-@dataclass
-class Bundle:
-    """Records by their endings. It does not change once it is in `Bundles`."""
-
-    index: dict[str, list[int]] = field(default_factory=dict)
-    chunks: dict[int, bytes] = field(default_factory=dict)  # by checksum
-    is_partial: bool = False  # it lacks files, because of BYTES_MAX
-
-    @property
-    def size(self) -> int:
-        return sum(map(len, self.chunks.values()))
-
-    def add(self, ending: str, content: bytes) -> None:
-        chunks = [content[at : at + CHUNK_BYTES] for at in range(0, len(content), CHUNK_BYTES)]
-        self.index[ending] = list(map(checksum_of, chunks))
-        self.chunks.update(zip(self.index[ending], chunks, strict=True))
-
-    def take(self, ending: str, other: Bundle) -> None:
-        self.index[ending] = other.index[ending]
-        self.chunks.update((checksum, other.chunks[checksum]) for checksum in other.index[ending])
-
-    def checksums(self) -> list[int]:
-        """Return those of all chunks in the index, once each."""
-        return list(dict.fromkeys(checksum for row in self.index.values() for checksum in row))
-
-    def part(self, ranks: Container[int]) -> Bundle:
-        found = Bundle()
-        for ending in self.index:
-            if small_files.is_needed_by(ending, ranks):
-                found.take(ending, self)
-        return found
-
-    def contents(self) -> dict[str, bytes]:
-        return {ending: b"".join(self.chunks[checksum] for checksum in row) for ending, row in self.index.items()}
-
-    def receive(self, connection: Connection, checksums: Iterable[int]) -> None:
-        """Add these chunks from a peer. Raises OSError."""
-        if sum(map(len, self.index.values())) > 2 * BYTES_MAX // CHUNK_BYTES:
-            raise Damaged("the records are too large")
-        for checksum in checksums:
-            self.chunks[checksum] = connection.receive_bytes()
-            if checksum_of(self.chunks[checksum]) != checksum:
-                raise Damaged("a chunk of the records is another one")
+def receive(bundle: Bundle, connection: Connection, checksums: Iterable[int]) -> None:
+    """Add these chunks from a peer. Raises OSError."""
+    if sum(map(len, bundle.index.values())) > 2 * BYTES_MAX // CHUNK_BYTES:
+        raise Damaged("the records are too large")
+    for checksum in checksums:
+        bundle.chunks[checksum] = connection.receive_bytes()
+        if checksum_of(bundle.chunks[checksum]) != checksum:
+            raise Damaged("a chunk of the records is another one")
 
 
 class Bundles:

@@ -10,15 +10,16 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from rdzv.mover import fetching, records, shards, wire
+from rdzv.mover import fetching, wire
 from rdzv.mover.node import Node
-from rdzv.mover.records import Bundle
-from rdzv.mover.shards import InSlot
 from rdzv.mover.throttle import Throttle
 from rdzv.mover.wire import Connection
 from rdzv.net.interfaces import interface_of
-from rdzv.rescue.stores.slots.label import HEAD, Name
-from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES, Enter, RecordsLabel
+from rdzv.rescue.catalogue.core.label import HEAD, Name
+from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES, Enter, RecordsLabel
+from rdzv.rescue.catalogue.places import shards
+from rdzv.rescue.catalogue.places.bundle import BYTES_MAX, Bundle
+from rdzv.rescue.catalogue.places.shards import InSlot
 from rdzv.state.errors import Refused
 from rendezvousd.common.partners import Peer
 from rendezvousd.common.text import size_text
@@ -127,7 +128,7 @@ class Sender:
         with self._lock:
             label, bundle = self._node.keep_records(stem, self.seat)
             if bundle.is_partial:
-                raise Refused(f"a node's files of random draws have over {size_text(records.BYTES_MAX)}")
+                raise Refused(f"a node's files of random draws have over {size_text(BYTES_MAX)}")
             with self._turn() as connection:
                 self._push_records(connection, label, bundle)
 

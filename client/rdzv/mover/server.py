@@ -11,11 +11,12 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 
-from rdzv.mover import shards, wire
+from rdzv.mover import records, wire
 from rdzv.mover.handshake import ANSWER_BYTES
 from rdzv.mover.node import Node
-from rdzv.mover.records import Bundle
 from rdzv.mover.wire import Connection
+from rdzv.rescue.catalogue.places import shards
+from rdzv.rescue.catalogue.places.bundle import Bundle
 from rdzv.state.errors import Refused
 
 log = logging.getLogger("rdzv.mover")
@@ -173,7 +174,7 @@ class Server:
         bundle.chunks = {checksum: last.chunks[checksum] for checksum in bundle.checksums() if checksum in last.chunks}
         lacking = [checksum for checksum in bundle.checksums() if checksum not in bundle.chunks]
         connection.send(wire.Lacking(lacking))
-        bundle.receive(connection, lacking)
+        records.receive(bundle, connection, lacking)
         self._node.bundles.put(push.label, bundle)
         connection.send(wire.Accepted(has_it=True))
 

@@ -1,4 +1,4 @@
-"""Execute the calls of rdzv.rescue.stores.slots.mover_calls, whose docstrings say what each one does."""
+"""Execute the calls of rdzv.rescue.catalogue.mover_calls, whose docstrings say what each one does."""
 
 from __future__ import annotations
 
@@ -12,22 +12,23 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
 
-from rdzv.mover import fetching, marks, shards
-from rdzv.mover.bucket import Bucket
+from rdzv.mover import fetching
 from rdzv.mover.door import Call
 from rdzv.mover.node import Node
 from rdzv.mover.prefetch import Prefetch
-from rdzv.mover.records import Bundle
 from rdzv.mover.sender import Sender
 from rdzv.mover.server import Server
 from rdzv.mover.settings import Settings
-from rdzv.mover.shards import InSlot, Shard
 from rdzv.mover.spill import spill
 from rdzv.mover.writing import Writer
-from rdzv.rescue.stores.slots import mover_calls as calls
-from rdzv.rescue.stores.slots.label import Label
-from rdzv.rescue.stores.slots.mover_calls import Holding
-from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.rescue.catalogue import mover_calls as calls
+from rdzv.rescue.catalogue.core.label import Label
+from rdzv.rescue.catalogue.mover_calls import Holding
+from rdzv.rescue.catalogue.places import marks, shards
+from rdzv.rescue.catalogue.places.bucket import Bucket
+from rdzv.rescue.catalogue.places.bundle import Bundle
+from rdzv.rescue.catalogue.places.shards import InSlot, Shard
+from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.state.errors import Refused
 from rendezvousd.common.partners import BYSTANDERS_MAX, Peer
 

@@ -12,10 +12,10 @@ import shutil
 import tempfile
 from collections.abc import Callable
 
-from rdzv.mover import shards
 from rdzv.mover.node import Node
-from rdzv.mover.shards import Copy, Shard
-from rdzv.rescue.stores.slots import pace
+from rdzv.rescue.catalogue.core.retention import room_needed
+from rdzv.rescue.catalogue.places import shards
+from rdzv.rescue.catalogue.places.shards import Copy, Shard
 from rdzv.state.errors import Refused
 
 
@@ -37,7 +37,7 @@ def spill(node: Node, folder: str, on_progress: Callable[[], None]) -> None:
 
 
 def _on_disk(shard: Shard, folder: str, on_progress: Callable[[], None]) -> Copy:
-    if shutil.disk_usage(folder).free < pace.room_needed(shard.label.snapshot_bytes):
+    if shutil.disk_usage(folder).free < room_needed(shard.label.snapshot_bytes):
         raise Refused("it must keep room for checkpoints")
     checksums = []
     with tempfile.TemporaryFile(dir=folder) as file:

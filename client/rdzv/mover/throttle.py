@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import deque
 
-from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES
+from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES
 
 LINK_SHARE = 0.05
 CORE_SHARE = 0.25  # for sending; receiving takes about as much

@@ -19,19 +19,16 @@ import ssl
 import struct
 from typing import Annotated, TypeAlias, TypeVar
 
-import xxhash
 from msgspec import DecodeError, Meta, Struct, msgpack
 
-from rdzv.rescue.stores.slots.label import Label, Name
-from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES, RecordsLabel
+from rdzv.rescue.catalogue.core.label import Label, Name
+from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES, RecordsLabel
+from rdzv.rescue.catalogue.places.shards import Chunk, Count, checksum_of
 from rdzv.state.errors import Refused
 from rendezvousd.common.text import one_line
 
 HEADER = struct.Struct("<BIQ")
 SILENCE_S = 10.0
-
-Count: TypeAlias = Annotated[int, Meta(ge=0)]
-Chunk: TypeAlias = bytes | memoryview
 
 
 class Damaged(ConnectionError):
@@ -109,10 +106,6 @@ M = TypeVar("M", bound=Message)
 _Requests: TypeAlias = Push | Pull | PushRecords | PullRecords | Inquire | Pledge
 _Replies: TypeAlias = Accepted | Declined | Serving | Lacking | Index | Inventory
 _DECODER = msgpack.Decoder(_Requests | _Replies)
-
-
-def checksum_of(data: Chunk) -> int:
-    return xxhash.xxh3_64_intdigest(data)
 
 
 def read_into(sock: socket.socket, buffer: memoryview) -> None:

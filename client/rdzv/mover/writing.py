@@ -6,15 +6,16 @@ import os
 from collections.abc import Callable
 from dataclasses import replace
 
-from rdzv.mover import shards
-from rdzv.mover.bucket import Bucket
 from rdzv.mover.node import Node
-from rdzv.mover.records import Bundle, files_of
-from rdzv.mover.shards import Copy, InSlot, Shard
-from rdzv.rescue.stores.slots.files import Files
-from rdzv.rescue.stores.slots.label import Label
-from rdzv.rescue.stores.slots.mover_calls import StoredTraining, key_of
-from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.mover.records import files_of
+from rdzv.rescue.catalogue.core.label import Label
+from rdzv.rescue.catalogue.mover_calls import StoredTraining, key_of
+from rdzv.rescue.catalogue.places import shards
+from rdzv.rescue.catalogue.places.bucket import Bucket
+from rdzv.rescue.catalogue.places.bundle import Bundle
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.shards import Copy, InSlot, Shard
+from rdzv.rescue.catalogue.places.slots import Slot
 from rendezvousd.common.memory_file import memory_file
 
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from rdzv.rescue import kept, launcher_link
-from rdzv.rescue.files.folder import Folder, stamp_of
+from rdzv.rescue.catalogue.places.folder import Folder, stamp_of
 from rendezvousd.common.text import age_text
 
 

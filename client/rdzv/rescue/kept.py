@@ -12,10 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue.files.folder import Folder, stamp_of
+from rdzv.rescue.catalogue.core import choice
+from rdzv.rescue.catalogue.places import generations
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.folder import Folder, stamp_of
 from rdzv.rescue.job import ASIDE
-from rdzv.rescue.stores.slots import choice, generations
-from rdzv.rescue.stores.slots.files import Files
 
 
 @dataclass(frozen=True, order=True)

@@ -18,12 +18,14 @@ from rdzv.checkpoints import latest, layouts
 from rdzv.checkpoints.files import Incomplete
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.rescue import earlier_jobs, job, kept, launcher_link, messages
+from rdzv.rescue.catalogue.core import recognition, requests
+from rdzv.rescue.catalogue.core.recognition import Identity, Known, Match
+from rdzv.rescue.catalogue.core.requests import Asked, Saved
+from rdzv.rescue.catalogue.places import privacy
+from rdzv.rescue.catalogue.places.folder import HIDDEN, Folder, stamp_of
 from rdzv.rescue.check.stale_steps import take_stale_value
-from rdzv.rescue.files import places, privacy, reading
-from rdzv.rescue.files.folder import HIDDEN, Folder, stamp_of
-from rdzv.rescue.identity import choice, deletion, recognition
-from rdzv.rescue.identity.choice import Asked, Saved
-from rdzv.rescue.identity.recognition import Identity, Known, Match
+from rdzv.rescue.files import places, reading
+from rdzv.rescue.identity import deletion
 from rdzv.rescue.identity.record import checkpoints_in
 from rdzv.rescue.saved_step import SavedStep
 from rdzv.rescue.stores.slots.bringing import bring_records
@@ -244,9 +246,9 @@ def _decide(
     )
     rescues = [] if is_unfit else rescues
     snapshot = None if any(it.path.endswith(".pt") for it in rescues) else snapshot
-    chosen = choice.choose(asked, saved := [*rescues, *_checkpoints(old, is_own=is_own)])
+    chosen = requests.choose(asked, saved := [*rescues, *_checkpoints(old, is_own=is_own)])
     if chosen is not None and chosen.is_rescue and not _is_whole(folder):
-        chosen = choice.choose(asked, saved := saved[1:])
+        chosen = requests.choose(asked, saved := saved[1:])
     if found.stem is not None and not is_own and _would_lose_rescue(folder, asked, chosen):
         return Chosen(folder=None, is_declined=True)
     _used.append(folder.stem)
@@ -254,7 +256,7 @@ def _decide(
         _trained.append(folder.stem)
     _explain_new(folder, request, found)
     _explain(request, found, asked, saved, chosen, snapshot)
-    unused = choice.unused(asked, saved)
+    unused = requests.unused(asked, saved)
     has_gone_back = unused is not None and unused.is_of_this_job  # on purpose
     if has_gone_back and snapshot is None:
         with suppress(OSError):
@@ -346,12 +348,12 @@ def _explain(
         launcher_link.not_resumed(f"the job of --rescue-from has left no usable rescue, so the script {does}")
     if match.is_own and found.fields.get("has_ended") and not (chosen and chosen.is_final):
         launcher_link.not_resumed("this training had ended, but its end is not saved, so steps of it are repeated")
-    if (unused := choice.unused(asked, saved)) is not None:
+    if (unused := requests.unused(asked, saved)) is not None:
         edited = f"{match.difference}, and " if match.difference else ""
         rescue = f"the rescue of step {unused.step} in {unused.path}"
         advice = request.advice or "--rescue-from would use it"
         launcher_link.not_resumed(f"{edited}the script {does}, so {rescue} is not used; {advice}")
-    if (bad := choice.not_finite(asked, saved, chosen)) is not None:
+    if (bad := requests.not_finite(asked, saved, chosen)) is not None:
         is_asked = chosen is None and bad.path == asked.path
         launcher_link.not_resumed(
             f"the weights in {bad.path} are not finite" + ", and the script has chosen it" * is_asked

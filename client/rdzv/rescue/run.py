@@ -25,19 +25,22 @@ from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.budget.costly_values import CostlyValues
 from rdzv.rescue.capture.training_state import TrainingState
+from rdzv.rescue.catalogue.core.recognition import SHARDED, Identity
+from rdzv.rescue.catalogue.core.retention import SPARE_BYTES
+from rdzv.rescue.catalogue.places import slots, small_files
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.folder import HIDDEN, NO_PLACE, Folder
 from rdzv.rescue.check import left_out, records
 from rdzv.rescue.check.differences import Difference, Part
 from rdzv.rescue.check.stale_steps import LAST_LOOK_S, PossiblyStaleSteps
 from rdzv.rescue.check.steps import StepCheck
 from rdzv.rescue.data.processes import ProcessStates
 from rdzv.rescue.data.script_iterators import Iterators
-from rdzv.rescue.files import reading, room, small_files, unshared
-from rdzv.rescue.files.folder import HIDDEN, NO_PLACE, Folder
+from rdzv.rescue.files import reading, room, unshared
 from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard, is_retry
 from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.identity import fingerprints
-from rdzv.rescue.identity.recognition import SHARDED, Identity
 from rdzv.rescue.identity.record import Record
 from rdzv.rescue.process import parameters
 from rdzv.rescue.process.watch import ProcessWatch
@@ -45,8 +48,6 @@ from rdzv.rescue.replica_groups import Ballot
 from rdzv.rescue.restore import ResumedStep
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
 from rdzv.rescue.stores.gpu import Gpu
-from rdzv.rescue.stores.slots import slots
-from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.keeper import SlotKeeper, Start
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.store import SlotStore
@@ -566,7 +567,7 @@ class Run:
         in_file = {key: it.detach() for key, it in large.items()}
         saved = replace(step, ranks=list(map(row_of, range(self._size))), tensors=in_file).stored()
         # No failure has asked for the last rescue, so it must leave room for the script's results.
-        spare = self._checkpoint_bytes() + room.SPARE_BYTES if step.is_final else 0
+        spare = self._checkpoint_bytes() + SPARE_BYTES if step.is_final else 0
         finite = [it for key, it in large.items() if key[1] != OTHER]
         return Contents({"": saved}, finite=finite, check=reading.check_file, spare=spare)
 

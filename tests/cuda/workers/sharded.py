@@ -16,10 +16,10 @@ import torch
 import torch.distributed as dist
 
 from rdzv.rescue import launcher_link, messages
-from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.catalogue.places import slots
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.files.writer import Contents
-from rdzv.rescue.stores.slots import slots
-from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.finding import Search
 from rdzv.rescue.stores.slots.keeper import SlotKeeper
 from rdzv.rescue.stores.slots.parts import ShardTensors

@@ -9,8 +9,8 @@ from unittest.mock import Mock, patch
 import torch.distributed as dist
 
 from rdzv import worker
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.drivers.script_checkpoint import outbox
-from rdzv.rescue.files.folder import Folder
 from rdzv.state.exchange import Exchange
 
 dist.init_process_group("gloo")

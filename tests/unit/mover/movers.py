@@ -10,9 +10,9 @@ from contextlib import ExitStack
 from rdzv.mover import door
 from rdzv.mover.service import Service
 from rdzv.mover.settings import Settings
-from rdzv.rescue.stores.slots import mover_calls as calls
-from rdzv.rescue.stores.slots.label import HEAD, Label, Name
-from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.rescue.catalogue import mover_calls as calls
+from rdzv.rescue.catalogue.core.label import HEAD, Label, Name
+from rdzv.rescue.catalogue.places.slots import Slot
 from rendezvousd.common.memory_file import memory_file
 from rendezvousd.common.partners import Partners, Peer
 

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from rdzv.mover import storage, stored
-from rdzv.mover.bucket import Bucket
-from rdzv.rescue.stores.slots import mover_calls as calls
+from rdzv.rescue.catalogue import mover_calls as calls
+from rdzv.rescue.catalogue.places import storage, stored
+from rdzv.rescue.catalogue.places.bucket import Bucket
 from rdzv.state.errors import Refused
 from tests.unit.mover.movers import body_of, label_of
 

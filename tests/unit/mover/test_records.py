@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from rdzv.mover.records import Collector
-from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES
+from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES
 from rendezvousd.common.whole_files import write_whole
 
 ENDING = ".draws-0-1top"

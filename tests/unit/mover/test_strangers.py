@@ -9,10 +9,10 @@ from dataclasses import replace
 import pytest
 from msgspec import msgpack, structs
 
-from rdzv.mover import handshake, server, shards, wire
+from rdzv.mover import handshake, server, wire
 from rdzv.mover.handshake import Handshakes, WrongKey
-from rdzv.rescue.files import small_files
-from rdzv.rescue.stores.slots.mover_calls import RecordsLabel
+from rdzv.rescue.catalogue.mover_calls import RecordsLabel
+from rdzv.rescue.catalogue.places import shards, small_files
 from rdzv.state.errors import Refused
 from tests.unit.mover.movers import body_of, key_of_round, label_of
 

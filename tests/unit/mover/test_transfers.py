@@ -9,11 +9,11 @@ import pytest
 
 from rdzv.mover import server, wire
 from rdzv.mover.copies import Copies
-from rdzv.mover.shards import chunks_in
+from rdzv.rescue.catalogue import mover_calls as calls
+from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES
+from rdzv.rescue.catalogue.places.shards import chunks_in
 from rdzv.rescue.check import records
-from rdzv.rescue.stores.slots import mover_calls as calls
 from rdzv.rescue.stores.slots import pace
-from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES
 from rdzv.state.errors import NoRoom, Refused
 from tests.unit.mover.movers import SIZE, body_of, label_of, wait_until
 

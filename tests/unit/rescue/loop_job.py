@@ -21,12 +21,13 @@ from rdzv.observer.sweep import Sweep
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import launcher_link, resuming, run
 from rdzv.rescue.budget import meter
+from rdzv.rescue.catalogue.places import slots
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.check import records
 from rdzv.rescue.drivers.loop import calls, channel
-from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.guards import non_finite
-from rdzv.rescue.stores.slots import pace, pressure, slots
-from rdzv.rescue.stores.slots.files import Files
+from rdzv.rescue.stores.slots import pace, pressure
 from rdzv.rescue.torch_hooks import TorchHooks
 from rendezvousd.common.memory_file import memory_file
 

@@ -14,8 +14,8 @@ from rdzv.node.cli.options import parse
 from rdzv.node.launcher.rescue import chain
 from rdzv.node.launcher.rescue.active import ActiveRescues
 from rdzv.rescue import job, kept
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.files import places
-from rdzv.rescue.files.folder import Folder
 from rdzv.state.exchange import Exchange
 from rendezvousd.common.verdicts import Resume, Verdict
 from tests.unit.node.agent.agent_node import AgentSim

@@ -15,15 +15,17 @@ import torch
 
 from rdzv import worker
 from rdzv.rescue import sharing
+from rdzv.rescue.catalogue.core import choice
+from rdzv.rescue.catalogue.core.label import Label, Name
+from rdzv.rescue.catalogue.places import slots
+from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.files import places
 from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.run import Run
 from rdzv.rescue.saved_step import RankRow, of_rows
-from rdzv.rescue.stores.slots import choice, image, slots
+from rdzv.rescue.stores.slots import image
 from rdzv.rescue.stores.slots.copier import Copier
-from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.finding import Search
-from rdzv.rescue.stores.slots.label import Label, Name
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Vote
 from rdzv.rescue.tensor_keys import WEIGHT

@@ -31,10 +31,10 @@ from rdzv.integrations.transformers.position import TrainerPosition
 from rdzv.integrations.transformers.private import NAMES, OLD_NAMES, SUMS
 from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Description, Objects
+from rdzv.rescue.catalogue.places.folder import HIDDEN
 from rdzv.rescue.data import samplers
 from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.drivers.trainer import AgreedStop, follow_framework, outermost, start_workers
-from rdzv.rescue.files.folder import HIDDEN
 from rdzv.state import exchange, generators
 from rdzv.state.errors import Refused
 from rdzv.state.values import snapshot

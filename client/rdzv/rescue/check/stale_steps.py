@@ -13,7 +13,7 @@ import weakref
 
 from rdzv.compat.swallowed import suppress
 from rdzv.observer import Watch, spelled
-from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.catalogue.places.folder import Folder
 
 LAST_LOOK_S = 2.0  # the launcher waits 10 s for an answer
 

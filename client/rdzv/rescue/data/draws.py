@@ -13,7 +13,7 @@ from collections.abc import Container
 from pathlib import Path
 
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.state import exchange, generators
 from rdzv.state.generators import States
 from rendezvousd.common.whole_files import write_whole

@@ -19,12 +19,12 @@ from torch.utils.data import DataLoader
 from rdzv import reporting
 from rdzv.compat import loader_private
 from rdzv.observer import OVER_SEQUENCES, Positioned, Uncarried, is_iterator, spelled
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.data import batch_marks, new_generators
 from rdzv.rescue.data.cursors import cursor_of, origin_of
 from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.data.resumable_iterable import END, Pass, is_plain_loader
 from rdzv.rescue.data.way_back import Resume, Target, WayBack
-from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.identity import fingerprints
 from rdzv.state import generators
 

@@ -15,8 +15,8 @@ from pathlib import Path
 from rdzv.bare import unlisted
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
-from rdzv.rescue.files import privacy
-from rdzv.rescue.files.folder import HIDDEN, Folder
+from rdzv.rescue.catalogue.places import privacy
+from rdzv.rescue.catalogue.places.folder import HIDDEN, Folder
 from rdzv.state import exchange
 from rdzv.state.exchange import Exchange
 

@@ -12,10 +12,10 @@ from pathlib import Path
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import launcher_link
-from rdzv.rescue.files.folder import Folder, Stamp, remove, stamp_of
+from rdzv.rescue.catalogue.core.retention import SPARE_BYTES
+from rdzv.rescue.catalogue.places.folder import Folder, Stamp, remove, stamp_of
 
 POLL_S = 0.2
-SPARE_BYTES = 1 << 20  # for the small files of a checkpoint
 _ENDINGS = (".aside", ".dropped", ".before", ".end", ".pt")
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.catalogue.places.folder import Folder
 
 _MAGIC = b"PK\x03\x04"  # begins torch's format, whose index is at its end
 

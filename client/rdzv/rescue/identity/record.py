@@ -1,6 +1,6 @@
 """The record of a trainer's training, NAME.json. Rank 0 writes it, and no other rank reads more than its round.
 
-identity     its fingerprints; see rdzv.rescue.identity.recognition
+identity     its fingerprints; see rdzv.rescue.catalogue.core.recognition
 owner        changes when another job takes the training over. A rescue has that of its writer
 launchers    of the last round, `lineage` and `chain`; see rdzv.rescue.job
 origin       the checkpoint that its script first asked for
@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any
 
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue.files.folder import Folder, stamp_of
+from rdzv.rescue.catalogue.places.folder import Folder, stamp_of
 from rdzv.state import exchange
 
 CHECKPOINTS_MAX = 16

@@ -13,7 +13,7 @@ from rdzv.compat import frames
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.observer import GraphPart, Watch, policy, spelled
 from rdzv.rescue import launcher_link
-from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.process import headers, sources, timers
 from rdzv.rescue.process.open_files import OpenFiles
 from rdzv.state.clock import work_time

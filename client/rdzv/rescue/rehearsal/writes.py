@@ -10,7 +10,7 @@ from typing import Any
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import rehearsal
-from rdzv.rescue.files.folder import OF_REHEARSAL
+from rdzv.rescue.catalogue.places.folder import OF_REHEARSAL
 from rdzv.rescue.rehearsal.records import WRITES
 from rdzv.worker import REHEARSAL
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from rdzv.rescue import launcher_link, messages
-from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.files.writer import Contents
 from rdzv.state import exchange
 from rdzv.state.errors import Refused

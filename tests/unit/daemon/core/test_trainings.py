@@ -19,7 +19,7 @@ from rdzv.node.cli.options import UsageError
 from rdzv.node.connection import convert as of_node
 from rdzv.node.launcher.rescue.active import ActiveRescues
 from rdzv.node.launcher.rescue.lineage_file import LineageFile
-from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.catalogue.places.folder import Folder
 from rendezvousd.common.model import SPAWN, Outcome
 from rendezvousd.common.trainings import BYTES_MAX, COUNT_MAX, remember
 from rendezvousd.core.rules import trainings

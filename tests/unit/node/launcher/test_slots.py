@@ -10,10 +10,11 @@ import pytest
 
 from rdzv.node.launcher.rescue import delivery
 from rdzv.node.launcher.rescue.slots import Slots
-from rdzv.rescue.stores.slots import leaving, memory
-from rdzv.rescue.stores.slots.files import Files
-from rdzv.rescue.stores.slots.label import Label, Name, Seal
-from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.rescue.catalogue.core import copying
+from rdzv.rescue.catalogue.core.label import Label, Name, Seal
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.slots import Slot
+from rdzv.rescue.stores.slots import memory
 
 SIZE = 1 << 20
 
@@ -54,14 +55,14 @@ class Node:
 )
 def test_a_node_writes_the_newest_snapshot_that_all_ranks_have(agreed, promised, written):
     others = [shard(step, (rank,)) for rank, steps in promised.items() for step in steps]
-    assert [it.step for it in leaving.to_write([shard(4, (0,)), shard(5, (0,))], agreed, others)] == written
+    assert [it.step for it in copying.to_write([shard(4, (0,)), shard(5, (0,))], agreed, others)] == written
 
 
 @pytest.mark.parametrize(("common", "written"), [(7, [5]), (8, [4])])
 def test_provisional_shards_that_do_not_fit_together_do_not_replace_the_agreed_step(common, written):
     own = [shard(4, (0,)), replace(shard(5, (0,)), seal=Seal(1, 1, 7))]
     others = [replace(shard(5, (rank,)), seal=Seal(1, 1, common)) for rank in (1, 2)]
-    assert [name.step for name in leaving.to_write(own, 4, others)] == written
+    assert [name.step for name in copying.to_write(own, 4, others)] == written
 
 
 def test_its_shards_are_written_in_parallel(tmp_path, monkeypatch):

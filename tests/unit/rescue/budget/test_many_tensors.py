@@ -13,12 +13,12 @@ import torch.distributed as dist
 from rdzv.observer import reach
 from rdzv.rescue import sharing
 from rdzv.rescue.capture import layer_hooks
+from rdzv.rescue.catalogue.core.label import Label, Name
+from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots import image
 from rdzv.rescue.stores.slots.copier import Copier
-from rdzv.rescue.stores.slots.label import Label, Name
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.samples import Views
-from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.rescue.tensor_keys import MOMENT, WEIGHT
 from rdzv.state import changes, finite, shards
 from rdzv.state.exchange import Exchange

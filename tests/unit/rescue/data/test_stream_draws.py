@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch.utils.data import IterableDataset
 
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.data.draws import Draws
-from rdzv.rescue.files.folder import Folder
 from rdzv.state import generators
 
 

@@ -12,7 +12,7 @@ import pytest
 from rdzv import worker
 from rdzv.node.launcher.rescue import leftovers
 from rdzv.rescue import job
-from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.identity import deletion
 
 

@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 
+from rdzv.rescue.catalogue.core.recognition import COUNTER, Identity, Known, recognise
 from rdzv.rescue.identity import fingerprints
-from rdzv.rescue.identity.recognition import COUNTER, Identity, Known, recognise
 
 FIRST = Identity(
     output="out",

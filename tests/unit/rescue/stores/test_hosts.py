@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from rdzv.compat import native
-from rdzv.rescue.stores.slots import memory, slots
+from rdzv.rescue.catalogue.places import slots
+from rdzv.rescue.stores.slots import memory
 from rendezvousd.common.memory_file import memory_file
 
 

@@ -8,14 +8,14 @@ import pytest
 import torch
 
 from rdzv import worker
-from rdzv.rescue.files import small_files
+from rdzv.rescue.catalogue.places import small_files
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots import remote
 from rdzv.rescue.stores.slots.copier import Copier
-from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Sender
 from rdzv.rescue.stores.slots.sends import Sends
-from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.rescue.stores.slots.step_times import StepTimes
 from rdzv.rescue.tensor_keys import WEIGHT
 from rendezvousd.common.memory_file import memory_file

@@ -16,8 +16,10 @@ import torch
 
 from rdzv import worker
 from rdzv.node.launcher.rescue.slots import Slots
+from rdzv.rescue.catalogue.core.choice import Generations
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.files import room
-from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.stores.slots import (
     copier,
     finding,
@@ -31,8 +33,6 @@ from rdzv.rescue.stores.slots import (
     step_times,
     writes,
 )
-from rdzv.rescue.stores.slots.choice import Generations
-from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.keeper import SlotKeeper, Start
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Destination

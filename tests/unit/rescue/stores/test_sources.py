@@ -5,11 +5,12 @@ from dataclasses import replace
 import pytest
 
 from rdzv.mover.copies import Copies
-from rdzv.rescue.stores.slots import choice, pace, remote
-from rdzv.rescue.stores.slots.choice import Found, Generations, Offered
+from rdzv.rescue.catalogue.core import choice
+from rdzv.rescue.catalogue.core.choice import Found, Generations, Offered
+from rdzv.rescue.catalogue.core.label import to_fields
+from rdzv.rescue.catalogue.places.files import Files, is_replaced_by
+from rdzv.rescue.stores.slots import pace, remote
 from rdzv.rescue.stores.slots.chooser import Chooser, Holding
-from rdzv.rescue.stores.slots.files import Files, is_replaced_by
-from rdzv.rescue.stores.slots.label import to_fields
 from rdzv.rescue.stores.slots.plan import Destination, Sender, Snapshot, Vote, decide, first_plan
 from rendezvousd.common.partners import Peer
 from tests.unit.mover.movers import label_of

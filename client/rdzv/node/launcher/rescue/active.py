@@ -31,8 +31,8 @@ from rdzv.node.launcher.rescue.status import RoundStatus
 from rdzv.node.launcher.worker_links import WorkerLinks
 from rdzv.rescue import kept
 from rdzv.rescue import messages as sent
+from rdzv.rescue.catalogue.places.folder import HIDDEN, OF_REHEARSAL, PROBED, Folder
 from rdzv.rescue.files import ended_launches, torn_saves
-from rdzv.rescue.files.folder import HIDDEN, OF_REHEARSAL, PROBED, Folder
 from rdzv.rescue.job import POINTS
 from rdzv.state.errors import Hopeless, Refused
 from rdzv.worker import RESCUE_JOB

@@ -10,12 +10,14 @@ from pathlib import Path
 
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
-from rdzv.rescue.files.folder import Folder
-from rdzv.rescue.stores.slots import filing, generations, leaving
-from rdzv.rescue.stores.slots.files import Files
-from rdzv.rescue.stores.slots.label import Label, Name
-from rdzv.rescue.stores.slots.mover_calls import Door
-from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.rescue.catalogue.core import copying
+from rdzv.rescue.catalogue.core.label import Label, Name
+from rdzv.rescue.catalogue.mover_calls import Door
+from rdzv.rescue.catalogue.places import generations
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.folder import Folder
+from rdzv.rescue.catalogue.places.slots import Slot
+from rdzv.rescue.stores.slots import filing
 from rdzv.state.errors import Refused, reason
 
 PROMISES_S = 1.0  # for those of other nodes, whose workers end at about the same time
@@ -66,10 +68,10 @@ class Delivery:
         own = [shard for _, shard in self._held]
         if not self._with_dropped:
             own = generations.read(self._files.training).kept(own)
-        names, ends_at = leaving.to_write(own, agreed_step, ()), time.monotonic() + PROMISES_S
+        names, ends_at = copying.to_write(own, agreed_step, ()), time.monotonic() + PROMISES_S
         while len(names) > 1 and time.monotonic() < ends_at:
             time.sleep(POLL_S)
-            names = leaving.to_write(own, agreed_step, self._files.promised())
+            names = copying.to_write(own, agreed_step, self._files.promised())
         return names
 
     def _write(self, slot: Slot, shard: Label) -> None:

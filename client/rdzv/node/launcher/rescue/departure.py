@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from rdzv.node.agent import messages
 from rdzv.node.launcher.rescue.job_bucket import JobBucket
 from rdzv.node.launcher.rescue.mover_process import MoverProcess
-from rdzv.rescue.stores.slots import mover_calls as calls
-from rdzv.rescue.stores.slots.label import Label
-from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.rescue.catalogue import mover_calls as calls
+from rdzv.rescue.catalogue.core.label import Label
+from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.state.errors import Refused
 
 PROMISE_S = 1.0  # the next round waits for this

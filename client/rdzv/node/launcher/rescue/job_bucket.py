@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.launcher.rescue.mover_process import MoverProcess
-from rdzv.rescue.stores.slots import mover_calls as calls
+from rdzv.rescue.catalogue import mover_calls as calls
 from rdzv.state.errors import Hopeless, Refused
 
 if TYPE_CHECKING:

@@ -16,9 +16,9 @@ from pathlib import Path
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, kept
+from rdzv.rescue.catalogue.core.owner import course_of
+from rdzv.rescue.catalogue.places.folder import HIDDEN, Folder
 from rdzv.rescue.files import ended_launches
-from rdzv.rescue.files.course import course_of
-from rdzv.rescue.files.folder import HIDDEN, Folder
 from rendezvousd.common.text import one_line, size_text
 from rendezvousd.common.whole_files import write_whole
 

@@ -24,7 +24,7 @@ from rdzv.net import credentials
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.node.processes.supervisor import Supervisor
-from rdzv.rescue.stores.slots.mover_calls import Attach, Door, Enter, Listen, NoMover, Ping, Request
+from rdzv.rescue.catalogue.mover_calls import Attach, Door, Enter, Listen, NoMover, Ping, Request
 from rdzv.state.errors import Refused
 from rdzv.worker import RESCUE_JOB
 from rendezvousd.common import aio

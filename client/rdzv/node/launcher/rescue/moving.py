@@ -19,8 +19,8 @@ from rdzv.node.launcher.rescue.job_bucket import JobBucket
 from rdzv.node.launcher.rescue.mover_process import MoverProcess
 from rdzv.node.launcher.worker_links import PLACE
 from rdzv.node.processes.ports import NoPort, Ports
+from rdzv.rescue.catalogue import mover_calls as calls
 from rdzv.rescue.messages import Snapshots
-from rdzv.rescue.stores.slots import mover_calls as calls
 from rdzv.state.errors import Refused
 from rendezvousd.common import aio
 

@@ -24,11 +24,12 @@ from rdzv.node.agent import messages
 from rdzv.node.launcher.rescue.delivery import Delivery
 from rdzv.node.launcher.rescue.moving import Moving
 from rdzv.node.launcher.worker_links import PLACE
-from rdzv.rescue.files.folder import Folder
-from rdzv.rescue.stores.slots import choice, leaving, memory, pace
-from rdzv.rescue.stores.slots.files import Files
-from rdzv.rescue.stores.slots.label import Label
-from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.rescue.catalogue.core import choice, copying
+from rdzv.rescue.catalogue.core.label import Label
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.folder import Folder
+from rdzv.rescue.catalogue.places.slots import Slot
+from rdzv.rescue.stores.slots import memory, pace
 from rdzv.state.errors import Refused
 from rendezvousd.common.memory_file import memory_file
 
@@ -150,7 +151,7 @@ class Slots:
         """Return the shards that the next round may need, those of the surest snapshot first."""
         found = []
         for held in self._held().values():
-            for name in leaving.to_write([shard for _, shard in held], self._agreed_step, ()):
+            for name in copying.to_write([shard for _, shard in held], self._agreed_step, ()):
                 found += [(slot, shard) for slot, shard in held if shard.name == name]
         return found
 

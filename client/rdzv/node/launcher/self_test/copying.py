@@ -10,11 +10,11 @@ from dataclasses import dataclass
 
 import torch
 
+from rdzv.rescue.catalogue.core.label import Label, Name
+from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots.copier import Copier
 from rdzv.rescue.stores.slots.image import Image
-from rdzv.rescue.stores.slots.label import Label, Name
 from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.state.errors import Refused
 from rendezvousd.common.memory_file import memory_file
 

@@ -12,6 +12,7 @@ from typing import Any
 from rdzv.compat.swallowed import log_swallowed
 from rdzv.observer import EpochTop, GraphPart, LeftOut, Variables, attached, beginning, unpacked
 from rdzv.rescue import launcher_link
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.data import loader_restart
 from rdzv.rescue.data.cursors import bounds_of
 from rdzv.rescue.data.resumable_iterable import Pass, do_nothing
@@ -21,7 +22,6 @@ from rdzv.rescue.drivers.loop.declared import DeclaredTraining
 from rdzv.rescue.drivers.loop.place import range_in
 from rdzv.rescue.drivers.loop.position import Began, LoopPosition, SmallState
 from rdzv.rescue.drivers.loop.run import LoopRun
-from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.restore import Restore, ResumedStep
 from rdzv.state import exchange, generators
 from rdzv.state.errors import Refused

@@ -29,6 +29,9 @@ from rdzv.rescue import launcher_link, messages, resuming, run
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.capture.large_state import UPDATED
+from rdzv.rescue.catalogue.core.label import Seal
+from rdzv.rescue.catalogue.places import slots
+from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.check.carried import CarriedTensors
 from rdzv.rescue.check.differences import Part
 from rdzv.rescue.drivers.loop.agreement import Agreement
@@ -38,9 +41,7 @@ from rdzv.rescue.guards import replicas
 from rdzv.rescue.replica_groups import Ballot
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
 from rdzv.rescue.sharing import Sharing
-from rdzv.rescue.stores.slots import pace, slots
-from rdzv.rescue.stores.slots.files import Files
-from rdzv.rescue.stores.slots.label import Seal
+from rdzv.rescue.stores.slots import pace
 from rdzv.rescue.stores.slots.plan import LOOP_TICKETS, Reason, Ticket
 from rdzv.rescue.stores.slots.store import SlotStore
 from rdzv.rescue.stores.store import FinishedStep

@@ -10,10 +10,10 @@ from typing import Any
 from rdzv.checkpoints import files
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
+from rdzv.rescue.catalogue.places.folder import Folder, stamp_of
 from rdzv.rescue.drivers.script_checkpoint import continuation
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
 from rdzv.rescue.files import reading, room
-from rdzv.rescue.files.folder import Folder, stamp_of
 from rdzv.state import exchange
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange

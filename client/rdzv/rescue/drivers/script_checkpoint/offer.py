@@ -25,8 +25,8 @@ from rdzv.checkpoints import placeholder
 from rdzv.compat import torch_private
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import launcher_link, messages, resuming
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.files import places
-from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.saved_step import point_in
 from rdzv.rescue.stores.slots.bringing import bring_records
 from rdzv.rescue.stores.slots.finding import AWAIT_S, Resumed, Search

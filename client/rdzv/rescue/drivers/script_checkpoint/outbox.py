@@ -18,8 +18,8 @@ import torch.distributed as dist
 
 from rdzv.publishing import flush
 from rdzv.rescue import job, launcher_link, messages
+from rdzv.rescue.catalogue.places.folder import NO_PLACE, Folder, remove
 from rdzv.rescue.files import places
-from rdzv.rescue.files.folder import NO_PLACE, Folder, remove
 from rdzv.rescue.identity import fingerprints
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange

@@ -16,17 +16,17 @@ from torch.nn import Module
 from rdzv.compat.swallowed import suppress
 from rdzv.publishing import flush
 from rdzv.rescue import job, launcher_link, messages, resuming, sharing
+from rdzv.rescue.catalogue.places import slots
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.folder import NO_PLACE, Folder
 from rdzv.rescue.drivers.script_checkpoint import continuation, joint_save, offer
 from rdzv.rescue.drivers.script_checkpoint.checkpoint import LOOK_S
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
 from rdzv.rescue.files import places, unshared
-from rdzv.rescue.files.folder import NO_PLACE, Folder
 from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.identity import fingerprints
 from rdzv.rescue.saved_step import point_in, with_point
-from rdzv.rescue.stores.slots import slots
-from rdzv.rescue.stores.slots.files import Files
 from rdzv.rescue.stores.slots.finding import Search
 from rdzv.rescue.stores.slots.keeper import SlotKeeper
 from rdzv.rescue.stores.slots.parts import ShardTensors

@@ -13,13 +13,13 @@ import torch
 from torch.nn import Module
 
 from rdzv.rescue import first_update, job, launcher_link, messages, sharing
+from rdzv.rescue.catalogue.places.folder import NO_PLACE, Folder
 from rdzv.rescue.drivers.script_checkpoint import outbox
 from rdzv.rescue.drivers.script_checkpoint.checkpoint import LoopFile
 from rdzv.rescue.drivers.script_checkpoint.checks import EarlyChecks, obstacle_of
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
 from rdzv.rescue.drivers.script_checkpoint.formats import Format
 from rdzv.rescue.files import places, unshared
-from rdzv.rescue.files.folder import NO_PLACE, Folder
 from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.identity import fingerprints

@@ -11,8 +11,8 @@ from torch import Tensor
 from rdzv.compat.swallowed import suppress
 from rdzv.publishing import flush
 from rdzv.rescue import launcher_link, resuming
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.files import reading
-from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.run import Run
 from rdzv.state.errors import reason
 from rdzv.state.exchange import Exchange

@@ -17,12 +17,15 @@ from msgspec import convert, to_builtins
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
+from rdzv.rescue.catalogue import mover_calls
+from rdzv.rescue.catalogue.core import choice
+from rdzv.rescue.catalogue.core.label import Label
+from rdzv.rescue.catalogue.mover_calls import FetchRecords, FetchStoredRecords, RecordsLabel, key_of, keyed
+from rdzv.rescue.catalogue.places import privacy, small_files
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.check import records
-from rdzv.rescue.files import places, privacy, small_files
-from rdzv.rescue.files.folder import Folder
-from rdzv.rescue.stores.slots import choice, mover_calls, remote
-from rdzv.rescue.stores.slots.label import Label
-from rdzv.rescue.stores.slots.mover_calls import FetchRecords, FetchStoredRecords, RecordsLabel, key_of, keyed
+from rdzv.rescue.files import places
+from rdzv.rescue.stores.slots import remote
 from rdzv.state import exchange
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange

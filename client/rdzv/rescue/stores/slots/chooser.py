@@ -8,10 +8,12 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from rdzv.rescue import job, launcher_link, messages
-from rdzv.rescue.stores.slots import choice, generations, remote
-from rdzv.rescue.stores.slots.choice import Found, Generations, Offered, Sources
-from rdzv.rescue.stores.slots.files import Files
-from rdzv.rescue.stores.slots.label import Label, Name, from_fields, to_fields
+from rdzv.rescue.catalogue.core import choice
+from rdzv.rescue.catalogue.core.choice import Found, Generations, Offered, Sources
+from rdzv.rescue.catalogue.core.label import Label, Name, from_fields, to_fields
+from rdzv.rescue.catalogue.places import generations
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.stores.slots import remote
 from rdzv.state import exchange
 from rdzv.state.errors import reason
 from rendezvousd.common.partners import Peer

@@ -21,12 +21,12 @@ from torch import Tensor
 from rdzv.compat import torch_private
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import launcher_link
+from rdzv.rescue.catalogue.core.label import Label
+from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.gpu import HIGH_PRIORITY, allow_captures
 from rdzv.rescue.stores.slots import chunks, gathered, image
-from rdzv.rescue.stores.slots.label import Label
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.samples import Views, by_kind
-from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.rescue.stores.slots.stamps import StampedTensors, Stamps
 from rdzv.rescue.tensor_keys import Key, sampled
 from rdzv.state.changes import ProbedElements

@@ -10,10 +10,10 @@ import time
 from collections.abc import Callable
 
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue.stores.slots.files import Files
-from rdzv.rescue.stores.slots.label import Label
-from rdzv.rescue.stores.slots.mover_calls import Door, NoMover, Write, keyed
-from rdzv.rescue.stores.slots.slots import Slot
+from rdzv.rescue.catalogue.core.label import Label
+from rdzv.rescue.catalogue.mover_calls import Door, NoMover, Write, keyed
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.slots import Slot
 
 
 def write(

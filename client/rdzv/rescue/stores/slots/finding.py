@@ -11,19 +11,21 @@ from typing import Any
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
+from rdzv.rescue.catalogue.core import choice
+from rdzv.rescue.catalogue.core.choice import Offered
+from rdzv.rescue.catalogue.core.label import Label, Name, from_fields, to_fields
+from rdzv.rescue.catalogue.mover_calls import key_of
+from rdzv.rescue.catalogue.places import slots
+from rdzv.rescue.catalogue.places.files import Files, label_at
+from rdzv.rescue.catalogue.places.folder import stamp_of
+from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.check import records
-from rdzv.rescue.files.folder import stamp_of
 from rdzv.rescue.saved_step import with_all_rows
-from rdzv.rescue.stores.slots import bringing, choice, filing, pressure, remote, slots
-from rdzv.rescue.stores.slots.choice import Offered
+from rdzv.rescue.stores.slots import bringing, filing, pressure, remote
 from rdzv.rescue.stores.slots.chooser import Chooser, Holding, Task, not_used
-from rdzv.rescue.stores.slots.files import Files, label_at
 from rdzv.rescue.stores.slots.image import Image
 from rdzv.rescue.stores.slots.keeper import Start
-from rdzv.rescue.stores.slots.label import Label, Name, from_fields, to_fields
-from rdzv.rescue.stores.slots.mover_calls import key_of
 from rdzv.rescue.stores.slots.remote import FetchedImage
-from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.state import exchange
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange

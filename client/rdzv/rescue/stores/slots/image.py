@@ -21,10 +21,10 @@ import torch
 from torch import Tensor
 
 from rdzv.observer import unpacked
+from rdzv.rescue.catalogue.core.label import HEAD, Label
 from rdzv.rescue.files import reading
 from rdzv.rescue.saved_step import with_changed_rows, with_more_rows
 from rdzv.rescue.stores.slots.chunks import BYTES_MAX
-from rdzv.rescue.stores.slots.label import HEAD, Label
 from rdzv.rescue.tensor_keys import OTHER, Key
 from rdzv.state import shards, tensors
 from rdzv.state.errors import Refused

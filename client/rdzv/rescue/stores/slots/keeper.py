@@ -14,15 +14,15 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from rdzv.rescue import job, launcher_link, messages
+from rdzv.rescue.catalogue.core.label import Label, Name, Seal
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots import pace, writes
 from rdzv.rescue.stores.slots.copier import Mark
-from rdzv.rescue.stores.slots.files import Files
-from rdzv.rescue.stores.slots.label import Label, Name, Seal
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Decision, Destination, Snapshot, Ticket, Vote, first_plan
 from rdzv.rescue.stores.slots.sends import UNPAIRED, Sends
 from rdzv.rescue.stores.slots.shelf import Shelf
-from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.rescue.stores.slots.voter import Outlet, Voter
 from rdzv.rescue.stores.slots.writes import Writes
 from rdzv.state import exchange

@@ -24,7 +24,6 @@ WRITE_SHARE = 0.02  # of the time, at most
 WRITE_COST = 0.1  # an assumption: the share of its time that a write in the background takes from the training
 HOST_LIFE_S = 30 * 86400.0  # an assumption: the mean time until a host dies without notice
 RETRY_S = 60.0  # after a write that has failed
-SPARED_CHECKPOINTS = 2  # of the size of a snapshot, for which a write leaves room
 
 
 def room_for_slots(free_bytes: int, *, surge_bytes: float) -> float:
@@ -111,8 +110,3 @@ def _needed(cost_s: float, step_s: float, free_s: float) -> int:
 def rest_s(took_s: float, nodes: int) -> float:
     """Return the time from one write to the next: Young and Daly's interval, within the budget of the disk."""
     return max(REST_S, took_s / WRITE_SHARE, math.sqrt(2 * WRITE_COST * took_s * HOST_LIFE_S / nodes))
-
-
-def room_needed(snapshot_bytes: int) -> int:
-    """Return the free bytes that the folder must have before a write."""
-    return (1 + SPARED_CHECKPOINTS) * snapshot_bytes

@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.rescue import job
+from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots import memory, pace
-from rdzv.rescue.stores.slots.slots import Slot
 
 _watches: list[MemoryWatch] = []
 os.register_at_fork(after_in_child=_watches.clear)

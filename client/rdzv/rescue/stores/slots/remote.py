@@ -13,12 +13,12 @@ from torch import Tensor
 from rdzv.bare.wire import RESCUE_MOVER
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
-from rdzv.rescue.stores.slots import mover_calls
-from rdzv.rescue.stores.slots.choice import Offered
+from rdzv.rescue.catalogue import mover_calls
+from rdzv.rescue.catalogue.core.choice import Offered
+from rdzv.rescue.catalogue.core.label import HEAD, Label, from_fields, to_fields
+from rdzv.rescue.catalogue.mover_calls import Door, Fetch, Holding, NoMover, Request, chunks_of, key_of, keyed
+from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots.image import Image
-from rdzv.rescue.stores.slots.label import HEAD, Label, from_fields, to_fields
-from rdzv.rescue.stores.slots.mover_calls import Door, Fetch, Holding, NoMover, Request, chunks_of, key_of, keyed
-from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.rescue.tensor_keys import Key
 from rdzv.state.errors import Refused
 from rdzv.state.link import inherited

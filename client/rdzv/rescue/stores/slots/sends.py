@@ -8,12 +8,12 @@ import threading
 import time
 
 from rdzv.rescue import job, launcher_link
+from rdzv.rescue.catalogue.core.label import Label, Name
+from rdzv.rescue.catalogue.mover_calls import Send, keyed
+from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots import pace, remote, slowdown
-from rdzv.rescue.stores.slots.label import Label, Name
-from rdzv.rescue.stores.slots.mover_calls import Send, keyed
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Sender
-from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.rescue.stores.slots.slowdown import CoreTimes, Span
 from rdzv.rescue.stores.slots.step_times import StepTimes
 from rdzv.rescue.stores.slots.writes import duration, require_finite

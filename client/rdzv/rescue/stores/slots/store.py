@@ -8,7 +8,7 @@ from typing import Any
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import launcher_link, messages
-from rdzv.rescue.files.folder import Folder
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.stores.slots.keeper import SlotKeeper
 from rdzv.rescue.stores.store import FinishedStep, StepStore, gather_rows
 from rdzv.state import exchange

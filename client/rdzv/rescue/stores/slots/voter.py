@@ -9,15 +9,15 @@ from typing import Any, NamedTuple, Protocol
 
 from rdzv.compat.swallowed import log_swallowed
 from rdzv.rescue import launcher_link, messages
+from rdzv.rescue.catalogue.core.label import Label, Seal
+from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots import image, pace
 from rdzv.rescue.stores.slots.announcements import REASONS, Announcer
 from rdzv.rescue.stores.slots.copier import Mark
-from rdzv.rescue.stores.slots.label import Label, Seal
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Decision, Destination, Plan, Reason, Sender, Ticket, Vote, decide
 from rdzv.rescue.stores.slots.sends import LOSS
 from rdzv.rescue.stores.slots.shelf import Shelf
-from rdzv.rescue.stores.slots.slots import Slot
 from rdzv.rescue.stores.slots.step_times import StepTimes
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import Exchange

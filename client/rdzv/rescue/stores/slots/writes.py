@@ -11,14 +11,16 @@ from contextlib import contextmanager
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
+from rdzv.rescue.catalogue import mover_calls
+from rdzv.rescue.catalogue.core.label import Label
+from rdzv.rescue.catalogue.core.retention import room_needed
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.slots import IN_USE, Slot
 from rdzv.rescue.files import room
-from rdzv.rescue.stores.slots import filing, mover_calls, pace, remote
-from rdzv.rescue.stores.slots.files import Files
+from rdzv.rescue.stores.slots import filing, pace, remote
 from rdzv.rescue.stores.slots.image import Image
-from rdzv.rescue.stores.slots.label import Label
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Sender
-from rdzv.rescue.stores.slots.slots import IN_USE, Slot
 from rdzv.state.errors import Refused, reason
 from rendezvousd.common.text import size_text
 
@@ -122,7 +124,7 @@ class Writes:
     def _give_way(self, label: Label) -> None:
         """Let the folder's snapshots give way to the script's files. Launchers and earlier rounds write some too."""
         if self._files.is_tidied_by(self._rank):
-            room.keep_free_of(self._files.path, pace.room_needed(label.snapshot_bytes) - label.snapshot_bytes)
+            room.keep_free_of(self._files.path, room_needed(label.snapshot_bytes) - label.snapshot_bytes)
 
     def _start(self, thread: threading.Thread) -> None:
         thread.name = "rdzv-shard-write"

@@ -10,8 +10,8 @@ from rdzv.compat import torch_private
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.publishing import wait_for_gpu
 from rdzv.rescue import launcher_link, messages
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.files import writer
-from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.stores.gpu import Gpu
 from rdzv.rescue.stores.store import FinishedStep, StepStore
 from rdzv.state import exchange

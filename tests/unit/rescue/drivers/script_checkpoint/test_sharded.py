@@ -17,8 +17,8 @@ from rdzv.checkpoints import placeholder
 from rdzv.integrations.accelerate.shards import OfShardedAccelerator
 from rdzv.integrations.dcp import OfDcp
 from rdzv.node.launcher.rescue.active import ActiveRescues
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.drivers.script_checkpoint import offer
-from rdzv.rescue.files.folder import Folder
 from rdzv.state import generators
 from tests.unit.examples import options
 

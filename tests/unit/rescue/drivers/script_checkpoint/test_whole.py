@@ -16,9 +16,9 @@ import torch
 import rdzv
 from rdzv.rescue import first_update, launcher_link, resuming
 from rdzv.rescue.adapter import Description
+from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.drivers.trainer.run import TrainerRun
 from rdzv.rescue.files import reading
-from rdzv.rescue.files.folder import Folder
 from rdzv.rescue.saved_step import VERSION
 from rdzv.rescue.stores.survivor import store
 from rdzv.state import exchange

@@ -29,7 +29,7 @@ from rdzv.node.launcher.rescue.rehearsal.comparison import Difference
 from rdzv.node.processes.scratch import PREFIX, Scratch, location
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.rescue.budget.spent import Spent
-from rdzv.rescue.files.folder import OF_REHEARSAL
+from rdzv.rescue.catalogue.places.folder import OF_REHEARSAL
 from rdzv.rescue.rehearsal import CHECKPOINT, EPOCH
 from rdzv.rescue.rehearsal.records import PLAN, WRITES, Plan, Take
 from rdzv.worker import REHEARSAL

@@ -14,8 +14,8 @@ NAME.doubts   the steps whose saved state may lack a change; see rdzv.rescue.che
 NAME.unfit    the job and the step of a rescue that a round of release 0.6 could not restore
 NAME.batch    the global batch of a trainer
 NAME.job      see rdzv.node.launcher.rescue.leftovers
-NAME.shards   the snapshots of a sharded model; see rdzv.rescue.stores.slots.files
-NAME.generation-*  see rdzv.rescue.stores.slots.generations
+NAME.shards   the snapshots of a sharded model; see rdzv.rescue.catalogue.places.files
+NAME.generation-*  see rdzv.rescue.catalogue.places.generations
 NAME.draws-*  see rdzv.rescue.data.draws, rdzv.observer.results and rdzv.integrations.lightning.reloads
 NAME.saving-* the file that a rank is saving; see rdzv.rescue.files.torn_saves
 NAME.named-*  a line that the job has printed; see rdzv.rescue.process.watch
@@ -43,7 +43,7 @@ from rdzv.checkpoints import placeholder
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.publishing import flush, keep_modes
 from rdzv.rescue import job
-from rdzv.rescue.files import privacy
+from rdzv.rescue.catalogue.places import privacy
 from rdzv.state.errors import Hopeless
 from rendezvousd.common.whole_files import write_whole
 

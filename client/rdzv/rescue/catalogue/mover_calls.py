@@ -19,8 +19,8 @@ from typing import Any, Generic, TypeAlias, TypeVar
 
 from msgspec import Raw, Struct, msgpack
 
+from rdzv.rescue.catalogue.core.label import HEAD, Label, Name
 from rdzv.rescue.job import ASIDE
-from rdzv.rescue.stores.slots.label import HEAD, Label, Name
 from rdzv.state.errors import Refused
 from rendezvousd.common.partners import Partners, Peer
 

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 
 from msgspec import DecodeError, Raw, Struct, json
 
-from rdzv.mover import records, shards
-from rdzv.mover.records import Bundle
-from rdzv.mover.storage import PART_BYTES, Storage
-from rdzv.mover.wire import Chunk, Count, checksum_of
-from rdzv.rescue.stores.slots.label import HEAD, Label
-from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES
+from rdzv.rescue.catalogue.core.label import HEAD, Label
+from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES
+from rdzv.rescue.catalogue.places import shards
+from rdzv.rescue.catalogue.places.bundle import ALL_BYTES_MAX, Bundle
+from rdzv.rescue.catalogue.places.shards import Chunk, Count, checksum_of
+from rdzv.rescue.catalogue.places.storage import PART_BYTES, Storage
 from rdzv.state.errors import Refused
 
 VERSION = 1
@@ -48,7 +48,7 @@ def decode(data: bytes) -> Manifest:
         raise Refused(DAMAGED) from None
     shards.require_valid(manifest.shard)
     has_all = len(manifest.checksums) == len(shards.chunks_in(manifest.shard))
-    is_bounded = sum(manifest.record_chunks) <= records.ALL_BYTES_MAX
+    is_bounded = sum(manifest.record_chunks) <= ALL_BYTES_MAX
     if checksum_of(bytes(file.manifest)) != file.checksum or not has_all or not is_bounded:
         raise Refused(DAMAGED)
     return manifest

@@ -5,16 +5,21 @@ from __future__ import annotations
 import mmap
 import os
 from collections.abc import Callable, Iterator
-from typing import Protocol
+from typing import Annotated, Protocol, TypeAlias
 
-from rdzv.mover.wire import Chunk, checksum_of
-from rdzv.rescue.stores.slots.label import HEAD, Label
-from rdzv.rescue.stores.slots.mover_calls import CHUNK_BYTES, chunks_of, keyed
-from rdzv.rescue.stores.slots.slots import Slot, chunk_buffer
+import xxhash
+from msgspec import Meta
+
+from rdzv.rescue.catalogue.core.label import HEAD, Label
+from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES, chunks_of, keyed
+from rdzv.rescue.catalogue.places.slots import Slot, chunk_buffer
 from rdzv.state.errors import Refused
 
 BYTES_MAX = 1 << 42
 CHECKED_CHUNKS = 16  # between two reads of a slot's label, so that the transfer of a freed slot soon ends
+
+Count: TypeAlias = Annotated[int, Meta(ge=0)]
+Chunk: TypeAlias = bytes | memoryview
 
 
 class Shard(Protocol):
@@ -22,6 +27,10 @@ class Shard(Protocol):
 
     def read(self, chunks: range) -> Iterator[tuple[Chunk, int]]:
         """Yield these chunks with their checksums. Each is valid until the next one. Raises Refused and OSError."""
+
+
+def checksum_of(data: Chunk) -> int:
+    return xxhash.xxh3_64_intdigest(data)
 
 
 def require_valid(shard: Label) -> None:

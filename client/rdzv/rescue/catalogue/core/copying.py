@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rdzv.rescue.stores.slots.label import Label, Name, Seal
+from rdzv.rescue.catalogue.core.label import Label, Name, Seal
 
 
 def to_write(own: Sequence[Label], agreed_step: int | None, promised: Sequence[Label]) -> list[Name]:

@@ -11,8 +11,8 @@ import threading
 
 from rdzv.bare.wire import RESCUE_SLOTS
 from rdzv.compat.swallowed import log_swallowed, suppress
-from rdzv.rescue.stores.slots import label
-from rdzv.rescue.stores.slots.label import Label
+from rdzv.rescue.catalogue.core import label
+from rdzv.rescue.catalogue.core.label import Label
 from rdzv.state.errors import Refused
 from rdzv.state.link import inherited
 

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Protocol
 
-from rdzv.rescue.files import privacy
+from rdzv.rescue.catalogue.places import privacy
 from rdzv.state.errors import Refused
 from rendezvousd.common.text import one_line
 

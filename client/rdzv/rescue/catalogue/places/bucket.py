@@ -22,16 +22,16 @@ from functools import cached_property
 from itertools import chain
 from typing import NamedTuple
 
-from rdzv.mover import marks, shards, stored
-from rdzv.mover.records import Bundle
-from rdzv.mover.shards import Shard
-from rdzv.mover.storage import Storage, open_storage
-from rdzv.mover.stored import Manifest, Stored, folder_of
-from rdzv.rescue.files.course import course_of
-from rdzv.rescue.stores.slots import choice
-from rdzv.rescue.stores.slots.files import is_replaced_by
-from rdzv.rescue.stores.slots.label import Label, Name
-from rdzv.rescue.stores.slots.mover_calls import Listing, StoredTraining, key_of
+from rdzv.rescue.catalogue.core import choice
+from rdzv.rescue.catalogue.core.label import Label, Name
+from rdzv.rescue.catalogue.core.owner import course_of
+from rdzv.rescue.catalogue.mover_calls import Listing, StoredTraining, key_of
+from rdzv.rescue.catalogue.places import marks, shards, stored
+from rdzv.rescue.catalogue.places.bundle import Bundle
+from rdzv.rescue.catalogue.places.files import is_replaced_by
+from rdzv.rescue.catalogue.places.shards import Shard
+from rdzv.rescue.catalogue.places.storage import Storage, open_storage
+from rdzv.rescue.catalogue.places.stored import Manifest, Stored, folder_of
 from rdzv.state.errors import Refused, reason
 
 INDEX = "trainings"

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
-from rdzv.rescue.stores.slots.label import Label, Name, Seal
+from rdzv.rescue.catalogue.core.label import Label, Name, Seal
 from rendezvousd.common.partners import Peer
 
 

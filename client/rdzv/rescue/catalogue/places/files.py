@@ -20,12 +20,12 @@ from pathlib import Path
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.publishing import flush
 from rdzv.rescue import job
-from rdzv.rescue.files import privacy
-from rdzv.rescue.files.folder import forget_cached
-from rdzv.rescue.files.room import SPARE_BYTES
-from rdzv.rescue.stores.slots import choice, generations, label, pace
-from rdzv.rescue.stores.slots.label import HEAD, Label, Name
-from rdzv.rescue.stores.slots.slots import Slot, chunk_buffer
+from rdzv.rescue.catalogue.core import choice, label
+from rdzv.rescue.catalogue.core.label import HEAD, Label, Name
+from rdzv.rescue.catalogue.core.retention import SPARE_BYTES, room_needed
+from rdzv.rescue.catalogue.places import generations, privacy
+from rdzv.rescue.catalogue.places.folder import forget_cached
+from rdzv.rescue.catalogue.places.slots import Slot, chunk_buffer
 from rdzv.state.errors import Refused
 
 ENDING = ".shards"
@@ -127,7 +127,7 @@ class Files:
 
     def require_room(self, shard: Label) -> None:
         """Raises Refused if the rest of this shard's snapshot would take the room of checkpoints, and OSError."""
-        needed = pace.room_needed(shard.snapshot_bytes) + SPARE_BYTES
+        needed = room_needed(shard.snapshot_bytes) + SPARE_BYTES
         if self.free_bytes() >= needed:
             return
         needed -= min(self.written_bytes(shard.name), shard.snapshot_bytes)  # other nodes may have begun

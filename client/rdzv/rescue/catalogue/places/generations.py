@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue.stores.slots.choice import Generations
+from rdzv.rescue.catalogue.core.choice import Generations
 
 TRIES = 5  # another node may rename the file first
 
