@@ -16,23 +16,13 @@ import torch
 
 from rdzv import worker
 from rdzv.node.launcher.rescue.slots import Slots
+from rdzv.rescue.catalogue.core import label
 from rdzv.rescue.catalogue.core.choice import Generations
+from rdzv.rescue.catalogue.places import generations, slots
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.files import room
-from rdzv.rescue.stores.slots import (
-    copier,
-    finding,
-    generations,
-    image,
-    label,
-    memory,
-    pace,
-    pressure,
-    slots,
-    step_times,
-    writes,
-)
+from rdzv.rescue.stores.slots import copier, finding, image, memory, pace, pressure, step_times, writes
 from rdzv.rescue.stores.slots.keeper import SlotKeeper, Start
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Destination
