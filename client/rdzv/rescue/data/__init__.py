@@ -3,10 +3,11 @@
 ways.py                chooses how a source gets back to its position, and compares the marks of its batches; pure
 way_back.py            moves it there, checks its next batch, and repairs a wrong position
 resumable_iterable.py  one pass over a source, with the three ways to skip
+reading_on.py          reads an iterator on from the item to which the script has advanced it
 source_parts.py        the counters and generators with which that has begun
 read_ahead.py          reads a source again that has threads
 reading_time.py        estimates how long reading again would take
-script_iterators.py    counts and skips the items that the script takes with `next()`; cursors.py finds their place
+script_iterators.py    counts the items that the script takes with `next()`; cursors.py finds their place
 new_generators.py      describes a generator over a loader that the first step has made
 loader_restart.py      begins the loaders inside such an iterator again
 samplers.py            saves the epoch and the generator of a DataLoader's samplers

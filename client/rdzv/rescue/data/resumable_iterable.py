@@ -32,7 +32,7 @@ from rdzv.rescue.data.batch_marks import LEAVES, Fetched, checksum_of, sample_of
 from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.data.reading_time import ReadingTime
 from rdzv.rescue.data.source_parts import SourceParts
-from rdzv.rescue.data.ways import FIRST_MARKS, LAST_MARKS, Mark, Trail, Way, choose
+from rdzv.rescue.data.ways import FIRST_MARKS, LAST_MARKS, Mark, Start, Trail, Way, choose
 from rdzv.state import generators, tensors, values
 from rdzv.state.changes import is_audit
 from rdzv.state.link import is_secondary
@@ -102,7 +102,8 @@ class Pass:
     def __init__(self, iterable: Any, draws: Draws | None, *, with_transforms: bool = False) -> None:
         """`with_transforms`: see `SourceParts`."""
         self.iterable = iterable
-        self.has_caught_up = False
+        self.has_caught_up = False  # by `reading_on.by_count`
+        self.start: Start | None = None  # once a restore has compared it
         self.left_out = 0  # items of earlier rounds before its first one
         self.is_replayed = False  # an earlier round has read the next batch too
         self.has_state = _has_state(iterable)
@@ -122,7 +123,9 @@ class Pass:
         """Drop the iterator, so that the next fetch makes another one."""
         self.index = 0  # of the next batch
         self.loaders: list[Any] = []  # that have begun an iteration in its fetches
-        self.skipped: list[Any] = []  # a sample of the last batch that was read again
+        self.peeked: list[Any] = []  # the first item, if only a comparison has taken it
+        self.first_sample: list[Any] = []
+        self.first_cursor: list[object] | None = None  # after the first item
         self.first: list[Fetched] = []
         self.last: deque[Fetched] = deque(maxlen=LAST_MARKS)
         self.threads = read_ahead.readers_among(self.parts.threads)
@@ -263,24 +266,12 @@ class Pass:
         if is_whole and stops and stops[0] and stops[0] != cursors.stops_of(self.iterable)[0]:
             self._batches = itertools.islice(cursors.nested(self.iterable)[1], stops[0] - self.index)
 
-    def catch_up(self, position: Mapping[str, Any], index: int, cursor: object = None) -> bool:
-        """Go to a `position` that is `index` items after the script's checkpoint, to which the script has skipped.
-        Return False if its loaders do not show that. `cursor`: that of the position, which the skip of a resume must
-        reach."""
-        saved, parts = position.get("iterations"), cursors.nested(self.iterable)
-        if not saved or any(type(it) is itertools.cycle for it in parts):  # it keeps the batches of the script's skip
-            return False
-        start, stop = cursors.bounds_of(self.iterable)
-        if start and (count := start + min(index, 0)) >= 0:
-            Pass(parts[1], None).read_again(position, lambda _: count)
-            self.iterable = self._batches = itertools.islice(parts[1], stop and max(0, stop - count))
-            index = max(index, 0)
-        if index > self.index and not loader_restart.inside(self.iterable):
-            self.skipped = sample_of(self.fetch())
-        goes_back, found = index < self.index, loader_restart.inside(self.iterable)
-        has_hidden_count = any(type(it) not in cursors.READABLE and it not in found for it in parts)
-        if not loader_restart.lead_to(self.iterable, saved, index - self.index) or (goes_back and has_hidden_count):
-            return False
+    def replace_iterator(self, iterator: Iterator[Any]) -> None:
+        self.iterable = self._batches = iterator
+
+    def read_in_saved_order(self, position: Mapping[str, Any], index: int) -> None:
+        """Read up to an index, and give the loaders inside the iterator the order that they had at the position."""
+        saved = position["iterations"]
         if index > self.index:  # a wrapper may keep a batch of its last fetch
             self.read_again({"previous": {}}, lambda _: index - 1)
             self.loaders += loader_restart.put(self.iterable, saved, before=1)
@@ -289,8 +280,11 @@ class Pass:
             self.read_again(position, lambda _: index)
         self.loaders += loader_restart.put(self.iterable, saved)
         self._inner = None
-        self.has_caught_up = not goes_back or cursor == cursors.cursor_of(self.iterable)
-        return self.has_caught_up
+
+    def peek(self) -> None:
+        """Fetch the first item for a comparison, unless it is known."""
+        if not self.index and (item := self.fetch()) is not END:
+            self.peeked = [item]
 
     def iterate(self, loader: Any, begin: Callable[[], Any]) -> Any:
         """Return the iterator of a DataLoader that begins in a fetch."""
@@ -354,6 +348,9 @@ class Pass:
         if has_indexes and self._earlier + loader_private.yielded(self._inner) > self.index:
             fetched = Fetched(fetched.sample)  # those are the indexes of the next batch
         self.last.append(fetched)
+        if self.index == 1:
+            self.first_sample = fetched.sample
+            self.first_cursor = cursors.cursor_of(self.iterable) if hasattr(self.iterable, "__next__") else []
         if len(self.first) + 1 == self.index <= FIRST_MARKS:
             self.first.append(fetched)
         if self.trail is not None and self._first_at is None:
@@ -435,7 +432,6 @@ class Pass:
                         "rdzv: batch %d was being skipped, so the loop's body has not run before it", self.index
                     )
                 raise
-            self.skipped = self.last[-1].sample
             if self.index == 1:
                 after_first()
             reporting.note_skip()

@@ -10,28 +10,24 @@ from __future__ import annotations
 import weakref
 from collections import Counter
 from functools import partial
-from itertools import islice
 from typing import Any, SupportsIndex
 
-from torch import Tensor
 from torch.utils.data import DataLoader
 
-from rdzv import reporting
 from rdzv.compat import loader_private
-from rdzv.observer import OVER_SEQUENCES, Positioned, Uncarried, is_iterator, spelled
+from rdzv.observer import OVER_SEQUENCES, Positioned, is_iterator, spelled
 from rdzv.rescue.catalogue.places.folder import Folder
-from rdzv.rescue.data import batch_marks, new_generators
+from rdzv.rescue.data import new_generators
 from rdzv.rescue.data.cursors import cursor_of, origin_of
 from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.data.resumable_iterable import END, Pass, is_plain_loader
 from rdzv.rescue.data.way_back import Resume, Target, WayBack
+from rdzv.rescue.data.ways import Way
 from rdzv.rescue.identity import fingerprints
 from rdzv.state import generators
 
-MISSED = "after the script's checkpoint, it does not get to its last item again"
 ITERABLE = "batches()"  # among the names of iterators
 OF_LOOP = "the iterable of rdzv.batches()"  # the same for people
-SEARCHED = 1024  # batches of a loader beyond the expected one. A search loads each
 TRIED = 4  # iterations of an iterable that are followed, although none has outlived its step
 WATCHED = 64  # items in a step, up to which the random state is read for each
 
@@ -47,25 +43,24 @@ class FollowedIterator(Positioned):
         self._way_back: WayBack | None = None  # until the next item
         self._label = spelled(name) if name else _label_of(value)
         self._boundary: int | None = None  # `_taken` at the last boundary
-        self._first = self._previous = self._last = list[Any]()  # samples of items
+        self._previous = self._last = list[Any]()  # samples of items
         self._read_at, self._name, self._owner = 0, name, owner
         self._pass.began["starts"] = type(value) is DataLoader and loader_private.starts_for_good(value)
-        self._cursors = [origin_of(value) if name else []]  # before and after the first item
-        self._ahead: list[Any] = []  # the first item, if only a comparison has taken it
-        self._is_shifted: bool | None = None  # against the saved count. None: that is not known yet
+        self._origin = origin_of(value) if name else []
         self._is_made = True
 
     @property
     def _taken(self) -> int:
         """The number of items that the training has taken in all rounds."""
-        return self._pass.left_out + self._pass.index - len(self._ahead)
+        return self._pass.left_out + self._pass.index - len(self._pass.peeked)
 
     def __iter__(self) -> FollowedIterator:
         return self
 
     def __next__(self) -> Any:
-        if self._ahead:
-            return self._ahead.pop()
+        if self._pass.peeked:
+            self._last = self._pass.first_sample
+            return self._pass.peeked.pop()
         way_back = self._way_back
         self._way_back = None
         if (item := (way_back or self._pass).fetch()) is END:
@@ -76,8 +71,6 @@ class FollowedIterator(Positioned):
             self.source = None  # the count of its first step was wrong, so it is left out
         if self._boundary == self._taken - 1:
             self._owner.note_next(f"{self._label} {self._boundary}", self._pass)
-        if self._pass.index == 1:
-            self._first, self._cursors = self._last, [self._cursors[0], self._cursor()]
         return item
 
     def __getattr__(self, name: str) -> Any:
@@ -99,8 +92,9 @@ class FollowedIterator(Positioned):
         if self._draws is not None and it.index > self._read_at + WATCHED and not it.loaders:
             self._draws.rest_if_idle()
         self._read_at = it.index
-        known: dict[str, Any] = {"cursors": [*self._cursors, self._cursor()], "first": self._first, "last": self._last}
-        known |= {"index": it.index - len(self._ahead), "taken": self._taken}
+        earlier = [self._origin] if it.first_cursor is None else [self._origin, it.first_cursor]
+        known: dict[str, Any] = {"cursors": [*earlier, self._cursor()], "first": it.first_sample, "last": self._last}
+        known |= {"index": it.index - len(self._pass.peeked), "taken": self._taken}
         known |= {"before_last": self._previous, "can_skip": it.can_skip}
         return (
             known | it.position() | {"began": it.began | ({} if self.source is not None else {"random": {}, "own": {}})}
@@ -108,22 +102,16 @@ class FollowedIterator(Positioned):
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         """Raises Uncarried if the script has moved the iterator, and it does not get to this position."""
-        index, self._pass.is_replayed = saved["index"], True
+        self._pass.is_replayed = True
         way_back = self._rewind(saved)
         if self._draws is not None:
             self._draws.go_on()
-        if self.source is None and self._is_shifted is None and (index or saved.get("has_caught_up")):
-            self._is_shifted = self._begins_elsewhere(saved)
-        if not self._is_shifted and index:
-            self._ahead = []
-            if index > self._pass.index:
-                way_back.skip()
-            self._first, self._cursors = saved["first"], saved["cursors"][:2]
-        elif self._is_shifted and not self._owner.is_before_boundary:  # it may have passed an earlier position
-            self._search(saved)
-        if not (self._is_shifted and self._owner.is_before_boundary):
+        if way_back.skip_iterator(is_before_boundary=self._owner.is_before_boundary):
+            if saved["index"] and way_back.way is not Way.READING_ON:
+                self._origin, self._pass.first_cursor = saved["cursors"][:2]
+                self._pass.first_sample = saved["first"]
             self._pass.left_out += saved["taken"] - self._taken
-            if not self._ahead:
+            if not self._pass.peeked:
                 self._previous, self._last = saved["before_last"], saved["last"]
         self._pass.is_replayed = False
         way_back.finish()
@@ -136,8 +124,7 @@ class FollowedIterator(Positioned):
         if is_new:
             self._begin_again(saved["began"])
         way_back = WayBack(self._pass, self._target(saved), self._owner.resume)
-        is_as_made = self._is_shifted is None and self._cursors[0] == saved["cursors"][0] and saved["taken"] == index
-        if is_new or (is_as_made and not saved.get("has_caught_up")):
+        if is_new or way_back.is_as_made():
             way_back.rewind(is_new_iteration=is_new)
         way_back.continue_from(self._way_back)
         self._way_back = None
@@ -154,6 +141,9 @@ class FollowedIterator(Positioned):
             index=saved["index"],
             index_at=lambda _: saved["index"],
             can_skip=saved["can_skip"],
+            origin=self._origin if self.source is None else None,
+            taken=saved["taken"],
+            at_checkpoint=self._owner.at_checkpoint.get(self._name),
             is_inferred=type(self.source) is partial,
             expected=self._owner.resume.expected.get(f"{self._label} {saved['taken']}"),
         )
@@ -169,59 +159,9 @@ class FollowedIterator(Positioned):
     def _cursor(self) -> list[object]:
         return cursor_of(self._pass.iterable) if self.source is None else []
 
-    def _begins_elsewhere(self, saved: dict[str, Any]) -> bool:
-        left_out = saved["taken"] - saved["index"]  # so the script has advanced it before
-        is_further = left_out and left_out != self._owner.at_checkpoint.get(self._name, left_out)
-        is_further = is_further or saved.get("has_caught_up")
-        if self._owner.resume.has_checkpoint and (is_further or self._cursors[0] != saved["cursors"][0]):
-            return True
-        if saved["can_skip"]:  # a first item would begin its loader without the skip
-            return False
-        self._ahead += islice(self, 0 if self._pass.index else 1)
-        has_other_cursor = self._owner.resume.has_checkpoint and saved["cursors"][1] != self._cursors[-1]
-        return has_other_cursor or not batch_marks.are_equal(saved["first"], self._first)
-
-    def _search(self, saved: dict[str, Any]) -> None:
-        before = self._owner.at_checkpoint.get(self._name)
-        due = None if before is None else saved["taken"] - before
-        index, cursor = self._pass.index, self._cursor()
-        if due is not None and self._pass.catch_up(saved, due, saved["cursors"][-1]):
-            self._ahead = []
-            return
-        if self._pass.index > index:
-            self._last = self._pass.skipped
-        elif (due or 0) < 0 and cursor != self._cursor():  # only its loaders have gone back
-            raise Uncarried(MISSED)
-        if due == 0 == self._pass.index - len(self._ahead):
-            return
-        self._ahead = []
-        last = min(saved["index"], due + SEARCHED) if saved["can_skip"] and due is not None else saved["index"]
-        while not self._is_at(saved, due):
-            if (is_beyond := self._pass.index >= last) or next(self, END) is END:
-                is_schedule = not _is_batch(saved["last"]) and saved["cursors"][1] != saved["cursors"][-1]
-                # Data with another seed would also differ after the checkpoint, so the rescue stays the better choice.
-                if self._owner.resume.has_checkpoint and (not is_beyond or is_schedule or (due or 0) < 0):
-                    raise Uncarried(MISSED)
-                return
-            reporting.note_skip()
-            reporting.report_step(None)
-
-    def _is_at(self, saved: dict[str, Any], due: int | None) -> bool:
-        """`due`: the items since the checkpoint. A script may resume its batches only near that."""
-        if not (at := self._pass.index) or not batch_marks.are_equal(saved["last"], self._last):
-            return False
-        *earlier, cursor = saved["cursors"]
-        is_new = not batch_marks.are_equal(saved["before_last"], saved["last"])
-        is_known = is_new or (cursor == self._cursor() and cursor not in earlier)
-        return at in (due, saved["index"]) or (is_known and (due is None or at > due or _is_batch(saved["last"])))
-
 
 def _label_of(source: Any) -> str:
     return f"`{source.func.__name__}()`" if type(source) is partial else f"`iter({type(source).__name__})`"
-
-
-def _is_batch(sample: list[Any]) -> bool:
-    return any(isinstance(it, Tensor) and it.numel() > 1 for it in sample)
 
 
 class _SizedIterator(FollowedIterator):

@@ -5,18 +5,20 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any
 
 from torch.utils.data import IterableDataset
 
 from rdzv.compat import torch_private
-from rdzv.observer import DataState, Members, OwnReading
+from rdzv.observer import DataState, Members, OwnReading, Uncarried
 from rdzv.rescue.budget import meter
-from rdzv.rescue.data import samplers, ways
+from rdzv.rescue.data import batch_marks, cursors, loader_restart, reading_on, samplers, ways
 from rdzv.rescue.data.read_ahead import ReadAhead
 from rdzv.rescue.data.resumable_iterable import END, Pass, do_nothing
-from rdzv.rescue.data.ways import Mark, Trail, Way
+from rdzv.rescue.data.ways import Mark, Outcome, Start, Trail, Way
 from rdzv.state import exchange, generators
+from rdzv.state.errors import Refused
 
 log = logging.getLogger("rdzv.rescue")
 
@@ -24,6 +26,15 @@ REPAIRS = "rdzv: %s was at another batch on rank %d after its restore %s, so its
 FOUND_EARLY = (
     "rdzv: %s begins with other batches on rank %d, and has reached its position %d batches early. Unless the script "
     "has skipped those, its shuffle has no fixed seed, and this epoch may repeat or leave out samples"
+)
+NOT_FOUND = (
+    "rdzv: %s begins elsewhere on rank %d, and its last item before the failure is not among its first %d. The "
+    "training goes on after those, so it may repeat or leave out samples"
+)
+MISSED = "after the script's checkpoint, it does not get to its last item again"
+SKIPS_TWICE = (
+    "its iterable begins at another batch after the script's checkpoint. Give rdzv.batches() the whole loader, or "
+    "range(start, n) with next() in the loop"
 )
 
 
@@ -51,27 +62,84 @@ class Target:
     length: int | None = None  # at the position. None: `index_at` does not depend on it
     can_skip: bool
     expected: Any = None  # the mark of its next batch. None: it is not known
+    sample: list[Any] | None = None  # of that batch, for the iterable of a loop
+    taken: int  # items in all rounds
+    at_checkpoint: int | None  # the same when the script saved the checkpoint that it has loaded
+    origin: list[object] | None = None  # `cursors.origin_of` an iterator from before the loop, in this round
     is_inferred: bool = False  # the first items were taken before the source was followed
     keeps_indexes: bool = True  # False: if the script begins its source later, they count from there
 
+    @property
+    def due(self) -> int | None:
+        """The items from the script's checkpoint to the position. None: they are not known."""
+        return None if self.at_checkpoint is None else self.taken - self.at_checkpoint
+
 
 class WayBack:
-    """Moves one pass. Call `rewind`, `skip` and `finish`, restore all else, and then call `settle` and `fetch`."""
+    """Moves one pass.
+
+    A loop calls `skip_loop`, and an iterator of the script calls `rewind`, `skip_iterator` and `finish`. Both restore
+    all else, and then call `settle` and `fetch`.
+    """
 
     def __init__(self, present: Pass, target: Target, resume: Resume) -> None:
         self._pass = present
         self._target = target
         self._resume = resume
-        has_state = present.has_state and target.position["state"] is not None
-        self.way = ways.choose(has_state=has_state, has_indexes=present.is_sequence or target.can_skip)
+        self.way = self._choose()
         self._index_at = target.index_at
         self._trail = self._new_trail()
         self._rewound: set[str] = set()  # the paths of counters
-        self._is_moved = False  # by the script, as counters or the trail show
+        self._is_moved = False  # by the script, as counters show
         self._data: DataState | None = None  # None: the source cannot begin again
         self._ahead: ReadAhead | None = None
         self._after_reading: dict[str, int | None] = {}  # the rewound counters, as its threads have left them
         self._makes_collectives = False
+
+    def skip_loop(self, restore_meters: Callable[[], object]) -> None:
+        """Move the iterable of a loop. Raises Refused if the script has advanced it, and it does not get there."""
+        present = self._pass
+        target = self._target
+        if target.at_checkpoint:
+            present.start = reading_on.start_of_loop(present, target.began, target.position)
+            self.way = self._choose()
+        if self.way is not Way.READING_ON:
+            self.rewind()
+            self.skip(restore_meters)
+            self.finish()
+            return
+        restore_meters()
+        if target.due is None or target.due < 0 or not self._read_on_by_count(target.due):
+            raise Refused(SKIPS_TWICE)
+        present.left_out = target.taken - target.due
+
+    def is_as_made(self) -> bool:
+        """Return whether an iterator of the script is at the beginning from which the saved index counts."""
+        target = self._target
+        has_same_origin = (target.origin or []) == target.position["cursors"][0]
+        is_whole = target.taken == target.index and not target.position.get("has_caught_up")
+        return self._pass.start is None and has_same_origin and is_whole
+
+    def skip_iterator(self, *, is_before_boundary: bool) -> bool:
+        """Move an iterator of the script. Return False if it stays, because it may have passed this earlier position.
+
+        Raises Uncarried if the script has advanced it, and it does not get there. This may end the worker.
+        """
+        present = self._pass
+        target = self._target
+        has_begun = target.index or target.position.get("has_caught_up")
+        if present.start is None and target.origin is not None and has_begun:
+            present.start = self._start_of_iterator()
+            self.way = self._choose()
+        if self.way is Way.READING_ON:
+            if not is_before_boundary:
+                self._act_on(self._read_on())
+            return not is_before_boundary
+        if target.index:
+            present.peeked = []
+        if target.index > present.index:
+            self.skip()
+        return True
 
     def rewind(self, *, is_new_iteration: bool = False) -> None:
         """Put back the counters with which the pass began. `is_new_iteration`: a step has called `iter()` for it."""
@@ -107,7 +175,7 @@ class WayBack:
         if earlier is not None:
             self._rewound |= earlier._rewound
             self._ahead = earlier._ahead
-        if self.way is Way.READING:
+        if self.way in (Way.READING, Way.READING_ON):
             self._watch_threads()
 
     def skip(self, after_first: Callable[[], object] = do_nothing) -> None:
@@ -142,7 +210,7 @@ class WayBack:
             generators.put(self._ahead.states)
 
     def fetch(self) -> Any:
-        """Return the first batch after the position, or END. This may end the worker.
+        """Return the first batch after the position, or END. This may end the worker, or raise Refused.
 
         Rule "Wrong position": If the first batch after a restore is not the recorded one, a source that can begin again
         is read again. If counts or indexes show that it is still elsewhere, the rescue is set aside before any update.
@@ -150,6 +218,80 @@ class WayBack:
         Checked in tests/unit/rescue/data/test_wrong_positions.py.
         """
         self._ahead = None
+        batch = self._fetch_checked()
+        sample = self._target.sample
+        if sample is not None and self._resume.is_of_this_job and self._resume.has_checkpoint:
+            is_cut = type(self._pass.iterable) in (zip, islice, enumerate)
+            if batch is END or (is_cut and not batch_marks.is_sample_of(sample, batch)):
+                raise Refused(SKIPS_TWICE)
+        return batch
+
+    def _choose(self) -> Way:
+        present = self._pass
+        return ways.choose(
+            has_state=present.has_state and self._target.position["state"] is not None,
+            has_indexes=present.is_sequence or self._target.can_skip,
+            start=present.start,
+        )
+
+    def _start_of_iterator(self) -> Start:
+        present = self._pass
+        target = self._target
+        origin, first_cursor, *_ = target.position["cursors"]
+        left_out = target.taken - target.index
+        is_further = left_out != 0 and target.at_checkpoint not in (None, left_out)
+        start = Start(
+            has_checkpoint=self._resume.has_checkpoint,
+            was_advanced=is_further or target.position.get("has_caught_up", False),
+            has_other_counters=target.origin != origin,
+        )
+        if start.is_advanced or target.can_skip:  # a first item would begin its loader without the skip
+            return start
+        present.peek()
+        has_other_cursor = start.has_checkpoint and first_cursor != present.first_cursor
+        is_equal = batch_marks.are_equal(target.position["first"], present.first_sample)
+        return start._replace(has_other_item=has_other_cursor or not is_equal)
+
+    def _read_on_by_count(self, due: int) -> bool:
+        present = self._pass
+        position = self._target.position
+        present.trail = None if present.index else self._trail
+        present.has_caught_up = reading_on.by_count(present, position, due)
+        present.trail = None
+        if present.has_caught_up:
+            present.peeked = []
+            self._is_moved = not loader_restart.lead_to(present.iterable, position["iterations"], 0)
+        return present.has_caught_up
+
+    def _read_on(self) -> Outcome:
+        present = self._pass
+        due = self._target.due
+        index = present.index
+        cursor = cursors.cursor_of(present.iterable)
+        if due is not None and self._read_on_by_count(due):
+            return Outcome.ARRIVED
+        if present.index == index and (due or 0) < 0 and cursor != cursors.cursor_of(present.iterable):
+            return Outcome.MISSED  # only its loaders have gone back
+        if due == 0 == present.index - len(present.peeked):
+            return Outcome.ARRIVED
+        present.peeked = []
+        assert present.start is not None
+        return reading_on.by_search(present, self._target.position, due, present.start)
+
+    def _act_on(self, outcome: Outcome) -> None:
+        if outcome is Outcome.MISSED:
+            raise Uncarried(MISSED)
+        if outcome is Outcome.PASSED:
+            self._reject(f"has passed its batch {self._target.taken}, which had other values", self.way.value)
+        if outcome not in (Outcome.ARRIVED, Outcome.COUNTED):
+            log.warning(NOT_FOUND, self._target.name, exchange.rank(), self._pass.index)
+
+    def _reject(self, finding: str, tried: str) -> None:
+        """End the worker, unless the job trains on with any position."""
+        if self._resume.reject is not None:
+            self._resume.reject(f"{self._target.name} on rank {exchange.rank()} {finding}. It was restored {tried}")
+
+    def _fetch_checked(self) -> Any:
         if not self._is_checked() or self._resume.lacks_value():
             return self._pass.fetch()
         random = generators.read()
@@ -172,8 +314,8 @@ class WayBack:
             log.warning(REPAIRS, self._target.name, exchange.rank(), tried, self._target.index)
             batch = self._fetch_again(Way.READING, at_boundary, random)
             tried = f"{tried}, and then {Way.READING.value}"
-        if finding and is_misplaced and not self._is_expected(batch) and self._resume.reject is not None:
-            self._resume.reject(f"{self._target.name} on rank {exchange.rank()} {finding}. It was restored {tried}")
+        if finding and is_misplaced and not self._is_expected(batch):
+            self._reject(finding, tried)
         return batch
 
     def _keep_settings(self, own: Mapping[str, Any]) -> None:
@@ -209,6 +351,9 @@ class WayBack:
             return f"has ended before its batch {index}" if has_checkpoint or self.way is Way.STATE else ""
         if has_checkpoint and (self._is_moved or trail.has_passed):
             return f"is not at its batch {index}, because the script's checkpoint has moved it too"
+        is_repeated = any(map(self._pass.last[-1].mark.matches, trail.last))
+        if self._pass.has_caught_up and is_repeated and batch_marks.has_rows(batch):
+            return f"repeats an earlier batch in the place of batch {index}"
         if self.way is Way.STATE and trail.first and trail.first[0].matches(self._pass.last[-1].mark):
             return f"is at its first batch, and not at batch {index}"
         return ""
@@ -244,7 +389,6 @@ class WayBack:
         self._watch_threads()
         present.read_again(target.position, index_at, lambda: self._keeping_counts(after_first))
         if self._resume.has_checkpoint and self._trail.has_arrived and present.index < self._index_at(present.length):
-            self._is_moved = True
             # Shards in another order look the same as a skip by the script.
             if any(IterableDataset in type(part).__mro__ for part in present.parts.objects.values()):
                 log.warning(FOUND_EARLY, target.name, exchange.rank(), target.index - present.index)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
-from enum import Enum
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
 from typing import NamedTuple
 
 FIRST_MARKS = 3  # of a pass, that a position has
 LAST_MARKS = 2
+SEARCHED = 1024  # batches of a loader beyond the expected one. A search loads each
 
 
 class Way(Enum):
@@ -17,19 +19,98 @@ class Way(Enum):
     STATE = "by its own state"
     SAMPLER = "by its sampler"
     READING = "by reading it again"
+    READING_ON = "by reading on from where the script has left it"
 
 
-def choose(*, has_state: bool, has_indexes: bool) -> Way:
+class Start(NamedTuple):
+    """How an iterator begins in this round, compared with the round that has saved its position."""
+
+    has_checkpoint: bool = False  # the script has loaded its own
+    was_advanced: bool = False  # the saved index counts from another checkpoint
+    has_other_counters: bool = False
+    has_other_item: bool = False  # its first one, or the numbers that it has computed for that
+
+    @property
+    def is_advanced(self) -> bool:
+        """Whether numbers show that the script has moved it. Another item alone may be due to a missing seed."""
+        return self.has_checkpoint and (self.was_advanced or self.has_other_counters)
+
+
+def choose(*, has_state: bool, has_indexes: bool, start: Start | None = None) -> Way:
     """Return the way of a source. `has_indexes`: it is a sequence, or yields one batch for each of a sampler's.
 
     Rule "One way back": A source gets back to its position by its own state, or else by its sampler, or else by reading
     again. The last two count from the beginning of the pass, so they first undo what the script's checkpoint has moved.
+    An iterator that begins elsewhere cannot go back, so it is only read on from there.
     Why: Each further mechanism that skips drops batches, and the job still succeeds.
     Checked in tests/unit/rescue/data/test_pipelines.py.
     """
+    if start is not None and (start.is_advanced or start.has_other_item):
+        return Way.READING_ON
     if has_state:
         return Way.STATE
     return Way.SAMPLER if has_indexes else Way.READING
+
+
+class Outcome(Enum):
+    """Where reading on has left an iterator."""
+
+    ARRIVED = auto()
+    COUNTED = auto()  # at the saved count with other items, as without a seed
+    UNKNOWN = auto()  # neither items nor counters show the position
+    PASSED = auto()  # its counters were at the position, and the search has gone on
+    MISSED = auto()  # it cannot get there after the script's checkpoint
+
+
+@dataclass(kw_only=True)
+class Search:
+    """Decides where the search for the last item of an iterator ends."""
+
+    start: Start
+    index: int  # the items that the saving round has read
+    due: int | None  # the items since the script's checkpoint. A script may resume only near that
+    cursors: Sequence[list[object]]  # of that round: before its first item, after it, and at the position
+    has_loader: bool
+    has_batches: bool  # otherwise its items may be the values of a schedule
+    repeats_last: bool  # the last two items are equal
+    _has_passed: bool = False
+
+    def after(self, count: int, cursor: Callable[[], list[object]], *, is_equal: bool) -> Outcome | None:
+        """Return None if the search goes on after this many items. `is_equal`: the last one is the saved one."""
+        *earlier, saved = self.cursors
+
+        def has_saved_counters() -> bool:
+            return saved not in earlier and cursor() == saved
+
+        if count and is_equal:
+            is_known = not self.repeats_last or has_saved_counters()
+            is_plausible = self.due is None or count > self.due or self.has_batches
+            if count in (self.due, self.index) or (is_known and is_plausible):
+                return Outcome.ARRIVED
+        if count == self.due and self.has_batches and has_saved_counters():
+            if self._counts_each_item():
+                return Outcome.COUNTED
+            self._has_passed = True
+        is_far = self.has_loader and self.due is not None and count >= self.due + SEARCHED
+        return self._at_limit(has_saved_counters()) if count >= self.index or is_far else None
+
+    def at_end(self) -> Outcome:
+        """Return the outcome if the iterator has no further item."""
+        return Outcome.MISSED if self.start.has_checkpoint else Outcome.UNKNOWN
+
+    def _at_limit(self, has_saved_counters: bool) -> Outcome:
+        is_schedule = not self.has_batches and self.cursors[1] != self.cursors[-1]
+        if self.start.has_checkpoint and (is_schedule or (self.due or 0) < 0):
+            return Outcome.MISSED
+        if has_saved_counters or not (self.start.is_advanced or self._has_passed):
+            return Outcome.COUNTED
+        return Outcome.PASSED if self.start.is_advanced and self._has_passed else Outcome.UNKNOWN
+
+    def _counts_each_item(self) -> bool:
+        """A counter that begins again in each epoch has the same value at several places."""
+        pairs = zip(self.cursors[1], self.cursors[-1], strict=False)
+        distances = (abs(last - first) for first, last in pairs if type(first) is int and type(last) is int)
+        return max(distances, default=0) >= max(1, self.index - 1)
 
 
 class Mark(NamedTuple):

@@ -172,3 +172,60 @@ def test_a_skip_does_not_exhaust_the_sampler_early(job, size, workers, step):
         script.by_epochs()
 
     job.resume(run, ("backward", step))
+
+
+def rows_from(start):
+    """The fraction stands for an augmentation without a seed."""
+    noise = 0.5 * Path("last.pt").exists()
+    for number in range(start, 99):
+        yield torch.full((4,), number + noise)
+
+
+def rows_in_epochs():
+    noise = 0.5 * Path("last.pt").exists()
+    for epoch in range(99):
+        for number in range(3):
+            yield torch.full((4,), 3 * epoch + number + noise)
+
+
+def rows_without_counters():
+    number = 0.5 * Path("last.pt").exists()
+    while True:
+        yield torch.full((4,), number)
+        number += 1
+
+
+def train_rows(script, make):
+    start = 0
+    if Path("last.pt").exists():
+        start = EPOCH
+        script.model.load_state_dict(torch.load("last.pt"))
+    source = make(start)
+    for _, step in rdzv.batches(script.state, range(start, 8)):
+        row = next(source)
+        script.learn(ROWS[:2] + row)
+        script.trained.append(int(row[0]))
+        if step + 1 == EPOCH:
+            torch.save(script.model.state_dict(), "last.pt")
+
+
+@pytest.mark.parametrize("make", [rows_from, lambda start: advanced(rows_from(0), start)])
+def test_counters_show_the_position_of_items_without_a_seed(job, make):
+    run = partial(train_rows, make=make)
+    job.fail(run, Script(("backward", 7)))
+    run(second := Script())
+    assert second.trained == [6, 7]
+
+
+def test_a_search_that_has_passed_the_position_trains_no_step(job):
+    run = partial(train_rows, make=lambda start: advanced(rows_in_epochs(), start))
+    job.fail(run, Script(("backward", 7)))
+    job.goes_back(run, second := Script(), "`source` on rank 0 has passed its batch 6")
+    assert second.trained == []
+
+
+def test_a_search_without_any_evidence_gets_a_warning(job, caplog):
+    run = partial(train_rows, make=lambda start: advanced(rows_without_counters(), start))
+    job.fail(run, Script(("backward", 7)))
+    run(Script())
+    assert "its last item before the failure is not among its first 6" in caplog.text

@@ -128,3 +128,23 @@ def test_a_rescue_is_not_used_if_the_iterator_cannot_go_back(job):
     job.fail(run, Script(("saved", 8)))
     with pytest.raises(RuntimeError, match="The next round goes on without it"):
         run(Script())
+
+
+def test_an_iterable_that_is_read_on_is_checked(job):
+    def without_batch_4(loader):
+        yield from (batch for batch in loader if batch[0, 0] != 32 or not Path("skips").exists())
+
+    def run(script, start=0):
+        if start:
+            script.model.load_state_dict(torch.load("last.pt"))
+        batches = advanced(without_batch_4(iter(DataLoader(torch.arange(96.0).view(-1, 4), 2))), start)
+        for index, batch in rdzv.batches(script.state, batches):
+            script.learn(batch)
+            script.trained.append(index)
+            if start + index == 1:
+                torch.save(script.model.state_dict(), "last.pt")
+
+    job.fail(run, Script(("backward", 8)))
+    Path("skips").touch()
+    job.goes_back(partial(run, start=2), second := Script(), "restored by reading on")
+    assert second.trained == []

@@ -244,13 +244,14 @@ def test_a_sampler_that_draws_during_the_training_keeps_its_resume(job):
 
 class UnseededShards(IterableDataset):
     def __iter__(self):
-        for shard in (1, 2, 0) if unseen.start else (0, 1, 2):
+        for shard in (1, 0, 2) if unseen.start else (0, 1, 2):
             for number in range(8):
                 yield torch.full((4,), 8.0 * shard + number)
 
 
-def test_shards_in_another_order_get_a_warning(job, caplog):
+@pytest.mark.parametrize("step", [7, pytest.param(9, id="at the end of a shard")])
+def test_shards_in_another_order_get_a_warning(job, caplog, step):
     run = partial(train, make=lambda: DataLoader(UnseededShards(), 2))
-    job.fail(run, Script(("backward", 7)))
+    job.fail(run, Script(("backward", step)))
     run(Script())
     assert "its shuffle has no fixed seed" in caplog.text

@@ -13,7 +13,6 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from itertools import islice
 from types import FrameType
 from typing import Any
 
@@ -28,14 +27,14 @@ from rdzv.rescue import launcher_link, messages, rehearsal
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.budget import meter
 from rdzv.rescue.check.steps import INPUT
-from rdzv.rescue.data import batch_marks, loader_restart, reading_time, samplers, script_iterators
+from rdzv.rescue.data import loader_restart, reading_time, samplers, script_iterators
 from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.data.resumable_iterable import END, Pass, fetching, is_plain_loader, sources_of
 from rdzv.rescue.data.way_back import WayBack
 from rdzv.rescue.drivers.loop.declared import DeclaredTraining
 from rdzv.rescue.drivers.loop.place import Loaded, LoopPlace, is_later, may_be_later, range_in
 from rdzv.rescue.drivers.loop.position import Began, LoopPosition, SmallState
-from rdzv.rescue.drivers.loop.resumer import SKIPS_TWICE, LoopResumer, beginning_file
+from rdzv.rescue.drivers.loop.resumer import LoopResumer, beginning_file
 from rdzv.rescue.drivers.loop.run import LoopRun
 from rdzv.rescue.drivers.loop.script_saves import SavedCounts, ScriptSaves
 from rdzv.rescue.drivers.loop.steps import StepWatch
@@ -318,9 +317,7 @@ class ResumableLoop:
             run.state.graph.changes() if present.index < 3 or (is_boundary and is_audit(self._boundaries)) else None
         )
         with meter.present.of_script():
-            batch = (self._way_back or present).fetch()
-        self._way_back = None
-        self._require_batch(present, batch)
+            batch = present.fetch() if self._way_back is None else self._fetch_resumed(self._way_back)
         if batch is END:
             run.check.note_pause(ends_step=True)
             return None
@@ -545,16 +542,17 @@ class ResumableLoop:
         if isinstance(resumer := self.resumer, V05LoopResumer) and self.present is not None:
             resumer.at_update(self.present.index - 1, has_ended=has_ended)
 
-    def _require_batch(self, present: Pass, batch: object) -> None:
-        """Raises RuntimeError if the script has skipped to its own checkpoint, and the round has skipped again."""
-        before = self._expected
-        self._expected = None
-        if before is not None and self.run.iterators.resume.has_checkpoint:
-            is_cut = type(present.iterable) in (zip, islice, enumerate)
-            if batch is END or (is_cut and not batch_marks.is_sample_of(before, batch)):
-                self.run.reject(SKIPS_TWICE)
-        if before is not None and batch is END:
+    def _fetch_resumed(self, way_back: WayBack) -> Any:
+        """Return the first batch after a restore, or END. Raises RuntimeError if the saved step does not fit."""
+        self._way_back = None
+        try:
+            batch = way_back.fetch()
+        except Refused as why:
+            self.run.reject(str(why))
+            raise
+        if self._expected is not None and batch is END:
             self.run.check.note_early_end()
+        return batch
 
     # ------------------------------------------------------------------------------------- stand-ins for torch's
 

@@ -13,8 +13,6 @@ from rdzv.compat.swallowed import log_swallowed
 from rdzv.observer import EpochTop, GraphPart, LeftOut, Variables, attached, beginning, unpacked
 from rdzv.rescue import launcher_link
 from rdzv.rescue.catalogue.places.folder import Folder
-from rdzv.rescue.data import loader_restart
-from rdzv.rescue.data.cursors import bounds_of
 from rdzv.rescue.data.resumable_iterable import Pass, do_nothing
 from rdzv.rescue.data.script_iterators import ITERABLE, OF_LOOP
 from rdzv.rescue.data.way_back import Target, WayBack
@@ -29,10 +27,6 @@ from rendezvousd.common.text import listed
 
 OF_TOP = LeftOut("the top of its epoch has made another")
 LOADED = LeftOut("it may have the values of a later checkpoint", has_changed=False)
-SKIPS_TWICE = (
-    "its iterable begins at another batch after the script's checkpoint. Give rdzv.batches() the whole loader, or "
-    "range(start, n) with next() in the loop"
-)
 
 
 def beginning_file(folder: Folder) -> Path:
@@ -196,8 +190,6 @@ class LoopResumer:
         place = self.place
         sizes = (self._saved.size, exchange.size())
         position = position if sizes[0] == sizes[1] else {"state": None, "previous": {}}
-        if self._catches_up(present, position, after_first):
-            return
         resume = self._run.iterators.resume
         target = Target(
             name=OF_LOOP,
@@ -208,13 +200,14 @@ class LoopResumer:
             length=place.length,
             can_skip=self.position.can_skip,
             expected=resume.expected.get(ITERABLE),
+            sample=self.position.batch,
+            taken=position.get("left_out", 0) + place.index,
+            at_checkpoint=self._run.iterators.at_checkpoint.get(ITERABLE),
             keeps_indexes=self.began.epoch is not None,
         )
         self.way_back = WayBack(present, target, resume)
         with self._run.restoring():
-            self.way_back.rewind()
-            self.way_back.skip(after_first)
-            self.way_back.finish()
+            self.way_back.skip_loop(after_first)
         if sizes[0] != sizes[1]:
             self.position = replace(self.position, batch=None)
             places = (place.index, place.length), (present.index, present.length)
@@ -225,22 +218,6 @@ class LoopResumer:
                 "may repeat or leave out some samples. The global batch and the schedule change too, unless the script "
                 "adapts them"
             )
-
-    def _catches_up(self, present: Pass, position: dict[str, Any], restore_meters: Callable[[], object]) -> bool:
-        """Return whether the script has skipped batches up to its checkpoint. Its indexes then count from there."""
-        before = self._run.iterators.at_checkpoint.get(ITERABLE)
-        has_skipped = bounds_of(present.iterable)[0] or any(it[0] for it in loader_restart.read(present.iterable))
-        if not (before and position.get("iterations") and (has_skipped or position["has_caught_up"])):
-            return False
-        index = position["left_out"] + self.place.index - before
-        if not (position["has_caught_up"] or self.began.of_pass["cursor"] != present.began["cursor"]):
-            return False  # each round leaves out the same batches
-        with self._run.restoring():
-            restore_meters()
-            if index < 0 or not present.catch_up(position, index):
-                raise Refused(SKIPS_TWICE)
-        present.left_out = before
-        return True
 
     def _put(self, small: SmallState, variables: Variables) -> None:
         self._run.iterators.is_before_boundary = True
