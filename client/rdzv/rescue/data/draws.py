@@ -43,6 +43,11 @@ class Draws:
             with suppress(OSError):
                 self._path.unlink(missing_ok=True)
 
+    def begin_again(self) -> None:
+        """Replay the present epoch from its first batch."""
+        self.begin_epoch(self._epoch, is_replayed=True)
+        self.record_next()
+
     def before_batch(self, *, is_replayed: bool, spared: Container[str] = ()) -> None:
         """`spared`: the generators that another thread is using."""
         if is_replayed:
