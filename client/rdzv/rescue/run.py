@@ -377,11 +377,11 @@ class Run:
         is_explained = self.left_out.has_changed and not difference.may_be_rounding
         # The sources of a loop check their own positions; see rdzv.rescue.data.way_back.
         is_misplaced = difference.part is Part.POSITION and not difference.may_be_chance and not self._is_loop
-        if (is_explained or is_misplaced) and self._may_go_back():
+        if (is_explained or is_misplaced) and self.may_go_back():
             go_back(text)
         launcher_link.send(messages.Differs(text))
 
-    def _may_go_back(self) -> bool:
+    def may_go_back(self) -> bool:
         return self._may_be_set_aside and not self._job.is_inexact
 
     def _at_break(self) -> None:

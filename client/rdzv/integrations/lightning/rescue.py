@@ -20,6 +20,7 @@ from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.lightning import RendezvousCallback, datamodule
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.batch import skip_trained
+from rdzv.integrations.lightning.fetcher import CheckedFetcher, PeekingFetcher, can_read_again, is_state_ahead
 from rdzv.integrations.lightning.position import BeforeStep, LightningPosition
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
 from rdzv.integrations.lightning.reloads import Reloads
@@ -519,22 +520,34 @@ class LightningAdapter:
             self._trainer.fit_loop.on_load_checkpoint(loop)
             self._load_loader_states()
 
-    def _advance(self, stock: Callable[..., None], *more: Any) -> None:
+    def _advance(self, stock: Callable[..., None], fetcher: Any) -> None:
         """A batch begins, and is not yet read from its loader."""
         trainer = self._trainer
-        if self._must_resume:
+        resumes = self._must_resume
+        if resumes:
             self._resume()
         if self._epoch.batch_progress.current.ready % trainer.accumulate_grad_batches == 0:
             batch = f"batch {self._epoch.batch_progress.current.ready} of epoch {trainer.current_epoch}"
             self.run.begin_step(trainer.global_step + 1, batch, self._shared)
             self._callback.numbers_steps = not (self.run.resumed and self.run.resumed.is_final)
-            if self.run.is_armed:
-                data = trainer.datamodule.state_dict() if trainer.datamodule is not None else {}
-                self._before_step = {"loop": trainer.fit_loop.state_dict(), "data": snapshot(data)}
-                if not self._epoch.batch_progress.current.ready:
-                    states = self._before_step["loop"]["state_dict"].get("combined_loader", [])
-                    loaders.correct_unread_states(trainer.fit_loop._combined_loader.flattened, states)
-        stock(*more)
+            self._read_position()
+        if resumes and is_state_ahead(trainer, fetcher):
+            assert self.run.resumed is not None
+            self._before_step = LightningPosition.of(self.run.resumed.position).before_step
+            fetcher = PeekingFetcher(fetcher, self._before_step["loop"]["state_dict"].get("combined_loader", []))
+        elif self.run.loaders.checks_position and can_read_again(trainer, fetcher):
+            index = self._epoch.batch_progress.current.ready
+            fetcher = CheckedFetcher(fetcher, partial(self.run.loaders.fetch, index=index), self._read_position)
+        stock(fetcher)
+
+    def _read_position(self) -> None:
+        trainer = self._trainer
+        if self.run.is_armed:
+            data = trainer.datamodule.state_dict() if trainer.datamodule is not None else {}
+            self._before_step = {"loop": trainer.fit_loop.state_dict(), "data": snapshot(data)}
+            if not self._epoch.batch_progress.current.ready:
+                states = self._before_step["loop"]["state_dict"].get("combined_loader", [])
+                loaders.correct_unread_states(trainer.fit_loop._combined_loader.flattened, states)
 
     def _update(self, stock: Callable[..., Any], optimizer: Any, closure: Any, *more: Any, **named: Any) -> Any:
         trainer = self._trainer

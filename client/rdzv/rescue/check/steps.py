@@ -34,6 +34,7 @@ from rdzv.rescue.check.differences import Difference, Part
 from rdzv.rescue.check.records import StepRecord
 from rdzv.rescue.check.sketches import Kernels, Sketch, is_same, rounding_gap
 from rdzv.rescue.data import batch_marks
+from rdzv.rescue.data.ways import RecordedBatches
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import accelerators, clock, exchange, finite, shards, tensors
 from rendezvousd.common.text import listed
@@ -53,6 +54,11 @@ def kernels() -> Kernels:
     if torch.are_deterministic_algorithms_enabled() and not torch.is_deterministic_algorithms_warn_only_enabled():
         return "deterministic"
     return "gpu" if _uses_gpu() else "cpu"
+
+
+def checksum_of(batch: Any) -> str:
+    """Return what a record has of a batch. This waits for its GPU."""
+    return _of_elements([tensor.cpu() for tensor in islice(batch_marks.tensors_in(batch), tensors.SPREAD)]).check
 
 
 def _uses_gpu() -> bool:
@@ -127,6 +133,16 @@ class StepCheck:
         """The same for a trainer, which knows only after its fetch that the present step begins an epoch."""
         if self._record is not None and (found := self._record.values.get(f"{BATCH}#1")):
             self._first_batch = {Sketch(*found).check: FIRST_BATCH}
+
+    def note_first_batch(self, batch: Any) -> None:
+        """The same for the first step of a round, which has no record."""
+        self._first_batch = self._first_batch or {checksum_of(batch): FIRST_BATCH}
+
+    def recorded_batches(self, step: int) -> RecordedBatches | None:
+        """Return what the last round has recorded around this step. None: its batch is not left to compare."""
+        if (expected := self._earlier.get(step, {}).get(f"{BATCH}#1")) is None:
+            return None
+        return RecordedBatches(expected.check, set(self._earlier_batches), set(self._first_batch))
 
     def note_early_end(self) -> None:
         """Call this if the data has ended where the resumed step had a batch."""

@@ -9,7 +9,8 @@ A stream that the worker reads again has only the first one.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -76,6 +77,17 @@ class TrainerData:
             moments[UPDATE] = self.state.read(is_audit=is_audit)
         states = list(dict.fromkeys(moments.values()))
         return values.encode((states, {moment: states.index(it) for moment, it in moments.items()}))
+
+    @contextmanager
+    def reading_again(self, before: bytes) -> Iterator[None]:
+        """Record no load of the block, and then go back to this result of `state.read`."""
+        data_sets = self._data_sets
+        self._data_sets = []
+        try:
+            yield
+        finally:
+            self._data_sets = data_sets
+        self.state.put(before)
 
     def _load(self, load: loader_private.Load, indexes: object) -> object:
         number = next((at for at, it in enumerate(self._data_sets) if it is load.data), None)

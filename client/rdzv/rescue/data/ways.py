@@ -171,3 +171,21 @@ class Trail:
         if not self.begins_elsewhere or len(marks) < LAST_MARKS or len(set(marks)) < len(marks):
             return False
         return all(map(Mark.matches, reversed(marks), reversed(self._recent)))
+
+
+@dataclass
+class RecordedBatches:
+    """Decides from checksums whether the loader of a trainer is at a wrong position after its replayed step."""
+
+    expected: str  # the first batch after that step
+    known: set[str]  # the batches around it
+    first: set[str]  # of its epoch
+    _has_met_other: bool = False
+
+    def note_replayed(self, checksum: str, index: int) -> None:
+        """A replayed batch may have another augmentation, so only a batch from another place is evidence."""
+        self._has_met_other |= checksum == self.expected or (index > 0 and checksum in self.first)
+
+    def is_misplaced(self, checksum: str) -> bool:
+        """`checksum`: of the first batch after the replayed step."""
+        return checksum != self.expected and (self._has_met_other or checksum in self.known)

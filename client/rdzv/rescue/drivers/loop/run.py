@@ -209,7 +209,7 @@ class LoopRun(run.Run):
         resume.expected = next_marks
         left_out = self.left_out
         resume.lacks_value = lambda: left_out.has_changed
-        if resume.is_of_this_job and self._may_go_back():
+        if resume.is_of_this_job and self.may_go_back():
             resume.reject = lambda finding: run.go_back(f"the resume differs in {Part.POSITION.value}: {finding}")
 
     def note_reading(self, seconds: float) -> None:

@@ -14,6 +14,8 @@ from rdzv.rescue.budget import meter
 from rdzv.rescue.data import samplers
 from rdzv.rescue.data.processes import ProcessStates
 from rdzv.rescue.data.trainer_data import PARTS, TrainerData
+from rdzv.rescue.drivers.trainer.extensions import Source
+from rdzv.rescue.drivers.trainer.position_repair import PositionRepair
 from rdzv.rescue.run import Run
 from rdzv.rescue.saved_step import RankRow
 from rdzv.state import exchange
@@ -27,6 +29,7 @@ class TrainerLoaders:
         self._data: TrainerData | None = None
         self._table: exchange.RankStates | None = None  # of the last `gather`
         self._gathered: list[Any] = []
+        self._repair: PositionRepair | None = None  # until the first batch after the replayed step
 
     @meter.metered
     def follow(self, loaders: list[Any], parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS) -> None:
@@ -39,9 +42,12 @@ class TrainerLoaders:
             return id(it) in roots or (type(it) is Members and id(it) in names)  # such as the script's globals
 
         if self._data is None:
+            recorded = None if saved is None else run.check.recorded_batches(saved.step + 1)
             is_resized = saved is not None and saved.size != exchange.size()
             state = DataState({}, is_foreign=is_foreign, carried=names)
             self._data = TrainerData(None if saved is None else saved.row.data, state, is_resized=is_resized)
+            if recorded is not None and run.may_go_back():
+                self._repair = PositionRepair(recorded, self._data)
             for it in (it for it in loaders if getattr(it, "persistent_workers", False)):
                 self._processes.forks.watch(it, is_foreign)
         self._data.follow(loaders, parts_of)
@@ -55,6 +61,19 @@ class TrainerLoaders:
         meter.present.note_epoch()
         rehearsal.note(rehearsal.EPOCH)
         return self._data is not None and self._data.begin_epoch()
+
+    @property
+    def checks_position(self) -> bool:
+        return self._repair is not None and not self._run.left_out.has_changed
+
+    def fetch(self, source: Source, index: int) -> Any:
+        repair = self._repair
+        assert repair is not None
+        if self._run.resumed is not None:
+            return repair.fetch_replayed(source, index)
+        batch = repair.fetch(source, index)
+        self._repair = None
+        return batch
 
     def gather(self, mine: Any) -> list[Any]:
         if not self._run.is_armed:
@@ -110,6 +129,7 @@ class TrainerLoaders:
         if self._data is not None:
             self._data.close()
         self._data = None
+        self._repair = None
 
 
 def start_workers(loaders: Iterable[Any]) -> None:

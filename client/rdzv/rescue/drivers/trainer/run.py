@@ -167,6 +167,8 @@ class TrainerRun(Run):
 
     def note_batch(self, batch: T) -> T:
         self.check.note_batch(batch)
+        if self.is_armed and self._steps == 1 and self._batch.startswith("batch 0 "):
+            self.check.note_first_batch(batch)
         return batch
 
     @meter.metered
