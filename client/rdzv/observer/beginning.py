@@ -96,6 +96,20 @@ def put_counts(graph: ObjectGraph, saved: Mapping[str, Any]) -> list[str]:
     return keys
 
 
+def keys_of_step(graph: ObjectGraph, saved: Mapping[str, Any] | None, step: int) -> list[str]:
+    """Return the keys of unchanged integers that the script may have taken from its checkpoint of this step."""
+    keys = []
+    for name, node in _nodes(graph):
+        found = {} if saved is None else saved["members"].get(name)
+        if type(found) is not dict or not node.is_mapping or node.is_rarely_checked or len(node.first) > LONG:
+            continue
+        for key, number in node.first.items():
+            is_step = is_count(number) and abs(number - step) <= 1 and may_name_count(key)
+            if is_step and found.get(key) != number and key not in node.dirty and node.place.get(key) is number:
+                keys.append(key)
+    return keys
+
+
 def _are_instants(*numbers: int) -> bool:
     """Return whether the script has read these numbers from the clock, as for a deadline."""
     return all(abs(number - time.time()) < _YEAR_S for number in numbers)

@@ -213,6 +213,7 @@ class ResumableLoop:
         elif resumer is not None:
             self.resumer = resumer
             resumer.place.reads_model = ranks.any(resumer.place.reads_model)
+            resumer.loaded_step = loaded.step or loaded.updates
             resumer.has_later_values = may_be_later(loaded, resumer.place, resumer.step)
             self.steps.numbers_steps = not ranks.any(run.record.fields.get("has_ended"))
         return loaded
@@ -420,6 +421,7 @@ class ResumableLoop:
         self._has_beginning = True
         if not has_beginning and self.resumer is not None:
             self.resumer.restore_beginning(variables, with_variables=with_variables)
+            self.resumer.renew_beginning()
         elif not has_beginning:
             with run.disabling_on_error(), suppress(OSError):
                 write_whole(beginning_file(run.folder), values.encode(beginning.read(run.state.graph)))

@@ -9,7 +9,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from rdzv.compat.swallowed import log_swallowed
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.observer import EpochTop, GraphPart, LeftOut, Variables, attached, beginning, unpacked
 from rdzv.rescue import launcher_link
 from rdzv.rescue.catalogue.places.folder import Folder
@@ -21,9 +21,10 @@ from rdzv.rescue.drivers.loop.place import range_in
 from rdzv.rescue.drivers.loop.position import Began, LoopPosition, SmallState
 from rdzv.rescue.drivers.loop.run import LoopRun
 from rdzv.rescue.restore import Restore, ResumedStep
-from rdzv.state import exchange, generators
+from rdzv.state import exchange, generators, values
 from rdzv.state.errors import Refused
 from rendezvousd.common.text import listed
+from rendezvousd.common.whole_files import write_whole
 
 OF_TOP = LeftOut("the top of its epoch has made another")
 LOADED = LeftOut("it may have the values of a later checkpoint", has_changed=False)
@@ -48,6 +49,7 @@ class LoopResumer:
         self._before: SmallState | None = None
         self._loaded: dict[str, Any] | None = None  # the beginning of this round
         self.has_later_values = False  # from the script's checkpoint
+        self.loaded_step = 0  # of that checkpoint
         self.way_back: WayBack | None = None  # of the saved pass
         self.position, self.began = self._read()
         self.place = self.position.place
@@ -63,6 +65,19 @@ class LoopResumer:
         other = beginning.put(graph, saved, () if with_variables else {id(variables.values)})
         self._run.left_out.note(dict.fromkeys(sorted(set(other) - self._saved.names()), LOADED))
         variables.write()
+
+    def renew_beginning(self) -> None:
+        """Record this round's beginning if the saved one has the settings of another job or size.
+
+        Each size has its own, because this round may end before it has saved a step.
+        """
+        if self._saved.is_of_this_job:
+            return
+        with self._run.disabling_on_error(), suppress(OSError):
+            own = beginning.read(self._run.state.graph)
+            stored = self._stored_beginnings() or own
+            sizes = stored.get("sizes", {}) | {exchange.size(): own}
+            write_whole(beginning_file(self._run.folder), values.encode(stored | {"sizes": sizes}))
 
     def restore_epoch(self, variables: Variables, before: SmallState) -> None:
         """Put back the state with which the saved epoch began, before the script runs its body.
@@ -158,15 +173,19 @@ class LoopResumer:
             restore.restore_small(small)
             restore.restore_optimizer()
             restore.restore_large(is_last=True)
-        if self._counts_from_beginning(present) and (first := self._beginning()) is not None:
-            _name_counts(beginning.put_counts(self._run.state.graph, first))
+        if self._counts_from_beginning(present):
+            self._correct_counts(present)
         variables.write()
         self._run.iterators.settle()
         if self.way_back is not None:
             self.way_back.settle()
 
     def _beginning(self) -> Any:
-        """Return the `beginning` of the round that has begun this training. None: this node does not have it."""
+        """Return the `beginning` of the first round of this job and size. None: this node does not have it."""
+        stored = self._stored_beginnings()
+        return stored and stored.get("sizes", {}).get(exchange.size(), stored)
+
+    def _stored_beginnings(self) -> Any:
         try:
             return unpacked(beginning_file(self._run.folder).read_bytes())
         except Exception:  # noqa: BLE001  release 0.6 has no such file, and a kill may have torn it
@@ -175,12 +194,22 @@ class LoopResumer:
 
     def _counts_from_beginning(self, present: Pass) -> bool:
         """Return whether the indexes include the steps of the script's checkpoint, so that it must not add those."""
-        if present.began.get("is_inherited"):  # the beginning has the settings of another job or size
-            return False
-        resume = self._run.iterators.resume
         is_only_pass = self.began.epoch is None and self.place.start is None
-        is_whole = "counts" in present.began and not (present.began.get("is_cut") or present.has_caught_up)
-        return resume.is_of_this_job and resume.has_checkpoint and is_only_pass and is_whole
+        is_cut = present.began.get("is_cut") and self._saved.size == exchange.size()
+        return is_only_pass and not (is_cut or present.has_caught_up)
+
+    def _correct_counts(self, present: Pass) -> None:
+        """Take back integers such as `start`. In another job or size they may be new settings, and are only named."""
+        graph = self._run.state.graph
+        resume = self._run.iterators.resume
+        is_own = resume.is_of_this_job and "counts" in present.began and not present.began.get("is_inherited")
+        if is_own and resume.has_checkpoint and (first := self._beginning()) is not None:
+            _name_counts(beginning.put_counts(graph, first))
+        elif self.loaded_step and (keys := beginning.keys_of_step(graph, self._stored_beginnings(), self.loaded_step)):
+            launcher_link.say_once(
+                f"the loop goes on at index {present.index}, which includes the steps of the script's checkpoint. If "
+                f"the script adds {_listed(keys)} to it, it counts those twice and may end early"
+            )
 
     def _read(self) -> tuple[LoopPosition, Began]:
         return LoopPosition.of(unpacked(self._saved.position)), Began.of(unpacked(self._saved.row.began or b""))
@@ -231,5 +260,9 @@ class LoopResumer:
 def _name_counts(keys: list[str]) -> None:
     """One of them may be a setting that the script changes on purpose at a restart."""
     if keys:
-        names = listed([f"`{key}`" for key in sorted(set(keys))])
+        names = _listed(keys)
         launcher_link.say_once(f"the loop counts from its first start, so the resume takes {names} from there too")
+
+
+def _listed(keys: list[str]) -> str:
+    return listed([f"`{key}`" for key in sorted(set(keys))])
