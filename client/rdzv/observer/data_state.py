@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import sys
+import weakref
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -55,7 +56,8 @@ class _DataGraph(Watch):
     _collects = _leaves_setups = _seals_dicts = False
 
     def __init__(self, is_foreign: Callable[[Any], bool], carried: Container[int] | None, *, is_process: bool) -> None:
-        super().__init__(self._leave_iterator)
+        graph = weakref.proxy(self)  # a cycle would keep a loader and its persistent processes until a collection
+        super().__init__(partial(_DataGraph._leave_iterator, graph))
         self.followed: dict[str, tuple[reach.Positioned, int]] = {}  # iterators, with their first index
         self.shared: dict[str, Tensor] = {}  # memory that other processes have too
         self.row_probes: dict[str, RowProbe] = {}  # at the large data of a loader's process

@@ -8,7 +8,7 @@ source_parts.py        the counters and generators with which that has begun
 read_ahead.py          reads a source again that has threads
 reading_time.py        estimates how long reading again would take
 script_iterators.py    counts the items that the script takes with `next()`; cursors.py finds their place
-new_generators.py      describes a generator over a loader that the first step has made
+new_generators.py      describes how to make a generator again
 loader_restart.py      begins the loaders inside such an iterator again
 samplers.py            saves the epoch and the generator of a DataLoader's samplers
 draws.py               the random numbers of an IterableDataset that is read again

@@ -1,16 +1,16 @@
-"""Describe a generator over a DataLoader that the first step has made, so that the next round can make it again."""
+"""Describe how to make a generator again: one that the first step has made, or one that a repair must read again."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
 from functools import partial
-from types import GeneratorType
+from types import FrameType, FunctionType, GeneratorType
 from typing import Any, NamedTuple
 
-from rdzv.compat import bytecode, frames
+from rdzv.compat import bytecode, frames, heap
 from rdzv.observer import Uncarried, policy
-from rdzv.rescue.data import loader_restart
+from rdzv.rescue.data import cursors, loader_restart
 
 
 class NewGenerator(NamedTuple):
@@ -27,12 +27,35 @@ def describe(value: object) -> NewGenerator | None:
     if len(iterations := loader_restart.read(value)) != 1:
         return None
     [(_, _, began)] = iterations
-    code, _ = frames.position_of(frame)
-    outermost, *inner = value.__qualname__.split(".")  # type: ignore[attr-defined]  # it is a generator
-    function: Any = frames.globals_of(frame).get(outermost)
+    call = _call_of(frame, [_named_function(value, frame)])
+    if began is None or call is None:
+        return None
+    return NewGenerator(call, loader_restart.inside(value)[0], began)
+
+
+def call_of_unread(value: object) -> partial[Any] | None:
+    """Return what makes an equal generator in this process. None: it has begun, or it uses up another iterator."""
+    if type(value) is not GeneratorType or inspect.getgeneratorstate(value) != inspect.GEN_CREATED:
+        return None
+    frame = frames.of_generator(value)
+    if frame is None or len(cursors.nested(value)) > 1:
+        return None
+    # A generator refers to its function only since Python 3.11.
+    return _call_of(frame, [*heap.referents(value), _named_function(value, frame)])
+
+
+def _named_function(generator: Any, frame: FrameType) -> object:
+    outermost, *inner = generator.__qualname__.split(".")
+    function = frames.globals_of(frame).get(outermost)
     for name in inner:
         function = getattr(function, name, None)
-    if began is None or bytecode.code_of(function) is not code or not inspect.isfunction(function):
+    return function
+
+
+def _call_of(frame: FrameType, candidates: list[Any]) -> partial[Any] | None:
+    code, _ = frames.position_of(frame)
+    functions = (found for found in candidates if type(found) is FunctionType and bytecode.code_of(found) is code)
+    if (function := next(functions, None)) is None:
         return None
     variables = frames.locals_of(frame)
     kept = variables.keys() - bytecode.variables_assigned_in(code)
@@ -41,7 +64,7 @@ def describe(value: object) -> NewGenerator | None:
     parameters = inspect.signature(function).parameters.values()
     if any(parameter.name not in arguments or parameter.kind is parameter.POSITIONAL_ONLY for parameter in parameters):
         return None
-    return NewGenerator(partial(function, **arguments), loader_restart.inside(value)[0], began)
+    return partial(function, **arguments)
 
 
 def make_again(call: partial[Any]) -> Any:

@@ -43,6 +43,7 @@ T = TypeVar("T")
 
 END = object()  # in the place of a batch
 fetching: list[Pass] = []  # the passes that are fetching a batch, the innermost one last
+_passes: weakref.WeakSet[Pass] = weakref.WeakSet()  # a variable of the script may have the iterable of its loop too
 
 
 def do_nothing() -> None:
@@ -101,6 +102,7 @@ class Pass:
 
     def __init__(self, iterable: Any, draws: Draws | None, *, with_transforms: bool = False) -> None:
         """`with_transforms`: see `SourceParts`."""
+        _passes.add(self)
         self.iterable = iterable
         self.has_caught_up = False  # by `reading_on.by_count`
         self.start: Start | None = None  # once a restore has compared it
@@ -265,6 +267,19 @@ class Pass:
         is_whole = type(self.iterable) is itertools.islice and began.get("cursor", [])[:1] == [0]
         if is_whole and stops and stops[0] and stops[0] != cursors.stops_of(self.iterable)[0]:
             self._batches = itertools.islice(cursors.nested(self.iterable)[1], stops[0] - self.index)
+
+    def begin_with(self, generator: Iterator[Any]) -> None:
+        """Begin again with a new generator, which replaces the old one for all passes over that."""
+        old = self.iterable
+        draws = self._draws
+        for other in _passes:
+            if other.iterable is old:
+                other.replace_iterator(generator)
+        old.close()
+        self.begin_again()
+        self._draws = draws
+        if draws is not None:
+            draws.begin_again()
 
     def replace_iterator(self, iterator: Iterator[Any]) -> None:
         self.iterable = self._batches = iterator

@@ -13,7 +13,7 @@ from torch.utils.data import IterableDataset
 from rdzv.compat import torch_private
 from rdzv.observer import DataState, Members, OwnReading, Uncarried
 from rdzv.rescue.budget import meter
-from rdzv.rescue.data import batch_marks, cursors, loader_restart, reading_on, samplers, ways
+from rdzv.rescue.data import batch_marks, cursors, loader_restart, new_generators, reading_on, samplers, ways
 from rdzv.rescue.data.read_ahead import ReadAhead
 from rdzv.rescue.data.resumable_iterable import END, Pass, do_nothing
 from rdzv.rescue.data.ways import Mark, Outcome, Start, Trail, Way
@@ -92,6 +92,7 @@ class WayBack:
         self._rewound: set[str] = set()  # the paths of counters
         self._is_moved = False  # by the script, as counters show
         self._data: DataState | None = None  # None: the source cannot begin again
+        self._make_generator: Callable[[], Any] | None = None  # if that is how it begins again
         self._ahead: ReadAhead | None = None
         self._after_reading: dict[str, int | None] = {}  # the rewound counters, as its threads have left them
         self._makes_collectives = False
@@ -166,7 +167,8 @@ class WayBack:
             return
         self._rewound = set(earlier)
         if length is not None:  # it may shrink with each batch
-            self._index_at = lambda _: self._target.index
+            index = self._target.index  # a cycle through `self` would keep the processes of the loader
+            self._index_at = lambda _: index
         if is_whole:
             present.parts.put_orders(began["order"])
 
@@ -175,6 +177,10 @@ class WayBack:
         if earlier is not None:
             self._rewound |= earlier._rewound
             self._ahead = earlier._ahead
+        if earlier is not None and earlier._pass is self._pass and earlier._make_generator is not None:
+            self._make_generator = earlier._make_generator
+            self._data = earlier._data
+            self._makes_collectives = earlier._makes_collectives
         if self.way in (Way.READING, Way.READING_ON):
             self._watch_threads()
 
@@ -182,11 +188,11 @@ class WayBack:
         """Go to the position, except for its random state. `after_first` runs after the first batch that is read."""
         present = self._pass
         own = present.began
-        if self._is_checked() and self.way is not Way.READING and not hasattr(present.iterable, "__next__"):
-            self._data = DataState({"source": present.iterable}, is_foreign=lambda value: type(value) is Members)
+        if self._resume.reject is not None and self.way is not Way.READING:
+            self._prepare_repair()
         collectives = torch_private.collectives()
         self._move(self.way, after_first)
-        self._makes_collectives = collectives != torch_private.collectives()
+        self._makes_collectives |= collectives != torch_private.collectives()
         if present.index != self._target.index:
             present.began |= {key: own[key] for key in ("counts", "length", "order", "stops")} | {"is_cut": True}
         elif not self._resume.is_of_this_job:
@@ -291,6 +297,18 @@ class WayBack:
         if self._resume.reject is not None:
             self._resume.reject(f"{self._target.name} on rank {exchange.rank()} {finding}. It was restored {tried}")
 
+    def _prepare_repair(self) -> None:
+        """Record the source as it is before its skip, if it can begin again."""
+        present = self._pass
+        if (call := new_generators.call_of_unread(present.iterable)) is not None:
+            self._make_generator = call
+            source = list(present.parts.objects.values())
+        elif self._is_checked() and not hasattr(present.iterable, "__next__"):
+            source = present.iterable
+        else:
+            return
+        self._data = DataState({"source": source}, is_foreign=lambda value: type(value) is Members)
+
     def _fetch_checked(self) -> Any:
         if not self._is_checked() or self._resume.lacks_value():
             return self._pass.fetch()
@@ -308,7 +326,9 @@ class WayBack:
         tried = self.way.value
         # The other ranks would not make these collectives again.
         is_alone = not self._makes_collectives and collectives == torch_private.collectives()
-        if self._data is not None and is_alone and (finding or self.way is Way.STATE):
+        # A generator may have other effects, so it runs again only to spare the job its way back to the checkpoint.
+        is_due = (finding or self.way is Way.STATE) if self._make_generator is None else (finding and is_misplaced)
+        if self._data is not None and is_alone and is_due:
             if not finding and not self._begins_as_before():
                 return self._fetch_again(self.way, at_boundary, random)
             log.warning(REPAIRS, self._target.name, exchange.rank(), tried, self._target.index)
@@ -412,7 +432,10 @@ class WayBack:
     def _begin_again(self) -> None:
         assert self._data is not None
         began = self._target.began
-        self._pass.begin_again()
+        if self._make_generator is None:
+            self._pass.begin_again()
+        else:
+            self._pass.begin_with(self._make_generator())
         self._data.put(b"")
         self._pass.parts.put_counts(began.get("counts", {}))
         if "order" in began:
@@ -432,7 +455,8 @@ class WayBack:
         """Go to the position once more, now that all else is restored."""
         assert self._data is not None
         self._begin_again()
-        reading = OwnReading([self._pass.iterable] if way is Way.READING else [])
+        sources = [self._pass.iterable] if self._make_generator is None else self._pass.parts.objects.values()
+        reading = OwnReading(sources if way is Way.READING else [])
         self._move(way)
         self.finish()
         reading.end()

@@ -1,10 +1,12 @@
 """Rule "Wrong position": a source at another batch is read again, and no step trains with it."""
 
+import gc
 import json
 import os
 import random
 import threading
 import time
+import weakref
 from functools import partial
 from itertools import islice, pairwise
 from pathlib import Path
@@ -17,7 +19,7 @@ import rdzv
 from rdzv import worker
 from rdzv.rescue.restore import ResumedStep
 from tests.unit.rescue.loop_job import Script
-from tests.unit.rescue.pipelines import BATCHES, Rows, StatefulLoader, Trainer
+from tests.unit.rescue.pipelines import BATCHES, PassingLoader, Rows, StatefulLoader, Trainer
 from tests.unit.rescue.scripts import lines
 
 unseen = threading.local()  # no rescue carries its attributes
@@ -85,6 +87,7 @@ REPAIRED = {
     "a state without a position": lambda: Forgetful(Rows("own"), 2, shuffle=True),
     "a state that is ahead": lambda: Hasty(Rows("own")),
     "a sampler that the script has moved": lambda: DataLoader(Rows(), 2, sampler=HiddenOffset()),
+    "a generator over that": lambda: Trainer(DataLoader(Rows(), 2, sampler=HiddenOffset())).batches(),
 }
 
 
@@ -106,6 +109,28 @@ def test_so_is_an_iterator_of_the_script(job, caplog):
     assert "`iter(Forgetful)` was at another batch" in caplog.text
 
 
+@pytest.mark.deep
+@pytest.mark.parametrize("is_iterable", [False, True])
+def test_a_variable_gets_the_generator_that_is_read_again(job, caplog, is_iterable):
+    def run(script):
+        unseen.start = 0
+        if Path("last.pt").exists():
+            weights, unseen.start = torch.load("last.pt")
+            script.model.load_state_dict(weights)
+        batches = Trainer(DataLoader(Rows("global"), 2, sampler=HiddenOffset())).batches()
+        for _, item in rdzv.batches(script.state, batches if is_iterable else range(BATCHES)):
+            script.learn((item if is_iterable else next(batches)).floor())
+            if script.state.step == 2:
+                torch.save((script.model.state_dict(), 2), "last.pt")
+            if script.state.step == BATCHES - 1:
+                break
+        assert int(next(batches)[0, 0]) == 2 * (BATCHES - 1)
+        Path("last.pt").unlink()
+
+    job.resume(run, KILL, later=[("backward", 6)])
+    assert "batches are read again" in caplog.text
+
+
 MOVED = {
     "a hidden offset": lambda: (batch for batch in torch.arange(64.0).view(-1, 2, 4)[unseen.start :]),
     "an argument": lambda: rows_from(unseen.start),
@@ -121,7 +146,7 @@ def test_a_generator_that_the_script_has_moved_is_not_skipped_twice(job, caplog,
 
 
 def test_a_source_that_cannot_begin_again_sends_the_job_back_before_it_trains(job):
-    run = partial(train, make=behind_generator)
+    run = partial(train, make=lambda: map(torch.clone, behind_generator()))
     job.fail(run, Script(KILL))
     line = job.goes_back(run, second := Script())
     assert "because the script's checkpoint has moved it too. It was restored by its sampler." in line
@@ -132,7 +157,7 @@ def test_a_source_that_cannot_begin_again_sends_the_job_back_before_it_trains(jo
 
 def test_an_inexact_job_trains_on(job, monkeypatch):
     monkeypatch.setenv(worker.RESCUE_JOB, json.dumps({"is_inexact": True}))
-    run = partial(train, make=behind_generator)
+    run = partial(train, make=lambda: map(torch.clone, behind_generator()))
     job.fail(run, Script(KILL))
     run(Script())
     assert job.said("differs")
@@ -228,6 +253,40 @@ def test_a_deadline_stays_and_the_integers_that_go_back_are_named(job, caplog):
     assert "the resume takes `start` from there" in caplog.text
 
 
+def test_a_later_job_names_a_start_that_the_indexes_include(job, monkeypatch, caplog):
+    def run(script, start=0, saves_at=2):
+        if start:
+            script.model.load_state_dict(torch.load("last.pt"))
+        for index, batch in rdzv.batches(script.state, script.loader):
+            script.learn(batch)
+            if start + index + 1 == saves_at:
+                torch.save(script.model.state_dict(), "last.pt")
+
+    job.fail(run, Script(KILL))
+    monkeypatch.setenv(worker.JOB_UID, "second")
+    monkeypatch.setenv(worker.RESCUE_JOB, json.dumps({"adopted": ["job"]}))
+    run(Script(), start=2)
+    assert "If the script adds `start` to it" in caplog.text
+
+
+def test_a_later_checkpoint_does_not_bring_back_the_numbers_of_another_size(job):
+    def run(script, workers=1):
+        if Path("last.pt").exists():
+            script.model.load_state_dict(torch.load("last.pt"))
+        for _, step in rdzv.batches(script.state, range(9)):
+            script.learn(torch.rand(2, 4))
+            script.trained.append(workers)
+            if step == 6:
+                torch.save(script.model.state_dict(), "last.pt")
+
+    job.fail(partial(run, workers=2), Script(("backward", 3)))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ResumedStep, "size", property(lambda _: 2, lambda *_: None), raising=False)
+        job.fail(run, Script(("begin", 7)))
+    run(third := Script())
+    assert set(third.trained) == {1}
+
+
 class LateDraws:
     def __iter__(self):
         for _ in range(2 * BATCHES):
@@ -255,3 +314,22 @@ def test_shards_in_another_order_get_a_warning(job, caplog, step):
     job.fail(run, Script(("backward", step)))
     run(Script())
     assert "its shuffle has no fixed seed" in caplog.text
+
+
+@pytest.mark.parametrize("kind", [DataLoader, PassingLoader])
+def test_a_resume_frees_its_loader_without_a_collection(job, request, kind):
+    """Otherwise its processes would live on."""
+
+    def run(script):
+        for _ in rdzv.epochs(script.state, range(1)):
+            loader = kind(Rows(), 2)
+            for _, batch in rdzv.batches(script.state, loader):
+                script.learn(batch)
+            reference = weakref.ref(loader)
+            del loader
+            assert reference() is None
+
+    job.fail(run, Script(KILL))
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    run(Script())
