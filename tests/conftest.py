@@ -74,7 +74,7 @@ def _no_watched_files():
     """A thread watches the files of each training. A later test's full disk would make it remove them, with a line."""
     yield
     if (room := sys.modules.get("rdzv.rescue.files.room")) is not None:
-        with room._files.lock:
+        with room._files.looking:
             room._files.kept.clear()
 
 

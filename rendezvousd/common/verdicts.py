@@ -17,6 +17,9 @@ from rendezvousd.common.text import exception_at, headline
 ERROR_WORDS = 6
 OUTAGE = "outage:"  # begins the explanation of a job that pauses before its next try
 HANG = 1  # the error of all workers that hang
+AUTO_SHARE = 0.1  # of the time that the job has trained
+AUTO_MIN_S = 30.0  # a shorter timeout is none, so a job that is being debugged fails at once
+AUTO_MAX_S = 600.0
 
 
 class Recap(Struct, frozen=True, kw_only=True):
@@ -54,6 +57,12 @@ class Verdict(Struct, frozen=True, kw_only=True):
     drops_record: bool = False  # with SET_ASIDE: the script then chooses its checkpoint itself
     has_aside: bool = False  # a rescue that was set aside is further than the training
     memo: bytes = b""  # the daemon's own state, which nodes return to the next daemon
+
+
+def automatic_timeout_s(trained_s: float) -> float:
+    """Return the default of --outage-timeout for a job that has trained this long."""
+    share_s = AUTO_SHARE * trained_s
+    return min(share_s, AUTO_MAX_S) if share_s >= AUTO_MIN_S else 0.0
 
 
 def error_words(text: str) -> list[str]:

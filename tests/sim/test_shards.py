@@ -176,7 +176,7 @@ BUGS = {
         "Whole state",
     ),
     "a survivor takes its shard to another rank": ((choice._plan, " if rank in it.ranks", ""), "Whole state"),
-    "a snapshot lacks a shard": ((choice.choose, " and is_complete(shards)", ""), "Whole state"),
+    "a snapshot lacks a shard": ((choice.choose, " if is_complete(shards)", ""), "Whole state"),
     "flat shards are loaded at another size": ((choice.choose, " and fits", ""), "Whole state"),
     "all shards go through the folder": ((choice._plan, " if not in_memory.issuperset(it.ranks)", ""), "Few files"),
     "a node brings a dropped snapshot back": ((choice.Generations.kept, "> self.dropped", "> 0"), "Dropped for good"),

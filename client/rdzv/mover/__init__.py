@@ -10,7 +10,6 @@ service.py     executes them
 
 What it has:
 
-shards.py      a shard as chunks with checksums, in a slot or in a copy
 copies.py      the copies of another node's shards, and their memory
 spill.py       moves them to a disk, if the workers need that memory to start
 records.py     the small records that travel with the shards
@@ -26,11 +25,8 @@ throttle.py    how fast it sends; pure
 fetching.py    reads from another mover
 prefetch.py    does so ahead on a newcomer
 
-Storage:
+Storage, whose places are in rdzv.rescue.catalogue:
 
-storage.py     put, get, list and delete, for a bucket or a mount without rename
-bucket.py      the snapshots there
-stored.py      one shard there, and its manifest
-marks.py       which snapshots there are out of use; pure
-writing.py     writes shards there, or to the folder
+writing.py     writes shards to the bucket or the folder
+clerk.py       changes the small files for the workers
 """

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
+from rdzv.rescue.catalogue.core.entries import Entry, State, entries_of
 from rdzv.rescue.catalogue.core.label import Label, Name
 from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES
 from rdzv.rescue.catalogue.places import shards
@@ -22,7 +23,7 @@ NO_ROOM = "it has no memory to spare"
 
 
 class Copies:
-    """Any thread may call."""
+    """A `Place`, in which a training is named by its key. Any thread may call."""
 
     def __init__(self, own_bytes: Callable[[], int], free_bytes: Callable[[], int | None] = memory.free_bytes) -> None:
         """`own_bytes` returns the size of the node's own slots."""
@@ -39,6 +40,16 @@ class Copies:
 
     def whole(self) -> list[Copy]:
         return [copy for copy in self._copies if copy.is_whole]
+
+    def entries(self, training: str, whole: Collection[Name] = ()) -> list[Entry]:
+        return entries_of(copy.label for copy in self._copies if copy.label.training == training)
+
+    def mark(self, training: str, names: Collection[Name], state: State) -> None:
+        if state in (State.ASIDE, State.VOID):
+            self.delete(training, names)
+
+    def delete(self, training: str, names: Collection[Name]) -> None:
+        self.drop(lambda copy: copy.label.training == training and copy.label.name in names)
 
     def find(self, shard: Label) -> Copy | None:
         return next((copy for copy in self.whole() if shards.is_same(copy.label, shard)), None)

@@ -9,11 +9,15 @@ import socket
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
 
-from msgspec import Raw, msgpack
+from msgspec import DecodeError, Raw, msgpack
 
+from rdzv.mover.clerk import Clerk
 from rdzv.rescue.catalogue import mover_calls
+from rdzv.rescue.catalogue.errands import Errand
 from rdzv.rescue.catalogue.mover_calls import FRAME, Envelope, Reply
+from rdzv.rescue.catalogue.places.place import may_pass
 from rdzv.state.errors import Refused, reason
 
 log = logging.getLogger("rdzv.mover")
@@ -39,13 +43,17 @@ class Call:
             raise Refused("its caller has ended")
 
 
-def serve(door: socket.socket, execute: Callable[[Envelope, Call], object]) -> None:
-    """Return when the launcher and all its workers have closed the door."""
+def serve(door: socket.socket, execute: Callable[[Envelope, Call], object], clerk: Clerk) -> None:
+    """Return when the launcher and all its workers have closed the door. Errands are taken before any later call."""
     while True:
         data, fds, _, _ = socket.recv_fds(door, 1, FDS_MAX)
         if not data:
             return
-        if fds:
+        if fds and data == mover_calls.ERRANDS:
+            with open(fds[0], "rb") as file, suppress(DecodeError):  # a later release may have more kinds
+                file.seek(0)
+                clerk.take(msgpack.decode(file.read(), type=list[Errand]))
+        elif fds:
             threading.Thread(target=_attend, args=(fds[0], fds[1:], execute), daemon=True).start()
 
 
@@ -74,4 +82,5 @@ def _reply(envelope: Envelope, call: Call, execute: Callable[[Envelope, Call], o
     except Exception as error:  # the caller must learn of any failure
         is_expected = isinstance(error, Refused | OSError)
         log.debug("%s has failed: %s", type(envelope.request).__name__, reason(error), exc_info=not is_expected)
-        return Reply(Raw(msgpack.encode(None)), reason(error).encode(errors="replace").decode() or "it has failed")
+        problem = reason(error).encode(errors="replace").decode() or "it has failed"
+        return Reply(Raw(msgpack.encode(None)), problem, may_pass(error))

@@ -16,7 +16,7 @@ from rdzv.rescue.catalogue.places import shards
 from rdzv.rescue.catalogue.places.bundle import Bundle
 from rdzv.rescue.catalogue.places.shards import Chunk
 from rdzv.rescue.catalogue.places.slots import chunk_buffer
-from rdzv.state.errors import Refused
+from rdzv.state.errors import Refused, Unreachable
 from rendezvousd.common.partners import Peer
 
 KEY_S = 3.0  # the peer may get the round's key later than this node, or have no free connection
@@ -29,7 +29,8 @@ def naming(peer: Peer) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise Refused(f"node {peer.node_name} at {peer.address} port {peer.port}: {error.strerror or error}") from None
+        kind = Refused if isinstance(error, wire.Damaged) else Unreachable
+        raise kind(f"node {peer.node_name} at {peer.address} port {peer.port}: {error.strerror or error}") from None
     except Refused as why:
         raise Refused(f"node {peer.node_name}: {why}") from None
 

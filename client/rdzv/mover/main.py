@@ -31,7 +31,7 @@ def main() -> None:
     service = Service(settings)
     threading.Thread(target=_watch_memory, args=(service.node,), daemon=True).start()
     os.write(2, f"{READY}\n".encode())
-    door.serve(socket.socket(fileno=DOOR_FD), service.execute)
+    door.serve(socket.socket(fileno=DOOR_FD), service.execute, service.node.clerk)
     os._exit(0)  # a call may hang in a file system
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 
+from rdzv.mover.clerk import Clerk
 from rdzv.mover.copies import Copies
 from rdzv.mover.handshake import Handshakes
 from rdzv.mover.records import Bundles, Collector
@@ -13,10 +14,13 @@ from rdzv.rescue.catalogue.core.label import Label, Name
 from rdzv.rescue.catalogue.mover_calls import Enter, RecordsLabel, key_of, keyed
 from rdzv.rescue.catalogue.places import shards
 from rdzv.rescue.catalogue.places.bundle import Bundle
+from rdzv.rescue.catalogue.places.place import HANGS
 from rdzv.rescue.catalogue.places.shards import InSlot, Shard
 from rdzv.rescue.catalogue.places.slots import Slot
-from rdzv.state.errors import Refused
+from rdzv.state.errors import Refused, Unreachable
 from rendezvousd.common.partners import Peer
+
+SETTLE_S = 60.0
 
 
 class Node:
@@ -28,6 +32,7 @@ class Node:
         self.seat = Enter()
         self.copies = Copies(lambda: sum(slot.allocated_bytes for slot in self._slots))
         self.bundles = Bundles()
+        self.clerk = Clerk()
         self.unshared: set[str] = set()  # the keys of the trainings whose small files travel
         self.sent: set[Name | None] = set()  # the snapshots that the partner may have
         self._slots: list[Slot] = []
@@ -56,6 +61,7 @@ class Node:
         with self._changed:
             if seat.round_uid != self.seat.round_uid and seat.workers:
                 self._collectors = {}
+                self.clerk.begin_round()
             self.seat = seat
             self._changed.notify_all()
 
@@ -94,23 +100,38 @@ class Node:
             for stem in [stem for stem in self._collectors if key_of(os.fsdecode(stem)) == training]:
                 del self._collectors[stem]
         self.bundles.forget(training)
+        self.clerk.forget(training)
 
-    def records_of(self, stem: bytes, *, is_quick: bool = False) -> Bundle:
-        """Return the present records of a training; see `Collector.collect`. Raises OSError."""
-        with_files = key_of(os.fsdecode(stem)) in self.unshared
-        return self.collector(stem).collect(self._step_files.values(), with_files=with_files, is_quick=is_quick)
+    def require_settled(self, stem: bytes) -> None:
+        """Return when the small files of a training can be read. Raises Unreachable."""
+        self.clerk.require_side_files(stem, SETTLE_S)
+        if not self.clerk.settle(SETTLE_S):
+            raise Unreachable(HANGS)
 
-    def keep_records(self, stem: bytes, seat: Enter, *, is_quick: bool = False) -> tuple[RecordsLabel, Bundle]:
+    def records_of(self, stem: bytes, *, only_steps: bool = False) -> Bundle:
+        """Return the present records of a training. `only_steps`: its files are not read again.
+
+        Raises OSError and Refused.
+        """
+        collector = self.collector(stem)
+        if not only_steps and key_of(os.fsdecode(stem)) in self.unshared:
+            self.require_settled(stem)
+            collector.read_files()
+        record = self.clerk.remembered(stem).get(".json") if 0 in self.seat.ranks else None
+        return collector.collect(self._step_files.values(), record)
+
+    def keep_records(self, stem: bytes, seat: Enter, *, only_steps: bool = False) -> tuple[RecordsLabel, Bundle]:
         """The same with their label. This node keeps them too, because its own ranks go back with the others."""
+        had_files = self.collector(stem).has_files
+        bundle = self.records_of(stem, only_steps=only_steps)
         label = RecordsLabel(
             training=key_of(os.fsdecode(stem)),
             round=seat.round,
             launcher=self.settings.launcher,
             first_rank=seat.first_rank,
             workers=seat.workers,
-            has_files=key_of(os.fsdecode(stem)) in self.unshared,
+            has_files=had_files if only_steps else self.collector(stem).has_files,
         )
-        bundle = self.records_of(stem, is_quick=is_quick)
         if bundle.index and seat.round_uid == self.seat.round_uid:
             self.bundles.put(label, bundle)
         return label, bundle

@@ -12,6 +12,7 @@ from contextlib import closing
 
 from rdzv.mover import fetching
 from rdzv.mover.node import Node
+from rdzv.rescue.catalogue.core import copying
 from rdzv.rescue.catalogue.core.label import Label, Name
 from rdzv.rescue.catalogue.mover_calls import Enter, Holding
 from rdzv.rescue.catalogue.places import shards
@@ -49,15 +50,10 @@ class Prefetch:
             self._has_own.set()
 
     def _fetch_own(self, holding: Holding) -> Name | None:
-        """Copy the newest snapshot of which a peer has all ranks of this seat, and return its name."""
-        ranks = set(self._seat.ranks)
-        found = [shard for shard in holding.shards if shard.world_size == self._seat.world_size]
-        for name in sorted({shard.name for shard in found}, reverse=True):
-            wanted = [shard for shard in found if shard.name == name and ranks.intersection(shard.ranks)]
-            if ranks <= {rank for shard in wanted for rank in shard.ranks}:
-                self._copy(holding, wanted)
-                return name
-        return None
+        """Copy the shards of this seat, and return the name of their snapshot."""
+        wanted = copying.to_prefetch(holding.shards, self._seat.ranks, self._seat.world_size)
+        self._copy(holding, wanted)
+        return wanted[0].name if wanted else None
 
     def _cover(self, holding: Holding, name: Name) -> None:
         """Copy a peer's own shards of a snapshot, unless another node has replicas of them."""

@@ -1,15 +1,11 @@
-"""The small records of a training: its small files, and the records of steps with which a resume is checked.
-
-They are cut into chunks that their checksums name, so only the end of a growing file is sent again.
-"""
+"""Collects the records that travel with this node's shards, and keeps those of its partners."""
 
 from __future__ import annotations
 
 import json
-import os
 import threading
 from collections import deque
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -88,11 +84,12 @@ class Collector:
         self._round_uid = round_uid
         self._ranks = ranks
         self._lock = threading.Lock()
+        self._reading = threading.Lock()
         self._pinned: deque[int] = deque(maxlen=PINNED_MAX)
         self._steps: dict[tuple[int, int], bytes] = {}  # as JSON, by rank and step
         self._parsed: dict[records.Texts, _Step | None] = {}
         self._stamps: dict[str, object] = {}
-        self._last = Bundle()
+        self._files: Bundle | None = None  # as of the last shard
 
     def pin(self, step: int) -> None:
         """Keep the records with which a resume from this step is checked. The workers soon overwrite them."""
@@ -101,23 +98,43 @@ class Collector:
                 self._pinned.append(step)
 
     @property
+    def has_files(self) -> bool:
+        return self._files is not None
+
+    @property
     def has_pinned_records(self) -> bool:
         """Whether the last `collect` has found the workers past the steps that check the pinned snapshots."""
+        pinned = self._pinned.copy()
+        return bool(pinned) and self.has_finished(max(pinned) + CHECKED_STEPS)
+
+    def has_finished(self, step: int) -> bool:
         with self._lock:
-            newest = max((step for _, step in self._steps), default=0)
-            return bool(self._pinned) and newest > max(self._pinned) + CHECKED_STEPS
+            return any(later > step for _, later in self._steps)
 
-    def collect(self, fds: Iterable[int], *, with_files: bool, is_quick: bool) -> Bundle:
-        """Return the present records. `fds`: the workers' files with the records of their steps.
+    def read_files(self) -> None:
+        """Read the small files for a shard that is about to travel. Raises OSError."""
+        with self._reading:
+            last = self._files or Bundle()
+            files = Bundle()
+            for ending, path in small_files.files_of(self._stem, self._ranks).items():
+                with suppress(FileNotFoundError):
+                    self._add_file(files, ending, path, last)
+            if ".json" in last.index and ".json" not in files.index:  # a disk may die before its host
+                return
+            self._stamps = {ending: stamp for ending, stamp in self._stamps.items() if ending in files.index}
+            self._files = files
 
-        `is_quick`: large files stay as they were. They grow in each step, but only the next snapshot needs their end.
+    def collect(self, fds: Iterable[int], record: bytes | None = None) -> Bundle:
+        """Return the files that were read last, with the present records of steps. This reads no disk.
+
+        `fds`: the workers' files with the records of their steps. `record`: a newer one of the training.
         """
         with self._lock:
-            bundle = Bundle()
+            files = self._files or Bundle()
+            bundle = Bundle(dict(files.index), dict(files.chunks), files.is_partial)
+            if record is not None and self.has_files:
+                bundle.add(".json", record)
             self._add_steps(bundle, fds)
-            if with_files:
-                self._add_files(bundle, is_quick=is_quick)
-            self._last = bundle
             return bundle
 
     def _add_steps(self, bundle: Bundle, fds: Iterable[int]) -> None:
@@ -140,33 +157,13 @@ class Collector:
             return None
         return _Step(record.rank, record.step, json.dumps(vars(record)).encode())
 
-    def _add_files(self, bundle: Bundle, *, is_quick: bool) -> None:
-        for ending, path in files_of(self._stem, self._ranks).items():
-            with suppress(FileNotFoundError):
-                status = path.stat()
-                stamp = status.st_ino, status.st_mtime_ns, status.st_size
-                is_large = status.st_size > CHUNK_BYTES or len(self._last.index.get(ending, ())) > 1
-                may_stay = self._stamps.get(ending) == stamp or (is_quick and is_large)
-                if bundle.size + status.st_size > BYTES_MAX:
-                    bundle.is_partial = True
-                elif may_stay and ending in self._last.index and not small_files.is_of_node(ending):
-                    bundle.take(ending, self._last)
-                else:
-                    bundle.add(ending, path.read_bytes())
-                    self._stamps[ending] = stamp
-        self._keep_lost(bundle, is_quick=is_quick)
-        self._stamps = {ending: stamp for ending, stamp in self._stamps.items() if ending in bundle.index}
-
-    def _keep_lost(self, bundle: Bundle, *, is_quick: bool) -> None:
-        """A disk may die before its host, and no resume finds a snapshot without the record of its training."""
-        if is_quick or (".json" in self._last.index and ".json" not in bundle.index):
-            for ending in self._last.index.keys() - bundle.index.keys():
-                bundle.take(ending, self._last)
-
-
-def files_of(stem: str, ranks: Container[int]) -> Mapping[str, Path]:
-    """Return the small files of these ranks by their endings, after those of their node. Raises OSError."""
-    folder, name = os.path.split(stem)
-    endings = [entry.removeprefix(name) for entry in os.listdir(folder) if entry.startswith(name)]
-    endings.sort(key=lambda ending: (not small_files.is_of_node(ending), ending))
-    return {ending: Path(stem + ending) for ending in endings if small_files.is_needed_by(ending, ranks)}
+    def _add_file(self, files: Bundle, ending: str, path: Path, last: Bundle) -> None:
+        status = path.stat()
+        stamp = status.st_ino, status.st_mtime_ns, status.st_size
+        if files.size + status.st_size > BYTES_MAX:
+            files.is_partial = True
+        elif self._stamps.get(ending) == stamp and ending in last.index and not small_files.is_of_node(ending):
+            files.take(ending, last)
+        else:
+            files.add(ending, path.read_bytes())
+            self._stamps[ending] = stamp

@@ -26,10 +26,10 @@ from rendezvousd.common.text import size_text
 
 log = logging.getLogger("rdzv.mover")
 
-MIRROR_S = 0.1  # between two looks at the records, at least
-MIRROR_CORE_SHARE = 0.0025  # for each worker
+LOOK_S = 0.1  # between two looks at the records of steps, at least
+LOOK_CORE_SHARE = 0.0025  # for each worker
 ALIVE_S = 2.0  # between two signs of life on an idle connection
-RETRY_S = 5.0  # of the mirror, after an error
+RETRY_S = 5.0  # of those looks, after an error
 PAUSE_STEP_S = 0.05
 
 
@@ -49,19 +49,19 @@ class Sender:
         self._used_at = 0.0
         self._throttle: Throttle | None = None
         self._pauses_until = 0.0
-        self._wakes_mirror = threading.Event()
-        self._mirrored: dict[RecordsLabel, dict[str, list[int]]] = {}  # on the present connection
+        self._wakes_follower = threading.Event()
+        self._pushed: dict[RecordsLabel, dict[str, list[int]]] = {}  # on the present connection
         self._pledged: Sequence[InSlot] = ()
         self._is_training = True
         self._has_ended = threading.Event()
-        threading.Thread(target=self._mirror, daemon=True).start()
+        threading.Thread(target=self._follow_steps, daemon=True).start()
 
     def send(self, stem: bytes, shard: InSlot | None, keep: Name | None, on_progress: Callable[[], None]) -> None:
         """Return when the partner has the shard. Raises Refused.
 
         The records go first, because a shard is useless without them.
         """
-        self._wakes_mirror.set()  # before the workers overwrite the next records
+        self._wakes_follower.set()  # before the workers overwrite the next records
         with self._lock:
             self._push_all_records(stem)
             if shard is not None:
@@ -92,7 +92,7 @@ class Sender:
     def end(self) -> None:
         """Stop all transfers, and withdraw the pledge. This does not block."""
         self._has_ended.set()
-        self._wakes_mirror.set()
+        self._wakes_follower.set()
 
     @contextmanager
     def _turn(self) -> Iterator[Connection]:
@@ -117,7 +117,7 @@ class Sender:
         if self._connection is not None:
             self._connection.close()
         self._connection = None
-        self._mirrored = {}
+        self._pushed = {}
         self._pledged = ()
 
     def _push(self, connection: Connection, shard: InSlot, keep: Name | None, on_progress: Callable[[], None]) -> None:
@@ -139,10 +139,10 @@ class Sender:
         if not bundle.chunks.keys() >= set(lacking):
             raise wire.Damaged("it asks for a chunk that was not offered")
         self._stream(connection, _send_records(connection, bundle, lacking), len(lacking), _go_on)
-        self._mirrored[label] = bundle.index
+        self._pushed[label] = bundle.index
 
     def _is_news(self, label: RecordsLabel, bundle: Bundle) -> bool:
-        return bool(bundle.index) and not bundle.is_partial and self._mirrored.get(label) != bundle.index
+        return bool(bundle.index) and not bundle.is_partial and self._pushed.get(label) != bundle.index
 
     def _stream(
         self, connection: Connection, sending: Iterator[int], count: int, on_progress: Callable[[], None]
@@ -184,35 +184,35 @@ class Sender:
                 connection.sync()
                 self._used_at = time.monotonic()
 
-    def _mirror(self) -> None:
-        """Send the records when they change, also between two snapshots, and keep the connection alive."""
-        while not self._has_ended.wait(MIRROR_S):
-            self._wakes_mirror.clear()
+    def _follow_steps(self) -> None:
+        """Let the records of later steps follow a snapshot, for the check of its resume. Keep the connection alive."""
+        while not self._has_ended.wait(LOOK_S):
+            self._wakes_follower.clear()
             cpu_at = time.thread_time()
             try:
-                self._mirror_once()
-                pause_s = self._mirror_pause_s(time.thread_time() - cpu_at)
+                self._push_steps()
+                pause_s = self._look_pause_s(time.thread_time() - cpu_at)
             except (OSError, Refused) as error:
                 log.debug("the records are not sent: %s", error)
                 pause_s = RETRY_S
             if not self._has_ended.is_set():
-                self._wakes_mirror.wait(pause_s)
+                self._wakes_follower.wait(pause_s)
         with self._lock:
             self._disconnect()
 
-    def _mirror_pause_s(self, cpu_s: float) -> float:
+    def _look_pause_s(self, cpu_s: float) -> float:
         """Later records are not urgent, because a dead host takes the job back to the partner's snapshot."""
         trainings = self.seat.trainings
         if trainings and self._node.collector(trainings[-1]).has_pinned_records:
             return ALIVE_S
-        return min(cpu_s / (MIRROR_CORE_SHARE * self.seat.workers) - MIRROR_S, ALIVE_S)
+        return min(cpu_s / (LOOK_CORE_SHARE * self.seat.workers) - LOOK_S, ALIVE_S)
 
-    def _mirror_once(self) -> None:
+    def _push_steps(self) -> None:
         has_turn = self._lock.acquire(blocking=False)
         try:
             for stem in self.seat.trainings if self._is_training else ():
                 # This also keeps the pinned records while a long transfer has the connection.
-                label, bundle = self._node.keep_records(stem, self.seat, is_quick=True)
+                label, bundle = self._node.keep_records(stem, self.seat, only_steps=True)
                 if has_turn and self._is_news(label, bundle):
                     with self._turn() as connection:
                         self._push_records(connection, label, bundle)

@@ -9,24 +9,28 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
+from functools import partial
 from typing import Any
 
 from rdzv.mover import fetching
 from rdzv.mover.door import Call
-from rdzv.mover.node import Node
+from rdzv.mover.node import SETTLE_S, Node
 from rdzv.mover.prefetch import Prefetch
 from rdzv.mover.sender import Sender
 from rdzv.mover.server import Server
 from rdzv.mover.settings import Settings
 from rdzv.mover.spill import spill
 from rdzv.mover.writing import Writer
+from rdzv.rescue.catalogue import keeping
 from rdzv.rescue.catalogue import mover_calls as calls
+from rdzv.rescue.catalogue.core.entries import shards_in_use
 from rdzv.rescue.catalogue.core.label import Label
 from rdzv.rescue.catalogue.mover_calls import Holding
-from rdzv.rescue.catalogue.places import marks, shards
+from rdzv.rescue.catalogue.places import shards
 from rdzv.rescue.catalogue.places.bucket import Bucket
 from rdzv.rescue.catalogue.places.bundle import Bundle
+from rdzv.rescue.catalogue.places.disk import Disk
 from rdzv.rescue.catalogue.places.shards import InSlot, Shard
 from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.state.errors import Refused
@@ -58,24 +62,26 @@ class Service:
             calls.Salvage: lambda request, call: self._writer(request.stem, call).salvage(request.step),
             calls.Tidy: self._tidy,
             calls.Survey: self._survey,
-            calls.ListStored: lambda request, call: self._bucket.listing(request.training, call.note_progress),
+            calls.ListStored: self._list,
             calls.Fetch: self._fetch,
             calls.FetchRecords: self._fetch_records,
-            calls.FetchStoredRecords: lambda request, _: self._bucket.open(request.shard).records().contents(),
+            calls.FetchStoredRecords: lambda request, _: self._bucket.records(request.shard),
             calls.Promise: self._promise,
             calls.HandOver: self._hand_over,
             calls.Forget: self._forget,
             calls.Drop: self._drop,
-            calls.TakeBack: self._take_back,
-            calls.Recall: lambda *_: self._bucket.trainings(settings.continued),
-            calls.Remove: lambda request, call: self._bucket.remove(request.training, call.note_progress),
+            calls.TakeBack: lambda request, call: keeping.take_back(self._asked(call), request.training),
+            calls.Recall: lambda *_: self._bucket.index().of(settings.continued),
+            calls.Sweep: self._sweep,
+            calls.Settle: lambda request, _: self.node.clerk.settle(request.seconds),
+            calls.Remembered: lambda request, _: self.node.clerk.remembered(request.stem),
         }
 
     def execute(self, envelope: calls.Envelope, call: Call) -> object:
         """Return the result of a call. Raises Refused and OSError."""
         request = envelope.request
-        needs_seat = not (isinstance(request, calls.Write) and request.to_folder)
-        if needs_seat:
+        is_for_folder = isinstance(request, calls.Settle) or (isinstance(request, calls.Write) and request.to_folder)
+        if not is_for_folder:
             self.node.await_round(envelope.round, ROUND_S)
         return self._handlers[type(request)](request, call)
 
@@ -94,6 +100,7 @@ class Service:
             self._sender = None if partner is None else Sender(self.node, seat, partner)
         elif seat.workers and self._sender is not None:
             self._sender.seat = seat
+        self._bucket.job = seat.job_uid
         self.node.enter(seat)
         if is_new and not seat.trainings and seat.partners is not None and seat.partners.holder is not None:
             self._prefetch = Prefetch(self.node, seat, seat.partners.holder, seat.partners.orphan)
@@ -108,6 +115,7 @@ class Service:
             raise Refused("the daemon has named no partner")
         if request.is_local:
             self.node.unshared.add(request.shard.training)
+        self.node.clerk.require_side_files(request.stem, SETTLE_S)
         self.node.sent = {request.keep, request.shard.name}
         self.node.drop_copies_of_slots()
         self.node.collector(request.stem).pin(request.shard.name.step)
@@ -129,9 +137,36 @@ class Service:
             call.progress = lambda: self._bucket.uploaded
         return Writer(self.node, self._bucket, stem, call.note_progress)
 
-    def _tidy(self, request: calls.Tidy, _: Call) -> None:
-        remove = self._bucket.remove_before if request.is_complete else self._bucket.discard
-        remove(request.training, request.name)
+    def _asked(self, call: Call) -> Bucket:
+        """Return the bucket for a call that makes many small requests."""
+        call.progress = lambda: self._bucket.answered
+        return self._bucket
+
+    def _list(self, request: calls.ListStored, call: Call) -> calls.Listing:
+        found = [entry for entry in self._asked(call).entries(request.training) if entry.is_in_use]
+        damage = (line for entry in found for line in entry.damage)
+        return calls.Listing(shards=shards_in_use(found), problem=min(damage, default=""))
+
+    def _tidy(self, request: calls.Tidy, call: Call) -> None:
+        """With a bucket, the folder has only what launchers have written when they left."""
+        tidy = partial(keeping.after_write, name=request.name, is_complete=request.is_complete, whole=request.whole)
+        if request.stem:
+            with suppress(OSError):  # the next complete snapshot removes these too
+                tidy(Disk(), os.fsdecode(request.stem), keeps_spare=not self.node.settings.bucket)
+        if request.training:
+            tidy(self._asked(call), request.training)
+
+    def _sweep(self, request: calls.Sweep, call: Call) -> list[str]:
+        bucket = self._asked(call)
+        owner = request.end.seeker.owner
+        if request.leaves_run_id:
+            bucket.index().note_success(owner)
+        elif request.is_over and not request.end.has_succeeded:
+            bucket.index().note_end(owner.job)
+        swept = keeping.sweep(bucket, request.end)
+        for training in swept.finished:
+            bucket.remove(training)
+        return swept.lines
 
     def _survey(self, _: calls.Survey, call: Call) -> list[Holding]:
         def ask(peer: Peer) -> Holding | None:
@@ -203,15 +238,11 @@ class Service:
         return sender.partner.node_name if sender is not None and sender.hand_over(call.note_progress) else ""
 
     def _forget(self, request: calls.Forget, _: Call) -> None:
-        self.node.copies.drop(lambda copy: copy.label.training == request.training)
+        keeping.set_aside(self.node.copies, request.training)
         self.node.forget_records(request.training)
 
     def _drop(self, request: calls.Drop, call: Call) -> None:
-        job = marks.VOID if request.is_final else self.node.seat.job_uid
-        self._bucket.drop(request.training, job, call.note_progress)
-
-    def _take_back(self, request: calls.TakeBack, call: Call) -> None:
-        self._bucket.take_back(request.training, self.node.seat.job_uid, call.note_progress)
+        keeping.set_aside(self._asked(call), request.training, is_final=request.is_final)
 
 
 def _deliver(shard: Shard, request: calls.Fetch, call: Call) -> Label:

@@ -14,7 +14,8 @@ class Settings(Struct, frozen=True, kw_only=True):
     uses_tls: bool = False
     bandwidth: float | None = None  # bytes a second; None: auto
     bucket: str = ""  # a URL, or the path of a mount without rename
-    lineage: str = ""  # these two are as in rdzv.rescue.job
+    lineage: str = ""  # these three are as in `Owner`
     chain: str = ""
+    run: str = ""
     continued: str = ""  # the lineage, the chain or the key of the training that the job continues
     is_verbose: bool = False

@@ -10,9 +10,8 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Collection, Mapping
 from enum import Enum
-from pathlib import Path
 from types import FunctionType, ModuleType
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 
@@ -30,9 +29,13 @@ from rdzv.observer.rows import ContentDigests
 from rdzv.observer.visits import GraphPart
 from rdzv.state import shards, tensors, values
 from rdzv.state.tensors import CONSTANT
-from rendezvousd.common.whole_files import write_whole
 
 ITERABLE = "the iterable of batches()"
+
+
+class File(Protocol):
+    def read_bytes(self) -> bytes: ...
+    def write_bytes(self, content: bytes, /) -> object: ...
 
 
 class EpochTop:
@@ -78,19 +81,18 @@ class EpochTop:
         self._paths: dict[str, str] = {}
         self._read({it: graph.named[it] for it in sorted(early)})
 
-    def record(self, path: Path) -> bytes | int:
-        """Return the record, or its checksum if it is written to this path."""
+    def record(self, file: File) -> bytes | int:
+        """Return the record, or its checksum if it is written to this file."""
         if len(data := self._packed()) <= RECORD_BYTES:
             return data
-        with suppress(OSError):  # the next round needs it only if its own results differ
-            write_whole(path, data)
+        file.write_bytes(data)
         return zlib.crc32(data)
 
-    def put(self, record: bytes | int, path: Path, again: Callable[[], EpochTop], *, may_resize: bool) -> list[str]:
+    def put(self, record: bytes | int, file: File, again: Callable[[], EpochTop], *, may_resize: bool) -> list[str]:
         """Return the results that differ, and are not put back. `again` gives all objects their names again."""
         data = record if isinstance(record, bytes) else b""
         with suppress(OSError):
-            data = data or path.read_bytes()
+            data = data or file.read_bytes()
         if record not in (data, zlib.crc32(data)):
             return [] if record == zlib.crc32(self._packed()) else ["its results"]
         entries, digests, paths = decoding.unpacked(data)

@@ -14,16 +14,17 @@ replica_groups.py decides from that which ranks stand in for each other; pure
 first_update.py   notes the first update of each optimizer
 rehearsal/        records steps for `rdzvrun --rehearse`
 earlier_jobs.py   names the rescue beside which a training starts afresh
-kept.py           which step the files of a training have, and how its rescue is set aside
+records_search.py collects the records of the trainings that a new one could continue
 guards/           NaN, replicas that differ, slow devices, failed collectives
 stores/           a survivor's own tensors, or slots in the launcher's memory
 check/            compares a repeated step with its record
 capture/          reads the state of a step
 process/          names files and timers that go wrong in the next process, and flushes logs
 data/             lets the data go on where it was
-identity/         which earlier training this one continues
+identity/         the fingerprints and the record of a training
 files/            the hidden folder, and reading and writing there
 budget/           the CPU time that all this may take
+catalogue/        where saved steps are, whose they are, and which are used or deleted
 saved_step.py     the record of a saved step. No other module knows its keys
 adapter.py        what a framework or a loop reports about its training
 stored_record.py  the base of their typed positions

@@ -6,7 +6,9 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
-from rdzv.rescue import kept, launcher_link
+from rdzv.compat.swallowed import suppress
+from rdzv.rescue import launcher_link
+from rdzv.rescue.catalogue.places import disk
 from rdzv.rescue.catalogue.places.folder import Folder, stamp_of
 from rendezvousd.common.text import age_text
 
@@ -17,8 +19,12 @@ def name_furthest(stems: Sequence[Path], own: Folder, does: str, advice: str) ->
     `own`: this training, whose record has just been written. `does`: what the script does instead. `advice`: how the
     script itself could ask for the rescue; empty: it cannot.
     """
-    folders = [folder for stem in stems for folder in (Folder(stem), kept.aside_of(Folder(stem)))]
-    steps = [(found, folder.stem) for folder in folders if (found := kept.step_in(folder)) is not None]
+    folders = [folder for stem in stems for folder in (Folder(stem), disk.aside_of(Folder(stem)))]
+    steps = []
+    for folder in folders:
+        with suppress(OSError):
+            if (found := disk.step_in(folder)) is not None:
+                steps.append((found, folder.stem))
     if not steps:
         return False
     furthest, stem = max(steps)

@@ -24,7 +24,7 @@ class Job:
     uid: str
     launcher: str  # a job that has none of its earlier launchers is a new submission
     directory: str  # of `--rescue-dir`
-    lineage: str  # the same for a scheduler's job and its requeues; empty: there is no scheduler
+    owner: Mapping[str, Any]  # see rdzv.rescue.catalogue.core.owner for this and the fields of a `Seeker`
     continues: bool  # the scheduler may have run this lineage before
     trainings: tuple[Path, ...]  # the stems that earlier rounds have used
     adopted: tuple[str, ...] = ()  # the uids of the jobs that `--rescue-from` continues
@@ -32,7 +32,11 @@ class Job:
     is_inexact: bool = False  # `--rescue-inexact`
     budget: float = 1.0  # of `--rescue-budget`
     lacks_memory: bool = False  # the kernel has killed a worker of this node while its slots were full
-    chain: str = ""  # the same for all runs of this command
+    is_known_run: bool = False
+    unread_index: tuple[str, ...] = ()  # the folders of the lineage's index, if the launcher could not read all of it
+    patience_s: float = 0.0  # see rdzv.rescue.catalogue.core.waiting
+    must_resume: bool = False  # it fails rather than go on without a step that it cannot read
+    has_clerk: bool = False  # the mover takes errands
     takes_latest: bool = False  # `--rescue-from=latest`
     is_try: bool = False  # of an outage, so a failure of this round costs the job nothing
     bucket: str = ""  # takes the snapshots in the place of the folder; see rdzv.mover
@@ -50,12 +54,6 @@ class Job:
     def outbox(self) -> Path | None:
         return next((it for it in self.trainings if it.name.startswith(OUTBOX)), None)
 
-    def has_written(self, record: Mapping[str, Any]) -> bool:
-        """Return whether a record is of this job, or of one that a scheduler or a user continues with it."""
-        is_requeued = self.continues and bool(self.lineage) and record.get("lineage") == self.lineage
-        is_chained = self.takes_latest and record.get("chain") == self.chain
-        return is_requeued or is_chained or record.get("job") in (self.uid, *self.adopted)
-
 
 def present() -> Job:
     given = json.loads(os.environ.get(worker.RESCUE_JOB) or "{}")
@@ -63,7 +61,7 @@ def present() -> Job:
         uid=os.environ.get(worker.JOB_UID, ""),
         launcher=given.get("launcher", ""),
         directory=given.get("dir", ""),
-        lineage=given.get("lineage", ""),
+        owner=given.get("owner", given),  # a launcher before release 0.9 has two of its fields
         continues=given.get("continues", False),
         trainings=in_use(map(Path, given.get("trainings", ()))),
         adopted=tuple(given.get("adopted", ())),
@@ -71,7 +69,11 @@ def present() -> Job:
         is_inexact=given.get("is_inexact", False),
         budget=given.get("budget", 1.0),
         lacks_memory=given.get("lacks_memory", False),
-        chain=given.get("chain", ""),
+        is_known_run=given.get("is_known_run", False),
+        unread_index=tuple(given.get("unread_index", ())),
+        patience_s=given.get("patience_s", 0.0),
+        must_resume=given.get("must_resume", False),
+        has_clerk=given.get("has_clerk", False),
         takes_latest=given.get("takes_latest", False),
         is_try=given.get("is_try", False),
         bucket=given.get("bucket", ""),
@@ -84,7 +86,7 @@ def present() -> Job:
 
 
 def in_use(trainings: Iterable[Path]) -> tuple[Path, ...]:
-    """Return the stems without those whose place a rescue has taken that was set aside; see rdzv.rescue.kept."""
+    """Return the stems without those whose place a rescue has taken that was set aside; see places/disk.py."""
     stems = list(trainings)
     replaced = {folder.with_suffix("") for stem in stems for folder in stem.parents if folder.suffix == ASIDE}
     return tuple(stem for stem in stems if stem not in replaced)

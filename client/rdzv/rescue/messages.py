@@ -58,6 +58,13 @@ class Unfit(Message):
 
 
 @dataclass(frozen=True)
+class Unread(Message):
+    """The worker must not train without a step that it cannot read, and waits to be stopped."""
+
+    why: str
+
+
+@dataclass(frozen=True)
 class Checked(Message):
     """The worker has compared its repeated steps with their records."""
 
@@ -230,6 +237,7 @@ _FORMS: dict[type[Message], _Form] = {
     Resumes: _Form("resumes", number="is_from_rescue", text="training"),
     NotResumed: _Form("not resumed", text="why"),
     Unfit: _Form("unfit", text="why"),
+    Unread: _Form("unread", text="why"),
     Checked: _Form("checked", number="extent", text="line"),
     Differs: _Form("differs", text="line"),
     Probed: _Form("probed"),

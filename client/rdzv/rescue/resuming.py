@@ -1,34 +1,44 @@
 """Find what a trainer could resume from, and let all ranks agree on it.
 
-identity/recognition.py decides which training this is, and identity/choice.py which of its states it gets. Rank 0
-collects the facts for both, because a file server may show others an older state.
+rdzv.rescue.catalogue.core decides which training this is, and which of its states it gets. Rank 0 collects the facts,
+because a file server may show others an older state. A search changes no saved step before `_begin`, so it can be
+repeated while a place does not answer.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 import sys
-from collections.abc import Callable, Iterable, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from rdzv.checkpoints import latest, layouts
 from rdzv.checkpoints.files import Incomplete
 from rdzv.compat.swallowed import log_swallowed, suppress
-from rdzv.rescue import earlier_jobs, job, kept, launcher_link, messages
-from rdzv.rescue.catalogue.core import recognition, requests
-from rdzv.rescue.catalogue.core.recognition import Identity, Known, Match
+from rdzv.rescue import earlier_jobs, job, launcher_link, messages, records_search
+from rdzv.rescue.catalogue import recalling
+from rdzv.rescue.catalogue.core import recognition, requests, waiting
+from rdzv.rescue.catalogue.core.entries import Answer, Doubt
+from rdzv.rescue.catalogue.core.owner import Kin
+from rdzv.rescue.catalogue.core.recognition import Identity, Match
 from rdzv.rescue.catalogue.core.requests import Asked, Saved
-from rdzv.rescue.catalogue.places import privacy
+from rdzv.rescue.catalogue.places import disk, place, privacy
 from rdzv.rescue.catalogue.places.folder import HIDDEN, Folder, stamp_of
+from rdzv.rescue.check import records
 from rdzv.rescue.check.stale_steps import take_stale_value
 from rdzv.rescue.files import places, reading
+from rdzv.rescue.files.patience import Patience
 from rdzv.rescue.identity import deletion
 from rdzv.rescue.identity.record import checkpoints_in
+from rdzv.rescue.records_search import Records
 from rdzv.rescue.saved_step import SavedStep
-from rdzv.rescue.stores.slots.bringing import bring_records
+from rdzv.rescue.stores.slots import bringing
 from rdzv.rescue.stores.slots.finding import Resumed, Search
 from rdzv.state import exchange
 from rdzv.state.errors import reason
@@ -61,8 +71,9 @@ class Chosen:
     has_snapshot: bool = False  # that rescue is one
     is_exact: bool = True  # False: the script is another one, and has asked for this state
     stale_value: str = ""  # a value whose first change the rescue may lack
-    is_declined: bool = False  # the folder has a rescue of another job that is not used, so it must stay as it is
     is_void: bool = False  # the script has gone back on purpose
+    is_changed: bool = False  # the script or its settings, so an earlier job's records of steps prove nothing
+    record: Mapping[str, Any] | None = None  # on rank 0
     search: Search | None = None  # of a sharded training; its snapshot stands for the rescue
 
 
@@ -76,13 +87,42 @@ class _Found:
     fields: dict[str, Any]
     match: Match
     others: Sequence[Path] = ()  # the trainings of other jobs that `--rescue-from` would continue
+    is_blind: bool = False  # see `Known`
+
+
+class _Told(NamedTuple):
+    """What all ranks know of a training that rank 0 has recognised."""
+
+    stem: Path
+    keys: list[str]  # of its record
+    is_own: bool
+    was_alone: bool  # its last round had one node
+
+
+class _Home(NamedTuple):
+    """Where the ranks have the files of a training."""
+
+    folder: Folder | None
+    is_local: bool = False
+    doubt: Doubt | None = None  # this rank, or any, does not see the files that the last round has had
+
+
+class _States(NamedTuple):
+    """What a training could resume from, and the choice."""
+
+    owner: str
+    origin: str | None
+    asked: Asked
+    saved: list[Saved]
+    chosen: Saved | None
+    snapshot: Resumed | None
+    is_unfit: bool
 
 
 def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -> Chosen:
     """Return what this training resumes from. Only rank 0 calls `identify`."""
     if launcher_link.is_probe():
         return Chosen(folder=None, checkpoint=request.path)
-    bring_records(ranks)
     launchers = list[str]()  # on rank 0
 
     def note_launchers(of_ranks: list[str]) -> list[None]:
@@ -90,207 +130,258 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
         return [None] * len(of_ranks)
 
     ranks.judged(job.present().launcher, note_launchers)
-    found = _recognise(request, identify(), launchers) if exchange.rank() == 0 else None
-    chosen = _agree_on(ranks, request, found, launchers)
-    if chosen.is_declined:
-        chosen = _agree_on(ranks, request, found and replace(found, stem=None, fields={}), launchers)
-    return chosen
+    identity = identify() if exchange.rank() == 0 else None
+    patience = Patience(ranks)
+    return patience.search(lambda: _Attempt(ranks, request, launchers, patience).run(identity))
 
 
-def _agree_on(ranks: Exchange, request: Request, found: _Found | None, launchers: Sequence[str]) -> Chosen:
-    """Agree on the folder of this training, and choose one of its states. Only rank 0 has `found`."""
-    told = None
-    if found is not None:
-        told = (
-            found.stem,
-            secrets.token_hex(6),
-            list(found.fields),
-            found.stem is None or found.match.is_own,
-            _can_spread(found),
-        )
-    told = ranks.of_rank_0(told)
-    assert told is not None
-    known, name, fields, is_own, can_spread = told
-    has_shards, is_local, were_dropped = (it in fields for it in ("has_shards", "is_local", "is_refused"))
-    stems = [None if it is None else it / name for it in places.places_of(request.home)]
-    folder = None
-    if known is not None and not is_local:  # another node may have mounted its place elsewhere
-        mine = next((it for it in stems if it is not None and it.parent.name == known.parent.name), None)
-        folder = places.agree(ranks, [mine if found is None else known], takes_rank_0s=True)
-        is_local = folder is None and can_spread
-    if is_local:
-        folder = places.agree_on_own_disks(ranks, [known])
-    if folder is None:
-        folder = places.agree(ranks, stems, takes_rank_0s=True)
-        found = found and replace(found, stem=None, fields={})
-        if is_local := folder is None:
-            folder = places.agree_on_own_disks(ranks, stems)
-    if folder is None:
-        return Chosen(folder=None, checkpoint=request.path)
-    if is_own:
-        launcher_link.send(messages.Uses(str(folder.stem), is_read_next=True))
-    search = Search(str(folder.stem), ranks, is_local=is_local, were_dropped=were_dropped) if has_shards else None
-    snapshot = None if search is None else search.newest
-    chosen = ranks.of_rank_0(None if found is None else _decide(folder, request, found, launchers, snapshot))
-    assert chosen is not None
-    if not is_own and not chosen.is_declined:
-        launcher_link.send(messages.Uses(str(folder.stem), is_read_next=True))
-    if search is not None and chosen.is_void:
-        search.void()
-    return replace(chosen, folder=folder, is_local=is_local, search=search)
+class _Attempt:
+    """One search. Only rank 0 has an `Identity`, a `_Found` and `_States`."""
+
+    def __init__(self, ranks: Exchange, request: Request, launchers: Sequence[str], patience: Patience) -> None:
+        self._ranks = ranks
+        self._request = request
+        self._launchers = launchers
+        self._patience = patience
+        self._records = records_search.search(ranks, (request.home, request.output), _used, patience.say)
+        self._places = places.places_of(request.home, self._records.away)
+
+    def run(self, identity: Identity | None) -> Chosen:
+        found = None if identity is None else _recognise(self._request, identity, self._records, self._launchers)
+        told = doubt = None
+        if found is not None:
+            doubt = waiting.about_records(self._records.doubts, found.match, has_trained=bool(_trained))
+        self._patience.weigh(doubt)
+        if found is not None and found.stem is not None:
+            was_alone = len(found.fields.get("launchers", ())) < 2
+            told = _Told(found.stem, list(found.fields), found.match.is_own, was_alone)
+        told = self._ranks.of_rank_0(told)
+        chosen = None if told is None else self._continue(told, found)
+        return chosen or self._begin_new(found)
+
+    def _begin_new(self, found: _Found | None) -> Chosen:
+        name = self._ranks.of_rank_0(secrets.token_hex(6))
+        stems = [None if folder is None else folder / name for folder in self._places]
+        directory = Path(job.present().directory)
+        if doubt := self._records.away.doubt_about(directory):
+            places.name_unusable(directory, doubt.line)
+        home = _Home(places.agree(self._ranks, stems, takes_rank_0s=True))
+        if home.folder is None:
+            home = _Home(places.agree_on_own_disks(self._ranks, stems), is_local=True)
+        if home.folder is None:
+            return Chosen(folder=None, checkpoint=self._request.path)
+        launcher_link.send(messages.Uses(str(home.folder.stem), is_read_next=True))
+        states = None
+        if found is not None:
+            found = replace(found, stem=None, fields={})
+            states = _states(None, found, None)
+        return self._begin(home, found, states, None)
+
+    def _continue(self, told: _Told, found: _Found | None) -> Chosen | None:
+        """Return None if the files of this training must stay as they are, so that a new one begins beside them."""
+        home = self._rejoin(told)
+        is_in_doubt = self._ranks.any(home.doubt)
+        search = None
+        if home.folder is not None and told.is_own:
+            launcher_link.send(messages.Uses(str(home.folder.stem), is_read_next=True))
+        if home.folder is not None and "has_shards" in told.keys:
+            search = Search(
+                str(home.folder.stem),
+                self._ranks,
+                is_local=home.is_local,
+                were_dropped="is_refused" in told.keys or is_in_doubt,
+                patience=self._patience if told.is_own else None,
+                away=self._records.away,
+            )
+        snapshot = None if search is None else search.newest
+        if home.folder is None or (is_in_doubt and snapshot is None):
+            self._patience.weigh(home.doubt if told.is_own else None)
+            return None
+        if snapshot is not None and "has_side_files" in told.keys:
+            self._patience.weigh(home.doubt or waiting.that_matters(self._records.unfetched))
+        states = Answer[_States | None]()
+        if found is not None:
+            read = partial(_states, None if is_in_doubt else home.folder, found, snapshot)
+            states = place.ask(f"read {home.folder.stem.parent}", read)
+        self._patience.weigh(states.doubt if told.is_own else None)
+        if self._ranks.of_rank_0(states.value is None):
+            return None
+        if not told.is_own:
+            launcher_link.send(messages.Uses(str(home.folder.stem), is_read_next=True))
+        return self._begin(home, found, states.value, search)
+
+    def _rejoin(self, told: _Told) -> _Home:
+        """A training whose nodes no longer all see its folder goes on if its snapshot can be had from elsewhere."""
+        away = self._records.away
+        is_local = "is_local" in told.keys
+        # Another node may have mounted its place elsewhere.
+        same = (folder / told.stem.name for folder in self._places if folder and folder.name == told.stem.parent.name)
+        mine = told.stem if exchange.rank() == 0 else next(same, None)
+        if self._ranks.any(away.doubt_about(told.stem)):
+            stem = told.stem if mine is None or is_local or away.folder(told.stem).read() else mine
+            return _Home(away.folder(stem) if told.is_own else None, is_local, away.doubt_about(stem))
+        may_be_shared = not is_local or "was_shared" in told.keys
+        if may_be_shared and (folder := places.agree(self._ranks, [mine], takes_rank_0s=True)):
+            return _Home(folder)
+        doubt = Doubt(f"not all nodes see the files in {told.stem.parent}")
+        if is_local or (told.is_own and "has_shards" in told.keys):
+            if (folder := places.agree_on_own_disks(self._ranks, [told.stem])) is None:
+                return _Home(None, doubt=doubt)
+        else:
+            folder = None
+        is_expected = not may_be_shared or told.was_alone or self._ranks.any(job.present().bucket)
+        return _Home(folder, is_local=True, doubt=None if is_expected else doubt)
+
+    def _begin(self, home: _Home, found: _Found | None, states: _States | None, search: Search | None) -> Chosen:
+        """Print the choice, and begin this round's record."""
+        assert home.folder is not None
+        chosen = record = None
+        if found is not None and states is not None:
+            found = replace(found, is_blind=found.is_blind or self._patience.is_blind)
+            chosen = _announce(home.folder, self._request, found, states)
+            record = _first_record(home, self._request, found, states, self._launchers)
+        chosen = self._ranks.of_rank_0(chosen)
+        assert chosen is not None
+        if search is not None:
+            search.is_blind = self._patience.is_blind
+            if chosen.is_void:
+                search.void()
+        if chosen.is_changed:
+            records.forget_brought(str(home.folder.stem))
+        elif chosen.has_rescue and not chosen.has_snapshot:
+            bringing.beside_rescue(home.folder)
+        return replace(chosen, folder=home.folder, is_local=home.is_local, search=search, record=record)
 
 
-def _can_spread(found: _Found) -> bool:
-    """Return whether a training can go on if its nodes now share no folder, as when a second node joins."""
-    present = job.present()
-    was_alone = present.peer is not None and len(found.fields.get("launchers", ())) == 1
-    return "has_shards" in found.fields and found.match.is_own and (was_alone or bool(present.bucket))
-
-
-def _recognise(request: Request, identity: Identity, launchers: Sequence[str]) -> _Found:
-    _require_folders()
-    for stem in _used:  # the script has given up one that it has not finished
-        if (fields := Folder(stem).read()) and not fields.get("has_ended"):
+def _recognise(request: Request, identity: Identity, found: Records, launchers: Sequence[str]) -> _Found:
+    for folder in map(found.away.folder, _used):  # the script has given up one that it has not finished
+        if (fields := folder.read()) and not fields.get("has_ended"):
             with suppress(OSError):
-                Folder(stem).write(**fields | {"has_ended": True})
-    records = {stem: Folder(stem).read() for stem in _stems(request) if stem not in _used}
-    records = {stem: it for stem, it in records.items() if not _is_deleted(stem, it, identity)}
+                folder.write(**fields | {"has_ended": True})
+    found.by_stem = {stem: fields for stem, fields in found.by_stem.items() if not _is_deleted(stem, found, identity)}
     old = Folder(Path(os.path.realpath(request.output), HIDDEN, request.old_name))
-    is_old = old.stem not in _used and "identity" not in old.read() and (old.read() or old.file(".pt").exists())
+    is_old = old.stem not in _used and "identity" not in old.read() and (old.read() or os.path.exists(old.file(".pt")))
     is_old = is_old and not privacy.is_of_stranger(old.stem.parent)
-    asked = _asked(request, is_needed=bool(records or is_old))
-    known = [it for stem, fields in records.items() if (it := _known(stem, fields, launchers)) is not None]
-    if _trained:  # the script is past all that it had finished, so it has skipped these
-        known = [it for it in known if not (it.has_ended and it.is_of_this_job)]
-        # It has also trained on from these weights, so an interrupted training that began with them is behind it.
-        passed = {Folder(it).read().get("identity", {}).get("weights") for it in _trained} - {identity.weights, ""}
-        known = [it for it in known if it.identity.weights not in passed]
-    match = recognition.recognise(identity, known, asks_newest=asked.is_newest)
+    asked = _asked(request, is_needed=bool(found.by_stem or is_old))
+    began_with = [found.away.folder(stem).read().get("identity", {}).get("weights") for stem in _trained]
+    known = recognition.not_passed(identity, found.known(launchers), began_with)
+    within = [training for training in known if found.kin_of(Path(training.name)) is not Kin.ELSEWHERE]
+    match = recognition.recognise(identity, within, asks_newest=asked.is_newest)
     earlier = (it for it in known if not it.is_of_this_submission and not it.is_named)
     others = [Path(it.name) for it in earlier if recognition.could_continue(identity, it)]
+    new = _Found(identity=identity, asked=asked, fields={}, match=match, others=others, is_blind=bool(found.doubts))
     if match.is_same and match.known is not None:
         stem = Path(match.known.name)
-        return _Found(identity=identity, asked=asked, stem=stem, fields=records[stem], match=match, others=others)
+        return replace(new, stem=stem, fields=found.by_stem[stem], is_blind=False)
     if is_old:
-        match = Match(known=None, is_same=True, is_own=job.present().has_written(old.read()))
+        match = Match(known=None, is_same=True, is_own=recalling.kin_of(found.present, old.stem, old.read()).goes_on)
         return _Found(identity=identity, asked=asked, stem=old.stem, fields=old.read(), match=match)
-    return _Found(identity=identity, asked=asked, fields={}, match=match, others=others)
+    return new
 
 
-def _require_folders() -> None:
-    """Raises OSError if the file server of the job's rescues is away, and the job can wait for it."""
-    present = job.present()
-    for stem in present.trainings if present.is_try else ():
-        with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
-            Folder(stem).file(".json").read_bytes()
-
-
-def _is_deleted(stem: Path, fields: dict[str, Any], identity: Identity) -> bool:
+def _is_deleted(stem: Path, found: Records, identity: Identity) -> bool:
     """Return whether an earlier job's training has gone with its output folder, and say so."""
-    if job.present().has_written(fields) or fields.get("identity", {}).get("output") != identity.output:
+    fields = found.by_stem[stem]
+    if found.kin_of(stem) is not Kin.OTHER or fields.get("identity", {}).get("output") != identity.output:
         return False
     if "is_deleted" not in fields and deletion.is_deleted(stem.parent, fields):
         fields["is_deleted"] = True  # the new training writes checkpoints at the same paths
         with suppress(OSError):
             Folder(stem).write(**fields)
-        if Folder(stem).state_bytes():
-            launcher_link.log_on_rank_0(
-                f"{identity.output} was deleted or has lost its checkpoints, so its earlier rescue is not used; "
-                f"--rescue-from={stem} would use it"
-            )
+            if Folder(stem).state_bytes():
+                launcher_link.log_on_rank_0(
+                    f"{identity.output} was deleted or has lost its checkpoints, so its earlier rescue is not used; "
+                    f"--rescue-from={stem} would use it"
+                )
     return "is_deleted" in fields
 
 
-def _stems(request: Request) -> Iterable[Path]:
-    """Yield the trainings in the places of this folder, and those that earlier rounds of the job have used."""
-    folders = {*places.places_of(request.home), *places.places_of(request.output)}
-    found = set(job.present().trainings)
-    for folder in filter(None, folders):
-        with suppress(OSError):
-            found |= {it.with_suffix("") for it in folder.glob("*.json")}
-    return job.in_use(sorted(found))
-
-
-def _known(stem: Path, fields: dict[str, Any], launchers: Sequence[str]) -> Known | None:
-    try:
-        return Known(
-            name=str(stem),
-            identity=Identity(**fields["identity"]),
-            is_of_this_job=job.present().has_written(fields),
-            is_of_this_submission=not set(launchers).isdisjoint(fields["launchers"]),
-            is_named=fields.get("job") in job.present().adopted,
-            has_ended=fields.get("has_ended", False),
-            final_weights=fields.get("final_weights", ()),
-            has_rescue=Folder(stem).file(".pt").exists() or Folder(stem).file(".shards").exists(),
-            written_ns=Folder(stem).file(".json").stat().st_mtime_ns,
-            has_state=Folder(stem).file(".pt").exists() or "has_shards" in fields or bool(checkpoints_in(fields)),
-        )
-    except (KeyError, TypeError, OSError):  # it is that of a loop, of release 0.4, or damaged
-        log_swallowed()
-        return None
-
-
-def _decide(
-    folder: Folder, request: Request, found: _Found, launchers: Sequence[str], snapshot: Resumed | None
-) -> Chosen:
-    """Choose a state, say so, and begin this round's record."""
-    old, is_own = found.fields, found.match.is_own and found.stem is not None
+def _states(folder: Folder | None, found: _Found, snapshot: Resumed | None) -> _States | None:
+    """Return None if this job would lose a step of another one. Without a `folder`, no file counts. Raises OSError."""
+    old = found.fields
+    is_own = found.match.is_own and found.stem is not None
     owner = old.get("owner", old.get("job", "")) if is_own else secrets.token_hex(8)
     origin = old.get("origin") if is_own else found.asked.path
     asked = replace(found.asked, is_origin=found.asked.path == origin)
-    rescues = [*_rescue(folder, owner), *([] if snapshot is None else _snapshot(snapshot, owner, old))]
-    rescues = sorted(rescues, key=lambda it: (it.is_of_this_job, it.step))[-1:]  # a training may change its store
-    is_unfit, stale_value = (
-        _take_unfit(folder, step := rescues[0].step if rescues else None),
-        take_stale_value(folder, step),
-    )
-    rescues = [] if is_unfit else rescues
-    snapshot = None if any(it.path.endswith(".pt") for it in rescues) else snapshot
-    chosen = requests.choose(asked, saved := [*rescues, *_checkpoints(old, is_own=is_own)])
-    if chosen is not None and chosen.is_rescue and not _is_whole(folder):
-        chosen = requests.choose(asked, saved := saved[1:])
-    if found.stem is not None and not is_own and _would_lose_rescue(folder, asked, chosen):
-        return Chosen(folder=None, is_declined=True)
+    in_file = [] if folder is None else _rescue(folder, owner)
+    in_snapshot = [] if snapshot is None else _snapshot(snapshot, owner, old, has_files=folder is not None)
+    rescue = requests.rescue_among([*in_file, *in_snapshot])
+    is_unfit = folder is not None and _take_unfit(folder, None if rescue is None else rescue.step)
+    checkpoints = _checkpoints(old, is_own=is_own)
+    saved = checkpoints if rescue is None or is_unfit else [rescue, *checkpoints]
+    chosen = requests.choose(asked, saved)
+    if folder is not None and chosen is not None and chosen.is_rescue and not _is_whole(folder):
+        saved = checkpoints
+        chosen = requests.choose(asked, saved)
+    if folder is not None and not is_own and requests.would_lose(disk.furthest_step(folder), asked, chosen):
+        return None
+    return _States(owner, origin, asked, saved, chosen, None if rescue in in_file else snapshot, is_unfit)
+
+
+def _announce(folder: Folder, request: Request, found: _Found, states: _States) -> Chosen:
+    chosen = states.chosen
+    is_own = found.match.is_own and found.stem is not None
     _used.append(folder.stem)
-    if not (is_own and old.get("has_ended")):
+    if not (is_own and found.fields.get("has_ended")):
         _trained.append(folder.stem)
     _explain_new(folder, request, found)
-    _explain(request, found, asked, saved, chosen, snapshot)
-    unused = requests.unused(asked, saved)
-    has_gone_back = unused is not None and unused.is_of_this_job  # on purpose
-    if has_gone_back and snapshot is None:
+    _explain(request, found, states.asked, states.saved, chosen, states.snapshot)
+    stale_value = take_stale_value(folder, None if chosen is None else chosen.step)
+    has_gone_back = requests.has_gone_back(states.asked, states.saved)
+    if has_gone_back and states.snapshot is None:
         with suppress(OSError):
-            kept.set_aside(folder)
-    goes_on = chosen is not None or any(it.path == asked.path for it in saved)
-    fields = {"identity": found.identity.to_json(), "owner": owner, "origin": origin, "launchers": launchers}
-    fields |= {"token": folder.read().get("token", "")}
-    fields |= {"job": job.present().uid, "lineage": job.present().lineage, "chain": job.present().chain}
-    fields |= {"births": deletion.births([folder.stem.parent, request.home, request.output])}
-    fields |= {"resumed": chosen.step if chosen is not None and job.present().is_try else None}
-    old.pop("is_deleted", None)
-    if old.pop("is_refused", False):
+            disk.move_rescue_aside(folder)
+    if chosen is None or not chosen.is_rescue:
+        checkpoint = request.path if chosen is None else chosen.path
+        return Chosen(folder=None, owner=states.owner, checkpoint=checkpoint, is_void=states.is_unfit or has_gone_back)
+    return Chosen(
+        folder=None,
+        owner=states.owner,
+        has_rescue=True,
+        has_snapshot=states.snapshot is not None,
+        stale_value=stale_value,
+        is_exact=is_own or not found.match.difference,
+        is_changed=bool(found.match.difference),
+    )
+
+
+def _first_record(
+    home: _Home, request: Request, found: _Found, states: _States, launchers: Sequence[str]
+) -> dict[str, Any]:
+    """Return the record of this round, after a try to write it."""
+    folder = home.folder
+    assert folder is not None
+    present = job.present()
+    old = found.fields
+    chosen = states.chosen
+    if "is_refused" in old:
         launcher_link.send(messages.NotResumed("--rescue could not save this training, as the last round has printed"))
-    fields |= {"has_shards": True} if "has_shards" in old else {}
-    with suppress(OSError):
-        has_ended = chosen is not None and chosen.is_final
-        folder.write(**(old if goes_on else {}) | fields | {"has_ended": has_ended})
-        if chosen is not None and chosen.is_rescue and snapshot is None:  # so that it can be dropped, also from a copy
-            folder.note_rescue(Path(chosen.path), step=chosen.step)
-    if chosen is not None and chosen.is_rescue:
-        rescue = Chosen(
-            folder=None, owner=owner, has_rescue=True, has_snapshot=snapshot is not None, stale_value=stale_value
-        )
-        return replace(rescue, is_exact=is_own or not found.match.difference)
-    is_void = is_unfit or has_gone_back
-    return Chosen(folder=None, owner=owner, checkpoint=request.path if chosen is None else chosen.path, is_void=is_void)
-
-
-def _would_lose_rescue(folder: Folder, asked: Asked, chosen: Saved | None) -> bool:
-    """Return whether the folder of another job has a step that this one neither uses nor has passed."""
-    if chosen is not None and chosen.is_rescue:
-        return False
-    furthest = kept.furthest_step(folder)
-    return furthest is not None and furthest > (asked.step if chosen is None else chosen.step)
+    goes_on = chosen is not None or any(saved.path == states.asked.path for saved in states.saved)
+    kept = (
+        old.keys() - {"is_deleted", "is_refused", "is_local"} if goes_on else old.keys() & {"has_shards", "was_shared"}
+    )
+    fields = {key: old[key] for key in kept} | vars(recalling.seeker_of(present).owner)
+    fields |= {"identity": found.identity.to_json(), "owner": states.owner, "origin": states.origin}
+    fields |= {
+        "launchers": launchers,
+        "token": folder.read().get("token", old.get("token", "")),
+        "used_ns": time.time_ns(),
+    }
+    fields |= {"resumed": chosen.step if chosen is not None and present.is_try else None}
+    fields |= {"has_ended": chosen is not None and chosen.is_final}
+    is_blind = found.is_blind or old.get("is_blind", False)
+    fields |= {"is_blind": is_blind and not requests.has_gone_back(states.asked, states.saved)}
+    if home.is_local:
+        fields["is_local"] = True
+        if home.doubt is not None and "is_local" not in old:
+            fields["was_shared"] = True
+    if not folder.is_away:
+        with suppress(OSError):
+            fields["births"] = deletion.births([folder.stem.parent, request.home, request.output])
+            folder.write(**fields)
+            if chosen is not None and chosen.is_rescue and states.snapshot is None:
+                folder.note_rescue(Path(chosen.path), step=chosen.step)  # so that it can be dropped, also from a copy
+    return fields
 
 
 def unfit(stem: Path, why: str, *, is_own: bool) -> RuntimeError:
@@ -319,7 +410,7 @@ def _does(request: Request) -> str:
 
 def _explain_new(folder: Folder, request: Request, found: _Found) -> None:
     """Name the rescue beside which a new training begins, if there is one."""
-    if found.stem is not None:
+    if found.stem is not None or found.is_blind:
         return
     match = found.match
     does = _does(request)
@@ -372,16 +463,16 @@ def _explain(
 def _asked(request: Request, *, is_needed: bool) -> Asked:
     """`is_needed`: there is something else to resume from. Otherwise no checkpoint is read."""
     path, output = None if request.path is None else os.path.abspath(request.path), request.output
-    is_newest, place = request.asks_newest, request.place if request.asks_newest else ""
+    is_newest, folder = request.asks_newest, request.place if request.asks_newest else ""
     if "://" in (request.path or ""):  # its age is unknown, so no rescue of another job counts as newer
-        return Asked(path=request.path, written_ns=sys.maxsize, is_newest=is_newest, place=place)
+        return Asked(path=request.path, written_ns=sys.maxsize, is_newest=is_newest, place=folder)
     if path is None or not is_needed:
-        return Asked(path=path, is_newest=is_newest or latest.was_searched(output), place=place)
+        return Asked(path=path, is_newest=is_newest or latest.was_searched(output), place=folder)
     step = _step(path)
     if not is_newest and Path(path).resolve().is_relative_to(output.resolve()):
         newest = latest.latest_checkpoint(output) if step >= 0 else None
         is_newest = newest is None or step >= _step(newest)
-    return Asked(path=path, step=step, written_ns=written_ns_of(path), is_newest=is_newest, place=place)
+    return Asked(path=path, step=step, written_ns=written_ns_of(path), is_newest=is_newest, place=folder)
 
 
 def _step(path: str) -> int:
@@ -425,14 +516,16 @@ def _rescue(folder: Folder, owner: str) -> list[Saved]:
     except (FileNotFoundError, NotADirectoryError):
         log_swallowed()
         return []
-    except Exception as error:  # noqa: BLE001  a damaged archive raises many kinds
+    except Exception as error:
+        if _is_outage(error):
+            raise
         launcher_link.not_resumed(f"cannot read the rescue {path}, so it is not used: {reason(error)}")
         return []
     known: dict[str, Any] = {"is_of_this_job": saved.job == owner, "is_final": saved.is_final, "place": saved.place}
     return [Saved(path=str(path), step=int(saved.step), written_ns=written_ns, is_rescue=True, **known)]
 
 
-def _snapshot(found: Resumed, owner: str, fields: dict[str, Any]) -> list[Saved]:
+def _snapshot(found: Resumed, owner: str, fields: dict[str, Any], *, has_files: bool) -> list[Saved]:
     saved, (loaded, written_ns) = SavedStep.of(found.saved), fields.get("loaded") or ("", 0)
     if saved.is_final and loaded and written_ns_of(loaded) != written_ns:
         launcher_link.not_resumed(
@@ -441,14 +534,29 @@ def _snapshot(found: Resumed, owner: str, fields: dict[str, Any]) -> list[Saved]
         return []
     is_final = saved.is_final or fields.get("last_point", sys.maxsize) <= saved.step
     known: dict[str, Any] = {"is_of_this_job": saved.job == owner, "is_final": is_final, "place": saved.place}
-    return [Saved(path=str(found.files.path), step=saved.step, written_ns=found.written_ns(), is_rescue=True, **known)]
+    return [
+        Saved(
+            path=str(found.files.path),
+            step=saved.step,
+            written_ns=found.written_ns() if has_files else 0,
+            is_rescue=True,
+            **known,
+        )
+    ]
 
 
 def _is_whole(folder: Folder) -> bool:
     for path in filter(Path.exists, map(folder.file, (".pt", ".end"))):
         try:
             reading.verify(path)
-        except Exception as error:  # noqa: BLE001  as above
+        except Exception as error:
+            if _is_outage(error):
+                raise
             launcher_link.not_resumed(f"cannot read the rescue {path}, so it is not used: {reason(error)}")
             return False
     return True
+
+
+def _is_outage(error: Exception) -> bool:
+    """A damaged archive can also lead to a seek before its beginning."""
+    return isinstance(error, OSError) and place.may_pass(error) and error.errno not in (None, errno.EINVAL)

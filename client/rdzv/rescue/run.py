@@ -27,7 +27,7 @@ from rdzv.rescue.budget.costly_values import CostlyValues
 from rdzv.rescue.capture.training_state import TrainingState
 from rdzv.rescue.catalogue.core.recognition import SHARDED, Identity
 from rdzv.rescue.catalogue.core.retention import SPARE_BYTES
-from rdzv.rescue.catalogue.places import slots, small_files
+from rdzv.rescue.catalogue.places import slots
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.folder import HIDDEN, NO_PLACE, Folder
 from rdzv.rescue.check import left_out, records
@@ -36,7 +36,7 @@ from rdzv.rescue.check.stale_steps import LAST_LOOK_S, PossiblyStaleSteps
 from rdzv.rescue.check.steps import StepCheck
 from rdzv.rescue.data.processes import ProcessStates
 from rdzv.rescue.data.script_iterators import Iterators
-from rdzv.rescue.files import reading, room, unshared
+from rdzv.rescue.files import reading, room, side_files, unshared
 from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard, is_retry
 from rdzv.rescue.guards.replicas import ReplicaVote
@@ -171,9 +171,9 @@ class Run:
 
         chosen = self._chosen = resuming.agree(self._ranks, request, identify)
         self.is_shared, self.folder = chosen.folder is not None and not chosen.is_local, chosen.folder or self.folder
-        self.record, self._is_apart = Record(chosen.folder), chosen.is_local
-        if chosen.is_local:
-            self.record.update(is_local=True)
+        self.record, self._is_apart = Record(chosen.folder, chosen.record), chosen.is_local
+        self.record.update()  # the mover remembers it
+        side_files.begin(str(self.folder.stem))
         if not self.is_shared:
             unshared.compare_checkpoints(asked, self._ranks)
         if chosen.has_snapshot and chosen.search is not None and (snapshot := chosen.search.newest) is not None:
@@ -499,8 +499,10 @@ class Run:
         receivers = min(self._size, exchange.SMALL_JOB)
         has_no_room = receivers * (size - len(row.buffers or b"")) > exchange.TABLE_BYTES_MAX // 2
         self._is_apart |= self._size > 1 and (has_no_room or size > SENT_BYTES)
-        if not self._is_apart and not self.is_shared:  # no replica has its files, so they must travel with its shard
-            self._is_apart = small_files.has_changing(self.folder.stem, self._ranks.rank())
+        if side_files.has_changing(str(self.folder.stem)):
+            self._is_apart |= not self.is_shared  # no replica has its files, so they must travel with its shard
+            if self.record.is_kept and "has_side_files" not in self.record.fields:
+                self.record.update(has_side_files=True)
 
     def _needs_comparison(self, large: Mapping[Key, Tensor]) -> bool:
         keys, was_apart = self._compared

@@ -5,11 +5,9 @@ from __future__ import annotations
 from msgspec import Struct
 from msgspec.structs import replace
 
+from rendezvousd.common.verdicts import automatic_timeout_s
 from rendezvousd.core.streak import LONG_ROUND_S, Outage, RoundEnd, Streak
 
-AUTO_SHARE = 0.1  # of the time that the job has trained
-AUTO_MIN_S = 30.0  # a shorter timeout is none, so a job that is being debugged fails at once
-AUTO_MAX_S = 600.0
 PAUSE_SHARE = 0.25  # of the outage so far. This bounds the time that the job loses after its end
 PAUSE_MIN_S = 1.0
 PAUSE_MAX_S = 60.0
@@ -24,10 +22,7 @@ class Decision(Struct, frozen=True):
 
 def timeout_s(given_s: float | None, trained_s: float) -> float:
     """Return how long an outage that begins now may last. `given_s`: of --outage-timeout; None: auto."""
-    if given_s is not None:
-        return given_s
-    share_s = AUTO_SHARE * trained_s
-    return min(share_s, AUTO_MAX_S) if share_s >= AUTO_MIN_S else 0.0
+    return automatic_timeout_s(trained_s) if given_s is None else given_s
 
 
 def has_trained(streak: Streak, end: RoundEnd) -> bool:

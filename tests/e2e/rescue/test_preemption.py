@@ -70,10 +70,10 @@ def test_a_requeued_job_learns_where_its_step_was_saved_and_its_success_removes_
     kept = jobs.directory / "kept"
     slurm = {"options": (f"--rescue-dir={kept}",), "SLURM_JOB_ID": "7"}
     preempt(jobs, start(jobs, "a", "loop", **slurm))
-    [path] = kept.glob(".rdzv-*.json")
+    [path] = kept.glob(".rdzv-runs/*.json")
     assert len(trainings := json.loads(path.read_text())["trainings"]) == 1
     node = start(jobs, "a", "loop", SLURM_RESTART_COUNT="1", **slurm)
     assert node.ends() == 0
     assert '"continues": true' in node.text()
     assert json.dumps({"trainings": trainings})[1:] in node.text()
-    assert not path.exists()
+    assert json.loads(path.read_text())["trainings"] == [], "only its run id stays"

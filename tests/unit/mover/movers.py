@@ -52,7 +52,8 @@ class Mover(ExitStack):
         listener = self.enter_context(socket.create_server(("127.0.0.1", 0), backlog=512))
         self.peer = Peer(node_name=name, address="127.0.0.1", port=listener.getsockname()[1])
         outside, inside = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        self.call = calls.Door(self.enter_context(outside).fileno()).call
+        self.door = calls.Door(self.enter_context(outside).fileno())
+        self.call = self.door.call
         threading.Thread(target=self.service.server.run, args=(listener,), daemon=True).start()
         threading.Thread(target=self._serve, args=(inside,), daemon=True).start()
         self.steps = self.file()
@@ -62,7 +63,7 @@ class Mover(ExitStack):
 
     def _serve(self, inside):
         with inside:
-            door.serve(inside, self.service.execute)
+            door.serve(inside, self.service.execute, self.node.clerk)
 
     def file(self):
         fd = memory_file("test")

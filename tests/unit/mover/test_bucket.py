@@ -8,6 +8,8 @@ from dataclasses import replace
 import pytest
 
 from rdzv.rescue.catalogue import mover_calls as calls
+from rdzv.rescue.catalogue.core.owner import Owner, Seeker
+from rdzv.rescue.catalogue.core.retention import JobEnd
 from rdzv.rescue.catalogue.places import storage, stored
 from rdzv.rescue.catalogue.places.bucket import Bucket
 from rdzv.state.errors import Refused
@@ -41,8 +43,8 @@ def test_a_later_job_finds_the_training_its_shard_and_its_record(mover, start, t
     assert [(found.stem, found.job) for found in later.call(calls.Recall())] == [(bytes(mover.stem), "job1")]
     assert later.fetch(None, shard) == body_of(shard)
     assert later.call(calls.FetchStoredRecords(shard)) == {".json": b"{}"}
-    assert Bucket(str(top)).trainings("another task") == []
-    later.call(calls.Remove("abc"))
+    assert Bucket(str(top)).index().of("another task") == []
+    later.call(calls.Sweep(end=JobEnd(seeker=Seeker(owner=Owner()), has_succeeded=True, used=("abc",)), is_over=True))
     assert not list(top.iterdir())
 
 
@@ -63,8 +65,8 @@ def test_a_survivor_completes_a_snapshot_with_the_shard_and_the_record_of_a_dead
 def test_the_runs_of_a_command_are_found_in_their_order(top):
     stems = [b"/.out.rescue/b", b"/.out.rescue/c", b"/.out.rescue/a"]
     for stem in (*stems, stems[0]):
-        Bucket(str(top)).announce(calls.StoredTraining(stem=stem, job=stem.hex(), lineage="", chain="command"))
-    assert [found.stem for found in Bucket(str(top)).trainings("command")] == stems
+        Bucket(str(top)).index().announce(stem, Owner(job=stem.hex(), lineage="", chain="command"))
+    assert [found.stem for found in Bucket(str(top)).index().of("command")] == stems
 
 
 @pytest.mark.parametrize(("is_final", "after_failure"), [(False, [9, 9]), (True, [1, 2])])
@@ -86,21 +88,27 @@ def test_no_job_gets_a_dropped_snapshot_unless_it_is_taken_back(mover, start, to
     assert stored_steps(later) == [3]
 
 
-def test_a_success_removes_only_the_earlier_runs_of_the_same_training(start, top):
-    runs = {
-        "same": ("ours", 1),
-        "settings": ("ours", 2),
-        "command": ("other", 1),
-        "own": ("ours", 1),
-        "later": ("ours", 1),
+def test_a_success_removes_only_the_ended_jobs_of_the_same_run(start, top):
+    ours = {"command": "ours", "identity": {"settings": 1}}
+    records = {
+        "same": ours,
+        "alive": ours,
+        "settings": ours | {"identity": {"settings": 2}},
+        "run-id": ours | {"command": "other"},
+        "of-0-8": {"identity": {"settings": 1}},
+        "own": ours,
     }
-    for key, (chain, settings) in runs.items():
-        mover = start(key, bucket=str(top), chain=chain)
+    for key, record in records.items():
+        mover = start(key, bucket=str(top), chain="chain")
+        mover.call(calls.Enter(job_uid=key))
         mover.stem = mover.stem.with_name(key)
-        mover.stem.with_suffix(".json").write_text(json.dumps({"identity": {"settings": settings}}))
+        mover.stem.with_suffix(".json").write_text(json.dumps(record))
         mover.write(replace(label_of(1), training=key))
-    mover.call(calls.Remove("own"))
-    assert {path.name for path in top.iterdir()} == {"trainings", "settings", "command", "later"}
+        seeker = Seeker(owner=Owner(job=key, chain="chain", command=record.get("command", "")))
+        end = JobEnd(seeker=seeker, has_succeeded=key == "own", used=(key,))
+        lines = mover.call(calls.Sweep(end=end, is_over=key != "alive"))
+    assert {path.name for path in top.iterdir()} == {"trainings", "alive", "settings", "run-id", "of-0-8"}
+    assert lines == [f"the rescue {top}/same (2.2 MB) is removed: its training has now succeeded"]
 
 
 @pytest.mark.parametrize(
@@ -128,8 +136,8 @@ def test_a_manifest_that_cannot_be_read_is_named_and_hides_no_other(mover, top, 
 
 
 def test_a_bucket_cannot_lead_a_job_out_of_the_folders_of_rescues(top):
-    Bucket(str(top)).announce(calls.StoredTraining(stem=b"/work/config", job="job1", lineage="task", chain=""))
-    assert Bucket(str(top)).trainings("task") == []
+    Bucket(str(top)).index().announce(b"/work/config", Owner(job="job1", lineage="task", chain=""))
+    assert Bucket(str(top)).index().of("task") == []
 
 
 def test_a_shard_counts_only_with_its_whole_manifest_and_is_written_once(mover, top):

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from rdzv.mover.records import Collector
-from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES
 from rendezvousd.common.whole_files import write_whole
 
 ENDING = ".draws-0-1top"
@@ -20,7 +19,12 @@ def path(tmp_path):
 @pytest.fixture
 def collect(tmp_path):
     collector = Collector(str(tmp_path / "abc"), "round1", range(1))
-    return lambda *, is_quick=False: collector.collect([], with_files=True, is_quick=is_quick).contents()
+
+    def read():
+        collector.read_files()
+        return collector.collect([]).contents()
+
+    return read
 
 
 def test_a_file_that_is_being_replaced_travels_with_its_old_content(path, collect, monkeypatch):
@@ -36,15 +40,6 @@ def test_a_file_that_is_being_replaced_travels_with_its_old_content(path, collec
     write_whole(path, b"new")
     assert seen == [{ENDING: b"old"}]
     assert collect() == {ENDING: b"new"}
-
-
-def test_a_large_file_that_shrinks_waits_for_the_next_shard(path, collect):
-    large = bytes(CHUNK_BYTES + 1)
-    path.write_bytes(large)
-    collect()
-    path.write_bytes(b"")
-    assert collect(is_quick=True) == {ENDING: large}
-    assert collect() == {ENDING: b""}
 
 
 def test_a_write_that_fails_halfway_leaves_only_the_old_file(path):

@@ -186,7 +186,7 @@ def test_a_promise_ends_with_a_seat_or_with_its_time(pair, monkeypatch, gets_sea
     assert partner.call(calls.Survey())[0].shards == []
 
 
-def test_small_files_arrive_with_a_shard_and_follow_their_changes(pair):
+def test_small_files_arrive_with_a_shard_and_only_then(pair):
     sender, partner = pair
     wanted = {".json": b"{}", ".generation-2-1": b"", ".draws-0-1top": body_of(label_of(9))}
     for ending, content in {**wanted, ".draws-1-0": b"of another rank", ".pt": b"large", "d.json": b"other"}.items():
@@ -196,10 +196,13 @@ def test_small_files_arrive_with_a_shard_and_follow_their_changes(pair):
     wanted[".draws-0-1top"] += b"more"
     sender.stem.with_name("abc.draws-0-1top").write_bytes(wanted[".draws-0-1top"])
     sender.stem.with_suffix(".json").write_bytes(b"[]")
-    wait_until(lambda: records_at(partner)[".json"] == b"[]")
-    assert records_at(partner)[".draws-0-1top"] == body_of(label_of(9)), "a large file waits for the next shard"
+    records.write(
+        sender.steps, records.StepRecord(training=str(sender.stem), rounds=["round1"], rank=0, size=2, step=2)
+    )
+    wait_until(lambda: ".steps-0" in records_at(partner))
+    assert records_at(partner)[".draws-0-1top"] == body_of(label_of(9)), "a file waits for the next shard"
     sender.send(label_of(2))
-    assert records_at(partner) == wanted | {".json": b"[]"}
+    assert records_at(partner).items() > (wanted | {".json": b"[]"}).items()
 
 
 def test_a_disk_that_dies_before_its_host_takes_no_record_from_the_partner(pair):

@@ -21,8 +21,8 @@ from rdzv.observer.sweep import Sweep
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import launcher_link, resuming, run
 from rdzv.rescue.budget import meter
+from rdzv.rescue.catalogue import keeping
 from rdzv.rescue.catalogue.places import slots
-from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.check import records
 from rdzv.rescue.drivers.loop import calls, channel
@@ -155,7 +155,7 @@ class Job:
         assert self.said("unfit")
         self.restart()
         self.verdicts = []
-        Files(training).drop(0)
+        keeping.set_aside_on_disk(training, 0)
         Folder(Path(training)).drop()
         return str(end.value)
 

@@ -13,7 +13,8 @@ from rdzv.node.agent.orders import DropRescue, Exit
 from rdzv.node.cli.options import parse
 from rdzv.node.launcher.rescue import chain
 from rdzv.node.launcher.rescue.active import ActiveRescues
-from rdzv.rescue import job, kept
+from rdzv.rescue import job
+from rdzv.rescue.catalogue.places import disk
 from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.files import places
 from rdzv.state.exchange import Exchange
@@ -58,7 +59,7 @@ def test_the_requeue_of_a_failed_job_gets_the_furthest_rescue_with_its_side_file
         save(folder, step, identity={}, owner=step)
         folder.file(".draws-0-0").write_text(f"draws {step}")
         asyncio.run(rescues.drop(DropRescue(str(folder.stem))))
-        assert kept.step_in(folder) is None
+        assert disk.step_in(folder) is None
     save(folder, 10, identity={})
     lines = asyncio.run(rescues.end(FAILED))
     (stem,) = job.in_use(map(Path, asyncio.run(launcher(folder).of_earlier_jobs())))
@@ -75,7 +76,7 @@ def test_a_probe_sees_the_checkpoint_of_a_rescue_point_and_gives_the_rescue_back
     assert target.read_text() == "checkpoint"
     asyncio.run(launcher(folder).prepare_round() if has_died else probing.repair())
     assert (target.read_text(), folder.file(".before").read_text()) == ("step 50", "checkpoint")
-    assert kept.step_in(folder).step == 50
+    assert disk.step_in(folder).step == 50
 
 
 def test_a_requeue_gets_the_rescue_of_a_point_whose_script_has_failed(folder, tmp_path):

@@ -11,7 +11,6 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 from torch import Tensor
@@ -24,8 +23,8 @@ from rdzv.integrations.lightning.position import LightningPosition
 from rdzv.integrations.lightning.private import NAMES
 from rdzv.observer import LeftOut, attached, detached, digest_of, has_digest, unpacked
 from rdzv.rescue.drivers.trainer import FrameworkRescue
+from rdzv.rescue.files.side_files import SideFile
 from rdzv.state import exchange, generators, values
-from rendezvousd.common.whole_files import write_whole
 
 LARGE_BYTES = 64 << 20  # of the tensors that are kept for a call
 _Call = dict[str, Any]  # the inputs of a call, as data
@@ -242,8 +241,8 @@ class Reloads:
             self._trainer.datamodule.load_state_dict(own.before_step["data"])
         return needs
 
-    def _path(self, source: _Source, rank: int) -> Path:
-        return self._run.files.folder.file(f".draws-{rank}-{source.count % 2}{source.name}")
+    def _file(self, source: _Source, rank: int) -> SideFile:
+        return SideFile(self._run.files.folder, source.name, source.count, rank=rank)
 
     def _write_large(self, source: _Source) -> int | None:
         """Keep the large tensors that are no weights, such as a score for each sample. Return the file's checksum."""
@@ -255,12 +254,11 @@ class Reloads:
         if not found:
             return None
         data = values.encode(found)
-        with suppress(OSError):  # the digest shows whether the next round needs it
-            write_whole(self._path(source, exchange.rank()), data)
+        self._file(source, exchange.rank()).write_bytes(data)
         return zlib.crc32(data)
 
     def _read_large(self, source: _Source, checksum: int | None, rank: int) -> dict[str, Tensor]:
         with suppress(OSError):
-            if zlib.crc32(data := self._path(source, rank).read_bytes()) == checksum:
+            if zlib.crc32(data := self._file(source, rank).read_bytes()) == checksum:
                 return dict(unpacked(data))
         return {}

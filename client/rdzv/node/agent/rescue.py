@@ -73,6 +73,7 @@ def _of_holder(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[
         case RescueWord.ARMED:
             trials = replace(agent.trials, training=fact.text, has_shards=False)
             it = replace(it, is_between=it.is_between or (it.has_advanced and fact.text != agent.trials.training))
+            it = replace(it, was_interrupted=it.was_interrupted and fact.text == agent.trials.training)
             it = replace(it, resumed=it.resumed and it.resumed | {fact.text})
             is_late = it.asked_at is not None or it.is_over
             return replace(agent, rescue=it if is_late else replace(it, armed=it.armed | {rank}), trials=trials), []
@@ -80,7 +81,7 @@ def _of_holder(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[
             trials, it = replace(agent.trials, training=fact.text), replace(it, resumed=it.resumed | {fact.text})
             return replace(agent, rescue=it, trials=trials), []
         case RescueWord.ADVANCED:
-            it = replace(it, has_advanced=True, is_between=False, was_interrupted=False)
+            it = replace(it, has_advanced=True, is_between=False)  # a side thread may send this after INTERRUPTED
         case RescueWord.NOT_RESUMED:
             it = replace(it, not_resumed=fact.text)
         case RescueWord.DISARMED:

@@ -47,6 +47,7 @@ from rendezvousd.common.model import (
     PRELOAD,
     PROBED,
     SPAWN,
+    WENT_BACK,
     WorkerGroupPhase,
 )
 from rendezvousd.common.releases import MIXED_RELEASES
@@ -104,11 +105,12 @@ def apply(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, now: float) 
 
 
 def _rescue_news(agent: Agent, group: WorkerGroup, fact: RescueNews, now: float) -> Step:
-    if fact.word is not RescueWord.PROBED:
+    kind = {RescueWord.PROBED: PROBED, RescueWord.UNREAD: WENT_BACK}.get(fact.word)
+    if kind is None:
         return rescue.apply(agent, fact, now)
     if group.stop_at is not None or group.terminated:
         return agent, []
-    return replace(agent, worker_group=_failed(group, group.failure(fact.local_rank, "", now, PROBED))), []
+    return replace(agent, worker_group=_failed(group, group.failure(fact.local_rank, fact.text, now, kind))), []
 
 
 def _after_worker(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) -> Step:

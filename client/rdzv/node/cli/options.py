@@ -20,7 +20,7 @@ from rdzv.node.cli.node_options import NodeOptions, complete
 from rdzv.node.cli.numa import worker_cpus
 from rdzv.node.cli.rendezvous import ETCD_BACKENDS, with_place
 from rdzv.node.cli.rescue_places import LATEST, rescue_places
-from rdzv.node.cli.scheduler import scheduler_lineage
+from rdzv.node.cli.scheduler import scheduler_job, scheduler_lineage
 from rdzv.node.cli.several_addresses import CURE, addresses
 from rdzv.node.cli.values import as_name, as_nnodes, as_seconds_or_auto, as_timeout, as_timeout_or_auto
 from rendezvousd.common.values import COUNT_MAX, choice, is_whole, number, seconds, whole
@@ -94,7 +94,8 @@ class Options(NodeOptions):
     rescue_inexact: bool = False
     rescue_budget: int = 1
     rescue_write_interval_s: float | None = None  # None: auto
-    rescue_command: str = ""  # see JobClaim in rdzv.node.launcher.rescue.leftovers
+    rescue_command: str = ""  # see Owner in rdzv.rescue.catalogue.core.owner
+    rescue_run: str = ""  # the same
     rehearse: bool = False
     rehearse_after: int = 7  # a prime, so that the rescue is inside the cycles of a script
     lineage: str = ""  # with --rescue; see Work in rendezvous.proto
@@ -271,6 +272,8 @@ def _with_lineage(options: Options, entry: Entry, environ: Mapping[str, str]) ->
     job, continues = scheduler_lineage(environ)
     named = options.run_id if options.run_id_given else ""
     options = replace(options, rescue_command=entry.lineage(f"{job} {named}", working_directory()))
+    if named not in ("", scheduler_job(environ)):  # that id separates no two runs of the scheduler's job
+        options = replace(options, rescue_run=entry.lineage(named, ""))
     # The tasks of an array often differ in nothing else.
     chain = entry.lineage(f"{LATEST} {environ.get('SLURM_ARRAY_TASK_ID', '')}", working_directory())
     options = replace(options, chain=chain)

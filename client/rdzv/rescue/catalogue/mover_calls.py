@@ -20,21 +20,24 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from msgspec import Raw, Struct, msgpack
 
 from rdzv.rescue.catalogue.core.label import HEAD, Label, Name
+from rdzv.rescue.catalogue.core.retention import JobEnd
 from rdzv.rescue.job import ASIDE
-from rdzv.state.errors import Refused
+from rdzv.state.errors import Refused, Unreachable
+from rendezvousd.common.memory_file import memory_file
 from rendezvousd.common.partners import Partners, Peer
 
 T = TypeVar("T")
 
 CHUNK_BYTES = 1 << 20  # of a shard's body; each has a checksum
 FRAME = struct.Struct("<QQ")  # the length of a message, or 0 for a heartbeat; a count of the call's progress
+ERRANDS = b"e"  # in the door, with a file that has them. Any other byte begins a call
 BEAT_S = 1.0
 SILENT_BEATS = 10  # counted, and not timed, because a scheduler may suspend the whole node
 LISTING_S = 15.0  # without progress of a small call to a bucket
 TRANSFER_S = 150.0  # the same for a shard
 
 
-class NoMover(Refused):
+class NoMover(Unreachable):
     """The mover has died, or does not reply."""
 
 
@@ -87,10 +90,9 @@ class Holding(Struct, frozen=True, kw_only=True):
 class StoredTraining(Struct, frozen=True, kw_only=True):
     """A training of which a bucket has snapshots."""
 
-    stem: bytes
+    stem: bytes  # empty: the job has succeeded
     job: str
-    lineage: str
-    chain: str
+    run: str
 
 
 class Listing(Struct, frozen=True, kw_only=True):
@@ -167,11 +169,25 @@ class Salvage(Request[int], frozen=True, kw_only=True):
 
 
 class Tidy(Request[None], frozen=True, kw_only=True):
-    """Remove from the bucket what a complete snapshot replaces, or else the parts of this one."""
+    """Remove from storage what a complete snapshot replaces, or else the parts of this one."""
 
-    training: str
+    training: str  # its key in the bucket; empty: only the folder is tidied
     name: Name
     is_complete: bool
+    stem: bytes = b""  # empty: only the bucket is
+    whole: list[Name] = []  # see `Place.entries`
+
+
+class Settle(Request[bool], frozen=True):
+    """See `Clerk.settle`."""
+
+    seconds: float
+
+
+class Remembered(Request[dict[str, bytes]], frozen=True):
+    """Return the small files that the errands of a training have put, by their endings."""
+
+    stem: bytes
 
 
 class Survey(Request[list[Holding]], frozen=True):
@@ -240,10 +256,12 @@ class Recall(Request[list[StoredTraining]], frozen=True):
     """Return the trainings in the bucket that this job continues."""
 
 
-class Remove(Request[None], frozen=True):
-    """Remove a training that has succeeded from the bucket, with its earlier runs."""
+class Sweep(Request[list[str]], frozen=True, kw_only=True):
+    """Remove from the bucket what the end of the job has made useless, and return the lines about that."""
 
-    training: str
+    end: JobEnd
+    is_over: bool  # False: the job may go on without this node
+    leaves_run_id: bool = False
 
 
 AnyRequest: TypeAlias = (
@@ -267,7 +285,9 @@ AnyRequest: TypeAlias = (
     | Drop
     | TakeBack
     | Recall
-    | Remove
+    | Sweep
+    | Settle
+    | Remembered
 )
 
 
@@ -279,6 +299,7 @@ class Envelope(Struct, frozen=True):
 class Reply(Struct, frozen=True):
     result: Raw
     problem: str = ""
+    may_pass: bool = False  # the problem is no definite answer
 
 
 class Door:
@@ -312,21 +333,38 @@ class Door:
                 reply = msgpack.decode(receive(line, stall_s, on_progress, self._silent_beats), type=Reply)
         except OSError as error:
             raise NoMover(f"the node's mover does not reply ({error.strerror or error})") from None
-        if reply.problem:
-            raise Refused(reply.problem)
-        result: T = msgpack.decode(reply.result, type=untyped.__orig_bases__[0].__args__[0])
-        return result
+        return result_of(request, reply)
+
+    def post(self, errands: bytes) -> None:
+        """Leave errands in the door. Raises BlockingIOError if it is full, and OSError."""
+        with open(memory_file("rdzv-errands"), "wb") as file:
+            file.write(errands)
+            file.flush()
+            self._pass(ERRANDS, [file.fileno()])
 
     def _open(self, fds: Sequence[int]) -> socket.socket:
         ours, theirs = socket.socketpair()
         try:
-            with theirs, socket.socket(fileno=os.dup(self._fd)) as door:
-                rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [theirs.fileno(), *fds])
-                door.sendmsg([b"!"], [rights], socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+            with theirs:
+                self._pass(b"!", [theirs.fileno(), *fds])
         except OSError:
             ours.close()
             raise
         return ours
+
+    def _pass(self, kind: bytes, fds: Sequence[int]) -> None:
+        with socket.socket(fileno=os.dup(self._fd)) as door:
+            rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", fds)
+            door.sendmsg([kind], [rights], socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+
+
+def result_of(request: Request[T], reply: Reply) -> T:
+    """Raises Refused, or Unreachable if the call has had no definite answer."""
+    if reply.problem:
+        raise (Unreachable if reply.may_pass else Refused)(reply.problem)
+    untyped: Any = request
+    result: T = msgpack.decode(reply.result, type=untyped.__orig_bases__[0].__args__[0])
+    return result
 
 
 def receive(
@@ -348,7 +386,7 @@ def receive(
             last_progress = progress
             progressed_at = time.monotonic()
         elif stall_s is not None and time.monotonic() > progressed_at + stall_s:
-            raise Refused(f"it has made no progress for {stall_s:.0f} s")
+            raise Unreachable(f"it has made no progress for {stall_s:.0f} s")
 
 
 def _read(line: socket.socket, size: int, silent_beats: int) -> bytearray:

@@ -72,6 +72,10 @@ def add_brought(training: str, found: list[StepRecord]) -> None:
     _brought[training] = [*found, *_brought.get(training, ())]
 
 
+def forget_brought(training: str) -> None:
+    _brought.pop(training, None)
+
+
 def read_from(fd: int, training: str) -> list[StepRecord]:
     found = map(parse, texts_in(fd, training))
     return [record for record in found if record is not None and record.training == training]

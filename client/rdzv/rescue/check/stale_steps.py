@@ -7,12 +7,15 @@ are then *in doubt*. When a round breaks, the survivors compare what their last 
 from __future__ import annotations
 
 import json
+import os
 import threading
 import time
 import weakref
 
 from rdzv.compat.swallowed import suppress
 from rdzv.observer import Watch, spelled
+from rdzv.rescue.catalogue import posting
+from rdzv.rescue.catalogue.errands import Append
 from rdzv.rescue.catalogue.places.folder import Folder
 
 LAST_LOOK_S = 2.0  # the launcher waits 10 s for an answer
@@ -46,8 +49,8 @@ class PossiblyStaleSteps:
 
     def _write(self, names: list[str]) -> None:
         if names and self._steps:
-            with suppress(OSError), self._folder.file(".doubts").open("a") as file:
-                file.write(json.dumps([self._steps[0], self._steps[-1], spelled(names[0])]) + "\n")
+            line = json.dumps([self._steps[0], self._steps[-1], spelled(names[0])]) + "\n"
+            posting.post(Append(os.fsencode(self._folder.stem), ".doubts", line.encode()))
 
 
 def take_stale_value(folder: Folder, step: int | None) -> str:

@@ -10,13 +10,12 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Container
-from pathlib import Path
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue.catalogue.places.folder import Folder
-from rdzv.state import exchange, generators
+from rdzv.rescue.files.side_files import SideFile
+from rdzv.state import generators
 from rdzv.state.generators import States
-from rendezvousd.common.whole_files import write_whole
 
 BYTES_MAX = 64 << 20  # of one epoch. Beyond it, the mark of the replayed batch shows the loss
 
@@ -26,7 +25,7 @@ class Draws:
 
     def __init__(self, folder: Folder, name: str = "") -> None:
         self._folder, self._name = folder, name
-        self._path: Path | None = None
+        self._file: SideFile | None = None
         self._recorded: dict[int, States] = {}  # by batch, while they are read again
         self._left: States = {}  # by the last batch that has drawn from each generator
         self._before: States = {}
@@ -35,13 +34,11 @@ class Draws:
         self._kept: list[str] | None = None  # the lines that the file begins with; None: it has them
 
     def begin_epoch(self, epoch: int, *, is_replayed: bool) -> None:
-        """The last epoch keeps its file, because the rescue is still that of its last step."""
-        self._path = self._folder.file(f".draws-{exchange.rank()}-{epoch % 2}{self._name}")
+        self._file = SideFile(self._folder, self._name, epoch)
         self._epoch, self._batches, self._bytes, self._left = epoch, 0, 0, generators.read()
-        self._recorded, self._kept = self._read(self._path) if is_replayed else {}, []
+        self._recorded, self._kept = self._read(self._file) if is_replayed else {}, []
         if not is_replayed:
-            with suppress(OSError):
-                self._path.unlink(missing_ok=True)
+            self._file.clear()
 
     def begin_again(self) -> None:
         """Replay the present epoch from its first batch."""
@@ -81,21 +78,17 @@ class Draws:
         self._left, self._batches = self._left | drawn, self._batches + 1
         if is_replayed and self._kept is not None:
             self._kept.append(line)
-        elif self._path is not None and self._bytes < BYTES_MAX and (line or self._recorded):
+        elif self._file is not None and self._bytes < BYTES_MAX and (line or self._recorded):
             is_new = self._kept is not None
             text = "".join(self._kept or ()) + line
             self._kept, self._recorded, self._bytes = None, {}, self._bytes + len(text)
-            with suppress(OSError):
-                if is_new:
-                    write_whole(self._path, text.encode())
-                else:
-                    with self._path.open("a") as file:
-                        file.write(text)
+            write = self._file.write_bytes if is_new else self._file.append
+            write(text.encode())
 
-    def _read(self, path: Path) -> dict[int, States]:
+    def _read(self, file: SideFile) -> dict[int, States]:
         found = {}
-        with suppress(OSError, ValueError), path.open() as file:  # a kill may have cut its last line short
-            for epoch, batch, states in map(json.loads, file):
+        with suppress(OSError, ValueError):  # a kill may have cut its last line short
+            for epoch, batch, states in map(json.loads, file.read_bytes().splitlines()):
                 if epoch == self._epoch:
                     found[batch] = {name: base64.b64decode(it) for name, it in states.items()}
         return found

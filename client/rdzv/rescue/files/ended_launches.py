@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from rdzv.compat.swallowed import suppress
+from rdzv.rescue.catalogue.places import lineages
 from rdzv.rescue.catalogue.places.folder import Folder
 
 
@@ -18,7 +19,7 @@ from rdzv.rescue.catalogue.places.folder import Folder
 class EndedLaunch:
     """A launch that has succeeded, and whose files are still kept."""
 
-    command: str  # see `JobClaim`
+    command: str  # see `Owner`
     trainings: list[str]
     files: list[str]  # of its lineage
 
@@ -30,9 +31,7 @@ class EndedLaunch:
         for it in self.trainings:
             with suppress(OSError):  # another node may be able to
                 Folder(Path(it)).remove()
-        for it in self.files:
-            with suppress(OSError):
-                Path(it).unlink()
+        lineages.remove(list(map(Path, self.files)))
 
 
 def add(path: str, launch: EndedLaunch) -> None:

@@ -9,34 +9,83 @@ import hashlib
 import os
 import re
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from rdzv.bare import unlisted
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
+from rdzv.rescue.catalogue.core.entries import Answer, Doubt
 from rdzv.rescue.catalogue.places import privacy
-from rdzv.rescue.catalogue.places.folder import HIDDEN, Folder
+from rdzv.rescue.catalogue.places.folder import HIDDEN, Folder, forget_cached
+from rdzv.rescue.catalogue.places.place import PROBE_S, ask, status_of, within
+from rdzv.rescue.catalogue.recalling import record_of
 from rdzv.state import exchange
 from rdzv.state.exchange import Exchange
+
+T = TypeVar("T")
 
 NAME_MAX = 56  # characters of an output folder's name in ours
 
 
-def places_of(output: Path) -> list[Path | None]:
+class Away:
+    """The folders of the job's rescues that do not answer on this node. No call may go there, because it may hang."""
+
+    def __init__(self) -> None:
+        self._doubts: dict[Path, Doubt] = {}
+
+    def probe(self, folder: Path) -> None:
+        if self.doubt_about(folder) is None:
+            node = f" on rank {exchange.rank()}" if exchange.size() > 1 else ""
+            doubt = ask(f"read {folder}{node}", partial(within, PROBE_S, partial(forget_cached, folder))).doubt
+            if doubt is not None and not doubt.is_definite:
+                self._doubts[folder] = doubt
+
+    def doubt_about(self, path: Path) -> Doubt | None:
+        return next((doubt for folder, doubt in self._doubts.items() if path.is_relative_to(folder)), None)
+
+    def folder(self, stem: Path) -> Folder:
+        return Folder(stem, is_away=self.doubt_about(stem) is not None)
+
+    def ask(self, stem: Path, read: Callable[[], T]) -> Answer[T]:
+        """Return the answer of a training's folder."""
+        doubt = self.doubt_about(stem)
+        return ask(f"read {stem.parent}", read) if doubt is None else Answer(doubt=doubt)
+
+
+def probe() -> Away:
+    """Try `--rescue-dir`, and the folders of the job's trainings."""
+    present = job.present()
+    away = Away()
+    for folder in dict.fromkeys(filter(None, [present.directory, *(str(stem.parent) for stem in present.trainings)])):
+        away.probe(Path(folder))
+    return away
+
+
+def places_of(output: Path, away: Away | None = None) -> list[Path | None]:
     """Return the places for this output folder, the best one first. None: this one cannot be used here.
 
     Existing ones are closed to other users.
     """
+
+    def usable(place: Path) -> Path | None:
+        if away is not None and away.doubt_about(place):
+            return None
+        with suppress(OSError):  # a use of the place checks its owner again
+            return privacy.of_this_user(place)
+        return place
+
     output = Path(os.path.realpath(output))
     unique = f"{output.name[:NAME_MAX]}-{hashlib.sha256(os.fsencode(output)).hexdigest()[:8]}"
     name = output.name if len(output.name) <= NAME_MAX else unique
-    own = _of_this_user(Path(chosen, unique)) if (chosen := job.present().directory) else None
-    if chosen and own is None:
+    own = usable(Path(chosen, unique)) if (chosen := job.present().directory) else None
+    if chosen and own is None and not (away and away.doubt_about(Path(chosen, unique))):
         name_unusable(Path(chosen), f"{unique} there belongs to another user")
-    beside, inside = _of_this_user(output.parent / f".{name}{HIDDEN}"), output / HIDDEN
+    beside, inside = usable(output.parent / f".{name}{HIDDEN}"), output / HIDDEN
     is_usable = bool(name) and beside is not None and is_same_mount(output, beside)
-    found = [own, beside if is_usable else None, None if privacy.is_of_stranger(inside) else inside]
+    found = [own, beside if is_usable else None, inside if usable(inside) == inside else None]
     for it in filter(None, found):
         privacy.close(it)
     return found
@@ -50,7 +99,7 @@ def agree(ranks: Exchange, stems: Sequence[Path | None], *, takes_rank_0s: bool)
     """
     unshared = None
     for stem in stems:
-        is_new = exchange.rank() == 0 and stem is not None and not Folder(stem).file(".json").exists()
+        is_new = exchange.rank() == 0 and stem is not None and _is_new(stem)
         token = secrets.token_hex(8)  # nodes with their own disks may each have a record of this round
         first, token = ranks.of_rank_0(_begin_shared(stem, token) if exchange.rank() == 0 else (None, ""))
         if first is None or not token:
@@ -76,7 +125,7 @@ def agree_on_own_disks(ranks: Exchange, stems: Sequence[Path | None]) -> Folder 
         if (first := ranks.of_rank_0(_begin_own(stem) if exchange.rank() == 0 else None)) is None:
             continue
         must_make = is_first_on_node() and not Folder(first).is_of_this_round()
-        if ranks.all(not must_make or (not privacy.is_of_stranger(first.parent) and _begin_own(first))):
+        if ranks.all(not must_make or _begin_own(first)):
             if first.parent.name == HIDDEN:
                 unlisted.hide(HIDDEN)
             return Folder(first)
@@ -97,6 +146,12 @@ def is_first_on_node() -> bool:
     return os.environ.get("LOCAL_RANK", "0") == "0"
 
 
+def _is_new(stem: Path) -> bool:
+    with suppress(OSError):
+        return status_of(Folder(stem).file(".json")) is None and stem not in job.present().trainings
+    return False
+
+
 def _begin_shared(stem: Path | None, token: str) -> tuple[Path | None, str]:
     """Return the stem and the token of its record. If the disk is full, that of the last round proves as much."""
     return stem, token if stem is None or _begin(stem, token=token) else Folder(stem).read().get("token", "")
@@ -110,9 +165,9 @@ def _begin(stem: Path | None, **fields: str) -> Path | None:
     if stem is None:
         return None
     try:
-        Folder(stem).write(**Folder(stem).read() | fields)
+        Folder(stem).write(**record_of(Folder(stem), launcher_link.say_once) | fields)
     except OSError as error:
-        if not Folder(stem).read():
+        if not Folder(stem).read() and stem not in job.present().trainings:
             name_unusable(stem, f"cannot write or rename a file there ({error.strerror or error})")
         return None
     return stem
@@ -136,10 +191,3 @@ def _mount_of(path: Path) -> object:
             finally:
                 os.close(descriptor)
     return None
-
-
-def _of_this_user(place: Path) -> Path | None:
-    """Several users may train in one folder. Those who come later add their id to the name."""
-    second = place.with_name(f"{place.name}-{os.geteuid()}")
-    names = (second, place) if os.path.lexists(second) else (place, second)
-    return next((it for it in names if not privacy.is_of_stranger(it)), None)

@@ -1,34 +1,39 @@
-"""Let our files give way to those of the script when their disk gets full. Rank 0 does this."""
+"""Let our files give way to those of the script when their disk gets full. One rank of each disk does this."""
 
 from __future__ import annotations
 
-import glob
 import os
 import shutil
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import launcher_link
-from rdzv.rescue.catalogue.core.retention import SPARE_BYTES
-from rdzv.rescue.catalogue.places.folder import Folder, Stamp, remove, stamp_of
+from rdzv.rescue.catalogue import posting
+from rdzv.rescue.catalogue.core.retention import GAVE_WAY, GIVING_WAY, SPARE_BYTES
+from rdzv.rescue.catalogue.errands import Delete, DeleteSpare, Errand
+from rdzv.rescue.catalogue.places.files import ENDING
+from rdzv.rescue.catalogue.places.folder import Folder, Stamp, stamp_of
+from rdzv.rescue.catalogue.places.place import may_pass, names_in
 
 POLL_S = 0.2
-_ENDINGS = (".aside", ".dropped", ".before", ".end", ".pt")
 
 
 @dataclass(frozen=True)
 class _Kept:
     stamp: Stamp | None  # a later file of this name is a new rescue, which the next round needs. None: any
     needed: int
+    on_removal: Callable[[], None] | None = None
 
 
 class _Files:
     def __init__(self) -> None:
-        self.kept: dict[Path, _Kept] = {}
-        self.lock = threading.Lock()
+        self.kept: dict[tuple[Path, str], _Kept] = {}  # by stem and ending
+        self.looking = threading.Lock()
+        self.looks_since: float | None = None
         self.is_watched = False
 
 
@@ -45,49 +50,84 @@ os.register_at_fork(after_in_child=_forget)
 
 def keep_free(folder: Folder, needed: int, *, has_ended: bool = False) -> None:
     """From now on, remove the present large files of a training if their disk has fewer bytes left."""
-    draws = folder.stem.parent.glob(f"{glob.escape(folder.stem.name)}.draws-*") if has_ended else ()
-    with _files.lock:
-        for path in (*map(folder.file, _ENDINGS), *draws):
-            if (stamp := stamp_of(path)) is not None:
-                _files.kept[path] = _Kept(stamp, needed + SPARE_BYTES)
-    _begin_watch()
-    give_way()
+
+    def note() -> None:
+        endings = [ending for ending in GIVING_WAY if ending != ENDING]
+        with suppress(OSError):
+            names = names_in(folder.stem.parent) if has_ended else ()
+            endings += [name.removeprefix(stem.name) for name in names if name.startswith(f"{stem.name}.draws-")]
+        for ending in endings:
+            if (stamp := stamp_of(Folder(stem).file(ending))) is not None:
+                _keep(stem, ending, _Kept(stamp, needed + SPARE_BYTES))
+        _look()
+
+    stem = folder.stem
+    posting.beside(note, wait_s=0.0 if folder.is_away else _patience_s())
 
 
-def keep_free_of(path: Path, needed: int) -> None:
-    """The same for a folder, with whatever it has by then. This does not wait for the file system."""
-    with _files.lock:
-        _files.kept[path] = _Kept(None, needed + SPARE_BYTES)
-    _begin_watch()
-
-
-def _begin_watch() -> None:
-    with _files.lock:
-        if _files.kept and not _files.is_watched:
-            _files.is_watched = True
-            threading.Thread(target=_watch, name="rdzv-room", daemon=True).start()
+def keep_free_of_snapshots(stem: Path, needed: int, on_removal: Callable[[], None]) -> None:
+    """The same for whatever snapshots a training has by then. This does not wait for the file system."""
+    _keep(stem, ENDING, _Kept(None, needed + SPARE_BYTES, on_removal))
 
 
 def give_way() -> None:
     """Make room now, if it is needed. Call this before a save of the script."""
-    with _files.lock:
-        for path, kept in list(_files.kept.items()):
-            with suppress(OSError):
-                if shutil.disk_usage(path.parent).free >= kept.needed:
-                    continue
-                if (stamp := stamp_of(path)) is not None and kept.stamp in (None, stamp):
-                    remove(path)
-                    launcher_link.log_on_rank_0(
-                        f"{path} is removed, so that the disk has room for the script's own files"
-                    )
-            del _files.kept[path]
+    if _files.kept and (wait_s := _patience_s()):
+        posting.beside(_look, wait_s=wait_s)
+
+
+def _patience_s() -> float:
+    since = _files.looks_since
+    return posting.SETTLE_S if since is None else max(0.0, since + posting.SETTLE_S - time.monotonic())
+
+
+def _keep(stem: Path, ending: str, kept: _Kept) -> None:
+    _files.kept[stem, ending] = kept
+    if not _files.is_watched:
+        with suppress(RuntimeError):  # the next call tries again
+            threading.Thread(target=_watch, name="rdzv-room", daemon=True).start()
+            _files.is_watched = True
 
 
 def _watch() -> None:
     while True:
         time.sleep(POLL_S)
-        give_way()
-        with _files.lock:
-            if not _files.kept:
-                _files.is_watched = False
-                return
+        _look()
+
+
+def _look() -> None:
+    with _files.looking:
+        _files.looks_since = time.monotonic()
+        for file, kept in sorted(_files.kept.copy().items(), key=lambda item: item[0][1] == ENDING):
+            try:
+                is_settled = _remove_if_short(*file, kept)
+            except OSError as error:
+                is_settled = not may_pass(error)
+            if is_settled and _files.kept[file] is kept:
+                del _files.kept[file]
+        _files.looks_since = None
+
+
+def _remove_if_short(stem: Path, ending: str, kept: _Kept) -> bool:
+    """Return whether the file needs no further look. Raises OSError."""
+
+    def has_room() -> bool:
+        return shutil.disk_usage(stem.parent).free >= kept.needed
+
+    if has_room():
+        return False
+    _run(DeleteSpare(os.fsencode(stem), ENDING))
+    if has_room():
+        return False
+    path = Folder(stem).file(ending)
+    if (stamp := stamp_of(path)) is not None and kept.stamp in (None, stamp):
+        if kept.on_removal is not None:
+            kept.on_removal()
+        _run(Delete(os.fsencode(stem), ending))
+        launcher_link.log_on_rank_0(GAVE_WAY.format(path))
+    return True
+
+
+def _run(errand: Errand) -> None:
+    posting.post(errand)
+    posting.settle()

@@ -7,13 +7,16 @@ that. The save itself stays in place, because a rename would change what open ha
 from __future__ import annotations
 
 import glob
+import json
 import os
 import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue.catalogue.places.folder import Folder
+from rdzv.rescue.catalogue import posting
+from rdzv.rescue.catalogue.errands import Delete, Put
+from rdzv.rescue.catalogue.places.folder import Folder, of_this_round
 
 _MAGIC = b"PK\x03\x04"  # begins torch's format, whose index is at its end
 
@@ -26,12 +29,11 @@ def noted(folder: Folder, file: object) -> Iterator[None]:
     if not isinstance(path, str | os.PathLike) or "a" in str(getattr(file, "mode", "")):
         yield
         return
-    with suppress(OSError):
-        folder.write(ending, path=os.fsdecode(os.path.realpath(path)))
+    stem = os.fsencode(folder.stem)
+    posting.post(Put(stem, ending, json.dumps(of_this_round({"path": os.fsdecode(os.path.realpath(path))})).encode()))
+    posting.settle()
     yield
-    with suppress(OSError):
-        folder.file(ending).unlink()
-        folder.file(".torn").unlink()
+    posting.post(Delete(stem, ending), Delete(stem, ".torn"))
 
 
 def remove(folder: Folder) -> list[str]:

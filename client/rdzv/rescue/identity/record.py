@@ -2,14 +2,17 @@
 
 identity     its fingerprints; see rdzv.rescue.catalogue.core.recognition
 owner        changes when another job takes the training over. A rescue has that of its writer
-launchers    of the last round, `lineage` and `chain`; see rdzv.rescue.job
+job, ...     the fields of its `Owner`
+launchers    of the last round
+used_ns, is_blind  see `Known`
 origin       the checkpoint that its script first asked for
 checkpoints  its last regular ones, each with its stamp, and whether it is finite
 begun        the paths and steps of the last saves that it has begun
 at_begin     fingerprints of the frozen weights and of the optimizer
 has_shards   it may have snapshots; see rdzv.rescue.stores.slots
 is_refused   its last round could not follow its loop, and has dropped its snapshots
-is_local     each node has these files on its own disk
+is_local     each node has these files on its own disk. With `was_shared`, only since a node has lacked the mount
+has_side_files  its steps need files that change; see rdzv.rescue.files.side_files
 loaded       the checkpoint from which a sharded training has taken its final weights, and its time
 births, is_deleted  see rdzv.rescue.identity.deletion
 last_point   the step from which a loop that has ended is repeated
@@ -22,12 +25,15 @@ has_ended, final_weights
 
 from __future__ import annotations
 
+import json
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from rdzv.compat.swallowed import suppress
-from rdzv.rescue.catalogue.places.folder import Folder, stamp_of
+from rdzv.rescue.catalogue import posting
+from rdzv.rescue.catalogue.errands import Put
+from rdzv.rescue.catalogue.places.folder import Folder, of_this_round, stamp_of
 from rdzv.state import exchange
 
 CHECKPOINTS_MAX = 16
@@ -36,9 +42,9 @@ CHECKPOINTS_MAX = 16
 class Record:
     """On other ranks, and without a shared folder, it is empty and all changes do nothing."""
 
-    def __init__(self, folder: Folder | None) -> None:
+    def __init__(self, folder: Folder | None, fields: Mapping[str, Any] | None = None) -> None:
         self._folder = folder if exchange.rank() == 0 else None
-        self.fields: dict[str, Any] = {} if self._folder is None else self._folder.read()
+        self.fields: dict[str, Any] = {} if self._folder is None else dict(fields or {})
 
     @property
     def is_kept(self) -> bool:
@@ -47,12 +53,12 @@ class Record:
     def update(self, **fields: Any) -> None:
         if self._folder is not None:
             self.fields |= fields
-            with suppress(OSError):  # the job then goes back further, and a full disk has its own error
-                if self._folder.is_of_this_round():
-                    self._folder.write(**self.fields)
+            content = json.dumps(of_this_round(self.fields)).encode()
+            posting.post(Put(os.fsencode(self._folder.stem), ".json", content))
 
     def begin_checkpoint(self, path: str, step: int) -> None:
         self.update(begun=[*self.fields.get("begun", [])[-CHECKPOINTS_MAX:], [path, step]])
+        posting.settle()
 
     def begun_since(self, step: int) -> set[str]:
         """Return the paths of the saves that followed the update of this step."""

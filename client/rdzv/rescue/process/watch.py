@@ -7,12 +7,14 @@ import re
 import time
 import zlib
 from collections.abc import Container
+from functools import partial
 
 from rdzv import worker
 from rdzv.compat import frames
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.observer import GraphPart, Watch, policy, spelled
 from rdzv.rescue import launcher_link
+from rdzv.rescue.catalogue import posting
 from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.process import headers, sources, timers
 from rdzv.rescue.process.open_files import OpenFiles
@@ -97,6 +99,9 @@ class ProcessWatch:
                     self._print_once(CLOCK.format(spelled(f"{node.name}.{key}")))
 
     def _print_once(self, line: str) -> None:
+        posting.beside(partial(self._print_if_first, line))
+
+    def _print_if_first(self, line: str) -> None:
         """The first worker that makes a marker prints the line. Lines that differ only in a number, such as a rank or
         a date, count as one."""
         kind = os.environ[worker.JOB_UID] + re.sub(r"\d+", "", line)

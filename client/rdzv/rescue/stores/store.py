@@ -91,6 +91,7 @@ class StepStore(ABC):
         """Tell the launcher once that this round has finished a new step."""
         if not self._has_advanced:
             self._has_advanced = True
+            self.folder.is_away = False  # the resume has read all that it needs, and the server may return
             launcher_link.send(messages.Advanced())
 
     def release_weights(self, *, is_update: bool = False) -> None:

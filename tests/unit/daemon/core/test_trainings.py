@@ -18,7 +18,8 @@ from rdzv.node.agent.step import report
 from rdzv.node.cli.options import UsageError
 from rdzv.node.connection import convert as of_node
 from rdzv.node.launcher.rescue.active import ActiveRescues
-from rdzv.node.launcher.rescue.lineage_file import LineageFile
+from rdzv.node.launcher.rescue.job_trainings import JobTrainings
+from rdzv.rescue.catalogue.core.entries import Answer
 from rdzv.rescue.catalogue.places.folder import Folder
 from rendezvousd.common.model import SPAWN, Outcome
 from rendezvousd.common.trainings import BYTES_MAX, COUNT_MAX, remember
@@ -138,20 +139,29 @@ def test_the_file_of_a_lineage_is_in_the_first_folder_that_can_be_written(tmp_pa
     monkeypatch.chdir(tmp_path)
     (tmp_path / "file").touch()
     given = options("--rescue", "--rescue-dir=file/kept", **REQUEUED)
-    file = LineageFile(replace(given, arbiter=Meeting(str(tmp_path / "meet"))))
-    file.write((A, B))
-    [path] = tmp_path.rglob(".rdzv*")
-    assert (path.parent.name, file.read()) == ("meet", (A, B))
-    with monkeypatch.context() as patch:
-        patch.setattr("os.geteuid", lambda: path.stat().st_uid + 1)
-        assert file.read() == (A, B), "a file server may map owners"
-        path.parent.chmod(0o1777)
-        assert file.read() == ()
-    for damaged in ("", "[]", '{"version": 1, "trainings": 3}', '{"version": 1, "trainings": [3]}'):
+    trainings = JobTrainings(replace(given, arbiter=Meeting(str(tmp_path / "meet"))))
+    trainings.lineage.add([A])
+    trainings.lineage.add([B])
+    [path] = (tmp_path / "meet").rglob("*.json")
+    assert trainings.recall(Answer(), pytest.fail) == (A, B)
+    for damaged in ("", "[]", '{"version": 1, "trainings": 3}'):
         path.write_text(damaged)
-        assert file.read() == ()
-    file.remove()
-    assert not path.exists()
+        lines = []
+        assert trainings.recall(Answer(), lines.append) == ()
+        assert f"{path} is damaged" in lines[0]
+    trainings.sweep(has_succeeded=True, say=pytest.fail)
+    assert not path.parent.exists()
+
+
+def test_the_file_of_release_0_8_counts_unless_any_user_could_have_written_it(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    given = options("--rescue", **REQUEUED)
+    path = tmp_path / f".rdzv-{given.lineage}.json"
+    path.write_text(json.dumps({"version": 1, "trainings": [A, B]}))
+    monkeypatch.setattr("os.geteuid", lambda: path.stat().st_uid + 1)
+    assert JobTrainings(given).recall(Answer(), pytest.fail) == (A, B), "a file server may map owners"
+    tmp_path.chmod(0o1777)
+    assert JobTrainings(given).recall(Answer(), pytest.fail) == ()
 
 
 def test_the_end_of_a_job_reaches_the_trainings_of_other_nodes_and_no_other_files(tmp_path, monkeypatch):
@@ -163,12 +173,12 @@ def test_the_end_of_a_job_reaches_the_trainings_of_other_nodes_and_no_other_file
     (tmp_path / "model.pt").touch()
     rescues = ActiveRescues(options("--rescue"), "n", print, pytest.fail)
     rescues.follow(AgentSim(earlier_trainings=(str(ours), str(foreign))).agent)
-    assert json.loads(rescues.describe()) == {
+    assert json.loads(rescues.describe()).items() >= {  # workers of release 0.8 read these
         "launcher": "n", "dir": "", "lineage": "", "continues": False, "trainings": [str(ours), str(foreign)],
         "adopted": [], "lacks_memory": False, "write_interval_s": None, "is_inexact": False, "budget": 1,
         "chain": options("--rescue").chain, "takes_latest": False, "is_probe": False, "is_try": False,
         "bucket": "", "round": 0, "peer": None, "has_partner": False, "has_fixed_bandwidth": False, "copy_bytes": 0,
-    }  # fmt: skip
+    }.items()  # fmt: skip
     assert asyncio.run(rescues.end(Exit(code=93, text="", is_outcome=True))) == []
     assert asyncio.run(rescues.end(Exit(code=1, text="", is_outcome=True, has_failed=True))) == ["training False"]
     asyncio.run(rescues.end(Exit(code=0, text="", is_outcome=True)))

@@ -103,7 +103,7 @@ def test_files_give_way_when_the_disk_fills_but_a_new_rescue_does_not(tmp_path, 
 
 @pytest.mark.parametrize("can_overwrite", [True, False])
 def test_a_known_training_keeps_its_folder_when_the_disk_is_full(tmp_path, monkeypatch, can_overwrite):
-    def full(*_):
+    def full(*_, **__):
         raise OSError(28, "No space left on device")
 
     stem = places.agree(Exchange(), [tmp_path / ".out.rescue" / "it"], takes_rank_0s=True).stem

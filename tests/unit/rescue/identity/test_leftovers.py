@@ -12,8 +12,18 @@ import pytest
 from rdzv import worker
 from rdzv.node.launcher.rescue import leftovers
 from rdzv.rescue import job
+from rdzv.rescue.catalogue import keeping
+from rdzv.rescue.catalogue.core.owner import Owner, Seeker
+from rdzv.rescue.catalogue.core.retention import JobEnd
+from rdzv.rescue.catalogue.places import claims
+from rdzv.rescue.catalogue.places.disk import Disk
 from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.identity import deletion
+
+
+def sweep(claim, *, has_succeeded):
+    seeker = Seeker(owner=Owner(job="own", command=claim.command))
+    return keeping.sweep(Disk(), JobEnd(seeker=seeker, has_succeeded=has_succeeded, used=tuple(claim.trainings)))
 
 
 @pytest.fixture
@@ -27,7 +37,7 @@ def left_by(tmp_path, monkeypatch):
         folder.file(ending).write_bytes(bytes(200_000))
         if ending == ".pt":
             folder.note_rescue(folder.file(ending), step=step or {"own": 20, "other": 10}[name])
-        leftovers.renew(claim := leftovers.JobClaim(command=command, trainings=[str(folder.stem)], has_left=has_left))
+        claims.renew(folder, claim := claims.JobClaim(command=command, trainings=[str(folder.stem)], has_left=has_left))
         os.utime(folder.file(".job"), (time.time() - 86400 * days,) * 2)
         return folder, claim
 
@@ -51,8 +61,8 @@ def left_by(tmp_path, monkeypatch):
 )
 def test_saved_steps_stay_until_they_are_passed_or_have_expired(left_by, other, stays):
     (folder, _), (own, claim) = left_by("other", **other), left_by("own")
-    (line,) = leftovers.sweep(claim, has_succeeded=False)
-    assert ("has 0.2 MB of rescues of other jobs" if stays else f"{folder.stem} (0.2 MB) is removed: ") in line
+    swept = sweep(claim, has_succeeded=False)
+    assert swept.left_bytes == 200_000 if stays else f"{folder.stem} (0.2 MB) is removed: " in swept.lines[0]
     assert (any(folder.stem.parent.glob("other*")), own.state_bytes()) == (stays, 200_000)
 
 
@@ -63,7 +73,7 @@ def test_the_same_command_with_another_model_replaces_nothing(left_by, field, de
     (other, _), (own, claim) = left_by("other"), left_by("own")
     for it in (other, own):
         it.write(identity={field: it.stem.name, "details": details})
-    leftovers.sweep(claim, has_succeeded=True)
+    sweep(claim, has_succeeded=True)
     assert bool(other.state_bytes()) is stays
 
 
@@ -75,7 +85,7 @@ def test_only_a_rescue_that_is_in_use_is_offered_to_a_new_job(left_by, ending):
 
 def test_a_job_that_has_saved_nothing_replaces_nothing(left_by):
     (folder, _), (_, claim) = left_by("other"), left_by("own", ending=".batch")
-    leftovers.sweep(claim, has_succeeded=False)
+    sweep(claim, has_succeeded=False)
     assert folder.state_bytes()
 
 
@@ -83,7 +93,7 @@ def test_the_files_of_an_earlier_release_never_expire(left_by):
     (folder, _), (_, claim) = left_by("other"), left_by("own")
     folder.file(".job").unlink()
     os.utime(folder.file(".json"), (0, 0))
-    assert "of other jobs" in leftovers.sweep(claim, has_succeeded=True)[0]
+    assert sweep(claim, has_succeeded=True).left_bytes
 
 
 def test_a_launcher_removes_the_unfinished_files_of_its_own_workers_only(left_by, monkeypatch):

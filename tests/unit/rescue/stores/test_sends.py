@@ -8,7 +8,6 @@ import pytest
 import torch
 
 from rdzv import worker
-from rdzv.rescue.catalogue.places import small_files
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots import remote
@@ -68,9 +67,3 @@ def test_each_disk_gets_one_replica(monkeypatch, is_local, writers):
     for rank in shard.ranks:
         monkeypatch.setenv("LOCAL_RANK", str(rank % 2))
         assert Files("abc", is_local=is_local).is_written_by(rank, shard) == (rank in writers)
-
-
-def test_only_the_draws_of_a_training_bind_a_shard_to_its_rank(tmp_path):
-    for ending in (".draws-1-begin", ".draws-10-0"):
-        (tmp_path / f"abc{ending}").touch()
-    assert [small_files.has_changing(tmp_path / "abc", rank) for rank in (1, 10)] == [False, True]

@@ -16,9 +16,11 @@ import torch
 
 from rdzv import worker
 from rdzv.node.launcher.rescue.slots import Slots
+from rdzv.rescue.catalogue import keeping
 from rdzv.rescue.catalogue.core import label
 from rdzv.rescue.catalogue.core.choice import Generations
 from rdzv.rescue.catalogue.places import generations, slots
+from rdzv.rescue.catalogue.places.disk import Disk
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.files import room
@@ -158,11 +160,11 @@ def test_a_state_that_is_not_finite_is_not_used_and_does_not_replace_the_folder(
 
 
 @pytest.mark.parametrize("damage", ["zeros", "cut", "label", "version"])
-def test_a_damaged_file_is_not_used(rank, monkeypatch, caplog, damage):
+def test_a_damaged_file_leads_to_the_step_before(rank, monkeypatch, caplog, damage):
     rank.step(2)
     assert rank.keeper.file_now()
     lose_host()
-    (path,) = rank.files.path.glob("*/*.shard")
+    (path,) = rank.files.path.glob("*-step-2-*/*.shard")
     with path.open("r+b") as file:
         if damage == "cut":
             file.truncate(label.HEAD + 5000)
@@ -171,7 +173,7 @@ def test_a_damaged_file_is_not_used(rank, monkeypatch, caplog, damage):
         else:
             file.seek(label.HEAD + 8192 if damage == "zeros" else 40)
             file.write(bytes(4))
-    assert rank.found() is None
+    assert rank.found() == (None if damage == "version" else 1)
     assert {"zeros": "checksum", "cut": "cut short", "label": "label", "version": "reads 0"}[damage] in caplog.text
 
 
@@ -280,7 +282,7 @@ def test_a_replica_with_a_small_state_of_another_length_does_not_spoil_a_shard(r
     rank.step(2)
     assert rank.keeper.keep_now(2, lambda: {"ranks": {0: {}}})
     assert rank.keeper.file_now()
-    (shard,) = rank.files.labels()
+    shard = rank.files.labels()[-1]
     rank.files.promise("replica", [replace(shard, end=shard.end - 64, checksum=None)])
     if source == "folder":
         lose_host()
@@ -388,18 +390,31 @@ def test_a_slot_that_changes_during_its_write_gives_no_file(rank):
     assert not list(rank.files.path.glob("*/*"))
 
 
+@pytest.mark.parametrize(("snapshots", "kept"), [(5.5, [3, 4]), (4.5, [3, 4]), (3.5, [1])])
+def test_the_step_before_takes_no_room_from_the_next_write(rank, monkeypatch, snapshots, kept):
+    rank.step()
+    rank.keeper.file_now()
+    small_disk(monkeypatch, snapshots * rank.files.written_bytes() + room.SPARE_BYTES)
+    for _ in range(3):
+        rank.step()
+        rank.keeper.file_now()
+    assert [shard.name.step for shard in rank.files.labels()] == kept
+
+
 def test_a_frozen_host_removes_no_snapshot_of_a_later_round(rank):
     rank.step(2)
     rank.keeper.file_now()
-    (shard,) = rank.files.labels()
-    rank.files.remove_before(replace(shard.name, generation=0, number=99))
-    assert rank.files.labels() == [shard]
+    shard = rank.files.labels()[-1]
+    keeping.after_write(Disk(), rank.files.training, replace(shard.name, generation=0, number=99), is_complete=True)
+    assert shard in rank.files.labels()
 
 
 def test_a_snapshot_of_an_earlier_round_is_removed_once_its_step_is_reached(rank):
     for name in ("1-5-step-5-ab12cd34", "1-9-step-9-ab12cd34"):
         (rank.files.path / name).mkdir(parents=True)
-    rank.files.remove_before(label.Name(generation=2, number=1, step=6, token="ef"))
+    keeping.after_write(
+        Disk(), rank.files.training, label.Name(generation=2, number=1, step=6, token="ef"), is_complete=True
+    )
     assert os.listdir(rank.files.path) == ["1-9-step-9-ab12cd34"]
 
 
@@ -432,6 +447,7 @@ def test_a_copy_that_slows_its_step_without_a_wait_is_made_less_often(rank, monk
 
 @pytest.mark.parametrize(("option", "is_once"), [("null", True), ("3600", True), ("1e-9", False)])
 def test_writes_keep_their_interval_and_one_line_names_it(rank, monkeypatch, caplog, option, is_once):
+    monkeypatch.setenv("GROUP_WORLD_SIZE", "2")
     monkeypatch.setenv(worker.RESCUE_JOB, f'{{"write_interval_s": {option}}}')
     for _ in range(8):
         rank.step()

@@ -7,8 +7,11 @@ import pytest
 from rdzv.mover.copies import Copies
 from rdzv.rescue.catalogue.core import choice
 from rdzv.rescue.catalogue.core.choice import Found, Generations, Offered
+from rdzv.rescue.catalogue.core.entries import Answer
 from rdzv.rescue.catalogue.core.label import to_fields
-from rdzv.rescue.catalogue.places.files import Files, is_replaced_by
+from rdzv.rescue.catalogue.core.retention import is_replaced_by
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.files.places import Away
 from rdzv.rescue.stores.slots import pace, remote
 from rdzv.rescue.stores.slots.chooser import Chooser, Holding
 from rdzv.rescue.stores.slots.plan import Destination, Sender, Snapshot, Vote, decide, first_plan
@@ -19,11 +22,11 @@ PARTNER, OTHER = (Peer(node_name=name, address=name, port=1) for name in "ab")
 
 
 def test_a_copy_that_fails_leads_to_another_one_then_to_storage_and_then_to_none(tmp_path, monkeypatch):
-    monkeypatch.setattr(remote, "in_bucket", lambda _: [label_of(2), label_of(2, rank=1), label_of(3)])
+    monkeypatch.setattr(remote, "in_bucket", lambda _: Answer([label_of(2), label_of(2, rank=1), label_of(3)]))
     copies = [Offered(label_of(7, rank=1), PARTNER), Offered(label_of(7, rank=1), OTHER)]
     own = [to_fields(label_of(step)) for step in (7, 9)]
     survivor = Holding(own, [], 0, 0, peer=None, copies=list(map(remote.offer_to_fields, copies)))
-    chooser = Chooser(Files(str(tmp_path / "abc"), is_local=True))
+    chooser = Chooser(Files(str(tmp_path / "abc"), is_local=True), Away(), print)
     tasks = chooser.first_tasks([survivor, Holding([], [], 0, 0, peer=None, copies=[])])
     tried = []
     while tasks[1].shard is not None:
@@ -61,7 +64,7 @@ def test_a_new_round_keeps_the_snapshot_of_the_partners_until_they_have_a_newer_
 
 
 def test_a_snapshot_replaces_those_of_earlier_rounds_once_it_has_reached_their_step():
-    names = [str(label_of(step).name) for step in (4, 5, 6)]
+    names = [label_of(step).name for step in (4, 5, 6)]
     assert [is_replaced_by(name, label_of(5, generation=2).name) for name in names] == [True, True, False]
 
 

@@ -11,10 +11,10 @@ moving.py        lets the mover follow the rounds; mover_process.py keeps it run
 departure.py     sends the snapshots of a node that leaves to its partner and the bucket
 job_bucket.py    finds, drops and removes the trainings in that bucket
 checks.py        holds the records for the check of a resume, and prints its result
-lineage_file.py  lists the job's trainings for its requeue
-chain.py         marks a command as finished under --rescue-from=latest
-leftovers.py     names and removes the files of earlier jobs
+job_trainings.py the trainings that the job continues, claims and removes
+chain.py         skips a command that has finished under --rescue-from=latest
+leftovers.py     names the files that stay
 rehearsal/       --rehearse
 
-The decisions are in rdzv.node.agent.rescue, and the worker's part is rdzv.rescue.
+The decisions are in rdzv.node.agent.rescue and rdzv.rescue.catalogue.core. The worker's part is rdzv.rescue.
 """

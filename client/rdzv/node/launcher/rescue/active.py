@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import json
-import os
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -23,16 +22,17 @@ from rdzv.node.agent.rescue import is_fault_of_script, sits_out
 from rdzv.node.launcher.rescue import chain, leftovers
 from rdzv.node.launcher.rescue.checks import Checks
 from rdzv.node.launcher.rescue.hooks import REHEARSAL_HOOKS, RESCUE_HOOKS
-from rdzv.node.launcher.rescue.lineage_file import LineageFile
+from rdzv.node.launcher.rescue.job_trainings import JobTrainings
 from rdzv.node.launcher.rescue.moving import Moving
 from rdzv.node.launcher.rescue.news import fact_of
 from rdzv.node.launcher.rescue.slots import Slots
 from rdzv.node.launcher.rescue.status import RoundStatus
 from rdzv.node.launcher.worker_links import WorkerLinks
-from rdzv.rescue import kept
 from rdzv.rescue import messages as sent
+from rdzv.rescue.catalogue.core import waiting
+from rdzv.rescue.catalogue.places import claims, disk
 from rdzv.rescue.catalogue.places.folder import HIDDEN, OF_REHEARSAL, PROBED, Folder
-from rdzv.rescue.files import ended_launches, torn_saves
+from rdzv.rescue.files import torn_saves
 from rdzv.rescue.job import POINTS
 from rdzv.state.errors import Hopeless, Refused
 from rdzv.worker import RESCUE_JOB
@@ -40,7 +40,7 @@ from rendezvousd.common import aio
 from rendezvousd.common.model import Progress, Resumed
 from rendezvousd.common.releases import REPORTS_WIRE, is_before
 from rendezvousd.common.trainings import remember
-from rendezvousd.common.verdicts import Resume, Verdict
+from rendezvousd.common.verdicts import Resume, Verdict, automatic_timeout_s
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
@@ -53,6 +53,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 FILES_S = 20.0  # the file system may hang; the daemon waits for a stop somewhat longer
+TIDY_S = 40.0
 MOUNTS_S = 1.0
 RISK_POLL_S = 2.0
 RECORDERS = 3  # nodes that write the file of the lineage and the job's claim; one may have lost its mount
@@ -69,7 +70,6 @@ class ActiveRescues:
         warn: Callable[[str], None],
         inform: Callable[[str], None] = lambda _: None,
     ) -> None:
-        earlier = ended_launches.read(options.ended_launches) if options.ended_launches else []
         self._options = chain.numbered(options)
         self._node_uid = node_uid
         self._on_fact = on_fact
@@ -82,43 +82,34 @@ class ActiveRescues:
         self._slots = Slots(warn, inform, self._moving)
         self._checks = Checks(id if options.rehearse else inform)
         self._round_uid = ""  # of this node's last workers
-        self._trainings: set[str] = set()  # that this node's workers have used, in all rounds
-        self._of_job: tuple[str, ...] = ()
-        self._of_launches = [path for it in earlier for path in it.trainings]  # under --wrap
+        self._trainings = JobTrainings(self._options)
         self._recorded: tuple[str, ...] = ()
-        self._file = LineageFile(self._options)
         self._recording = asyncio.Lock()
         self._has_old_daemon = False
         self._is_on_volume = False
         self._has_ended = False
-        self._adopted: dict[str, str] = {}  # the trainings of `--rescue-from`, and their jobs
-        self._adopted_in_bucket: list[str] = []  # the same jobs, if it names a bucket
+        self._trains_since: float | None = None
         self._group_rank = RECORDERS
         self._has_new_training = asyncio.Event()
         self._has_begun = False  # the present workers have come to a training
         self.verdict = Verdict()  # about the round before that of the present or next workers
-        self._job_uid = ""
         self._has_aside = False  # as in the newest verdict
-        self._unused: set[str] = set()  # trainings of earlier jobs that the success of this one must leave
         self._tasks: aio.TaskGroup | None = None
 
     async def start(self, tasks: aio.TaskGroup, pages: Pages, supervisor: Supervisor) -> tuple[str, ...]:
         self._pages = pages
         self._tasks = tasks
         await self._moving.start(tasks, supervisor, self._node_uid)
-        if self._moving.bucket.place:
-            self._file = LineageFile(dataclasses.replace(self._options, rescue_dir=""))
-        trainings = await self.of_earlier_jobs()
+        if self._moving.bucket.place in self._trainings.folders:  # it cannot rename
+            self._trainings.folders.remove(self._moving.bucket.place)
         try:
-            stored = await self._moving.bucket.of_earlier_jobs()
+            trainings = await self.of_earlier_jobs()
         except Refused as why:
             self._on_fact(facts.LeaveRequested(signal=0, reason=str(why), refused=isinstance(why, Hopeless)))
-            stored = []
-        if self._options.rescue_from_bucket:
-            self._adopted_in_bucket = [training.job for training in stored]
+            trainings = ()
         tasks.create_task(self._keep_claim())
         tasks.create_task(self._watch_risk())
-        return remember(trainings, [os.fsdecode(training.stem) for training in stored])
+        return trainings
 
     def mover_port(self, address: str) -> int:
         return self._moving.port(address)
@@ -142,17 +133,16 @@ class ActiveRescues:
     def describe(self) -> str:
         """Return the value of RESCUE_JOB for a new worker."""
         it = self._options
-        job = {"launcher": self._node_uid, "lineage": it.lineage, "continues": it.continues}
-        job |= {
-            "adopted": [*self._adopted.values(), *self._adopted_in_bucket],
-            "lacks_memory": self._slots.lacks_memory,
-        }
+        job = {"launcher": self._node_uid, "lacks_memory": self._slots.lacks_memory, **self._trainings.describe()}
+        trained_s = 0.0 if self._trains_since is None else time.monotonic() - self._trains_since
+        job |= {"patience_s": waiting.patience_s(it.outage_timeout_s, automatic_timeout_s(trained_s))}
+        job |= {"must_resume": it.on_step_loss == "fail" or self._awaits_named()}
         job |= {"write_interval_s": it.rescue_write_interval_s, "is_inexact": it.rescue_inexact}
-        job |= {"budget": it.rescue_budget, "chain": it.chain, "takes_latest": it.takes_latest}
+        job |= {"budget": it.rescue_budget}
         job |= {"is_probe": self.verdict.resume is Resume.PROBE, "is_try": self.verdict.is_try}
         # All ranks or none must know of rescue points, and an old daemon does not pass them to a new node.
         is_common = it.max_nodes == 1 or not self._has_old_daemon
-        trainings = [path for path in self._of_job if is_common or not Path(path).name.startswith(POINTS)]
+        trainings = [path for path in self._trainings.of_job if is_common or not Path(path).name.startswith(POINTS)]
         return json.dumps({**job, **self._moving.describe(), "trainings": trainings})
 
     def hooks(self) -> tuple[str, ...]:
@@ -160,66 +150,47 @@ class ActiveRescues:
         if self._options.is_source:
             hooks = RESCUE_HOOKS + REHEARSAL_HOOKS if self._options.rehearse else RESCUE_HOOKS
         # A folder of rescues may be inside an output folder.
-        names = [Path(it).parent.name for it in self._known()] + [HIDDEN] * self._is_on_volume
+        names = [Path(it).parent.name for it in self._trainings.known()] + [HIDDEN] * self._is_on_volume
         return hooks + tuple(f"unlisted={it}" for it in (HIDDEN, OF_REHEARSAL) if it in names)
 
+    def _awaits_named(self) -> bool:
+        """Return whether this round is the one that resumes from the training that `--rescue-from` names."""
+        return bool(self._trainings.seeker.owner.named) and self._seat is not None and self._seat.round == 1
+
     async def of_earlier_jobs(self) -> tuple[str, ...]:
-        """Look for what earlier jobs have left. Return the trainings that this one continues."""
-        it = self._options
+        """Return the trainings that this job continues. Raises Refused if that of `--rescue-from` cannot be read."""
         with suppress(OSError, TimeoutError):
             self._is_on_volume = await run_blocking(leftovers.is_on_a_mount_point, within_s=MOUNTS_S)
+        lines: list[str] = []
+        stored = await self._moving.bucket.of_earlier_jobs()
         try:
-            if it.rescue_from:
-                self._adopted = await run_blocking(partial(leftovers.of_same_job, it.rescue_from), within_s=FILES_S)
-                if not self._adopted:
-                    self._warn(f"{it.rescue_from}.json is not used: it is damaged, or in another user's folder")
-            found = await run_blocking(self._file.read, within_s=FILES_S) if it.continues else ()
-        except TimeoutError as error:
-            self._warn(f"cannot read where the last job has its rescues: {_problem(error)}")
-            return ()
-        return remember(found, self._adopted)
-
-    def _end_launch(self) -> None:
-        """Another host has no wrapper, so it keeps only what the wrapper's host can remove."""
-        launch = ended_launches.EndedLaunch(
-            command=self._options.rescue_command,
-            trainings=[it for it in self._known() if it in self._trainings or _folder(it).read()],
-            files=list(map(str, self._file.paths)),
-        )
-        if self._options.ended_launches != os.devnull:
-            ended_launches.add(self._options.ended_launches, launch)
-        elif any(_folder(it).read().get("is_local") for it in launch.trainings):
-            launch.remove()
+            await run_blocking(partial(self._trainings.adopt, stored, lines.append), within_s=FILES_S)
+        except (OSError, TimeoutError) as error:
+            raise Refused(f"cannot read the rescue {self._options.rescue_from}: {_problem(error)}") from None
+        found = await run_blocking(partial(self._trainings.recall, stored, lines.append), within_s=None)
+        for line in lines:
+            self._warn(line)
+        return found
 
     async def _keep_claim(self) -> None:
         """Show other jobs that this one lives, until the launcher ends."""
         replaces_finished = not self._options.takes_latest
         while True:
             with contextlib.suppress(TimeoutError):
-                async with aio.timeout(leftovers.RENEW_S):
+                async with aio.timeout(claims.RENEW_S):
                     await self._has_new_training.wait()
             self._has_new_training.clear()
             if self._group_rank < RECORDERS and not self._has_ended:
-                await run_blocking(partial(leftovers.renew, self._claim()), within_s=None)
+                await run_blocking(self._trainings.renew_claims, within_s=None)
             if replaces_finished and self._has_begun:
                 replaces_finished = False
-                await run_blocking(partial(chain.remove_mark, self._options), within_s=None)
-
-    def _known(self) -> list[str]:
-        """Return the job's trainings, with those whose names the protocol cannot carry."""
-        known = [*sorted(self._trainings.union(self._adopted).difference(self._of_job)), *self._of_job]
-        return [training for training in known if training not in self._unused]
-
-    def _claim(self) -> leftovers.JobClaim:
-        command = self._options.rescue_command
-        return leftovers.JobClaim(command=command, trainings=self._known(), has_left=self._has_ended)
+                await run_blocking(chain.marks_of(self._options).remove_finished, within_s=None)
 
     def follow(self, agent: Agent) -> None:
-        self._of_job = agent.trainings
+        self._trainings.follow(agent.watermark.job_uid, agent.trainings)
         group = agent.worker_group
         self._group_rank = self._group_rank if group is None else group.assignment.group_rank
         self._seat = group.assignment if group is not None and agent.is_current else None
-        self._job_uid = agent.watermark.job_uid
         self._has_aside = agent.verdict.has_aside or (
             agent.verdict != self.verdict and agent.verdict.resume is Resume.TAKE_BACK
         )
@@ -228,15 +199,15 @@ class ActiveRescues:
             self._slots.deliver()
             self._moving.departure.deliver()
         writes = self._options.lineage and group is not None and group.assignment.group_rank < RECORDERS
-        if writes and not agent.exited and self._recorded != self._of_job and self._tasks is not None:
-            self._recorded = self._of_job
+        if writes and not agent.exited and self._recorded != self._trainings.of_job and self._tasks is not None:
+            self._recorded = self._trainings.of_job
             self._tasks.create_task(self.record())
 
     async def record(self) -> None:
         """Write the job's trainings for the next job of its lineage."""
         async with self._recording:
             try:
-                await run_blocking(partial(self._file.write, self._recorded), within_s=FILES_S)
+                await run_blocking(partial(self._trainings.lineage.add, self._recorded), within_s=FILES_S)
             except (OSError, TimeoutError) as error:
                 self._warn(f"cannot write where this job has its rescues: {_problem(error)}; give --rescue-dir")
 
@@ -290,7 +261,7 @@ class ActiveRescues:
         if aside := await self._slots.drop(order.training):
             self._warn(f"the snapshots are now in {aside.parent}, until the job has succeeded")
         try:
-            if moved := await run_blocking(partial(kept.set_aside, folder), within_s=FILES_S):
+            if moved := await run_blocking(partial(disk.move_rescue_aside, folder), within_s=FILES_S):
                 self._warn(f"the last rescue is now {moved}, until the job has succeeded")
             if order.with_record:
                 await run_blocking(partial(folder.file(".json").unlink, missing_ok=True), within_s=FILES_S)
@@ -300,15 +271,15 @@ class ActiveRescues:
     async def take_back(self) -> None:
 
         def take(folder: Folder) -> str:
-            if kept.has_further_aside(folder):
-                return str(kept.aside_of(folder).stem)
+            if disk.has_further_aside(folder):
+                return str(disk.aside_of(folder).stem)
             folder.undo_drop()
             return ""
 
         for training in filter(None, await self._for_each(take, "take back")):
-            self._trainings.add(training)
+            self._trainings.used |= {training}
             self._on_fact(facts.TrainingUsed(training, is_read_next=True))
-            self._of_job = remember(self._of_job, [training])  # an agent that has exited takes no fact
+            self._trainings.of_job = remember(self._trainings.of_job, [training])  # an exited agent takes no fact
 
     async def prepare_round(self) -> None:
         is_first = not self._round_uid
@@ -329,14 +300,15 @@ class ActiveRescues:
             await self._for_each(prepare, "prepare")
 
     async def repair(self) -> None:
+        await self._moving.settle()
         await self._slots.promise()
         await self._moving.departure.promise(self._slots.to_hand_over(), is_only_way=self._slots.is_stranded)
         if self.verdict.resume is Resume.PROBE:
             await self._for_each(lambda folder: folder.undo_drop(PROBED), "take back")
-        for training in sorted(self._trainings):
+        for training in sorted(self._trainings.used):
             with suppress(OSError, TimeoutError):  # the next round then finds an earlier checkpoint, or says so
                 await run_blocking(_folder(training).repair, within_s=FILES_S)
-        for folder in (it for it in map(_folder, self._of_job) if it.stem.name.startswith(POINTS)):
+        for folder in (it for it in map(_folder, self._trainings.of_job) if it.stem.name.startswith(POINTS)):
             with suppress(OSError, TimeoutError):  # another job would take the placeholder for a checkpoint
                 await run_blocking(partial(folder.remove_placeholder, self._round_uid), within_s=FILES_S)
 
@@ -350,65 +322,65 @@ class ActiveRescues:
 
     async def end(self, end: orders.Exit) -> list[str]:
         has_succeeded = end.is_outcome and not end.code
-        lines = []
-        await self._end_snapshots(end, has_succeeded=has_succeeded)
-        if has_succeeded:
-            await self._note_success()
+        is_removed = has_succeeded and not self._options.ended_launches
+        lines: list[str | None] = []
+        await self._moving.settle()
+        if not is_removed:
+            await self._save_memory(end, is_quiet=has_succeeded)
+        if has_succeeded and self._options.takes_latest:
+            await self._mark_finished()
         elif end.has_failed and self._has_aside:
-            await self._moving.bucket.take_back(self._known() if self._group_rank < RECORDERS else ())
-            await self.take_back()
-            if self._options.lineage and self._group_rank < RECORDERS:
-                self._recorded = self._of_job
-                await self.record()
+            await self._leave_aside_to_requeue()
         self._has_ended = True
         await asyncio.sleep(0)  # a last `record` may not have begun
         async with self._recording:
             if end.has_failed:
                 is_fault = is_fault_of_script(end.cause)
                 lines += await self._for_each(lambda it: it.after_failure(is_fault), "check")
-            with suppress(OSError, TimeoutError):
-                if self._known():
-                    lines += await run_blocking(partial(self._tidy, has_succeeded=has_succeeded), within_s=FILES_S)
-            if has_succeeded and self._options.ended_launches:
-                with suppress(TimeoutError):
-                    await run_blocking(self._end_launch, within_s=FILES_S)
-            elif has_succeeded:
-                await self._for_each(lambda it: it.remove(), "remove")
-                with suppress(TimeoutError):
-                    if self._options.lineage:
-                        await run_blocking(self._file.remove, within_s=FILES_S)
-            lines += self._moving.bucket.leftovers()
+            if self._group_rank < RECORDERS:
+                lines += await self._moving.bucket.sweep(
+                    self._trainings.end(has_succeeded=is_removed),
+                    is_over=end.is_outcome or self._options.max_nodes == 1,
+                    leaves_run_id=self._trainings.leaves_run_id,
+                )
+            try:
+                await run_blocking(partial(self._tidy, lines.append, has_succeeded=has_succeeded), within_s=TIDY_S)
+            except (OSError, TimeoutError) as error:
+                self._warn(f"cannot {'remove' if has_succeeded else 'check'} the job's rescues: {_problem(error)}")
+            if not is_removed:
+                lines += self._moving.bucket.leftovers()
             return list(dict.fromkeys(filter(None, lines)))
 
-    async def _end_snapshots(self, end: orders.Exit, *, has_succeeded: bool) -> None:
-        """Save those in this node's memory, or else remove those in the bucket."""
-        if has_succeeded and not self._options.ended_launches:
-            await self._moving.bucket.remove(sorted(self._trainings) if self._group_rank < RECORDERS else ())
-            return
+    async def _save_memory(self, end: orders.Exit, *, is_quiet: bool) -> None:
         self._moving.salvage()
         self._moving.departure.deliver(to_partner=not end.is_outcome)
-        await self._slots.leave(is_quiet=has_succeeded)
+        await self._slots.leave(is_quiet=is_quiet)
         await self._moving.departure.wait()
 
-    async def _note_success(self) -> None:
-        def if_unused(folder: Folder) -> str:
-            return str(folder.stem) if leftovers.is_unused(folder, self._job_uid) else ""
+    async def _mark_finished(self) -> None:
+        try:
+            await run_blocking(chain.marks_of(self._options).mark_finished, within_s=FILES_S)
+        except (OSError, TimeoutError) as error:
+            self._warn(f"cannot record that this training has finished: {_problem(error)}; give --rescue-dir")
 
-        self._unused = set(filter(None, await self._for_each(if_unused, "check"))) - self._trainings
-        if self._options.takes_latest:
-            try:
-                await run_blocking(partial(chain.mark_finished, self._options), within_s=FILES_S)
-            except (OSError, TimeoutError) as error:
-                self._warn(f"cannot record that this training has finished: {_problem(error)}; give --rescue-dir")
+    async def _leave_aside_to_requeue(self) -> None:
+        await self._moving.bucket.take_back(self._trainings.known() if self._group_rank < RECORDERS else ())
+        await self.take_back()
+        if self._options.lineage and self._group_rank < RECORDERS:
+            self._recorded = self._trainings.of_job
+            await self.record()
 
-    def _tidy(self, *, has_succeeded: bool) -> list[str]:
-        for training in self._trainings:
-            _folder(training).remove_unfinished(self._node_uid)
-        if self._group_rank >= RECORDERS and not has_succeeded:  # after a success, the quickest node removes all
-            return []
-        leftovers.renew(claim := self._claim())
-        lines = leftovers.sweep(claim, has_succeeded=has_succeeded, spared=self._of_launches)
-        return lines if has_succeeded else lines + leftovers.describe(claim.trainings)
+    def _tidy(self, say: Callable[[str], None], *, has_succeeded: bool) -> None:
+        """After a success, the quickest node removes all. Raises OSError."""
+        for folder in map(_folder, self._trainings.used):
+            with suppress(OSError):
+                folder.remove_unfinished(self._node_uid)
+                if not has_succeeded:
+                    self._checks.leave_beside(folder)
+        if has_succeeded or self._group_rank < RECORDERS:
+            self._trainings.sweep(has_succeeded=has_succeeded, say=say)
+            for line in () if has_succeeded else leftovers.describe(self._trainings.known()):
+                say(line)
 
     async def discard(self) -> set[str]:
         """Remove the rescues, and put back the files that they have replaced. Return the paths that had one."""
@@ -423,6 +395,7 @@ class ActiveRescues:
             return path
 
         self._has_ended = True
+        await self._moving.settle()
         async with self._recording:
             return set(filter(None, await self._for_each(discard, "remove")))
 
@@ -430,10 +403,10 @@ class ActiveRescues:
         def checked(training: str) -> T | None:
             # Another node may name any path, so only a record of ours proves that the files there are rescues.
             folder = _folder(training)
-            return call(folder) if training in self._trainings or folder.read() else None
+            return call(folder) if training in self._trainings.used or folder.read() else None
 
         results = []
-        for training in self._known():
+        for training in self._trainings.known():
             try:
                 results.append(await run_blocking(partial(checked, training), within_s=FILES_S))
             except (OSError, TimeoutError) as error:
@@ -454,12 +427,14 @@ class ActiveRescues:
         self._note(local_rank, message)
         if self._status is not None:
             self._status.note(local_rank, message)
-        if (fact := fact_of(message, round_uid, local_rank)) is not None:
+        if isinstance(message, sent.Unread) and self._awaits_named():
+            self._on_fact(facts.LeaveRequested(signal=0, reason=message.why))
+        elif (fact := fact_of(message, round_uid, local_rank)) is not None:
             self._on_fact(fact)
 
     def _note(self, local_rank: int, message: sent.Message) -> None:
         if isinstance(message, sent.Uses):
-            self._trainings.add(message.training)
+            self._trainings.used |= {message.training}
             self._moving.note_training(message.training)
             self._has_new_training.set()
             self._has_begun = True
@@ -471,6 +446,7 @@ class ActiveRescues:
             self._checks.note(local_rank, message.extent, message.line, is_try=is_try)
         elif isinstance(message, sent.Advanced):
             self._slots.note_started()
+            self._trains_since = self._trains_since or time.monotonic()
 
 
 def _folder(training: str) -> Folder:

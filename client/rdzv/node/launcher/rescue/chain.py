@@ -8,12 +8,12 @@ from __future__ import annotations
 import dataclasses
 from pathlib import Path
 
-from rdzv.compat.swallowed import suppress
 from rdzv.node.cli.options import Options
-from rdzv.node.launcher.rescue.lineage_file import folders_of, is_trusted
+from rdzv.node.launcher.rescue.job_trainings import folders_of, owner_of
+from rdzv.rescue.catalogue.core import waiting
+from rdzv.rescue.catalogue.places import place
+from rdzv.rescue.catalogue.places.lineages import Lineage
 from rdzv.rescue.files import ended_launches
-
-NOTE = "rdzvrun --rescue-from=latest has finished this training. Remove this file to train again.\n"
 
 
 def numbered(options: Options) -> Options:
@@ -32,38 +32,14 @@ def numbered(options: Options) -> Options:
 def skip_if_finished(options: Options) -> Path | None:
     """Return the mark if this command has succeeded before. Under `--wrap`, the launch then counts as ended."""
     options = numbered(options)
-    for path in _paths(options):
-        with suppress(OSError):
-            if is_trusted(path, path.stat()):
-                if options.ended_launches:
-                    launch = ended_launches.EndedLaunch(command=options.rescue_command, trainings=[], files=[])
-                    ended_launches.add(options.ended_launches, launch)
-                return path
-    return None
+    limit_s = waiting.patience_s(options.outage_timeout_s, 0.0)
+    mark = place.insist("read the mark", marks_of(options).finished, limit_s).value  # the search names a doubt
+    if mark is not None and options.ended_launches:
+        launch = ended_launches.EndedLaunch(command=options.rescue_command, trainings=[], files=[])
+        ended_launches.add(options.ended_launches, launch)
+    return mark
 
 
-def mark_finished(options: Options) -> None:
-    """Raises OSError if no folder can be written."""
-    paths = _paths(options)
-    for path in paths:
-        try:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.touch()
-        except OSError:
-            if path is paths[-1]:
-                raise
-        else:
-            with suppress(OSError):  # an empty file serves too
-                path.write_text(NOTE)
-            return
-
-
-def remove_mark(options: Options) -> None:
-    """A run without the option is now the most recent one."""
-    for path in _paths(options):
-        with suppress(OSError):
-            path.unlink()
-
-
-def _paths(options: Options) -> list[Path]:
-    return [Path(folder, f".rdzv-{options.chain}.finished") for folder in folders_of(options) if options.chain]
+def marks_of(options: Options) -> Lineage:
+    """A mount without rename takes these marks too, unlike the index."""
+    return Lineage(owner_of(options), folders_of(options))

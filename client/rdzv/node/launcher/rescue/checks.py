@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Callable
 
 from rdzv.bare.wire import RESCUE_RECORDS
 from rdzv.compat.swallowed import suppress
 from rdzv.node.launcher.worker_links import PLACE
+from rdzv.rescue.catalogue.places.folder import Folder
+from rdzv.rescue.catalogue.places.small_files import STEPS
+from rdzv.rescue.check import records
 from rendezvousd.common.memory_file import memory_file
+from rendezvousd.common.whole_files import write_whole
 
 
 class Checks:
@@ -39,6 +44,15 @@ class Checks:
             if min(found)[0] >= 0 and not (is_try and line == self._printed):
                 self._printed = line
                 self._inform(line)
+
+    def leave_beside(self, folder: Folder) -> None:
+        """Write the records beside a survivor's rescue, so that a later job checks its resume. Raises OSError."""
+        if not folder.file(".pt").exists():
+            return
+        round_uid = folder.read(".wrote").get("round")
+        for fd in list(self._files.values()):
+            if found := [record for record in records.read_from(fd, str(folder.stem)) if record.rounds[0] == round_uid]:
+                write_whole(folder.file(STEPS.format(rank=found[0].rank)), json.dumps(list(map(vars, found))).encode())
 
     def close(self) -> None:
         while self._files:

@@ -15,7 +15,7 @@ from rdzv.rescue.catalogue.core.label import Label, Name
 from rdzv.rescue.catalogue.mover_calls import Door
 from rdzv.rescue.catalogue.places import generations
 from rdzv.rescue.catalogue.places.files import Files
-from rdzv.rescue.catalogue.places.folder import Folder
+from rdzv.rescue.catalogue.places.place import status_of
 from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots import filing
 from rdzv.state.errors import Refused, reason
@@ -63,7 +63,7 @@ class Delivery:
         return messages.shards_written(name.step, size, time.monotonic() - began_at, str(self._files.path))
 
     def _choose(self, agreed_step: int | None) -> list[Name]:
-        if not Folder(Path(self._files.training)).read():  # the job has succeeded
+        if status_of(Path(f"{self._files.training}.json")) is None:  # the job has succeeded
             return []
         own = [shard for _, shard in self._held]
         if not self._with_dropped:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import secrets
 import shlex
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -14,6 +16,10 @@ from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.launcher.rescue.mover_process import MoverProcess
 from rdzv.rescue.catalogue import mover_calls as calls
+from rdzv.rescue.catalogue import recalling
+from rdzv.rescue.catalogue.core.entries import Answer
+from rdzv.rescue.catalogue.core.owner import Listed
+from rdzv.rescue.catalogue.core.retention import JobEnd
 from rdzv.state.errors import Hopeless, Refused
 
 if TYPE_CHECKING:
@@ -40,26 +46,23 @@ class JobBucket:
                 if await run_blocking(partial(_lacks_rename, folder), within_s=PROBE_S):
                     self.place = folder
 
-    async def of_earlier_jobs(self) -> list[calls.StoredTraining]:
-        """Return the trainings in the bucket that this job continues.
+    async def of_earlier_jobs(self) -> Answer[list[Listed]]:
+        """Return the rows of the bucket's index that have the job's lineage, or its `--rescue-from`.
 
-        With `--rescue-from`, raises Refused if the bucket cannot be read, and Hopeless if it has no such rescue.
+        With that option, raises Refused if the bucket cannot be read, and Hopeless if it has no such rescue.
         """
         named = self._options.rescue_from_bucket
         if not self.place or not (named or self._options.continues):
-            return []
+            return Answer()
         await self._process.started()
-        try:
-            found = await self._process.call(calls.Recall(), stall_s=calls.LISTING_S)
-        except Refused as why:
-            line = f"cannot look for the rescues of earlier jobs in {self.place}: {why}"
-            if named:
-                raise Refused(line) from None
-            self._warn(line)
-            return []
-        if named and not found:
+        call = asyncio.ensure_future(self._process.call(calls.Recall(), stall_s=calls.LISTING_S))
+        await asyncio.gather(call, return_exceptions=True)
+        answer = recalling.in_bucket(self.place, call.result)
+        if named and answer.doubt is not None:
+            raise Refused(answer.doubt.line)
+        if named and not answer.value:
             raise Hopeless(f"{self.place} has no rescue {named}; a job removes it when it succeeds")
-        return found
+        return answer
 
     async def drop(self, training: str) -> None:
         await self._call_for_each(calls.Drop, [training], "set aside")
@@ -67,10 +70,18 @@ class JobBucket:
     async def take_back(self, trainings: Iterable[str]) -> None:
         await self._call_for_each(calls.TakeBack, trainings, "take back")
 
-    async def remove(self, trainings: Iterable[str]) -> None:
-        """Remove the trainings of a job that has succeeded."""
-        await self._call_for_each(calls.Remove, trainings, "remove")
-        self.stored = ""
+    async def sweep(self, end: JobEnd, *, is_over: bool, leaves_run_id: bool) -> list[str]:
+        """See `Sweep`. `end` names the trainings by their stems."""
+        if not self.place or not (self.stored or end.has_succeeded) or not end.used:
+            return []
+        end = replace(end, used=tuple(map(calls.key_of, end.used)), listed=tuple(map(calls.key_of, end.listed)))
+        request = calls.Sweep(end=end, is_over=is_over, leaves_run_id=leaves_run_id and end.has_succeeded)
+        try:
+            return await self._process.call(request, stall_s=calls.LISTING_S)
+        except Refused as why:
+            if self.stored and end.has_succeeded:
+                self._warn(f"cannot remove the job's snapshots in {self.place}: {why}")
+            return []
 
     def leftovers(self) -> list[str]:
         """Return the line about what stays in the bucket, if anything."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import asdict, replace
@@ -12,6 +13,7 @@ from rdzv.bare.wire import RESCUE_MOVER
 from rdzv.compat.swallowed import suppress
 from rdzv.mover.settings import Settings
 from rdzv.net import credentials
+from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent.model import NODE_LOST
 from rdzv.node.agent.rescue import sits_out
 from rdzv.node.launcher.rescue.departure import Departure
@@ -20,6 +22,7 @@ from rdzv.node.launcher.rescue.mover_process import MoverProcess
 from rdzv.node.launcher.worker_links import PLACE
 from rdzv.node.processes.ports import NoPort, Ports
 from rdzv.rescue.catalogue import mover_calls as calls
+from rdzv.rescue.catalogue.posting import SETTLE_S
 from rdzv.rescue.messages import Snapshots
 from rdzv.state.errors import Refused
 from rendezvousd.common import aio
@@ -70,6 +73,7 @@ class Moving:
             bucket=self.bucket.place,
             lineage=options.lineage,
             chain=options.chain,
+            run=options.rescue_run,
             continued=continued,
         )
         self._process.start(tasks, supervisor, settings)
@@ -119,6 +123,12 @@ class Moving:
             is_only_at_partners = saved.beyond_host > saved.in_folder
             self._salvage = calls.Salvage(stem=stem, step=saved.beyond_host) if is_only_at_partners else None
 
+    async def settle(self) -> None:
+        """Wait a little for the errands of workers that have ended, because the next round reads those files."""
+        if (door := self.quick_door) is not None:
+            with suppress(Refused):
+                await run_blocking(partial(door.call, calls.Settle(SETTLE_S)), within_s=None)
+
     async def spill(self) -> None:
         """Move the partners' snapshots to the disk, because the workers of this round need the memory to start."""
         if not self._port or not self._training:
@@ -139,6 +149,7 @@ class Moving:
             "peer": None if seat.partners is None else asdict(seat.partners.own),
             "has_partner": has_partner,
             "has_fixed_bandwidth": self._options.rescue_bandwidth is not None,
+            "has_clerk": True,
             "copy_bytes": self.copy_bytes,
         }
 

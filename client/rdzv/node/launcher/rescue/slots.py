@@ -24,11 +24,13 @@ from rdzv.node.agent import messages
 from rdzv.node.launcher.rescue.delivery import Delivery
 from rdzv.node.launcher.rescue.moving import Moving
 from rdzv.node.launcher.worker_links import PLACE
+from rdzv.rescue.catalogue import keeping
 from rdzv.rescue.catalogue.core import choice, copying
+from rdzv.rescue.catalogue.core.entries import shards_in_use
 from rdzv.rescue.catalogue.core.label import Label
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.folder import Folder
-from rdzv.rescue.catalogue.places.slots import Slot
+from rdzv.rescue.catalogue.places.slots import Memory, Slot
 from rdzv.rescue.stores.slots import memory, pace
 from rdzv.state.errors import Refused
 from rendezvousd.common.memory_file import memory_file
@@ -171,16 +173,15 @@ class Slots:
         self._is_hurried = True
 
     async def drop(self, training: str) -> Path | None:
-        """Move the snapshots of a training aside, also those in memory. Return the result of `Files.drop`."""
+        """Move the snapshots of a training aside, also those in memory. Return the result of `set_aside_on_disk`."""
         self._is_dropping = True
         await self.leave(is_quiet=True)
         self._is_dropping = False
-        held = {slot: it for slot in self._all() if (it := slot.label()) is not None and it.training == training}
-        for slot in held:
-            slot.erase()
+        held = shards_in_use(Memory(self._all()).entries(training))
+        keeping.set_aside(Memory(self._all()), training)
         try:
-            seen = choice.last_generation(held.values())
-            return await run_blocking(lambda: Files(training).drop(seen), within_s=FILES_S)
+            seen = choice.last_generation(held)
+            return await run_blocking(partial(keeping.set_aside_on_disk, training, seen), within_s=FILES_S)
         except (OSError, TimeoutError) as error:
             if held:
                 self._warn(messages.drop_not_recorded(messages.problem(error) or "the file system does not respond"))

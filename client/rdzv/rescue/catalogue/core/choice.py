@@ -83,6 +83,11 @@ class Sources:
     def name(self) -> Name:
         return self.shards[0].name
 
+    @property
+    def is_on_a_node(self) -> bool:
+        """Whether any of its shards comes from the memory of a node."""
+        return bool(self.in_memory or self.writers) or any(offer.peer is not None for offer in self.fetched.values())
+
     def shard_of(self, rank: int) -> Label:
         """Return the shard of a rank. One that the snapshot does not have gets that of another rank."""
         return self._by_rank[rank % self.shards[0].world_size]
@@ -102,13 +107,27 @@ def choose(found: Found, rejected: Collection[Name] = ()) -> Sources | None:
     Checked in tests/sim/test_shards.py.
     """
     size = len(found.held)
-    for name, shards in sorted(_by_name(found.all()).items(), reverse=True):
+    complete = {name: shards for name, shards in _by_name(found.all()).items() if is_complete(shards)}
+    for name in best_first(complete):
+        shards = complete[name]
         fits = shards[0].world_size == size or all(it.is_portable for it in shards)
-        if name not in rejected and fits and is_complete(shards):
+        if name not in rejected and fits:
             sources = _plan(found, shards)
             if not (found.is_local and (sources.writers or sources.awaited)):
                 return sources
     return None
+
+
+def best_first(names: Collection[Name]) -> list[Name]:
+    """Return whole snapshots in the order in which a round tries them.
+
+    The newest counts, also if its step is smaller, because a script may number its steps in any way. But a round that
+    could not read a place has not chosen to go back. If it has made the newest one, the furthest step counts.
+    """
+    newest_first = sorted(names, reverse=True)
+    if newest_first and newest_first[0].is_blind:
+        return sorted(newest_first, key=lambda name: -name.step)
+    return newest_first
 
 
 def with_finished_step(found: Found, newest: Sources, updated: int, paused_in: int) -> Sources:

@@ -1,15 +1,34 @@
-"""Which of its snapshots a launcher writes to the folder when its workers cannot bring them along. Pure."""
+"""What a node copies when it leaves or arrives, and which step outlives a host. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
 
 from rdzv.rescue.catalogue.core.label import Label, Name, Seal
 
 
-def to_write(own: Sequence[Label], agreed_step: int | None, promised: Sequence[Label]) -> list[Name]:
-    """Return the snapshots in the order of their writes. That is one, unless other nodes have not promised theirs.
+class Cover(NamedTuple):
+    """The newest whole step of one place."""
 
+    step: int  # 0: none
+    outlives_host: bool  # each of its shards is still there when any one host is left out
+
+
+def folder_outlives_host(*, is_local: bool, nodes: int, is_network_mount: bool) -> bool:
+    """A single node always shares its folder with itself, so only the kind of its file system is evidence."""
+    return not is_local and (nodes > 1 or is_network_mount)
+
+
+def step_without_host(covers: Iterable[Cover]) -> int:
+    """Return the step that the job states as safe from the death of any one host. 0: only its checkpoint is."""
+    return max((cover.step for cover in covers if cover.outlives_host), default=0)
+
+
+def to_write(own: Sequence[Label], agreed_step: int | None, promised: Sequence[Label]) -> list[Name]:
+    """Return the snapshots that a leaving node gives to its partner and to storage, the surest first.
+
+    That is one, unless other nodes have not promised theirs.
     `agreed_step`: the last one of which this node knows that all ranks have it. The others may have agreed on a later
     one, and erased it. So a later one is left out only if a rank is known to lack it.
     """
@@ -26,3 +45,18 @@ def to_write(own: Sequence[Label], agreed_step: int | None, promised: Sequence[L
         if alone <= have:
             found.insert(0, name)
     return found
+
+
+def to_salvage(copies: Iterable[Label], step: int) -> Name | None:
+    """Return the snapshot that a survivor writes for its dead partner when the job ends. All partners have `step`."""
+    return max((copy.name for copy in copies if copy.name.step == step), default=None)
+
+
+def to_prefetch(held: Iterable[Label], ranks: Collection[int], world_size: int) -> list[Label]:
+    """Return what a newcomer fetches ahead: the newest snapshot of which a peer holds all ranks of its seat."""
+    found = [shard for shard in held if shard.world_size == world_size and not set(ranks).isdisjoint(shard.ranks)]
+    for name in sorted({shard.name for shard in found}, reverse=True):
+        wanted = [shard for shard in found if shard.name == name]
+        if set(ranks) <= {rank for shard in wanted for rank in shard.ranks}:
+            return wanted
+    return []

@@ -7,6 +7,7 @@ body    see rdzv.rescue.stores.slots.image. The launcher copies it, and never de
 from __future__ import annotations
 
 import json
+import re
 import struct
 import zlib
 from collections.abc import Sequence
@@ -18,6 +19,7 @@ from rdzv.state.errors import Refused
 MAGIC = b"rdzvshrd"
 VERSION = 3  # 1 has no long bytes as tensors, and no chunks of dictionaries. 2 has no seals and attached rows
 HEAD = 1 << 16
+BLIND = "x"  # ends the token of a round that has gone on although it could not read a place
 _PREFIX = struct.Struct("<8sIII")
 
 
@@ -29,6 +31,18 @@ class Name:
     number: int  # of its boundary in this round
     step: int
     token: str  # random: a round that cannot record its generation may share it with another one
+
+    @staticmethod
+    def parse(text: str) -> Name | None:
+        """Return the name of a snapshot's folder. None: it is another file."""
+        found = re.fullmatch(r"(\d{1,18})-(\d{1,18})-step-(-?\d{1,18})-(.*)", text)
+        if found is None:
+            return None
+        return Name(generation=int(found[1]), number=int(found[2]), step=int(found[3]), token=found[4])
+
+    @property
+    def is_blind(self) -> bool:
+        return self.token.endswith(BLIND)
 
     def __str__(self) -> str:
         return f"{self.generation}-{self.number}-step-{self.step}-{self.token}"

@@ -53,12 +53,17 @@ class Known:
     identity: Identity
     is_of_this_job: bool
     is_of_this_submission: bool  # one of its launchers still runs
-    is_named: bool = False  # by `--rescue-from`
+    is_named: bool = False  # its job is, by `--rescue-from`
+    is_named_itself: bool = False
+    is_begun: bool = False  # by an earlier round of this job
     has_ended: bool = False
     final_weights: Sequence[str] = ()
     has_state: bool = True  # a rescue or a checkpoint
     has_rescue: bool = True
     written_ns: int = 0  # of its record
+    used_ns: int = 0  # when a round has last begun it, by the clock of rank 0; 0: before release 0.9
+    is_blind: bool = False  # it has begun because a place could not be read
+    step: int = -1  # its furthest one in storage. Only needed if any training is blind
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,7 +83,33 @@ def recognise(new: Identity, records: Sequence[Known], *, asks_newest: bool) -> 
     others = [it for it in similar if not it.is_of_this_job and it.identity.output == new.output]
     matches = [_match(new, it, asks_newest) for it in (*own, *others)]
     usable = [it for it in matches if it.is_same or (it.known is not None and it.known.has_state)]
-    return max(usable, key=lambda it: _likeness(new, it), default=Match(known=None))
+    best = max(usable, key=lambda it: _likeness(new, it), default=Match(known=None))
+    if best.known is None or not best.is_own or best.known.is_begun:
+        return best
+    rivals = [match for match in usable if _kind(new, match) == _kind(new, best)]
+    if not any(_known_of(match).is_blind for match in rivals):
+        return best
+    return _furthest_of([match for match in rivals if _known_of(match).identity.order == best.known.identity.order])
+
+
+def _furthest_of(rivals: Sequence[Match]) -> Match:
+    """The newest run of a training counts. But a blind one has not chosen to start afresh, so it must be further."""
+    candidates = []
+    for match in sorted(rivals, key=lambda match: _known_of(match).used_ns, reverse=True):
+        candidates.append(match)
+        if not _known_of(match).is_blind:
+            break
+    return max(candidates, key=lambda match: _known_of(match).step)
+
+
+def not_passed(new: Identity, records: Sequence[Known], trained: Sequence[str]) -> list[Known]:
+    """Return the trainings that may still come. `trained`: the first weights of those that this process has trained.
+
+    After such a one, the script is past all that it had finished, and past an interrupted one with these weights.
+    """
+    passed = set(trained) - {new.weights, ""}
+    found = [known for known in records if not (trained and known.has_ended and known.is_of_this_job)]
+    return [known for known in found if known.identity.weights not in passed]
 
 
 def could_continue(new: Identity, known: Known) -> bool:
@@ -157,17 +188,28 @@ def _details(new: Identity, old: Identity) -> str:
     return f"it has other {listed(_differing(new.details, old.details))}"
 
 
-def _likeness(new: Identity, match: Match) -> tuple[int, ...]:
+def _known_of(match: Match) -> Known:
     assert match.known is not None
-    old = match.known.identity
+    return match.known
+
+
+def _kind(new: Identity, match: Match) -> tuple[bool, ...]:
+    """The training that `--rescue-from` names comes before any other run of it."""
+    known = _known_of(match)
+    is_named = known.is_named_itself and known.identity.order == new.order
+    return match.is_same, match.is_own, is_named, not match.difference
+
+
+def _likeness(new: Identity, match: Match) -> tuple[int, ...]:
+    known = _known_of(match)
+    old = known.identity
     return (
-        match.is_same,
-        match.is_own,
-        not match.difference,
+        *_kind(new, match),
         not _differing(new.details, old.details),
         old.output == new.output,
         old.weights == new.weights,
         old.order == new.order,
-        match.known.has_rescue,
-        match.known.written_ns,
+        known.is_begun,
+        known.has_rescue,
+        known.written_ns,
     )

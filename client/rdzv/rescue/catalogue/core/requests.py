@@ -41,6 +41,27 @@ def choose(asked: Asked, saved: Sequence[Saved]) -> Saved | None:
     return None if best is not None and best.path == asked.path else best
 
 
+def rescue_among(rescues: Sequence[Saved]) -> Saved | None:
+    """Return the one that stands for a training that has both a survivor's file and a snapshot, or either."""
+    return max(reversed(rescues), key=lambda rescue: (rescue.is_of_this_job, rescue.step), default=None)
+
+
+def would_lose(furthest: int | None, asked: Asked, chosen: Saved | None) -> bool:
+    """Return whether another job's training has a step that this one neither uses nor has passed.
+
+    The job then begins a new training beside it.
+    """
+    if furthest is None or (chosen is not None and chosen.is_rescue):
+        return False
+    return furthest > (asked.step if chosen is None else chosen.step)
+
+
+def has_gone_back(asked: Asked, saved: Sequence[Saved]) -> bool:
+    """Return whether the script has chosen an earlier state on purpose. Its job's rescue is then void."""
+    rescue = unused(asked, saved)
+    return rescue is not None and rescue.is_of_this_job
+
+
 def unused(asked: Asked, saved: Sequence[Saved]) -> Saved | None:
     """Return a rescue that is left aside only because the script has not asked for it."""
     return next((it for it in saved if it.is_rescue and not _is_wanted(asked, it)), None)

@@ -48,5 +48,12 @@ class Bundle:
                 found.take(ending, self)
         return found
 
+    def steps_of(self, ranks: Container[int]) -> dict[str, bytes]:
+        """Return only the records of steps."""
+        part = self.part(ranks)
+        return Bundle(
+            {ending: row for ending, row in part.index.items() if ending.startswith(".steps-")}, part.chunks
+        ).contents()
+
     def contents(self) -> dict[str, bytes]:
         return {ending: b"".join(self.chunks[checksum] for checksum in row) for ending, row in self.index.items()}

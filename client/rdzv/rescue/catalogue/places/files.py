@@ -1,6 +1,8 @@
-"""The snapshots of one training in the shared folder. See filing.py for who writes them.
+"""The snapshots of one training in the shared folder.
 
 NAME.shards/SNAPSHOT/RANK.shard    one shard, by the first rank that has it; RANK-provisional.shard if it has a seal
+NAME.shards/SNAPSHOT/RANK.side/    the small files of a rank, written before its shard. Rank 0 also has the record
+NAME.shards/SNAPSHOT/spare         a later snapshot is complete
 NAME.shards/SNAPSHOT/*.tmp         a shard that is being written
 NAME.shards/SNAPSHOT/RANK.claim    one of the launchers with a replica of this shard writes it
 NAME.shards/*.promise              the heads of the slots that a launcher will write if it is left out of the next round
@@ -9,11 +11,10 @@ NAME.shards/*.promise              the heads of the slots that a launcher will w
 from __future__ import annotations
 
 import os
-import re
 import secrets
 import shutil
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,14 +22,18 @@ from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.publishing import flush
 from rdzv.rescue import job
 from rdzv.rescue.catalogue.core import choice, label
+from rdzv.rescue.catalogue.core.entries import Entry, State, shards_in_use
 from rdzv.rescue.catalogue.core.label import HEAD, Label, Name
-from rdzv.rescue.catalogue.core.retention import SPARE_BYTES, room_needed
-from rdzv.rescue.catalogue.places import generations, privacy
+from rdzv.rescue.catalogue.core.retention import SPARE_BYTES, for_room, room_needed
+from rdzv.rescue.catalogue.places import generations, privacy, small_files
 from rdzv.rescue.catalogue.places.folder import forget_cached
+from rdzv.rescue.catalogue.places.place import may_pass, names_in, status_of
 from rdzv.rescue.catalogue.places.slots import Slot, chunk_buffer
 from rdzv.state.errors import Refused
+from rendezvousd.common.whole_files import write_whole
 
 ENDING = ".shards"
+SPARE = "spare"
 CHUNK_BYTES = 4 << 20
 
 
@@ -63,30 +68,38 @@ class Files:
             return self.of(shard).exists()
         return False
 
-    def labels(self, on_problem: Callable[[Path, str], object] = lambda *_: None) -> list[Label]:
-        """Return the labels of all files. The folder may have been moved, so they get the present training."""
-        found = []
-        for path in self._glob("*/*.shard"):
-            try:
-                found.append(replace(self._label_in(path), training=self.training))
-            except FileNotFoundError:
-                log_swallowed()
-                continue
-            except (OSError, Refused) as error:
-                on_problem(path, str(error))
-        return found
+    def entries(self, whole: Collection[Name] = ()) -> list[Entry]:
+        """See `Place`. A dropped snapshot is listed as one in use. Raises OSError."""
+        if privacy.is_of_stranger(self.path.parent):
+            return []
+        return [self._entry(name, is_whole=name in whole) for name in self._names()]
 
-    def write(self, slot: Slot, shard: Label, on_progress: Callable[[], object] = lambda: None) -> None:
-        """Copy a slot to its file, unless that exists. Raises OSError, and Refused if the folder lacks room or the slot
-        changes meanwhile."""
+    def labels(self) -> list[Label]:
+        """Return those of all shards that can be read. Raises OSError."""
+        return shards_in_use(self.entries())
+
+    def write(
+        self,
+        slot: Slot,
+        shard: Label,
+        on_progress: Callable[[], object] = lambda: None,
+        small: Callable[[], Mapping[str, Path | bytes]] = dict,
+    ) -> None:
+        """Copy a slot to its file, unless that exists. `small` returns its small files by their endings.
+
+        Raises OSError, and Refused if the folder lacks room or the slot changes meanwhile.
+        """
         if self.has(shard):
             return
         self.require_room(shard)
+        if self.free_bytes() < room_needed(shard.snapshot_bytes) + SPARE_BYTES:
+            self.discard_spare()
         target = self.of(shard)
         privacy.make(self.path.parent)
         target.parent.mkdir(parents=True, exist_ok=True)
         temporary = target.with_suffix(f".{job.tag_of(job.present().launcher)}{secrets.token_hex(4)}.tmp")
         try:
+            self.add_small(shard, small())
             with temporary.open("wb") as file:
                 checksum = 0
                 file.seek(HEAD)
@@ -102,8 +115,29 @@ class Files:
                 os.fsync(file.fileno())
             temporary.replace(target)
             flush(target.parent)
+            flush(self.path)
         finally:
             temporary.unlink(missing_ok=True)
+
+    def add_small(self, shard: Label, files: Mapping[str, Path | bytes]) -> None:
+        """Keep small files with a snapshot, unless it has been removed. Raises OSError."""
+        folders = set()
+        for ending, source in files.items():
+            rank = small_files.rank_of(ending)
+            if rank is None and (ending != ".json" or 0 not in shard.ranks):
+                continue
+            folder = self.of(shard).with_name(f"{rank or 0}.side")
+            folder.mkdir(exist_ok=True)
+            folders.add(folder)
+            with suppress(FileNotFoundError):  # no saved step needs it any longer
+                _keep(source, folder / ending[1:], may_link=rank is not None)
+        for folder in folders:
+            flush(folder)
+
+    def small_of(self, name: Name, rank: int) -> dict[str, bytes]:
+        """Return the small files that a snapshot has of a rank, by their endings. Raises OSError."""
+        folder = self.path / str(name) / f"{rank}.side"
+        return {f".{file}": (folder / file).read_bytes() for file in names_in(folder) if not file.endswith(".new")}
 
     def claim(self, shard: Label) -> bool:
         """Return whether this is the first such call for a shard, on any node. Raises OSError."""
@@ -131,7 +165,7 @@ class Files:
         if self.free_bytes() >= needed:
             return
         needed -= min(self.written_bytes(shard.name), shard.snapshot_bytes)  # other nodes may have begun
-        if (free := self.free_bytes()) < needed:
+        if (free := self.free_bytes() + sum(map(self.written_bytes, self._spares()))) < needed:
             raise Refused(f"it has {free / 1e9:.2f} GB left, and needs {needed / 1e9:.2f} GB with room for checkpoints")
 
     def written_bytes(self, name: Name | None = None) -> int:
@@ -139,7 +173,7 @@ class Files:
         total = 0
         for path in self._glob(f"{name or '*'}/*"):
             with suppress(OSError):
-                total += path.stat().st_size
+                total += 0 if path.suffix == ".side" else path.stat().st_size
         return total
 
     def free_bytes(self) -> int:
@@ -157,21 +191,42 @@ class Files:
                 path.unlink()
 
     def promised(self) -> list[Label]:
+        """Raises OSError."""
         found: list[Label | None] = []
-        for path in self._glob("*.promise"):
-            with suppress(OSError, Refused):
-                heads = path.read_bytes()
+        for name in () if privacy.is_of_stranger(self.path.parent) else names_in(self.path):
+            with suppress(FileNotFoundError, Refused):
+                heads = (self.path / name).read_bytes() if name.endswith(".promise") else b""
                 found += [label.decode(heads[at : at + HEAD]) for at in range(0, len(heads), HEAD)]
         return [it for it in found if it is not None and it.training == self.training]
 
-    def remove_before(self, name: Name) -> None:
-        """Remove the snapshots that this complete one replaces."""
-        for path in self._glob("*-*-step-*"):
-            if is_replaced_by(path.name, name):
-                shutil.rmtree(path, ignore_errors=True)
+    def mark_spare(self, name: Name) -> None:
+        """Raises OSError."""
+        with suppress(FileNotFoundError):  # it has given way
+            (self.path / str(name) / SPARE).touch()
+
+    def discard_spare(self) -> None:
+        """Raises OSError."""
+        for name in self._spares():
+            self.discard(name)
+
+    def move(self, name: Name, other: Files) -> None:
+        """Move the finished files of a snapshot to another training. Other nodes may do the same. Raises OSError."""
+        source = self.path / str(name)
+        files = [file for file in names_in(source) if file.endswith((".side", ".shard"))]
+        for file in sorted(files, key=lambda file: file.endswith(".shard")):
+            target = other.path / str(name) / file
+            target.parent.mkdir(parents=True, exist_ok=True)
+            with suppress(FileNotFoundError):
+                if not target.is_dir():
+                    (source / file).rename(target)
 
     def discard(self, name: Name) -> None:
-        shutil.rmtree(self.path / str(name), ignore_errors=True)
+        """The shards go first, so that an interruption leaves none without its small files. Raises OSError."""
+        folder = self.path / str(name)
+        for file in names_in(folder):
+            if file.endswith(".shard"):
+                (folder / file).unlink(missing_ok=True)
+        shutil.rmtree(folder, ignore_errors=True)
 
     def begin_generation(self, seen: int) -> int:
         """Return the generation of this round's snapshots. `seen`: see `Generations`."""
@@ -179,34 +234,31 @@ class Files:
             return generations.change(self.training, lambda it: it.after_begin(seen)).last
         return seen + 1
 
-    def drop(self, seen: int) -> Path | None:
-        """Move all snapshots aside, and void those that other nodes still have. Raises OSError.
+    def _names(self) -> list[Name]:
+        return sorted(filter(None, map(Name.parse, names_in(self.path))))
 
-        Return the training that has them now, for `--rescue-from`. None: there were none. Other nodes may do the same.
-        """
-        generations.change(self.training, lambda it: it.after_drop(seen))
-        stem = Path(self.training + job.ASIDE, Path(self.training).name)
-        aside, found = Files(str(stem)), self.labels()
-        for it in found:
-            aside.of(it).parent.mkdir(parents=True, exist_ok=True)
-            with suppress(FileNotFoundError):
-                self.of(it).rename(aside.of(it))
-        furthest = aside._keep_furthest()
-        if any(shard.name.step >= furthest for shard in found):
-            with suppress(OSError):
-                shutil.copyfile(f"{self.training}.json", f"{stem}.json")
-        return stem if found else None
+    def _spares(self) -> Sequence[Name]:
+        return for_room(self.entries(whole=self._names())).deleted
 
-    def _keep_furthest(self) -> int:
-        """Remove the snapshots whose step is before that of a complete one, and return that step. 0: none."""
-        labels = self.labels()
-        names = {shard.name for shard in labels}
-        complete = (name for name in names if choice.is_complete([shard for shard in labels if shard.name == name]))
-        furthest = max((name.step for name in complete), default=0)
-        for name in names:
-            if name.step < furthest:
-                self.discard(name)
-        return furthest
+    def _entry(self, name: Name, *, is_whole: bool) -> Entry:
+        """The folder may have been moved, so the labels get the present training."""
+        folder = self.path / str(name)
+        state = State.IN_USE if status_of(folder / SPARE) is None else State.SPARE
+        if is_whole:
+            return Entry(name=name, is_whole=True, state=state)
+        shards = []
+        damage = []
+        for path in (folder / file for file in names_in(folder) if file.endswith(".shard")):
+            try:
+                shards.append(replace(self._label_in(path), training=self.training))
+            except FileNotFoundError:
+                log_swallowed()
+            except (OSError, Refused) as error:
+                if may_pass(error):
+                    raise
+                damage.append(f"{path}: {error}")
+        is_whole = bool(shards) and (self.is_local or choice.is_complete(shards))
+        return Entry(name=name, shards=tuple(shards), is_whole=is_whole, state=state, damage=tuple(damage))
 
     def _label_in(self, path: Path) -> Label:
         """Raises Refused and OSError."""
@@ -221,17 +273,14 @@ class Files:
         return []
 
 
-def is_replaced_by(folder: str, name: Name) -> bool:
-    """Return whether a folder has an older snapshot. A newer one belongs to a later round, if this host was frozen.
-
-    One of an earlier round stays until its step is reached. This round may not have been able to load it.
-    """
-    found = re.fullmatch(r"(\d+)-(\d+)-step-(-?\d+)(-.*)?", folder)
-    if found is None:
-        return False
-    generation, number, step = map(int, found.groups()[:3])
-    is_ahead = generation < name.generation and step > name.step
-    return (generation, number) < (name.generation, name.number) and not is_ahead
+def _keep(source: Path | bytes, target: Path, *, may_link: bool) -> None:
+    """The file of a rank only grows or is replaced, so a link keeps what it has now."""
+    if may_link and isinstance(source, Path):
+        with suppress(OSError):  # some file systems have no links
+            os.link(source, target)
+            flush(target)
+            return
+    write_whole(target, source if isinstance(source, bytes) else source.read_bytes(), is_durable=True)
 
 
 def label_at(fd: int, shard: Label) -> Label:

@@ -9,14 +9,15 @@ NAME.before   the script's own last checkpoint, which a rescue has replaced
 NAME.dropped  a rescue point's file that is not in use; NAME.dropped-wrote is its record
 NAME.probed   the same, for the time of a probe
 NAME.failed   the script's own checkpoint that a failed job has put back; a requeue undoes that
-NAME.aside    a folder with the rescue or the snapshots that were set aside; see rdzv.rescue.kept
+NAME.aside    a folder with the rescue or the snapshots that were set aside; see disk.py
 NAME.doubts   the steps whose saved state may lack a change; see rdzv.rescue.check.stale_steps
 NAME.unfit    the job and the step of a rescue that a round of release 0.6 could not restore
 NAME.batch    the global batch of a trainer
-NAME.job      see rdzv.node.launcher.rescue.leftovers
+NAME.job      see claims.py
 NAME.shards   the snapshots of a sharded model; see rdzv.rescue.catalogue.places.files
 NAME.generation-*  see rdzv.rescue.catalogue.places.generations
-NAME.draws-*  see rdzv.rescue.data.draws, rdzv.observer.results and rdzv.integrations.lightning.reloads
+NAME.draws-*  see rdzv.rescue.files.side_files
+NAME.steps-*  the records of the steps after NAME.pt, with which a later job checks its resume
 NAME.saving-* the file that a rank is saving; see rdzv.rescue.files.torn_saves
 NAME.named-*  a line that the job has printed; see rdzv.rescue.process.watch
 NAME.torn     such a file was removed, and the script has not saved since
@@ -44,7 +45,8 @@ from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.publishing import flush, keep_modes
 from rdzv.rescue import job
 from rdzv.rescue.catalogue.places import privacy
-from rdzv.state.errors import Hopeless
+from rdzv.rescue.catalogue.places.place import ABSENT, may_pass, names_in
+from rdzv.state.errors import Hopeless, Refused
 from rendezvousd.common.whole_files import write_whole
 
 OF_REHEARSAL = ".rehearsal"  # so that it leaves the rescues of real jobs alone
@@ -58,6 +60,33 @@ _RECORDS = (".json", ".wrote", f"{DROPPED}-wrote", f"{PROBED}-wrote", ".failed")
 _ENDINGS = (*_OF_STATE, *_RECORDS, ".unfit", ".doubts", ".batch", ".shards", ".job", ".torn")
 
 Stamp: TypeAlias = list[int]
+
+
+class Damaged(Refused):
+    """A record is there, but cannot be parsed."""
+
+
+def stems_in(place: Path) -> list[Path]:
+    """Return the trainings in a folder. Raises OSError."""
+    return [place / name.removesuffix(".json") for name in names_in(place) if name.endswith(".json")]
+
+
+def parse(content: bytes) -> dict[str, Any]:
+    """Return a record. Raises Damaged."""
+    try:
+        record = json.loads(content)
+    except (ValueError, RecursionError):
+        raise Damaged("it is damaged") from None
+    if not isinstance(record, dict) or "version" not in record:
+        raise Damaged("it is damaged")
+    if record["version"] not in (1, VERSION):
+        raise Damaged(f"it has another version of the format, and this rendezvousd reads {VERSION}")
+    return record
+
+
+def of_this_round(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return a record with these fields. Only a worker calls this."""
+    return {"job": os.environ[worker.JOB_UID]} | fields | {"version": VERSION, "round": os.environ[worker.ROUND_UID]}
 
 
 def stamp_of(path: Path) -> Stamp | None:
@@ -85,38 +114,40 @@ class Folder:
     `stem` is the path of the files without their endings. It also names the training to the launcher.
     """
 
-    def __init__(self, stem: Path) -> None:
+    def __init__(self, stem: Path, *, is_away: bool = False) -> None:
+        """`is_away`: its file server does not answer. All paths then lead nowhere, so that no call hangs there."""
         self.stem = stem
+        self.is_away = is_away
 
     def file(self, ending: str) -> Path:
-        return self.stem.with_name(self.stem.name + ending)
+        return Path(os.devnull if self.is_away else self.stem.parent, self.stem.name + ending)
+
+    def load(self, ending: str = ".json") -> dict[str, Any]:
+        """Return a record. Empty: there is none, or another user may have written it. Raises OSError and Damaged."""
+        with suppress(*ABSENT):
+            forget_cached(self.file(ending).parent)
+            content = self.file(ending).read_bytes()
+            return {} if privacy.is_of_stranger(self.stem.parent) else parse(content)
+        return {}
 
     def read(self, ending: str = ".json") -> dict[str, Any]:
-        """Return a record. Empty: there is none, it is damaged, or another user may have written it."""
-        try:
-            forget_cached(self.stem.parent)
-            record = json.loads(self.file(ending).read_bytes())
-        except (OSError, ValueError):
-            log_swallowed()
-            return {}
-        is_known = isinstance(record, dict) and record.get("version") in (1, VERSION)
-        return record if is_known and not privacy.is_of_stranger(self.stem.parent) else {}
+        """The same for a caller that does no harm without the record. It is also empty after an error."""
+        with suppress(OSError, Damaged):
+            return self.load(ending)
+        return {}
 
     def write(self, ending: str = ".json", **fields: Any) -> None:
         """Replace a record with one of this round. Raises OSError."""
-        privacy.make(self.stem.parent)
-        names = (
-            {"job": os.environ[worker.JOB_UID]} | fields | {"version": VERSION, "round": os.environ[worker.ROUND_UID]}
-        )
-        self.put(ending, names)
+        privacy.make(self.file(ending).parent)
+        self.put(ending, of_this_round(fields))
 
     def put(self, ending: str, record: dict[str, Any]) -> None:
         """Replace a record with this one, unchanged. Raises OSError."""
         text = json.dumps(record)
         try:
-            write_whole(self.file(ending), text.encode())
-        except OSError:  # a full disk still has the block of the old record
-            if not self.file(ending).exists():
+            write_whole(self.file(ending), text.encode(), is_durable=True)
+        except OSError as error:  # a full disk still has the block of the old record
+            if may_pass(error) or not self.file(ending).exists():
                 raise
             with self.file(ending).open("r+b", buffering=0) as file:
                 content = text.encode().ljust(os.fstat(file.fileno()).st_size)
@@ -244,7 +275,7 @@ class Folder:
         """Remove all files of this training, and the folder if no other one has files there."""
         self.remove_placeholder()
         self._remove_temporary()
-        kinds = "draws", "generation", "job", "named", "saving"
+        kinds = "draws", "generation", "job", "named", "saving", "steps"
         numbered = (self.stem.parent.glob(f"{glob.escape(self.stem.name)}.{it}-*") for it in kinds)
         unfinished = self.stem.parent.glob(f"{glob.escape(self.stem.name)}.*.new")
         for path in chain(map(self.file, _ENDINGS), *numbered, unfinished):

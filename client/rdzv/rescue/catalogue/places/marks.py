@@ -10,6 +10,8 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 
+from rdzv.rescue.catalogue.core.entries import State
+
 DROPPED = "dropped-"
 BACK = "back-"
 VOID = "void"
@@ -19,7 +21,19 @@ def snapshot_of(name: str) -> str:
     return name.split("/")[1]
 
 
-def in_use(names: Collection[str]) -> list[str]:
+def mark_of(state: State, job: str) -> str:
+    return {State.IN_USE: BACK + job, State.ASIDE: DROPPED + job, State.VOID: DROPPED + VOID}[state]
+
+
+def states(names: Collection[str], job: str) -> dict[str, State]:
+    """Return the state of each snapshot among the files of one training, as this job sees it."""
+    own_marks = {name for name in names if name.endswith(f"/{DROPPED}{job}")}
+    found = dict.fromkeys(map(snapshot_of, names), State.VOID)
+    found |= dict.fromkeys(map(snapshot_of, _in_use(set(names) - own_marks)), State.ASIDE)
+    return found | dict.fromkeys(map(snapshot_of, _in_use(names)), State.IN_USE)
+
+
+def _in_use(names: Collection[str]) -> list[str]:
     """Return those files of one training from which a job may resume.
 
     A snapshot that was taken back also hides the earlier steps, which the job has made again in later rounds.

@@ -9,15 +9,18 @@ import tempfile
 from pathlib import Path
 
 from rdzv.compat.swallowed import log_swallowed, suppress
+from rdzv.rescue.catalogue.places.place import may_pass
 
 _OF_OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 
 def is_of_stranger(place: Path) -> bool:
-    """Return whether another user has made this folder, or has put a file into it."""
+    """Return whether another user has made this folder, or has put a file into it. Raises OSError."""
     try:
         entry, found = place.lstat(), place.stat()
-    except OSError:
+    except OSError as error:
+        if may_pass(error):
+            raise
         log_swallowed()
         return os.path.lexists(place)
     owners = {entry.st_uid, found.st_uid}
@@ -29,11 +32,22 @@ def is_of_stranger(place: Path) -> bool:
     return owners != {os.geteuid()} and (len(owners) > 1 or owners != {_owner_of_new_files(place)})
 
 
+def of_this_user(place: Path) -> Path | None:
+    """Several users may train in one folder. Those who come later add their id to the name. Raises OSError."""
+    second = place.with_name(f"{place.name}-{os.geteuid()}")
+    names = (second, place) if os.path.lexists(second) else (place, second)
+    return next((name for name in names if not is_of_stranger(name)), None)
+
+
+def refusal(place: Path) -> PermissionError:
+    return PermissionError(errno.EACCES, "another user has made it", str(place))
+
+
 def make(place: Path) -> None:
     """Create a folder that only this user can enter, or close an existing one. Raises OSError."""
     place.mkdir(mode=stat.S_IRWXU, parents=True, exist_ok=True)
     if is_of_stranger(place):
-        raise PermissionError(errno.EACCES, "another user has made it", str(place))
+        raise refusal(place)
     close(place)
 
 

@@ -8,11 +8,13 @@ from __future__ import annotations
 import mmap
 import os
 import threading
+from collections.abc import Collection, Sequence
 
 from rdzv.bare.wire import RESCUE_SLOTS
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.rescue.catalogue.core import label
-from rdzv.rescue.catalogue.core.label import Label
+from rdzv.rescue.catalogue.core.entries import Entry, State, entries_of
+from rdzv.rescue.catalogue.core.label import Label, Name
 from rdzv.state.errors import Refused
 from rdzv.state.link import inherited
 
@@ -66,6 +68,26 @@ class Slot:
 
     def _is_marked_free(self) -> bool:
         return os.pread(self.fd, len(_FREED), 0) == _FREED
+
+
+class Memory:
+    """Slots as a `Place`. A training is named by its stem."""
+
+    def __init__(self, slots: Sequence[Slot]) -> None:
+        self._slots = slots
+
+    def entries(self, training: str, whole: Collection[Name] = ()) -> list[Entry]:
+        return entries_of(shard for shard in map(Slot.label, self._slots) if shard and shard.training == training)
+
+    def mark(self, training: str, names: Collection[Name], state: State) -> None:
+        if state in (State.ASIDE, State.VOID):
+            self.delete(training, names)
+
+    def delete(self, training: str, names: Collection[Name]) -> None:
+        for slot in self._slots:
+            shard = slot.label()
+            if shard is not None and shard.training == training and shard.name in names:
+                slot.erase()
 
 
 def chunk_buffer(size: int) -> memoryview:

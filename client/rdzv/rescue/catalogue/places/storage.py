@@ -12,12 +12,14 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from rdzv.rescue.catalogue.places import privacy
-from rdzv.state.errors import Refused
+from rdzv.rescue.catalogue.places.place import ABSENT
+from rdzv.state.errors import Refused, Unreachable
 from rendezvousd.common.text import one_line
 
 PART_BYTES = 16 << 20  # S3 allows 10,000 parts
 PARTS_AT_ONCE = 4
 RETRY_S = 60  # counted from the first try of a part, which a busy store may take long to refuse
+_PASSING = re.compile(r"status code: (5\d\d|408|429)|HTTP error|timed out|Could not connect")
 _SECRET_NAME = re.compile("KEY|SECRET|TOKEN|PASSWORD|SAS|CREDENTIAL", re.IGNORECASE)
 
 
@@ -62,7 +64,8 @@ class Mount:
     def names(self, folder: str) -> list[str]:
         if privacy.is_of_stranger(self._top / Path(folder).parts[0]):
             raise Refused(f"{folder} there belongs to another user")
-        paths = (Path(parent, name) for parent, _, names in os.walk(self._top / folder) for name in names)
+        walk = os.walk(self._top / folder, onerror=_unless_absent)
+        paths = (Path(parent, name) for parent, _, names in walk for name in names)
         return sorted(str(path.relative_to(self._top)) for path in paths)
 
     def delete(self, names: Sequence[str]) -> None:
@@ -103,6 +106,11 @@ class Objects:
                 self._store.delete(list(names))
 
 
+def _unless_absent(error: OSError) -> None:
+    if not isinstance(error, ABSENT):
+        raise error
+
+
 def _http_option() -> Any:
     """Allow an endpoint without TLS if the user has named one."""
     names = "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AZURE_STORAGE_ENDPOINT"
@@ -125,7 +133,8 @@ def _without_secrets() -> Iterator[None]:
     except Refused:
         raise
     except Exception as error:  # noqa: BLE001  obstore and the providers of credentials have no common base
-        raise Refused(redacted(str(error), os.environ) or type(error).__name__) from None
+        line = redacted(str(error), os.environ) or type(error).__name__
+        raise (Unreachable if _PASSING.search(str(error)) else Refused)(line) from None
 
 
 def redacted(text: str, environ: Mapping[str, str]) -> str:

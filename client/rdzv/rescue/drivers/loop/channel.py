@@ -10,6 +10,7 @@ from __future__ import annotations
 import atexit
 import itertools
 import os
+import time
 import weakref
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -20,6 +21,7 @@ import torch
 import torch.distributed as dist
 
 from rdzv.compat import heap, torch_private
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue import launcher_link
 from rdzv.rescue.drivers.loop.side_thread import SideThread
 from rdzv.state import exchange, nccl
@@ -31,6 +33,10 @@ CHILDREN = 15  # of a rank in the tree, so that 16,384 ranks have four levels
 LAST_VOTES_S = 1.0  # after the script has ended. They may bring a line, or a replica's last rows
 SHORT_ROWS = 32  # in a row, after which the table gets narrower
 POLL = timedelta(seconds=0.1)
+ABANDONED = "abandoned"  # a key of the round's store, with the error of a rank that makes no further exchange
+ASK_MIN_S = 1.0  # until a waiting rank first looks for that key. The pauses then double
+ASK_MAX_S = 30.0
+ASK_RANK_S = 0.001
 NO_LIMIT = timedelta(days=365)  # the launcher finds hangs
 
 _opened: weakref.WeakKeyDictionary[Any, SideChannel] = weakref.WeakKeyDictionary()  # by the script's process group
@@ -77,6 +83,7 @@ class SideChannel(Exchange):
     def __init__(self) -> None:
         super().__init__()
         self.thread = SideThread()
+        self.is_abandoned = False
         self.collectives = _Unconfirmed()
         self._rank = exchange.rank()
         self._size = exchange.size()
@@ -93,6 +100,13 @@ class SideChannel(Exchange):
         self._round_store = dist.PrefixStore(f"rdzv/points/{next(_groups)}", torch_private.default_store())
         self._tree = [self._group("tree", members) for members in self._families()]
         heap.keep_for_ever(self)  # a group's destructor waits for its collectives
+
+    def abandon(self, why: str) -> None:
+        """Make no further exchange. With a reason, those of other ranks raise ConnectionError instead of waiting."""
+        self.is_abandoned = True
+        if why and self._round_store is not None:
+            with suppress(RuntimeError):  # the round has broken
+                self._store().set(ABANDONED, f"on rank {self._rank}, {why}")
 
     def size(self) -> int:
         return self._size
@@ -163,8 +177,14 @@ class SideChannel(Exchange):
 
     def _wait(self, work: Any, *used: object) -> None:
         self._last = work, used  # a thread of gloo must not free them while Python exits
+        pause_s = ASK_MIN_S + ASK_RANK_S * self._size
+        asks_at = time.monotonic() + pause_s
         with self.thread.away(work.is_completed):
             while not work.is_completed() and not self.thread.is_ending:
+                if time.monotonic() > asks_at:
+                    self._require_all_ranks()
+                    pause_s = min(2 * pause_s, ASK_MAX_S)
+                    asks_at = time.monotonic() + pause_s
                 try:
                     work.wait(POLL)
                 except RuntimeError as error:
@@ -175,13 +195,20 @@ class SideChannel(Exchange):
         except RuntimeError as error:
             raise ConnectionError(reason(error)) from None
 
+    def _require_all_ranks(self) -> None:
+        """Raises ConnectionError if one has abandoned the channel."""
+        with suppress(RuntimeError):  # the store's host may only be paused
+            if self._round_store.check([ABANDONED]):
+                raise ConnectionError(self._round_store.get(ABANDONED).decode(errors="replace"))
+
     def _end(self) -> None:
         self.thread.end(0 if self._is_connecting else CONNECT_S)
 
 
 def open_channel(ranks: Exchange) -> SideChannel:
     """Return the channel of the script's process group. All ranks call this. Raises Refused on all of them."""
-    if (key := dist.group.WORLD if exchange.size() > 1 else SideChannel) not in _opened:
+    key = dist.group.WORLD if exchange.size() > 1 else SideChannel
+    if key not in _opened or ranks.any(_opened[key].is_abandoned):
         channel, problem = SideChannel(), ""
         try:
             channel.thread.submit(channel.connect).result(CONNECT_S + CONNECT_RANK_S * exchange.size())

@@ -21,7 +21,6 @@ from torch.utils.data import DataLoader
 
 from rdzv import reporting
 from rdzv.compat import bytecode, frames, loader_private
-from rdzv.compat.swallowed import suppress
 from rdzv.observer import Arguments, EpochTop, GraphPart, LeftOut, Variables, beginning, detached, policy
 from rdzv.rescue import launcher_link, messages, rehearsal
 from rdzv.rescue.adapter import Description, Objects
@@ -40,6 +39,7 @@ from rdzv.rescue.drivers.loop.script_saves import SavedCounts, ScriptSaves
 from rdzv.rescue.drivers.loop.steps import StepWatch
 from rdzv.rescue.drivers.loop.v05_resumer import V05LoopResumer
 from rdzv.rescue.files import torn_saves
+from rdzv.rescue.files.side_files import SideFile
 from rdzv.rescue.guards import unseen_updates
 from rdzv.rescue.run import outermost
 from rdzv.rescue.torch_hooks import TorchHooks
@@ -47,7 +47,6 @@ from rdzv.state import exchange, tensors, values
 from rdzv.state.changes import is_audit
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange
-from rendezvousd.common.whole_files import write_whole
 
 OUTER, INNER = "^", "@"  # the ends of the names of objects that the variables of a training, and of a pass, reach
 ITERABLE = EpochTop.ITERABLE
@@ -423,8 +422,8 @@ class ResumableLoop:
             self.resumer.restore_beginning(variables, with_variables=with_variables)
             self.resumer.renew_beginning()
         elif not has_beginning:
-            with run.disabling_on_error(), suppress(OSError):
-                write_whole(beginning_file(run.folder), values.encode(beginning.read(run.state.graph)))
+            with run.disabling_on_error():
+                beginning_file(run.folder).write_bytes(values.encode(beginning.read(run.state.graph)))
 
     def _keep_top(self) -> None:
         def read() -> EpochTop:
@@ -444,17 +443,17 @@ class ResumableLoop:
         inner = self._inner
         arguments = self._arguments
         top = None
-        path = run.folder.file(f".draws-{exchange.rank()}-{self.place.passes % 2}top")
+        file = SideFile(run.folder, "top", self.place.passes)
         if self._outer is not None and (resumer is None or len(self.place.earlier) >= len(resumer.place.earlier)):
             with run.disabling_on_error():
                 top = read()
-        record = None if resumer is None or top is None else resumer.restore_top(top, path, again)
+        record = None if resumer is None or top is None else resumer.restore_top(top, file, again)
         with run.disabling_on_error():
             inner.write()
             run.state.hooks.read()  # no restart adds those of the first step again
             run.state.graph.tensors.look(is_audit=False)
             if top is not None:
-                self._earlier = replace(self._earlier, top=top.record(path) if record is None else record)
+                self._earlier = replace(self._earlier, top=top.record(file) if record is None else record)
             # The skip changes these as the last round has, so no boundary needs them.
             run.state.remove([arguments.parts], [it for it in self._inner_names if it.startswith(ARGUMENTS)])
         del self._arguments

@@ -6,10 +6,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from itertools import count
-from pathlib import Path
 from typing import Any
 
-from rdzv.compat.swallowed import log_swallowed, suppress
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.observer import EpochTop, GraphPart, LeftOut, Variables, attached, beginning, unpacked
 from rdzv.rescue import launcher_link
 from rdzv.rescue.catalogue.places.folder import Folder
@@ -20,18 +19,18 @@ from rdzv.rescue.drivers.loop.declared import DeclaredTraining
 from rdzv.rescue.drivers.loop.place import range_in
 from rdzv.rescue.drivers.loop.position import Began, LoopPosition, SmallState
 from rdzv.rescue.drivers.loop.run import LoopRun
+from rdzv.rescue.files.side_files import SideFile
 from rdzv.rescue.restore import Restore, ResumedStep
 from rdzv.state import exchange, generators, values
 from rdzv.state.errors import Refused
 from rendezvousd.common.text import listed
-from rendezvousd.common.whole_files import write_whole
 
 OF_TOP = LeftOut("the top of its epoch has made another")
 LOADED = LeftOut("it may have the values of a later checkpoint", has_changed=False)
 
 
-def beginning_file(folder: Folder) -> Path:
-    return folder.file(f".draws-{exchange.rank()}-begin")
+def beginning_file(folder: Folder) -> SideFile:
+    return SideFile(folder, "begin")
 
 
 class LoopResumer:
@@ -73,11 +72,11 @@ class LoopResumer:
         """
         if self._saved.is_of_this_job:
             return
-        with self._run.disabling_on_error(), suppress(OSError):
+        with self._run.disabling_on_error():
             own = beginning.read(self._run.state.graph)
             stored = self._stored_beginnings() or own
             sizes = stored.get("sizes", {}) | {exchange.size(): own}
-            write_whole(beginning_file(self._run.folder), values.encode(stored | {"sizes": sizes}))
+            beginning_file(self._run.folder).write_bytes(values.encode(stored | {"sizes": sizes}))
 
     def restore_epoch(self, variables: Variables, before: SmallState) -> None:
         """Put back the state with which the saved epoch began, before the script runs its body.
@@ -106,10 +105,10 @@ class LoopResumer:
                 beginning.put(self._run.state.graph, self._loaded)
                 variables.write()
 
-    def restore_top(self, top: EpochTop, path: Path, again: Callable[[], EpochTop]) -> bytes | int | None:
+    def restore_top(self, top: EpochTop, file: SideFile, again: Callable[[], EpochTop]) -> bytes | int | None:
         """Put back what the top of the epoch had computed, and return its record. None: the present results count."""
         record = self.began.top if self._saved.size == exchange.size() else None
-        if record is None or not (other := top.put(record, path, again, may_resize=self._saved.is_of_this_job)):
+        if record is None or not (other := top.put(record, file, again, may_resize=self._saved.is_of_this_job)):
             return record
         # A script that skips to its own checkpoint has another iterable, and the check shows whether that is right.
         is_skip = other == [EpochTop.ITERABLE] and self._run.iterators.resume.has_checkpoint

@@ -29,9 +29,10 @@ from rdzv.rescue import launcher_link, messages, resuming, run
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.capture.large_state import UPDATED
+from rdzv.rescue.catalogue import posting
 from rdzv.rescue.catalogue.core.label import Seal
+from rdzv.rescue.catalogue.errands import GiveUp
 from rdzv.rescue.catalogue.places import slots
-from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.check.carried import CarriedTensors
 from rdzv.rescue.check.differences import Part
 from rdzv.rescue.drivers.loop.agreement import Agreement
@@ -54,6 +55,7 @@ from rdzv.state.shards import locals_of
 
 CHECKED_STEPS = 2  # after a boundary, that a resume compares
 PROVING_STEPS = 3  # with collectives, after which all ranks are known to live. A GPU's queue may hold earlier ones
+NO_EXCHANGE = "its workers cannot exchange their state ({})"
 PARTS = (GraphPart.OBJECTS, *UPDATED)
 
 
@@ -122,7 +124,7 @@ class LoopRun(run.Run):
         loss.steps += not loss.may_be_death or collectives != loss.collectives
         loss.collectives = collectives
         if loss.steps > PROVING_STEPS:
-            self._give_up(f"its workers cannot exchange their state ({loss.why})")
+            self._give_up(NO_EXCHANGE.format(loss.why))
 
     def _read_boundary(self, boundary: Boundary, remade: Container[str]) -> None:
         with self.disabling_on_error():
@@ -262,6 +264,8 @@ class LoopRun(run.Run):
         if self._agreement is not None:
             self.taken = None
             self._agreement.together(lambda: self.is_copied and self._keeper.file_now(), has_ended=True)
+        if self._loss is not None and self.is_armed:
+            launcher_link.name_obstacle(NO_EXCHANGE.format(self._loss.why))
         if self.is_armed:
             self._record_last_boundary()
         self.close()
@@ -316,9 +320,8 @@ class LoopRun(run.Run):
             with suppress(OSError):
                 for slot in slots.of_this_worker():
                     slot.free()
-                if self.record.is_kept:
-                    Files(str(self.folder.stem)).drop(0)
-                    self.folder.file(".pt").unlink()
+            if self.record.is_kept:
+                posting.post(GiveUp(os.fsencode(self.folder.stem), ".pt"))
 
     # ------------------------------------------------------------------------- `Training`, beside the training thread
 
@@ -336,6 +339,7 @@ class LoopRun(run.Run):
         except Exception as error:  # noqa: BLE001  a peer has died, or a GPU
             log_swallowed()
             self._loss = _Loss(why=reason(error), may_be_death=isinstance(error, ConnectionError))
+            self._channel.abandon("" if self._loss.may_be_death else self._loss.why)
         return self.is_armed and self._loss is None
 
     def read(self, boundary: Boundary, ticket: Ticket | None, *, must_survey: bool) -> Reading:

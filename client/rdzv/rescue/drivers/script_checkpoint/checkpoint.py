@@ -11,6 +11,7 @@ from rdzv.checkpoints import files
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
 from rdzv.rescue.catalogue.places.folder import Folder, stamp_of
+from rdzv.rescue.catalogue.recalling import kin_of, seeker_of
 from rdzv.rescue.drivers.script_checkpoint import continuation
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
 from rdzv.rescue.files import reading, room
@@ -80,16 +81,16 @@ class LoopFile:
     def _begin(self, target: Path, *, follows: bool) -> tuple[object, str]:
         """Return the stamp of the file of an earlier job or model, and a line if the last rescue is damaged."""
         present, old = job.present(), self._folder.read()
-        is_known = present.has_written(old) and "foreign" in old and not follows
+        is_known = kin_of(present, self._folder.stem, old).goes_on and "foreign" in old and not follows
         foreign = old["foreign"] if is_known else stamp_of(target)
         with suppress(OSError):
-            self._folder.write(foreign=foreign, lineage=present.lineage)
+            self._folder.write(foreign=foreign, **vars(seeker_of(present).owner))
         stems = {*present.trainings, *(it.with_suffix("") for it in self._folder.stem.parent.glob("*.wrote"))}
         for folder in map(Folder, sorted(stems)):
             if (wrote := folder.read(".wrote")).get("shapes") != self._shapes:
                 continue
             path, rescue = Path(wrote["path"]), folder.last_rescue()
-            is_own = present.has_written(wrote) or folder.stem in present.trainings
+            is_own = kin_of(present, folder.stem, wrote).goes_on or folder.stem in present.trainings
             if not is_own and path != target:
                 continue  # it is that of another experiment
             try:  # damage may have changed its time

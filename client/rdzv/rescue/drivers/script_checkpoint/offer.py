@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,9 +25,11 @@ import torch
 from rdzv.checkpoints import placeholder
 from rdzv.compat import torch_private
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue import launcher_link, messages, resuming
+from rdzv.rescue import job, launcher_link, messages, resuming
+from rdzv.rescue.catalogue.core import waiting
 from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.files import places
+from rdzv.rescue.files.patience import Patience
 from rdzv.rescue.saved_step import point_in
 from rdzv.rescue.stores.slots.bringing import bring_records
 from rdzv.rescue.stores.slots.finding import AWAIT_S, Resumed, Search
@@ -102,10 +105,9 @@ def make(folder: Folder, loaders: Mapping[str, Callable[[Offer], None]]) -> None
     if _made or exchange.size() != int(os.environ.get("WORLD_SIZE", "1")):
         return
     _made.append(ranks := _ThroughStore())
-    bring_records(ranks)
-    is_local = ranks.any(places.is_first_on_node() and folder.read().get("is_local"))
-    prepares = places.is_first_on_node() if is_local else exchange.rank() == 0
-    _offers.append(offer := Offer(search=Search(str(folder.stem), ranks, is_local=is_local)))
+    patience = Patience(ranks)
+    _offers.append(offer := Offer(search=patience.search(partial(_search, folder, ranks, patience))))
+    prepares = places.is_first_on_node() if offer.search.is_local else exchange.rank() == 0
     snapshot = offer.search.newest
     point = {} if snapshot is None else point_in(snapshot.saved)
     if not ranks.all(not prepares or _prepare(folder, point)):
@@ -122,6 +124,12 @@ def make(folder: Folder, loaders: Mapping[str, Callable[[Offer], None]]) -> None
         offer.stack.callback(folder.remove_placeholder)
     atexit.register(offer.stack.close)
     loaders[point["kind"]](offer)
+
+
+def _search(folder: Folder, ranks: Exchange, patience: Patience) -> Search:
+    patience.weigh(waiting.that_matters(bring_records(ranks, job.present().trainings)))
+    is_local = ranks.any(places.is_first_on_node() and folder.read().get("is_local"))
+    return Search(str(folder.stem), ranks, is_local=is_local, patience=patience)
 
 
 def withdraw() -> Offer | None:

@@ -19,6 +19,7 @@ import torch.distributed as dist
 from rdzv.publishing import flush
 from rdzv.rescue import job, launcher_link, messages
 from rdzv.rescue.catalogue.places.folder import NO_PLACE, Folder, remove
+from rdzv.rescue.catalogue.recalling import seeker_of
 from rdzv.rescue.files import places
 from rdzv.rescue.identity import fingerprints
 from rdzv.state.errors import Refused, reason
@@ -39,7 +40,7 @@ class WithOutbox(Folder):
     def __init__(self, stem: Path, ranks: Exchange) -> None:
         super().__init__(stem)
         present = job.present()
-        name = job.OUTBOX + fingerprints.digest(present.lineage or present.uid)
+        name = job.OUTBOX + fingerprints.digest(seeker_of(present).owner.of_all_requeues)
         outbox = places.agree_on_own_disks(ranks, [present.outbox or stem.with_name(name)])
         if outbox is None:
             raise Refused(NO_PLACE)

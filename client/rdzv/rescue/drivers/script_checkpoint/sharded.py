@@ -19,6 +19,7 @@ from rdzv.rescue import job, launcher_link, messages, resuming, sharing
 from rdzv.rescue.catalogue.places import slots
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.folder import NO_PLACE, Folder
+from rdzv.rescue.catalogue.recalling import seeker_of
 from rdzv.rescue.drivers.script_checkpoint import continuation, joint_save, offer
 from rdzv.rescue.drivers.script_checkpoint.checkpoint import LOOK_S
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
@@ -150,7 +151,7 @@ class ShardedCheckpoint:
     def _agree_on_folder(self, target: Path) -> Folder:
         """A job has one folder for all its rescue points, because the next round must know it without their paths."""
         present = job.present()
-        name = job.POINTS + fingerprints.digest(present.lineage or present.uid)
+        name = job.POINTS + fingerprints.digest(seeker_of(present).owner.of_all_requeues)
         stems = [present.points, *(it and it / name for it in places.places_of(target.parent))]
         was_local = self._ranks.any(present.points and Folder(present.points).read().get("is_local"))
         folder = None if was_local else places.agree(self._ranks, stems, takes_rank_0s=True)
@@ -225,7 +226,7 @@ class ShardedCheckpoint:
     def _record(self, **fields: Any) -> None:
         if places.is_first_on_node() if self._is_local else exchange.rank() == 0:
             with suppress(OSError):
-                self._folder.write(lineage=job.present().lineage, is_local=self._is_local, **fields)
+                self._folder.write(**vars(seeker_of(job.present()).owner), is_local=self._is_local, **fields)
 
     def _save(self, target: Path, state: Any, position: PointCounters) -> bool:
         """Write the script's kind of checkpoint in a drain, because another job would not find the snapshot. Return

@@ -8,9 +8,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from rdzv.compat.swallowed import suppress
 from rdzv.publishing import flush
 from rdzv.rescue import launcher_link, resuming
+from rdzv.rescue.catalogue import posting
+from rdzv.rescue.catalogue.errands import Delete
 from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.files import reading
 from rdzv.rescue.run import Run
@@ -78,8 +79,8 @@ class TrainerFiles:
         self.has_last_step, self._was_copied = False, self._run.is_copied
         self._run.record_end()
         if self._run.record.is_kept and self._end is None:
-            with suppress(OSError):
-                self.folder.file(".end").unlink()
+            posting.post(Delete(os.fsencode(self.folder.stem), ".end"))
+            posting.settle()
 
     def _write_end(self, end: dict[str, Any]) -> None:
         folder = self.folder

@@ -2,21 +2,15 @@
 
 A dead worker takes its shard along, so a write at the failure would be too late. Each rank copies its shard in each
 step into a *slot*: memory that its launcher holds. The shards of all ranks from one step are a *snapshot*.
+rdzv.rescue.catalogue has their format, their places, and the choice among them.
 
 Without torch, so that the launcher can use them:
 
-label.py        what a shard is of, and its format
 plan.py         which steps are saved, where they go, which slots are free, and why; pure. Begin here
 pace.py         its arithmetic: the limits for memory and disk, the cost of a copy, the rest between writes; pure
-choice.py       which snapshot a round resumes from; pure
-slots.py        the memory of a slot
-files.py        snapshots in the shared folder
-filing.py       lets the mover write one there
-generations.py  records which of them are dropped, for nodes that return with one
-leaving.py      which snapshots a launcher writes when it leaves; pure
+filing.py       lets the mover write a slot to the folder
 memory.py       the memory that is left on the node
-mover_calls.py  the calls to the node's mover, which takes snapshots to a partner or a bucket
-slowdown.py     how long those to the partner rest; pure
+slowdown.py     how long transfers to the partner rest; pure
 
 In a worker:
 

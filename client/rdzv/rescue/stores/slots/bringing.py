@@ -5,57 +5,80 @@ A training is recognised by a record on the disk of rank 0, so this comes before
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from msgspec import convert, to_builtins
 
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue import job, launcher_link
+from rdzv.rescue import job
 from rdzv.rescue.catalogue import mover_calls
 from rdzv.rescue.catalogue.core import choice
-from rdzv.rescue.catalogue.core.label import Label
+from rdzv.rescue.catalogue.core.entries import Doubt
+from rdzv.rescue.catalogue.core.label import Label, Name
 from rdzv.rescue.catalogue.mover_calls import FetchRecords, FetchStoredRecords, RecordsLabel, key_of, keyed
 from rdzv.rescue.catalogue.places import privacy, small_files
+from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.folder import Folder
+from rdzv.rescue.catalogue.places.place import ask
 from rdzv.rescue.check import records
 from rdzv.rescue.files import places
 from rdzv.rescue.stores.slots import remote
 from rdzv.state import exchange
-from rdzv.state.errors import Refused, reason
+from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange
+from rendezvousd.common.partners import Peer
 from rendezvousd.common.whole_files import write_whole
 
-_calls = itertools.count()  # of this process
+_brought: set[Path] = set()  # on rank 0, the trainings whose records this round has brought to all ranks
 
 
-def bring_records(ranks: Exchange) -> None:
-    """All ranks call this before they read a training's folder. Only the first call of a round brings any.
+def bring_records(ranks: Exchange, trainings: Sequence[Path]) -> list[Doubt]:
+    """Return what this rank could not fetch. All ranks call this before they read a training's folder.
 
-    `ranks` gets only values that JSON can hold. Records that cannot be fetched are missing, as without a partner.
+    `ranks` gets only values that JSON can hold. A later call of the round brings only what is still missing.
     """
-    present = job.present()
-    stems = {} if next(_calls) else {key_of(str(stem)): stem for stem in present.trainings}
-    holdings = remote.survey() if stems else []
-    held = [[to_builtins(label), remote.peer_to_fields(found.peer)] for found in holdings for label in found.records]
+    is_due = ranks.any(exchange.rank() == 0 and not _brought.issuperset(trainings))
+    stems = {key_of(str(stem)): stem for stem in trainings}
+    if not is_due:
+        return []
+    held = [
+        [to_builtins(label), remote.peer_to_fields(found.peer)] for found in remote.survey() for label in found.records
+    ]
+    doubts = []
     with suppress(Refused):
         for fields, sources in ranks.judged(held, _best_records):
             label = convert(fields, RecordsLabel)
             if label.training in stems:
-                _from_peers(stems[label.training], label, sources)
-    if present.bucket and exchange.rank() == 0:
-        for stem in stems.values():
-            _record_from_bucket(stem)
+                doubts += _from_peers(stems[label.training], label, sources)
+    if job.present().bucket and exchange.rank() == 0:
+        for stem in trainings:
+            doubts += _record_from_bucket(stem)
+    if not ranks.any(doubts) and exchange.rank() == 0:
+        _brought.update(trainings)
+    return doubts
 
 
 def from_bucket(shard: Label) -> None:
     """Restore this rank's own records from beside its shard. Raises Refused and OSError."""
     _restore(Path(shard.training), _stored_with(shard), of_node=False, of_rank=True)
+
+
+def from_folder(files: Files, name: Name) -> None:
+    """The same for a snapshot in the folder. Raises OSError."""
+    _restore(Path(files.training), files.small_of(name, exchange.rank()), of_node=False, of_rank=True)
+
+
+def beside_rescue(folder: Folder) -> None:
+    """Take the records of steps that an earlier job has left beside a survivor's file."""
+    ending = small_files.STEPS.format(rank=exchange.rank())
+    with suppress(OSError):
+        _restore(folder.stem, {ending: folder.file(ending).read_bytes()}, of_node=False, of_rank=False)
 
 
 def _best_records(rows: list[Any]) -> list[list[Any]]:
@@ -70,35 +93,50 @@ def _best_records(rows: list[Any]) -> list[list[Any]]:
     return [[[to_builtins(label), sources[label]] for label in of_rank.values()] for of_rank in best]
 
 
-def _from_peers(stem: Path, label: RecordsLabel, sources: list[Any]) -> None:
+def _from_peers(stem: Path, label: RecordsLabel, sources: list[Any]) -> list[Doubt]:
     """The node that has made these records keeps its files, which may be newer."""
+
+    def bring(peer: Peer) -> None:
+        contents = remote.call(FetchRecords(source=peer, records=label, rank=exchange.rank()))
+        _restore(stem, contents, of_node=is_foreign and places.is_first_on_node(), of_rank=is_foreign)
+
     present = job.present()
     is_foreign = label.launcher != present.launcher
-    for peer in sorted(filter(None, map(remote.peer_from_fields, sources)), key=lambda peer: peer != present.peer):
-        with suppress(Refused, OSError):
-            contents = remote.call(FetchRecords(source=peer, records=label, rank=exchange.rank()))
-            _restore(stem, contents, of_node=is_foreign and places.is_first_on_node(), of_rank=is_foreign)
-            return
+    peers = sorted(filter(None, map(remote.peer_from_fields, sources)), key=lambda peer: peer != present.peer)
+    doubts = _until_answered(f"fetch the records of rank {exchange.rank()}", (partial(bring, peer) for peer in peers))
+    return doubts if label.has_files and is_foreign else []
 
 
-def _record_from_bucket(stem: Path) -> None:
+def _record_from_bucket(stem: Path) -> list[Doubt]:
     """Restore the record of a training, unless this disk has that of rank 0.
 
     Of two equal trainings, the one whose record is newer counts. A file system's own times are too coarse for that.
     """
+
+    def bring(shard: Label) -> None:
+        _restore(stem, _stored_with(shard), of_node=True, of_rank=False)
+        os.utime(Folder(stem).file(".json"), ns=(time.time_ns(), time.time_ns()))
+
     if Folder(stem).read().keys() & {"identity", "saved_after"}:
-        return
+        return []
     stored = remote.in_bucket(str(stem))
-    newest = choice.newest_complete(stored)
-    shards = [shard for shard in stored if 0 in shard.ranks and newest is not None]
-    for shard in sorted(shards, key=lambda shard: shard.name, reverse=True):
-        try:
-            _restore(stem, _stored_with(shard), of_node=True, of_rank=False)
-            os.utime(Folder(stem).file(".json"), ns=(time.time_ns(), time.time_ns()))
-        except (Refused, OSError) as error:
-            launcher_link.not_resumed(f"cannot restore {stem}.json from {job.present().bucket}: {reason(error)}")
-        else:
-            return
+    if stored.doubt is not None:
+        return [stored.doubt]
+    if choice.newest_complete(stored.value or ()) is None:
+        return []
+    shards = sorted((shard for shard in stored.value or () if 0 in shard.ranks), key=lambda shard: shard.name)
+    return _until_answered(
+        f"restore {stem}.json from {job.present().bucket}", (partial(bring, shard) for shard in shards[::-1])
+    )
+
+
+def _until_answered(doing: str, tries: Iterable[Callable[[], None]]) -> list[Doubt]:
+    doubts = []
+    for call in tries:
+        if (doubt := ask(doing, call).doubt) is None:
+            return []
+        doubts.append(doubt)
+    return doubts
 
 
 def _stored_with(shard: Label) -> dict[str, bytes]:
@@ -114,5 +152,8 @@ def _restore(stem: Path, contents: Mapping[str, bytes], *, of_node: bool, of_ran
             with suppress(ValueError, TypeError):
                 records.add_brought(str(stem), [records.StepRecord(**fields) for fields in json.loads(content)])
         elif is_wanted and small_files.is_needed_by(ending, [rank]):
+            with suppress(FileNotFoundError):  # a full disk may have it, and take no other
+                if Folder(stem).file(ending).read_bytes() == content:
+                    continue
             privacy.make(stem.parent)
             write_whole(Folder(stem).file(ending), content)

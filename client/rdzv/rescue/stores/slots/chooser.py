@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from rdzv.rescue import job, launcher_link, messages
-from rdzv.rescue.catalogue.core import choice
+from rdzv.rescue.catalogue.core import choice, waiting
 from rdzv.rescue.catalogue.core.choice import Found, Generations, Offered, Sources
+from rdzv.rescue.catalogue.core.entries import Doubt, shards_in_use
 from rdzv.rescue.catalogue.core.label import Label, Name, from_fields, to_fields
 from rdzv.rescue.catalogue.places import generations
 from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.files.places import Away
 from rdzv.rescue.stores.slots import remote
-from rdzv.state import exchange
-from rdzv.state.errors import reason
 from rendezvousd.common.partners import Peer
 
 IN_FOLDER = "in the folder"
@@ -30,6 +31,7 @@ class Holding(NamedTuple):
     paused_in: int
     peer: Any  # the mover that serves its slots; see `remote.peer_to_fields`
     copies: list[Any]  # that its node has of other nodes' shards; see `remote.offer_to_fields`
+    doubt: str = ""  # why it cannot read its own disk
 
 
 class Task(NamedTuple):
@@ -49,17 +51,22 @@ class Task(NamedTuple):
 class Chooser:
     """Knows all shards, and offers one snapshot after the other."""
 
-    def __init__(self, files: Files) -> None:
+    def __init__(self, files: Files, away: Away, say: Callable[[str], None]) -> None:
+        """`say` prints why something is not used."""
+        self.doubts: list[Doubt] = []
         self.sources: Sources | None = None  # of the last offer
         self._files = files
+        self._away = away
+        self._say = say
         self._offered: set[Name] = set()
         self._failures = Counter[Peer | None]()
         self._has_asked_bucket = False
 
     def first_tasks(self, rows: list[Any]) -> list[Task]:
         holdings = [Holding(*row) for row in rows]
-        promised = self._files.promised()  # first, because a launcher withdraws its promise after it has written
-        filed = self._files.labels(lambda path, why: not_used(f"cannot use {path}: {why}"))
+        answer = self._away.ask(Path(self._files.training), self._read_folder)
+        recorded, promised, filed = answer.value or (Generations(), [], [])
+        self.doubts += filter(None, [answer.doubt, *(Doubt(holding.doubt) for holding in holdings if holding.doubt)])
         if self._files.is_local:
             promised = []
             filed = [label for holding in holdings for label in _labels(holding.on_own_disk)]
@@ -68,7 +75,6 @@ class Chooser:
         peers = (remote.peer_from_fields(holding.peer) for holding in holdings)
         served = [Offered(label, peer) for peer, row in zip(peers, found.held, strict=True) if peer for label in row]
         found = replace(found, offered=[*served, *copies], is_local=self._files.is_local)
-        recorded = self._recorded()
         self._generations = recorded
         self._copies = recorded.kept(offer.shard for offer in copies)
         self._seen = max(recorded.last, choice.last_generation(found.all()))
@@ -94,13 +100,25 @@ class Chooser:
             self._offered.discard(name)
         return self._tasks(self._choose())
 
+    def doubt(self) -> Doubt | None:
+        """Return what may hide a further step than that of the present offer."""
+        sources = self.sources
+        if sources is None:
+            return waiting.that_matters(self.doubts)
+        return waiting.that_matters(self.doubts, sources.name.step, is_in_memory=sources.is_on_a_node)
+
     def all_offers(self) -> list[Any]:
         """Return those of the present snapshot. Empty on other ranks."""
         return [] if self.sources is None else list(map(remote.offer_to_fields, self.sources.fetched.values()))
 
     def conclude(self, *, were_dropped: bool) -> None:
         """Say why no newer snapshot is used."""
-        self._files.withdraw()
+        if self._away.doubt_about(self._files.path) is None:
+            self._files.withdraw()
+        if self.doubt() is not None:  # it has had its line
+            return
+        for doubt in self.doubts:
+            self._say(doubt.line)
         if self.sources is not None and len(self._offered) == 1:  # the launcher prints this if steps are lost
             step = self.sources.name.step
             launcher_link.send(messages.NotResumed(f"no snapshot after that of step {step} has all its shards"))
@@ -108,9 +126,11 @@ class Chooser:
             return
         other = choice.newest_complete(self._found.all())
         if other is not None and other.world_size != len(self._found.held):
-            not_used(f"the snapshot of step {other.name.step} is not used: only {other.world_size} workers can load it")
+            self._say(
+                f"the snapshot of step {other.name.step} is not used: only {other.world_size} workers can load it"
+            )
         elif self._found.all() and not were_dropped:
-            not_used(
+            self._say(
                 "no snapshot has all its shards: a worker was lost before its first copy, or a host before its "
                 "first write to the folder"
             )
@@ -123,7 +143,9 @@ class Chooser:
         if self._has_asked_bucket or (sources is not None and len(sources.in_memory) == len(self._found.held)):
             return sources
         self._has_asked_bucket = True
-        stored = remote.in_bucket(self._files.training)
+        answer = remote.in_bucket(self._files.training)
+        self.doubts += filter(None, [answer.doubt])
+        stored = answer.value or []
         self._seen = max(self._seen, choice.last_generation(stored))
         offers = [Offered(shard, None) for shard in self._generations.kept(stored)]
         self._found = replace(self._found, offered=[*self._found.offered, *offers])
@@ -155,12 +177,13 @@ class Chooser:
             for rank in ranks
         ]
 
-    def _recorded(self) -> Generations:
-        try:
-            return generations.read(self._files.training)
-        except OSError as error:
-            not_used(f"no snapshot is used: cannot read which ones are dropped ({reason(error)})")
-            return Generations(dropped=sys.maxsize)
+    def _read_folder(self) -> tuple[Generations, list[Label], list[Label]]:
+        """Return the generations, the promised shards and the written ones. Raises OSError."""
+        promised = self._files.promised()  # first, because a launcher withdraws its promise after it has written
+        entries = self._files.entries()
+        for line in (line for entry in entries for line in entry.damage):
+            self._say(f"cannot use {line}")
+        return generations.read(self._files.training), promised, shards_in_use(entries)
 
 
 def _elsewhere(sources: Sources) -> str:
@@ -175,8 +198,3 @@ def _elsewhere(sources: Sources) -> str:
 
 def _labels(fields: list[dict[str, Any]]) -> list[Label]:
     return [from_fields(row) for row in fields]
-
-
-def not_used(why: str) -> None:
-    if exchange.rank() == 0:
-        launcher_link.not_resumed(why)

@@ -8,12 +8,18 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
+from functools import partial
 
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue.catalogue.core.label import Label
-from rdzv.rescue.catalogue.mover_calls import Door, NoMover, Write, keyed
+from rdzv.rescue.catalogue import keeping, posting
+from rdzv.rescue.catalogue.core.label import Label, Name
+from rdzv.rescue.catalogue.mover_calls import LISTING_S, TRANSFER_S, Door, NoMover, Tidy, Write, key_of, keyed
+from rdzv.rescue.catalogue.places import small_files
+from rdzv.rescue.catalogue.places.disk import Disk
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.slots import Slot
+
+FLUSH_BYTES_A_S = 5e6  # for each of a node's shards. The last flush reports no progress
 
 
 def write(
@@ -26,7 +32,22 @@ def write(
     if door is not None:
         request = Write(stem=os.fsencode(files.training), shard=keyed(shard), to_folder=True)
         with suppress(NoMover):
-            return door.call(request, [slot.fd], on_progress=on_progress)
+            return door.call(
+                request, [slot.fd], stall_s=TRANSFER_S + shard.end / FLUSH_BYTES_A_S, on_progress=on_progress
+            )
     began_at = time.monotonic()
-    files.write(slot, shard, on_progress)
+    files.write(slot, shard, on_progress, partial(small_files.files_of, files.training, shard.ranks))
     return time.monotonic() - began_at
+
+
+def tidy(files: Files, name: Name, *, is_complete: bool, whole: list[Name], with_bucket: bool) -> None:
+    """See `keeping.after_write`. Raises Refused and OSError."""
+    key = key_of(files.training) if with_bucket else ""
+    request = Tidy(training=key, stem=os.fsencode(files.training), name=name, is_complete=is_complete, whole=whole)
+    door = posting.door() if with_bucket else posting.clerk()
+    if door is not None:
+        with suppress(NoMover):
+            door.call(request, stall_s=LISTING_S)
+            if posting.clerk() is not None:
+                return
+    keeping.after_write(Disk(), files.training, name, is_complete=is_complete, whole=whole)

@@ -7,27 +7,33 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import chain
+from pathlib import Path
 from typing import Any
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
+from rdzv.rescue.catalogue import keeping, posting
 from rdzv.rescue.catalogue.core import choice
 from rdzv.rescue.catalogue.core.choice import Offered
+from rdzv.rescue.catalogue.core.entries import Answer, Doubt, shards_in_use
 from rdzv.rescue.catalogue.core.label import Label, Name, from_fields, to_fields
 from rdzv.rescue.catalogue.mover_calls import key_of
 from rdzv.rescue.catalogue.places import slots
 from rdzv.rescue.catalogue.places.files import Files, label_at
 from rdzv.rescue.catalogue.places.folder import stamp_of
-from rdzv.rescue.catalogue.places.slots import Slot
+from rdzv.rescue.catalogue.places.place import may_pass
+from rdzv.rescue.catalogue.places.slots import Memory, Slot
 from rdzv.rescue.check import records
+from rdzv.rescue.files.patience import Patience
+from rdzv.rescue.files.places import Away
 from rdzv.rescue.saved_step import with_all_rows
 from rdzv.rescue.stores.slots import bringing, filing, pressure, remote
-from rdzv.rescue.stores.slots.chooser import Chooser, Holding, Task, not_used
+from rdzv.rescue.stores.slots.chooser import Chooser, Holding, Task
 from rdzv.rescue.stores.slots.image import Image
 from rdzv.rescue.stores.slots.keeper import Start
 from rdzv.rescue.stores.slots.remote import FetchedImage
 from rdzv.state import exchange
-from rdzv.state.errors import Refused, reason
+from rdzv.state.errors import Refused, Unreachable, reason
 from rdzv.state.exchange import Exchange
 
 STALL_S = 15.0  # without progress of a launcher that has promised a shard
@@ -67,8 +73,10 @@ class Resumed:
     def written_ns(self) -> int:
         """Return the time of one of its files. Without one, only this job can have made it."""
         own = self.files.of(self.own.label)
-        stamps = map(stamp_of, chain([own], own.parent.glob("*.shard")))
-        return next((stamp[0] for stamp in stamps if stamp is not None), 0)
+        with suppress(OSError):
+            stamps = map(stamp_of, chain([own], own.parent.glob("*.shard")))
+            return next((stamp[0] for stamp in stamps if stamp is not None), 0)
+        return 0
 
     def images(self) -> Iterator[Image]:
         """Yield the shards that have this rank's elements. Raises ConnectionError if a source has gone."""
@@ -90,13 +98,31 @@ class Search:
     if the search has failed. Rank 0 then prints why. `ranks` gets only values that JSON can hold.
     """
 
-    def __init__(self, training: str, ranks: Exchange, *, is_local: bool = False, were_dropped: bool = False) -> None:
-        """`were_dropped`: the last round has given up its snapshots, so none is missed."""
+    def __init__(
+        self,
+        training: str,
+        ranks: Exchange,
+        *,
+        is_local: bool = False,
+        were_dropped: bool = False,
+        patience: Patience | None = None,
+        away: Away | None = None,
+    ) -> None:
+        """`were_dropped`: the last round has given up its snapshots, so none is missed.
+
+        Without a `patience`, a place that does not answer only gets a line.
+        """
+        self.is_local = is_local
+        self.is_blind = False  # the owner sets this; see `choice.best_first`
+        self._waits = patience is not None
+        self._patience = patience or Patience(ranks)
+        self._away = away or Away()
+        self._away_doubt = self._away.doubt_about(Path(training))
         self.newest: Resumed | None = None
         self._files = Files(training, is_local=is_local)
         self._ranks = ranks
         self._slots = slots.of_this_worker()
-        self._chooser = Chooser(self._files)
+        self._chooser = Chooser(self._files, self._away, self._patience.say)
         self._task = Task(seen=0)
         self._offers: list[Offered] = []  # of the snapshot that is being tried, as far as this rank needs them
         self._failed: Offered | None = None
@@ -104,18 +130,22 @@ class Search:
         try:
             self._search()
         except Refused as why:
-            not_used(f"the search for a snapshot has failed, so the script starts from its checkpoint: {why}")
+            self._patience.say(f"the search for a snapshot has failed, so the script starts from its checkpoint: {why}")
             return
         if exchange.rank() == 0:
             self._chooser.conclude(were_dropped=were_dropped)
 
     def start(self, *, resumes: bool) -> Start:
+        """A blind round has not seen all generations, so it takes one that is greater than any count of rounds."""
         task = self._task
+        seen = max(task.seen, int(time.time())) if self.is_blind else task.seen
+        start = Start(seen=seen, is_blind=self.is_blind, is_away=self._away_doubt is not None)
         if self.newest is None or not resumes:
-            return Start(seen=task.seen)
+            return start
         at_partners = None if task.at_partners is None else Name(**task.at_partners)
-        return Start(
-            seen=task.seen,
+        return replace(
+            start,
+            is_blind=self.is_blind or self.newest.name.is_blind,
             step=self.newest.name.step,
             safe=self.newest.slot,
             filed_step=task.filed_step,
@@ -129,13 +159,13 @@ class Search:
         rank = exchange.rank()
         if newest is not None and newest.slot is not None and self._files.is_written_by(rank, newest.own.label):
             with suppress(OSError, Refused):
-                filing.write(remote.door(), self._files, self._slots[newest.slot], newest.own.label)
+                filing.write(posting.door(), self._files, self._slots[newest.slot], newest.own.label)
         self._ranks.barrier()
-        for slot in self._slots:
-            if (label := slot.label()) is not None and label.training == self._files.training:
-                slot.erase()
+        keeping.set_aside(Memory(self._slots), self._files.training, is_final=True)
         try:
-            if self._files.is_tidied_by(exchange.rank()) and (aside := self._files.drop(self._task.seen)):
+            if self._files.is_tidied_by(rank) and (
+                aside := keeping.set_aside_on_disk(self._files.training, self._task.seen)
+            ):
                 launcher_link.log_on_rank_0(f"the snapshots are now in {aside.parent}")
             if exchange.rank() == 0:
                 remote.void_in_bucket(self._files.training)
@@ -145,22 +175,32 @@ class Search:
     def _search(self) -> None:
         """Raises Refused on all ranks."""
         self._task = Task(*self._ranks.judged(self._holding(), self._chooser.first_tasks))
-        while self._task.shard is not None:
-            self.newest = self._fetch(from_fields(self._task.shard))
+        while (shard := self._next_shard()) is not None:
+            self.newest = self._fetch(shard)
             if self.newest is not None:
                 self.newest = self._in_slot(self.newest)
                 return
             failed = self._failed and remote.offer_to_fields(self._failed)
             self._task = Task(*self._ranks.judged(failed, self._chooser.next_tasks))
 
+    def _next_shard(self) -> Label | None:
+        """Return the shard to try, unless the round first waits for a place that may have a further step."""
+        doubt = self._chooser.doubt()
+        if self._waits:
+            self._patience.weigh(doubt)
+        elif doubt is not None:
+            self._patience.say(doubt.line)
+        return None if self._task.shard is None else from_fields(self._task.shard)
+
     def _holding(self) -> Holding:
         training = self._files.training
-        in_slots = [label for label in map(Slot.label, self._slots) if label and label.training == training]
-        on_disk = self._files.labels() if self._files.is_local else []
+        in_slots = shards_in_use(Memory(self._slots).entries(training))
+        on_disk = self._away.ask(Path(training), self._files.labels) if self._files.is_local else Answer[list[Label]]()
         steps = records.read(training)
         return Holding(
             in_slots=_fields(in_slots),
-            on_own_disk=_fields([label for label in on_disk if exchange.rank() in label.ranks]),
+            on_own_disk=_fields([label for label in on_disk.value or () if exchange.rank() in label.ranks]),
+            doubt="" if on_disk.doubt is None or on_disk.doubt.is_definite else on_disk.doubt.line,
             updated=max((record.step for record in steps if record.has_updated), default=0),
             paused_in=max((record.paused_in for record in steps), default=0),
             peer=remote.peer_to_fields(job.present().peer),
@@ -175,6 +215,7 @@ class Search:
     def _fetch(self, shard: Label) -> Resumed | None:
         """Return None on all ranks if a shard is missing or wrong on any."""
         problem = ""
+        is_unknown = False
         resumed = None
         offers = [] if self._task.offer is None else [self._task.offer]
         if shard.world_size != exchange.size():
@@ -189,17 +230,26 @@ class Search:
                 resumed = stage(shard)
             except Exception as error:  # noqa: BLE001  a damaged file raises many kinds
                 problem = reason(error)
+                is_unknown = may_pass(error)
             problem = self._ranks.first(problem)
+            if problem and self._ranks.any(is_unknown):
+                if exchange.rank() == 0:
+                    line = f"cannot read the snapshot of step {shard.name.step}: {problem}"
+                    self._chooser.doubts.append(Doubt(line, step=shard.name.step))
+                return None
             if problem:
                 what = "a copy of the snapshot" if self._ranks.any(self._failed is not None) else "the snapshot"
-                not_used(f"{what} of step {shard.name.step} is not used: {problem}")
+                self._patience.say(f"{what} of step {shard.name.step} is not used: {problem}")
                 return None
         return resumed
 
     def _deliver(self, shard: Label) -> None:
+        has_shard = self._task.is_in_memory or (self._offers and shard.world_size == exchange.size())
+        if self._away_doubt is not None and (self._task.must_write or not has_shard):
+            raise Unreachable(self._away_doubt.line)
         if self._task.must_write:
             slot, label = self._slot_of(shard.name)
-            filing.write(remote.door(), self._files, self._slots[slot], label)
+            filing.write(posting.door(), self._files, self._slots[slot], label)
         if self._chooser.sources is not None:
             self._await(self._chooser.sources.awaited)
 
@@ -241,6 +291,8 @@ class Search:
             if offer.peer is None and slot is None and exchange.rank() in offer.shard.ranks:
                 with self._trying(offer):
                     bringing.from_bucket(offer.shard)
+        if slot is None and not self._offers and not shards:
+            bringing.from_folder(self._files, shard.name)
         return Resumed(
             files=self._files,
             own=own,

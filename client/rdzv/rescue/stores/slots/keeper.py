@@ -11,11 +11,14 @@ import secrets
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.rescue import job, launcher_link, messages
-from rdzv.rescue.catalogue.core.label import Label, Name, Seal
+from rdzv.rescue.catalogue.core.label import BLIND, Label, Name, Seal
 from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.place import PROBE_S, within
 from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots import pace, writes
 from rdzv.rescue.stores.slots.copier import Mark
@@ -37,6 +40,8 @@ class Start:
     """What a round has found."""
 
     seen: int = 0  # the last generation
+    is_blind: bool = False  # see `choice.best_first`
+    is_away: bool = False  # its folder does not answer on this rank
     step: int | None = None  # of the snapshot that it resumes from
     safe: int | None = None  # the slot in which this rank has that
     filed_step: int = 0
@@ -81,8 +86,10 @@ class SlotKeeper:
             resumed_step=start.step,
             at_partners=at_partners,
         )
-        generation = files.begin_generation(start.seen) if rank == 0 and plan.slot_count else 0
-        name = ranks.of_rank_0(Name(generation=generation, number=0, step=0, token=secrets.token_hex(4)))
+        is_recorded = rank == 0 and plan.slot_count and not start.is_away
+        generation = files.begin_generation(start.seen) if is_recorded else start.seen + 1
+        token = secrets.token_hex(4) + (BLIND if start.is_blind else "")
+        name = ranks.of_rank_0(Name(generation=generation, number=0, step=0, token=token))
         blank = Label(name=name, training=files.training, ranks=(rank,), world_size=exchange.size(), is_portable=False)
         outlets: dict[Destination, Outlet] = {
             Destination.STORAGE: Writes(files, rank, parts, filed_step=start.filed_step)
@@ -124,7 +131,13 @@ class SlotKeeper:
         mark = self._mark
         assert mark is not None
         small = _result_of(read)
-        self._copy = self._thread.submit(self.voter.fill, ticket, step, lambda: (mark.result(), small.result()))
+        fill = partial(self.voter.fill, ticket, step, lambda: (mark.result(), small.result()))
+        try:
+            self._copy = self._thread.submit(fill)
+        except RuntimeError:  # no thread can be started. The pool would still make this call later
+            log_swallowed()
+            self._thread.shutdown(cancel_futures=True)
+            fill()
         if not self.voter.may_overlap:
             self.wait()
 
@@ -157,7 +170,7 @@ class SlotKeeper:
         why = ""
         try:
             if whole is not None and whole.boundary and exchange.rank() == 0:
-                self._files.require_room(self.voter.shelf.labels[whole.slot])
+                within(PROBE_S, partial(self._files.require_room, self.voter.shelf.labels[whole.slot]))
         except (OSError, Refused) as error:
             why = reason(error)
         why = self._ranks.first(why)

@@ -10,36 +10,27 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from rdzv.bare.wire import RESCUE_MOVER
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
-from rdzv.rescue.catalogue import mover_calls
+from rdzv.rescue.catalogue import mover_calls, posting
 from rdzv.rescue.catalogue.core.choice import Offered
+from rdzv.rescue.catalogue.core.entries import Answer
 from rdzv.rescue.catalogue.core.label import HEAD, Label, from_fields, to_fields
-from rdzv.rescue.catalogue.mover_calls import Door, Fetch, Holding, NoMover, Request, chunks_of, key_of, keyed
+from rdzv.rescue.catalogue.mover_calls import Fetch, Holding, NoMover, Request, chunks_of, key_of, keyed
+from rdzv.rescue.catalogue.places.place import ask
 from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots.image import Image
 from rdzv.rescue.tensor_keys import Key
 from rdzv.state.errors import Refused
-from rdzv.state.link import inherited
 from rendezvousd.common.memory_file import memory_file
 from rendezvousd.common.partners import Peer
 
 T = TypeVar("T")
 
 
-def door() -> Door | None:
-    """Return the way to the mover of this worker's node. None: it has none."""
-    fd = inherited(os.environ.get(RESCUE_MOVER, ""))
-    if fd is None:
-        return None
-    os.set_inheritable(fd, False)
-    return Door(fd, job.present().round)
-
-
 def call(request: Request[T], fds: Sequence[int] = (), *, stall_s: float | None = None) -> T:
     """See `Door.call`. Raises Refused, and NoMover also if there is none."""
-    found = door()
+    found = posting.door()
     if found is None:
         raise NoMover("the node has no mover")
     return found.call(request, fds, stall_s=stall_s)
@@ -53,19 +44,17 @@ def survey() -> list[Holding]:
     return []
 
 
-def in_bucket(training: str) -> list[Label]:
-    """Return the shards of a training in the job's bucket. One that cannot be read has none, and gets a line."""
-    bucket = job.present().bucket
-    if not bucket:
-        return []
-    try:
+def in_bucket(training: str) -> Answer[list[Label]]:
+    """Return the shards of a training in the job's bucket. A damaged one gets a line."""
+
+    def read() -> list[Label]:
         found = call(mover_calls.ListStored(key_of(training)), stall_s=mover_calls.LISTING_S)
-    except Refused as why:
-        launcher_link.not_resumed(f"cannot read the snapshots in {bucket}: {why}")
-        return []
-    if found.problem:
-        launcher_link.not_resumed(f"cannot use {bucket}/{found.problem}")
-    return [replace(shard, training=training) for shard in found.shards]
+        if found.problem:
+            launcher_link.say_once(f"cannot use {bucket}/{found.problem}")
+        return [replace(shard, training=training) for shard in found.shards]
+
+    bucket = job.present().bucket
+    return ask(f"read the snapshots in {bucket}", read) if bucket else Answer()
 
 
 def void_in_bucket(training: str) -> None:

@@ -87,8 +87,14 @@ class Sends:
         self._began_with = _core_times()
         self._rests_until = time.monotonic() + INTERVAL_MIN_S
         self._is_checked.clear()
-        self._thread = threading.Thread(target=self._send, args=(slot, label), name="rdzv-shard-send", daemon=True)
-        self._thread.start()
+        self._thread = None
+        thread = threading.Thread(target=self._send, args=(slot, label), name="rdzv-shard-send", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError as error:  # as at a container's limit of processes. The vote reports it to all ranks
+            self.problem = reason(error)
+        else:
+            self._thread = thread
 
     def end(self, took_s: float, problem: str) -> None:
         label = self._label

@@ -9,8 +9,10 @@ from typing import Any, NamedTuple, Protocol
 
 from rdzv.compat.swallowed import log_swallowed
 from rdzv.rescue import launcher_link, messages
+from rdzv.rescue.catalogue.core.copying import Cover, step_without_host
 from rdzv.rescue.catalogue.core.label import Label, Seal
 from rdzv.rescue.catalogue.places.slots import Slot
+from rdzv.rescue.files import side_files
 from rdzv.rescue.stores.slots import image, pace
 from rdzv.rescue.stores.slots.announcements import REASONS, Announcer
 from rdzv.rescue.stores.slots.copier import Mark
@@ -169,6 +171,7 @@ class Voter:
         name = replace(self._blank.name, number=boundary, step=step)
         replicas = self._parts.replicas if seal is None else self._blank.ranks
         label = replace(self._blank, name=name, ranks=replicas, is_portable=self._parts.is_portable, seal=seal)
+        side_files.pin(label.training, boundary)
         is_filled = self.shelf.fill(slot, mark, image.packed_small(small), label)
         self.times.note_copy(boundary, began_at)
         if is_filled:
@@ -197,6 +200,7 @@ class Voter:
         elif self._previous is not None:
             kept.add(self._previous)
         self.shelf.keep_only(kept, plan.slot_count)
+        side_files.keep_only(self._blank.training, kept)
 
     def _report(self, before: Plan, decision: Decision) -> None:
         if decision.has_saved and (before.whole is None or not before.whole.boundary):
@@ -207,15 +211,15 @@ class Voter:
             del outlets[Destination.PARTNER]
         whole = self.plan.whole
         in_memory = 0 if whole is None else whole.step
-        steps = [outlet.step for outlet in outlets.values() if outlet.outlives_host]
+        covers = [Cover(outlet.step, outlet.outlives_host) for outlet in outlets.values()]
+        covers.append(Cover(in_memory, self._parts.is_on_two_hosts))
         promises = [outlet.promised_s for outlet in outlets.values() if outlet.promised_s is not None]
         if self._parts.is_on_two_hosts:
-            steps.append(in_memory)
             promises.append(0)
         report = messages.Snapshots(
             in_memory=in_memory,
             in_folder=self.outlets[Destination.STORAGE].step,
-            beyond_host=max(steps, default=0),
+            beyond_host=step_without_host(covers),
             finished=max(self.finished, in_memory),
             promised_steps=self.plan.promised_steps,
             promised_host_s=min(promises, default=None),

@@ -8,12 +8,15 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
-from rdzv.rescue.catalogue import mover_calls
-from rdzv.rescue.catalogue.core.label import Label
+from rdzv.rescue.catalogue import mover_calls, posting
+from rdzv.rescue.catalogue.core import copying
+from rdzv.rescue.catalogue.core.label import Label, Name
 from rdzv.rescue.catalogue.core.retention import room_needed
+from rdzv.rescue.catalogue.places.disk import is_on_network
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.slots import IN_USE, Slot
 from rdzv.rescue.files import room
@@ -32,7 +35,7 @@ class Writes:
         self.problem = ""
         self.took_s = 0.0
         self.step = filed_step
-        self.outlives_host = not files.is_local or bool(job.present().bucket)
+        self.outlives_host = bool(job.present().bucket) or _outlives_host(files, is_network_mount=False)
         self.promised_s: float | None = None
         self._files = files
         self._rank = rank
@@ -43,6 +46,8 @@ class Writes:
         self._due_at: float | None = None  # of the next or present write. The interval counts from there
         self._printed_s = math.nan
         self._has_warned = False
+        self._removed: Label | None = None  # it has given way before the end of its write was known
+        self._whole: list[Name] = []  # the last snapshots that this round has written
 
     def state(self) -> Sender:
         if self._thread is not None and self._thread.is_alive():
@@ -73,18 +78,15 @@ class Writes:
         self._give_way(label)
         self.rest(label, took_s, has_failed=bool(problem))
         if not problem:
-            self.step = label.name.step
+            self.step = 0 if label is self._removed else label.name.step
         elif not self._has_warned:
             launcher_link.log_on_rank_0(
                 f"cannot write the shards to {place_of(self._files)}: {problem}. If a node dies or leaves, the job "
                 "repeats the steps since its last write or checkpoint"
             )
         self._has_warned = bool(problem)
-        if job.present().bucket and self._rank == 0:
-            self._start(threading.Thread(target=self._tidy_bucket, args=(label, not problem)))
-        elif self._files.is_tidied_by(self._rank):
-            remove = self._files.discard if problem else self._files.remove_before
-            self._start(threading.Thread(target=remove, args=(label.name,)))
+        if self._files.is_tidied_by(self._rank):
+            self._start(threading.Thread(target=self._tidy, args=(label.name, not problem)))
 
     def rest(self, label: Label, took_s: float, *, has_failed: bool) -> None:
         """Pause after a write that has taken this long on the slowest rank. A line names the first pause, and one that
@@ -112,25 +114,33 @@ class Writes:
         if self._thread is not None:
             self._thread.join()
 
-    def _tidy_bucket(self, label: Label, is_complete: bool) -> None:
-        request = mover_calls.Tidy(
-            training=mover_calls.key_of(label.training), name=label.name, is_complete=is_complete
-        )
-        with suppress(Refused):  # the next complete snapshot removes these too
-            remote.call(request, stall_s=mover_calls.LISTING_S)
-        if is_complete:  # launchers also write to the folder when they leave
-            self._files.remove_before(label.name)
+    def _tidy(self, name: Name, is_complete: bool) -> None:
+        with_bucket = bool(job.present().bucket) and self._rank == 0
+        with suppress(Refused, OSError):  # the next complete snapshot removes these too
+            filing.tidy(self._files, name, is_complete=is_complete, whole=self._whole, with_bucket=with_bucket)
+        if is_complete:
+            self._whole = [*self._whole[-1:], name]
+
+    def _note_removal(self) -> None:
+        if not job.present().bucket:
+            self._removed = self._label
+            self.step = 0
 
     def _give_way(self, label: Label) -> None:
         """Let the folder's snapshots give way to the script's files. Launchers and earlier rounds write some too."""
         if self._files.is_tidied_by(self._rank):
-            room.keep_free_of(self._files.path, room_needed(label.snapshot_bytes) - label.snapshot_bytes)
+            needed = room_needed(label.snapshot_bytes) - label.snapshot_bytes
+            room.keep_free_of_snapshots(Path(self._files.training), needed, self._note_removal)
 
     def _start(self, thread: threading.Thread) -> None:
         thread.name = "rdzv-shard-write"
         thread.daemon = True
-        self._thread = thread
-        thread.start()
+        try:
+            thread.start()
+        except RuntimeError as error:  # as at a container's limit of processes. The vote reports it to all ranks
+            self.problem = reason(error)
+        else:
+            self._thread = thread
 
     def _write(self, slot: Slot, label: Label) -> None:
         began_at = time.monotonic()
@@ -138,9 +148,16 @@ class Writes:
             require_finite(slot, label)  # or it would replace the last good snapshot
             checked_s = time.monotonic() - began_at
             self.took_s = checked_s + store(self._files, slot, label)
+            if not self.outlives_host:
+                self.outlives_host = _outlives_host(self._files, is_network_mount=is_on_network(self._files.training))
         except Exception as error:  # noqa: BLE001  the other ranks must learn of any failure
             self.problem = reason(error)
             self.took_s = time.monotonic() - began_at
+
+
+def _outlives_host(files: Files, *, is_network_mount: bool) -> bool:
+    nodes = int(os.environ.get("GROUP_WORLD_SIZE", "1"))
+    return copying.folder_outlives_host(is_local=files.is_local, nodes=nodes, is_network_mount=is_network_mount)
 
 
 def place_of(files: Files) -> str:
@@ -150,7 +167,7 @@ def place_of(files: Files) -> str:
 def store(files: Files, slot: Slot, label: Label) -> float:
     """Write a shard to the bucket, or else to the folder. Return the seconds. Raises Refused and OSError."""
     if not job.present().bucket:
-        return filing.write(remote.door(), files, slot, label)
+        return filing.write(posting.door(), files, slot, label)
     request = mover_calls.Write(stem=os.fsencode(files.training), shard=mover_calls.keyed(label))
     return remote.call(request, [slot.fd], stall_s=mover_calls.TRANSFER_S)
 

@@ -88,7 +88,7 @@ def test_a_launcher_removes_the_placeholder_of_the_round_that_it_has_stopped(tmp
 
     async def stop():
         rescues = ActiveRescues(options("--rescue"), "node", print, print)
-        rescues._of_job, rescues._round_uid = (str(folder.stem),), "stopped"
+        rescues._trainings.of_job, rescues._round_uid = (str(folder.stem),), "stopped"
         await rescues.repair()
         rescues.close()
 

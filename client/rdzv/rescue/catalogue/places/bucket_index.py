@@ -1,0 +1,92 @@
+"""The trainings in a bucket, and their jobs.
+
+trainings/KEY.JOB.LINEAGE.CHAIN.TIME[.RUN]  has the path of a training, so that a later job finds it
+trainings/none.JOB.LINEAGE.none.TIME.RUN    a job with this run id has succeeded
+trainings/KEY.JOB.over                      this job has ended without a success
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from contextlib import suppress
+from typing import NamedTuple
+
+from rdzv.rescue.catalogue.core.owner import Owner
+from rdzv.rescue.catalogue.core.retention import KEPT_DAYS
+from rdzv.rescue.catalogue.mover_calls import StoredTraining, key_of
+from rdzv.rescue.catalogue.places.storage import Storage
+
+FOLDER = "trainings"
+NONE = "none"  # for a key, a lineage or a chain
+PATH_BYTES_MAX = 4096
+# A job writes its records at this path, so it must be in a folder of rescues.
+_STEM = re.compile(r"/([^\0]*/)?[^/\0]*\.(rescue|rehearsal)(-\d+)?(/[\w-]+\.aside)*/[\w-]+")
+
+
+class Row(NamedTuple):
+    """The name of a file in the index."""
+
+    key: str
+    job: str
+    lineage: str
+    chain: str
+    time: str
+    run: str = ""
+
+    def __str__(self) -> str:
+        return f"{FOLDER}/{'.'.join(self).removesuffix('.')}"
+
+
+class Index:
+    """One listing of the index. All calls raise OSError or Refused."""
+
+    def __init__(self, storage: Storage) -> None:
+        self._storage = storage
+        self._names = storage.names(FOLDER)
+        split = (name.removeprefix(f"{FOLDER}/").split(".") for name in self._names)
+        # The oldest is the first. Runs are further apart than the clocks of their hosts.
+        self.rows = sorted((Row(*parts) for parts in split if len(parts) in (5, 6)), key=lambda row: row.time)
+
+    def announce(self, stem: bytes, owner: Owner) -> None:
+        """Add a training, once for each job."""
+        self._add(key_of(os.fsdecode(stem)), owner, owner.chain or NONE, stem)
+
+    def note_success(self, owner: Owner) -> None:
+        """See `Lineage.note_success`."""
+        self._add(NONE, owner, NONE, b"")
+        expired_at = str(time.time_ns() - KEPT_DAYS * 86400 * 10**9)
+        self._storage.delete([str(row) for row in self.rows if row.key == NONE and row.time < expired_at])
+
+    def note_end(self, job: str) -> None:
+        for row in self.rows:
+            if row.job == job and not self.is_over(row):
+                with suppress(FileExistsError):  # several nodes do this
+                    self._storage.put(_end_of(row), b"")
+
+    def is_over(self, row: Row) -> bool:
+        return _end_of(row) in self._names
+
+    def of(self, continued: str) -> list[StoredTraining]:
+        """Return the trainings of all jobs that have this lineage or chain, or a training with this key."""
+        jobs = {row.job for row in self.rows if continued in (row.key, row.lineage, row.chain)}
+        found = []
+        for row in (row for row in self.rows if row.job in jobs):
+            with suppress(FileNotFoundError):  # its job has just succeeded
+                stem = b"" if row.key == NONE else self._storage.get(str(row), range(PATH_BYTES_MAX))
+                if not stem or (_STEM.fullmatch(os.fsdecode(stem)) and key_of(os.fsdecode(stem)) == row.key):
+                    found.append(StoredTraining(stem=stem, job=row.job, run=row.run))
+        return found
+
+    def remove(self, key: str) -> None:
+        self._storage.delete([name for name in self._names if name.startswith(f"{FOLDER}/{key}.")])
+
+    def _add(self, key: str, owner: Owner, chain: str, content: bytes) -> None:
+        new = Row(key, owner.job, owner.lineage or NONE, chain, str(time.time_ns()), owner.run)
+        if not any(row._replace(time=new.time) == new for row in self.rows):
+            self._storage.put(str(new), content)
+
+
+def _end_of(row: Row) -> str:
+    return f"{FOLDER}/{row.key}.{row.job}.over"

@@ -1,0 +1,88 @@
+"""Find the trainings that a job continues. Each launcher does so at its start, and rank 0 tries again if that fails."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rdzv.compat.swallowed import suppress
+from rdzv.rescue import job
+from rdzv.rescue.catalogue.core import entries, owner
+from rdzv.rescue.catalogue.core.entries import Answer, Doubt
+from rdzv.rescue.catalogue.core.owner import Kin, Listed, Owner, Seeker
+from rdzv.rescue.catalogue.mover_calls import StoredTraining, key_of
+from rdzv.rescue.catalogue.places import claims, place
+from rdzv.rescue.catalogue.places.disk import Disk
+from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.folder import Damaged, Folder, parse
+from rdzv.rescue.catalogue.places.lineages import Lineage
+
+
+class Earlier(NamedTuple):
+    trainings: list[str]
+    is_known_run: bool
+    doubts: list[Doubt]
+    lines: list[str]
+
+
+def seeker_of(present: job.Job) -> Seeker:
+    """Return a worker's job."""
+    return Seeker(
+        owner=Owner.of({**present.owner, "job": present.uid}),
+        continues=present.continues,
+        takes_latest=present.takes_latest,
+        is_known_run=present.is_known_run,
+        adopted=present.adopted,
+    )
+
+
+def kin_of(present: job.Job, stem: Path, record: Mapping[str, Any]) -> Kin:
+    """Return what a training is to a worker's job."""
+    is_inside = bool(present.directory) and stem.is_relative_to(present.directory)
+    return owner.kin_of(seeker_of(present), Owner.of(record), is_listed=stem in present.trainings, is_inside=is_inside)
+
+
+def in_bucket(bucket: str, read: Callable[[], list[StoredTraining]]) -> Answer[list[Listed]]:
+    def rows() -> list[Listed]:
+        return [Listed(os.fsdecode(training.stem), training.job, training.run) for training in read()]
+
+    return place.ask(f"look for the rescues of earlier jobs in {bucket}", rows)
+
+
+def of_lineage(own: Owner, folders: Sequence[str], bucket: Answer[list[Listed]]) -> Earlier:
+    """Return the trainings of a job's lineage."""
+    lineage = Lineage(own, folders)
+    answers = [*lineage.read(), bucket]
+    doubts = [answer.doubt for answer in answers if answer.doubt is not None]
+    found = owner.recall(own.run, [row for answer in answers for row in answer.value or ()], is_partial=bool(doubts))
+    lines = [f"{path} is damaged, so the rescues that it lists may not be found" for path in lineage.damaged]
+    return Earlier(found.trainings, found.is_known_run, doubts, lines)
+
+
+def of_named(training: str, say: Callable[[str], None]) -> dict[str, str]:
+    """See `owner.adopted`. Raises OSError."""
+    claim = claims.claim_of(Folder(Path(training)))
+    stems = claim.trainings if claim is not None and training in claim.trainings else [training]
+    records = {stem: record for stem in stems if (record := record_of(Folder(Path(stem)), say))}
+    return owner.adopted(training, records, key_of(training))
+
+
+def record_of(folder: Folder, say: Callable[[str], None]) -> dict[str, Any]:
+    """Return the record of a training. That of its snapshot stands in for a damaged one. Raises OSError."""
+    try:
+        return folder.load()
+    except Damaged as why:
+        line = f"cannot use {folder.file('.json')}: {why}"
+    training = str(folder.stem)
+    in_use = entries.shards_in_use(Disk().entries(training))
+    for name in sorted({shard.name for shard in in_use}, reverse=True):
+        with suppress(Damaged):
+            record = parse(Files(training).small_of(name, 0).get(".json", b""))
+            folder.put(".json", record)
+            say(f"{line}. The copy in the snapshot of step {name.step} replaces it")
+            return record
+    if folder.state_bytes():
+        say(f"{line}. So its saved steps are not used")
+    return {}

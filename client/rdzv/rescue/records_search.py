@@ -1,0 +1,153 @@
+"""Collect the records of the trainings that a new one could continue, from all places that answer."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from rdzv.compat.swallowed import suppress
+from rdzv.rescue import job
+from rdzv.rescue.catalogue import mover_calls, posting, recalling
+from rdzv.rescue.catalogue.core import entries
+from rdzv.rescue.catalogue.core.entries import Answer, Doubt
+from rdzv.rescue.catalogue.core.owner import Kin, Listed
+from rdzv.rescue.catalogue.core.recognition import Identity, Known
+from rdzv.rescue.catalogue.places import disk, place, privacy
+from rdzv.rescue.catalogue.places.folder import Folder, parse, stamp_of, stems_in
+from rdzv.rescue.files import places
+from rdzv.rescue.files.places import Away
+from rdzv.rescue.identity.record import checkpoints_in
+from rdzv.rescue.stores.slots import remote
+from rdzv.rescue.stores.slots.bringing import bring_records
+from rdzv.state import exchange
+from rdzv.state.exchange import Exchange
+
+
+@dataclass(kw_only=True)
+class Records:
+    """The result of a search on one rank. Only rank 0 has any records."""
+
+    present: job.Job  # with the trainings that its launcher could not list
+    away: Away
+    by_stem: dict[Path, dict[str, Any]] = field(default_factory=dict)
+    doubts: list[Doubt] = field(default_factory=list)
+    unfetched: list[Doubt] = field(default_factory=list)  # those of them that concern this rank's own small files
+
+    def kin_of(self, stem: Path) -> Kin:
+        return recalling.kin_of(self.present, stem, self.by_stem[stem])
+
+    def known(self, launchers: Collection[str]) -> list[Known]:
+        """Return the records as the core needs them. `launchers`: those of this round."""
+        found = []
+        for stem in self.by_stem:
+            with suppress(KeyError, TypeError):  # it is that of a rescue point, or of release 0.4
+                found.append(self._known(stem, launchers))
+        if any(known.is_blind and known.is_of_this_job and not known.is_begun for known in found):
+            return [
+                replace(known, step=self._step(Path(known.name))) if known.is_of_this_job else known for known in found
+            ]
+        return found
+
+    def _known(self, stem: Path, launchers: Collection[str]) -> Known:
+        record = self.by_stem[stem]
+        folder = self.away.folder(stem)
+        kin = self.kin_of(stem)
+        has_file = os.path.exists(folder.file(".pt"))
+        return Known(
+            name=str(stem),
+            identity=Identity(**record["identity"]),
+            is_of_this_job=kin.goes_on,
+            is_of_this_submission=not set(launchers).isdisjoint(record["launchers"]),
+            is_named=kin is Kin.NAMED,
+            is_named_itself=mover_calls.key_of(str(stem)) == self.present.owner.get("named"),
+            is_begun=kin is Kin.OWN,
+            has_ended=record.get("has_ended", False),
+            final_weights=record.get("final_weights", ()),
+            has_rescue=has_file or os.path.exists(folder.file(".shards")),
+            has_state=has_file or "has_shards" in record or bool(checkpoints_in(record)),
+            written_ns=(stamp_of(folder.file(".json")) or [0])[0],
+            used_ns=record.get("used_ns", 0),
+            is_blind=record.get("is_blind", False),
+        )
+
+    def _step(self, stem: Path) -> int:
+        on_disk = self.away.ask(stem, partial(disk.step_of, Folder(stem)))
+        stored = remote.in_bucket(str(stem))
+        self.doubts += filter(None, (on_disk.doubt, stored.doubt))
+        best = entries.best(entries.entries_of(stored.value or ()))
+        return max(-1 if on_disk.value is None else on_disk.value, -1 if best is None else best.name.step)
+
+
+def search(ranks: Exchange, outputs: Iterable[Path], used: Collection[Path], say: Callable[[str], None]) -> Records:
+    """Read the records that the job lists, and those in the places of these output folders. All ranks call this.
+
+    `used`: on rank 0, the trainings that this process has run already.
+    """
+    found = Records(present=job.present(), away=places.probe())
+    posting.settle()
+    if exchange.rank() == 0 and found.present.unread_index:
+        _recall_again(found, say)
+    found.unfetched = bring_records(ranks, found.present.trainings)
+    found.doubts += found.unfetched
+    answers = {}
+    if exchange.rank() == 0:
+        stems = [stem for stem in _stems(found, outputs) if stem not in used]
+        answers = {stem: found.away.ask(stem, partial(recalling.record_of, Folder(stem), say)) for stem in stems}
+    listed = (stem for stem in found.present.trainings if stem in answers)
+    lent = _borrow(ranks, [stem for stem in listed if "identity" not in (answers[stem].value or {})], found.away)
+    for stem, answer in answers.items():
+        found.by_stem[stem] = lent.get(str(stem)) or answer.value or {}
+        if str(stem) in lent and answer.doubt is None:  # this node lacks the mount
+            with suppress(OSError):
+                privacy.make(stem.parent)
+                Folder(stem).put(".json", lent[str(stem)])
+        elif str(stem) not in lent and answer.doubt is not None:
+            if stem in found.present.trainings or found.present.continues:
+                found.doubts.append(answer.doubt)
+            else:
+                say(answer.doubt.line)
+    return found
+
+
+def _recall_again(found: Records, say: Callable[[str], None]) -> None:
+    present = found.present
+    stored = Answer[list[Listed]]()
+    if present.bucket:
+        read = partial(remote.call, mover_calls.Recall(), stall_s=mover_calls.LISTING_S)
+        stored = recalling.in_bucket(present.bucket, read)
+    earlier = recalling.of_lineage(recalling.seeker_of(present).owner, present.unread_index, stored)
+    trainings = job.in_use(dict.fromkeys([*map(Path, earlier.trainings), *present.trainings]))
+    found.present = replace(present, trainings=trainings, is_known_run=earlier.is_known_run)
+    found.doubts += earlier.doubts
+    for line in earlier.lines:
+        say(line)
+
+
+def _stems(found: Records, outputs: Iterable[Path]) -> tuple[Path, ...]:
+    stems = set(found.present.trainings)
+    for folder in {folder for output in outputs for folder in places.places_of(output, found.away) if folder}:
+        answer = place.ask(f"read {folder}", partial(stems_in, folder))
+        stems.update(answer.value or ())
+        if answer.doubt is not None and not answer.doubt.is_definite and found.present.continues:
+            found.doubts.append(answer.doubt)
+    return job.in_use(sorted(stems))
+
+
+def _borrow(ranks: Exchange, lacking: list[Path], away: Away) -> Mapping[str, dict[str, Any]]:
+    """Return those records of a shared folder that rank 0 lacks, and another node sees or a mover remembers."""
+    lacking = ranks.of_rank_0(lacking)
+    if not lacking:
+        return {}
+    own = {}
+    for stem in lacking if places.is_first_on_node() else ():
+        record = away.folder(stem).read()
+        if away.doubt_about(stem) and (content := posting.remembered(os.fsencode(stem)).get(".json")):
+            own[str(stem)] = parse(content)
+        elif "identity" in record and not record.get("is_local"):
+            own[str(stem)] = record
+    return dict(json.loads(ranks.first(json.dumps(own) if own else "") or "{}"))
