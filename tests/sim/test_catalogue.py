@@ -1,0 +1,177 @@
+"""Saved steps through faults of their places, with the real code. catalogue/ has the simulation.
+
+Invariants:
+
+- Own run: a resumed state is of this run, and only a run that has succeeded is skipped.
+- Whole step: a resumed step has its side files.
+- Furthest step: a round gets the furthest step that has survived, unless an outage outlasts its wait and it says so.
+  A later job then gets that step.
+- Others stay: no job deletes a step of another run.
+- True cost: a dead host costs no more than the job has stated.
+- No step waits: the training thread makes no call to storage.
+- Folder and bucket give the same steps.
+"""
+
+import random
+
+import pytest
+
+from rdzv.rescue import resuming
+from rdzv.rescue.catalogue import errands, posting
+from rdzv.rescue.catalogue.core import choice, copying, owner, recognition, retention, waiting
+from rdzv.rescue.catalogue.places import files, folder, lineages, place
+from rdzv.rescue.stores.slots import writes
+from tests.mutations import mutated
+from tests.sim.catalogue.histories import HISTORIES, PLACES, History, all_calls, drawn
+from tests.sim.catalogue.storage import KINDS, Fault
+from tests.slow import HUNT, SEED, deep, slow
+
+PAIRS = 40  # for each history and place
+
+
+@pytest.mark.parametrize("name", HISTORIES)
+def test_one_owner_and_saved_steps_stay_in_folder_and_bucket_alike(name):
+    in_folder, in_bucket = (History(HISTORIES[name], kind).play().resumed for kind in PLACES)
+    assert in_folder == in_bucket or name == "a full disk and a dead host", "only a bucket is never full"
+
+
+def test_a_bad_mount_delays_no_resume_from_memory():
+    history = History(HISTORIES["a bad mount"], "folder", has_draws=False).play()
+    assert history.resumed[:3] == [0, 3, 5]
+    assert not any("the job waits" in line for line in history.machines.lines)
+
+
+@pytest.mark.parametrize("kind", PLACES)
+@pytest.mark.parametrize("name", ["an outage at a requeue", "an outage at a restart"])
+def test_unknown_is_not_absent_so_a_later_job_gets_the_unread_step(name, kind):
+    history = History(HISTORIES[name], kind).play()
+    assert history.resumed == [0, 0, 9]
+    (alert,) = history.machines.alerts
+    assert "Transport endpoint is not connected" in alert
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("every", [deep(500), slow(1)])
+@pytest.mark.parametrize("kind", PLACES)
+@pytest.mark.parametrize("name", HISTORIES)
+def test_each_call_fails_in_turn(name, kind, every):
+    """Neighbouring calls belong to one operation, so each gets one kind of fault."""
+    chance = random.Random(f"{SEED} {name}")
+    calls = all_calls(HISTORIES[name], kind)
+    assert calls
+    for call in calls[chance.randrange(min(every, len(calls))) :: every]:
+        print(fault := Fault(*call, chance.choice(KINDS)))
+        History(HISTORIES[name], kind, [fault], has_draws=chance.random() < 0.5).play()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", PLACES)
+@pytest.mark.parametrize("name", HISTORIES)
+def test_pairs_of_calls_fail(name, kind):
+    chance = random.Random(f"{SEED} {name}")
+    calls = all_calls(HISTORIES[name], kind)
+    for _ in range(PAIRS):
+        print(faults := [Fault(*call, chance.choice(KINDS)) for call in chance.sample(calls, 2)])
+        assert History(HISTORIES[name], kind, faults).play().resumed
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("seed", range(SEED, SEED + max(4, HUNT // 20)))
+def test_random_histories(seed):
+    assert drawn(seed).play().resumed
+
+
+IGNORES_DOUBTS = (waiting.that_matters, "filter(may_hide, doubts)", "[]")
+BUGS = {
+    "a bad mount ends a training": (
+        "a bad mount",
+        "folder",
+        "Furthest step",
+        (
+            resuming._Attempt._rejoin,
+            "away.folder(stem) if told.is_own else None, is_local, away.doubt_about(stem)",
+            "None",
+        ),
+    ),
+    "a blip of the bucket is absence": (
+        "a blip at a requeue",
+        "bucket",
+        "Furthest step",
+        (place.ask, "except ABSENT", "except (OSError, Refused)"),
+    ),
+    "a failed fetch is swallowed": ("a blip of the partner", "bucket", "True cost", IGNORES_DOUBTS),
+    "the newest record hides an unread one": (
+        "an outage at a requeue",
+        "folder",
+        "Furthest step",
+        (recognition._furthest_of, "if not _known_of(match).is_blind", "if True"),
+    ),
+    "the newest snapshot hides an unread one": (
+        "an outage of the bucket alone",
+        "bucket",
+        "Furthest step",
+        (choice.best_first, "newest_first[0].is_blind", "False"),
+    ),
+    "a requeue ignores its run id": (
+        "two run ids",
+        "folder",
+        "Own run",
+        (owner.recall, "if run and row.run == run", "if False"),
+    ),
+    "a chain ignores its bucket": (
+        "two chains",
+        "bucket",
+        "Own run",
+        (lineages.Lineage._scope, 'self._owner.rescue_dir or ""', '""'),
+    ),
+    "a success sweeps all runs of its command": (
+        "two lineages",
+        "bucket",
+        "Others stay",
+        (retention._why_useless, "not is_same_run or ", ""),
+    ),
+    "a step writes its side file": ("one node", "folder", "No step waits", (posting.post, "= clerk()", "= None")),
+    "a node's own disk counts as shared": (
+        "one node",
+        "own disk",
+        "True cost",
+        (copying.folder_outlives_host, "nodes > 1", "True"),
+    ),
+    "a removed snapshot still counts": (
+        "a full disk and a dead host",
+        "folder",
+        "True cost",
+        (writes.Writes._note_removal, "not job.present().bucket", "False"),
+    ),
+    "a snapshot has no side files": (
+        "an old snapshot",
+        "folder",
+        "Whole step",
+        (files.Files.write, "self.add_small(shard, small())", "pass"),
+    ),
+    "a side file is not flushed": (
+        "a blip of the partner",
+        "folder",
+        "Whole step",
+        (errands.run, ", is_durable=True", ""),
+    ),
+}
+
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_planted_bug_is_found(bug):
+    name, kind, invariant, mutation = BUGS[bug]
+    with mutated(*mutation), pytest.raises(AssertionError, match=f"^{invariant}"):
+        History(HISTORIES[name], kind).play()
+
+
+def test_a_snapshot_replaces_a_record_that_a_crash_has_emptied():
+    with mutated(folder.Folder.put, ", is_durable=True", ""):
+        assert "it is damaged. The copy in the snapshot" in str(
+            History(HISTORIES["requeues"], "folder").play().machines.lines
+        )
+        with (
+            mutated(files.Files.add_small, '!= ".json"', '!= ""'),
+            pytest.raises(AssertionError, match="Furthest step"),
+        ):
+            History(HISTORIES["requeues"], "folder").play()
