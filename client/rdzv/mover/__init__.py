@@ -19,6 +19,7 @@ Between movers:
 
 wire.py        frames and messages
 handshake.py   the proof of the round's key, and TLS
+lanes.py       several connections for one shard
 server.py      answers other movers
 sender.py      sends to the partner
 throttle.py    how fast it sends; pure

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 
-from rdzv.mover import records, wire
+from rdzv.mover import lanes, records, wire
 from rdzv.mover.handshake import WrongKey
 from rdzv.mover.node import Node
 from rdzv.mover.wire import Connection
@@ -64,6 +64,54 @@ class Pulled:
         for number in chunks:
             chunk = buffer[: shards.length_of(self.label, number)]
             yield chunk, self._connection.receive_chunk(chunk)
+
+
+def to_file(
+    node: Node, peer: Peer, wanted: Label, chunks: tuple[int, int] | None, fd: int, on_progress: Callable[[], None]
+) -> Label:
+    """Write these chunks of a shard to their offsets in a file, and return the shard's label at the peer."""
+
+    def receive(connection: Connection, part: tuple[int, int]) -> None:
+        shards.write_to(fd, _part_of(connection, label, part), part, on_progress)
+
+    with closing(connect(node, peer)) as connection:
+        label = Pulled(connection, wanted, (0, 0)).label
+        _pull(node, peer, connection, shards.chunks_in(label, chunks), receive)
+    return label
+
+
+def to_copy(node: Node, peer: Peer, wanted: Label, on_progress: Callable[[], None]) -> None:
+    """Add a shard to the copies of this node."""
+    checksums: dict[int, int] = {}
+
+    def receive(connection: Connection, part: tuple[int, int]) -> None:
+        _part_of(connection, label, part)
+        for number in range(*part):
+            checksums[number] = connection.receive_chunk(copy.view(number))
+            on_progress()
+
+    with closing(connect(node, peer)) as connection:
+        label = Pulled(connection, wanted, (0, 0)).label
+        with node.copies.filling(label) as copy:
+            _pull(node, peer, connection, shards.chunks_in(label), receive)
+            copy.checksums = [checksums[number] for number in shards.chunks_in(label)]
+
+
+def _pull(
+    node: Node, peer: Peer, first: Connection, chunks: range, receive: Callable[[Connection, tuple[int, int]], None]
+) -> None:
+    with lanes.opened(node, peer, first.key, chunks) as opened:
+        if opened:
+            lanes.run(opened, chunks, receive)
+        else:
+            receive(first, (chunks.start, chunks.stop))
+
+
+def _part_of(connection: Connection, label: Label, part: tuple[int, int]) -> Pulled:
+    pulled = Pulled(connection, label, part)
+    if pulled.label != label:  # it is a replica with other offsets
+        raise Refused("it no longer has the shard")
+    return pulled
 
 
 def holding_of(node: Node, peer: Peer) -> Holding:

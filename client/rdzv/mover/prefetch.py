@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import logging
 import threading
-from contextlib import closing
+from collections.abc import Callable
 
 from rdzv.mover import fetching
 from rdzv.mover.node import Node
 from rdzv.rescue.catalogue.core import copying
 from rdzv.rescue.catalogue.core.label import Label, Name
-from rdzv.rescue.catalogue.mover_calls import Enter, Holding
-from rdzv.rescue.catalogue.places import shards
+from rdzv.rescue.catalogue.mover_calls import BEAT_S, Enter, Holding
 from rdzv.rescue.catalogue.places.bundle import Bundle
 from rdzv.state.errors import Refused
 from rendezvousd.common.partners import Peer
@@ -30,11 +29,15 @@ class Prefetch:
         self._node = node
         self._seat = seat
         self._has_own = threading.Event()
+        self._has_progressed = threading.Event()
         threading.Thread(target=self._run, args=(holder, orphan), daemon=True).start()
 
-    def wait(self) -> None:
+    def wait(self, on_progress: Callable[[], None]) -> None:
         """Return when the shards of the seat have arrived, or will not."""
-        self._has_own.wait()
+        while not self._has_own.wait(BEAT_S):
+            if self._has_progressed.is_set():
+                self._has_progressed.clear()
+                on_progress()
 
     def _run(self, holder: Peer, orphan: Peer | None) -> None:
         try:
@@ -65,15 +68,8 @@ class Prefetch:
             if self._node.seat.round_uid != self._seat.round_uid:
                 raise Refused("the round is over")
             if self._node.find(shard) is None:
-                self._copy_shard(holding.peer, shard)
+                fetching.to_copy(self._node, holding.peer, shard, self._has_progressed.set)
             self._copy_records(holding, shard)
-
-    def _copy_shard(self, peer: Peer, shard: Label) -> None:
-        with closing(fetching.connect(self._node, peer)) as connection:
-            label = fetching.Pulled(connection, shard, None).label
-            with self._node.copies.filling(label) as copy:
-                for number in shards.chunks_in(label):
-                    copy.checksums.append(connection.receive_chunk(copy.view(number)))
 
     def _copy_records(self, holding: Holding, shard: Label) -> None:
         """Those of the present round may not be complete yet."""

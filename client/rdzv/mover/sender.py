@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import logging
 import math
+import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
-from rdzv.mover import fetching, wire
+from rdzv.mover import fetching, lanes, wire
 from rdzv.mover.node import Node
 from rdzv.mover.throttle import Throttle
 from rdzv.mover.wire import Connection
-from rdzv.net.interfaces import interface_of
+from rdzv.net.interfaces import interface_of, speed_of
 from rdzv.rescue.catalogue.core.label import HEAD, Name
 from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES, Enter, RecordsLabel
 from rdzv.rescue.catalogue.places import shards
 from rdzv.rescue.catalogue.places.bundle import BYTES_MAX, Bundle
-from rdzv.rescue.catalogue.places.shards import InSlot
+from rdzv.rescue.catalogue.places.shards import InSlot, Shard
 from rdzv.state.errors import Refused
 from rendezvousd.common.partners import Peer
 from rendezvousd.common.text import size_text
@@ -85,7 +86,7 @@ class Sender:
             return False
         with self._turn() as connection:
             for shard in pledged:
-                self._push(connection, shard, None, on_progress)
+                self._push_at_full_speed(connection, shard, None, on_progress)
             self._disconnect()
         return True
 
@@ -122,7 +123,32 @@ class Sender:
 
     def _push(self, connection: Connection, shard: InSlot, keep: Name | None, on_progress: Callable[[], None]) -> None:
         if not connection.ask(wire.Push(shard.label, keep), wire.Accepted).has_it:
-            self._stream(connection, _send_slot(connection, shard), len(shards.chunks_in(shard.label)), on_progress)
+            chunks = shards.chunks_in(shard.label)
+            self._stream(connection, _send_shard(connection, shard, chunks), len(chunks), on_progress)
+
+    def _push_at_full_speed(
+        self, connection: Connection, shard: Shard, keep: Name | None, on_progress: Callable[[], None]
+    ) -> None:
+        token = secrets.randbits(63)
+
+        def send(over: Connection, part: tuple[int, int] | None) -> None:
+            if part is not None:
+                over.send(wire.Part(token, part))
+            for _ in _send_shard(over, shard, shards.chunks_in(shard.label, part)):
+                on_progress()
+                self._require_round()
+            over.receive(wire.Accepted)
+
+        chunks = shards.chunks_in(shard.label)
+        with lanes.opened(self._node, self.partner, connection.key, chunks) as opened:
+            push = wire.PushInParts(shard.label, keep, token=token) if opened else wire.Push(shard.label, keep)
+            if connection.ask(push, wire.Accepted).has_it:
+                return
+            if opened:
+                lanes.run(opened, chunks, send, while_waiting=connection.sync)
+                connection.ask(wire.AllSent(), wire.Accepted)
+            else:
+                send(connection, None)
 
     def _push_all_records(self, stem: bytes) -> None:
         with self._lock:
@@ -224,9 +250,12 @@ class Sender:
                 self._lock.release()
 
 
-def _send_slot(connection: Connection, shard: InSlot) -> Iterator[int]:
-    for number, (chunk, checksum) in enumerate(shard.read(shards.chunks_in(shard.label))):
-        connection.send_chunk_of_file(chunk, checksum, shard.slot.fd, HEAD + number * CHUNK_BYTES)
+def _send_shard(connection: Connection, shard: Shard, chunks: range) -> Iterator[int]:
+    for number, (chunk, checksum) in zip(chunks, shard.read(chunks), strict=True):
+        if isinstance(shard, InSlot):
+            connection.send_chunk_of_file(chunk, checksum, shard.slot.fd, HEAD + number * CHUNK_BYTES)
+        else:
+            connection.send_chunk(chunk, checksum)
         yield len(chunk)
 
 
@@ -241,7 +270,4 @@ def _link_speed(connection: Connection) -> float | None:
     address = connection.socket.getsockname()[0]
     if address == connection.socket.getpeername()[0]:
         return math.inf
-    with suppress(OSError, ValueError):
-        megabits = int(Path("/sys/class/net", interface_of(address), "speed").read_text())
-        return megabits * 1e6 / 8 if megabits > 0 else None
-    return None
+    return speed_of(Path("/sys/class/net", interface_of(address)))

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from rdzv.mover import records, wire
 from rdzv.mover.handshake import ANSWER_BYTES
@@ -23,6 +23,7 @@ log = logging.getLogger("rdzv.mover")
 
 STRANGERS_MAX = 128  # connections that have proved nothing yet; the oldest one makes room
 PEERS_MAX = 128
+LANES_MAX = 32  # of those
 PROOF_S = 5.0
 PLEDGE_S = 5.0  # that a round waits for a node that has pledged shards, and sends none
 HAND_OVER_S = 300.0  # in all; the ranks wait in a collective
@@ -36,12 +37,23 @@ class _Stranger:
     answer: bytes = b""
 
 
+@dataclass
+class _Arrival:
+    """A copy that is being filled."""
+
+    copy: shards.Copy
+    pusher: Connection
+    checksums: dict[int, int] = field(default_factory=dict)  # by the number of the chunk
+
+
 class Server:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._strangers: dict[socket.socket, _Stranger] = {}  # the oldest first
         self._places = threading.Semaphore(PEERS_MAX)
         self._pledges: dict[Connection, float] = {}  # when each has last sent a chunk
+        self._lanes = threading.Semaphore(LANES_MAX)
+        self._arrivals: dict[int, _Arrival] = {}  # those that come in parts, by their tokens
 
     def run(self, listener: socket.socket) -> None:
         """Accept connections until the listener is closed."""
@@ -104,9 +116,11 @@ class Server:
         stranger.answer += data
         if data and len(stranger.answer) < ANSWER_BYTES:
             return
-        key = self._node.key
-        is_proved = self._node.handshakes.is_proof(key, stranger.greeting, stranger.answer)
-        if is_proved and self._places.acquire(blocking=False):
+        # The lanes of a hand-over have the key of the round that has ended.
+        keys = {self._node.key, *(pledger.key for pledger in list(self._pledges))}
+        proved = (key for key in keys if self._node.handshakes.is_proof(key, stranger.greeting, stranger.answer))
+        key = next(proved, None)
+        if key is not None and self._places.acquire(blocking=False):
             del self._strangers[sock]
             threading.Thread(target=self._admit, args=(sock, key, stranger), daemon=True).start()
         else:
@@ -127,6 +141,9 @@ class Server:
 
     def _answer(self, connection: Connection, message: wire.Message) -> None:
         node = self._node
+        if isinstance(message, wire.Lane):
+            self._serve_lane(connection)
+            return
         if connection.key != node.key and connection not in self._pledges:
             raise Refused("it is in a later round")
         match message:
@@ -148,17 +165,53 @@ class Server:
             case _:
                 raise wire.Damaged("a message is out of turn")
 
+    def _serve_lane(self, lane: Connection) -> None:
+        if not self._lanes.acquire(blocking=False):
+            raise Refused("it has no free lane")
+        try:
+            message = lane.ask(wire.Accepted(), wire.Message)
+            if isinstance(message, wire.Part):
+                self._receive_part(lane, message)
+            else:
+                self._answer(lane, message)
+        finally:
+            self._lanes.release()
+
     def _receive_shard(self, connection: Connection, push: wire.Push) -> None:
         if self._node.copies.find(push.shard) is None:
             keep = None if connection in self._pledges else [push.keep]
             with self._node.copies.filling(push.shard, keep) as copy:
-                connection.send(wire.Accepted())
-                for number in shards.chunks_in(push.shard):
-                    copy.checksums.append(connection.receive_chunk(copy.view(number)))
-                    if connection in self._pledges:
-                        self._pledges[connection] = time.monotonic()
+                self._fill(_Arrival(copy, connection), push)
             log.debug("step %d of rank %d has arrived", push.shard.name.step, push.shard.ranks[0])
         connection.send(wire.Accepted(has_it=True))
+
+    def _fill(self, arrival: _Arrival, push: wire.Push) -> None:
+        chunks = shards.chunks_in(push.shard)
+        if isinstance(push, wire.PushInParts):
+            self._arrivals[push.token] = arrival
+            try:
+                arrival.pusher.ask(wire.Accepted(), wire.AllSent)
+            finally:
+                self._arrivals.pop(push.token, None)
+        else:
+            arrival.pusher.send(wire.Accepted())
+            self._receive_chunks(arrival.pusher, arrival, chunks)
+        if len(arrival.checksums) != len(chunks):
+            raise wire.Damaged("a part is missing")
+        arrival.copy.checksums = [arrival.checksums[number] for number in chunks]
+
+    def _receive_part(self, lane: Connection, part: wire.Part) -> None:
+        arrival = self._arrivals.get(part.token)
+        if arrival is None or arrival.pusher.key != lane.key:
+            raise Refused("it does not expect this shard")
+        self._receive_chunks(lane, arrival, shards.chunks_in(arrival.copy.label, part.chunks))
+        lane.send(wire.Accepted())
+
+    def _receive_chunks(self, connection: Connection, arrival: _Arrival, chunks: range) -> None:
+        for number in chunks:
+            arrival.checksums[number] = connection.receive_chunk(arrival.copy.view(number))
+            if arrival.pusher in self._pledges:
+                self._pledges[arrival.pusher] = time.monotonic()
 
     def _send_shard(self, connection: Connection, pull: wire.Pull) -> None:
         shard = self._node.find(pull.shard)

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -189,7 +189,7 @@ class Service:
         if request.source is None:
             return _deliver(self._bucket.open(request.shard), request, call)
         if self._prefetch is not None:
-            self._prefetch.wait()
+            self._prefetch.wait(call.note_progress)
         # This node's replica may have other offsets, so it serves a range only if it has also given the label.
         here = self.node.find(request.shard)
         if here is not None and (request.chunks in (None, (0, 0)) or here.label == request.shard):
@@ -199,8 +199,9 @@ class Service:
                 self.node.copies.drop(lambda copy: copy is here)
                 if self.node.is_own(request.source):
                     raise
-        with fetching.naming(request.source), closing(fetching.connect(self.node, request.source)) as connection:
-            return _deliver(fetching.Pulled(connection, request.shard, request.chunks), request, call)
+        with fetching.naming(request.source):
+            fd = call.fds[0]
+            return fetching.to_file(self.node, request.source, request.shard, request.chunks, fd, call.note_progress)
 
     def _fetch_records(self, request: calls.FetchRecords, _: Call) -> dict[str, bytes]:
         if request.records.has_files:

@@ -1,7 +1,8 @@
 """How fast a mover sends to its partner. Pure.
 
 It sends short bursts at full speed, and pauses between them. The bursts also measure the link, because a virtual
-interface reports no speed or a wrong one.
+interface reports no speed or a wrong one. They cannot measure a fast link. There the workers protect the training: they
+rest between transfers that slow their steps down.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES
 
 LINK_SHARE = 0.05
 CORE_SHARE = 0.25  # for sending; receiving takes about as much
-STREAM_BYTES_A_S = 250e6  # a faster connection may be limited by its cores, so it does not show the speed of the link
-ASSUMED_BYTES_A_S = 10e9 / 8  # of such a link, if its interface reports no speed
+STREAM_BYTES_A_S = 250e6  # a faster connection may be limited by its cores or its cloud, and not by the link
+STREAM_SHARE = 1 / 3  # of such a connection, if the speed of its link is unknown
 BURST_S = 0.05  # a burst has the bytes of this time
 BURST_BYTES_MAX = 8 * CHUNK_BYTES
 MEASURED_BURSTS = 64
@@ -33,10 +34,11 @@ class Throttle:
         if self._bandwidth is not None:
             return self._bandwidth
         measured = max(self._speeds, default=STREAM_BYTES_A_S)
-        link = self._reported or max(measured, ASSUMED_BYTES_A_S)
-        if measured < STREAM_BYTES_A_S and link != math.inf:
-            link = min(link, measured)
-        return LINK_SHARE * link
+        if measured < STREAM_BYTES_A_S and self._reported != math.inf:
+            return LINK_SHARE * min(measured, self._reported or math.inf)
+        if self._reported is None:
+            return STREAM_SHARE * measured
+        return LINK_SHARE * self._reported
 
     @property
     def burst_bytes(self) -> float:

@@ -6,6 +6,10 @@ acknowledgement, which also shows that a sender lives while it pauses.
     Push → Accepted, chunks → Accepted        Pull → Serving, chunks        Inquire → Inventory
     PushRecords → Lacking, chunks → Accepted  PullRecords → Index, chunks   Pledge → Accepted
 
+A large shard may go over several lanes. Each begins with Lane → Accepted, and then has a Pull or a Part:
+
+    PushInParts → Accepted;  on each lane: Part, chunks → Accepted;  AllSent → Accepted
+
 Any reply may be Declined.
 """
 
@@ -49,6 +53,23 @@ class Message(Struct, frozen=True, tag=True, forbid_unknown_fields=True):
 class Push(Message, frozen=True):
     shard: Label
     keep: Name | None = None  # all other snapshots make room for this one, unless it is pledged
+
+
+class PushInParts(Push, frozen=True, kw_only=True):
+    token: int  # names this transfer, because two nodes may send replicas of one shard at once
+
+
+class Lane(Message, frozen=True):
+    """The sender can do without this connection."""
+
+
+class Part(Message, frozen=True):
+    token: int
+    chunks: tuple[Count, Count]
+
+
+class AllSent(Message, frozen=True):
+    pass
 
 
 class Pull(Message, frozen=True):
@@ -103,7 +124,7 @@ class Inventory(Message, frozen=True):
 
 
 M = TypeVar("M", bound=Message)
-_Requests: TypeAlias = Push | Pull | PushRecords | PullRecords | Inquire | Pledge
+_Requests: TypeAlias = Push | PushInParts | Lane | Part | AllSent | Pull | PushRecords | PullRecords | Inquire | Pledge
 _Replies: TypeAlias = Accepted | Declined | Serving | Lacking | Index | Inventory
 _DECODER = msgpack.Decoder(_Requests | _Replies)
 

@@ -13,6 +13,7 @@ import os
 import socket
 import struct
 from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
 
 from rdzv.net import netlink
 from rdzv.net.address import outward_address
@@ -72,6 +73,21 @@ def is_running(interface: str) -> bool:
         reply = fcntl.ioctl(probe, _GET_FLAGS, struct.pack("16s24x", os.fsencode(interface)))
         return bool(struct.unpack_from("H", reply, 16)[0] & _RUNNING)
     return True
+
+
+def speed_of(interface: Path) -> float | None:
+    """Return the bytes a second of an interface in /sys/class/net. None: unknown. A veth or a tunnel invents one."""
+    with contextlib.suppress(OSError, ValueError):
+        megabits = int((interface / "speed").read_text())
+        if megabits > 0 and _has_hardware(interface):
+            return megabits * 1e6 / 8
+    return None
+
+
+def _has_hardware(interface: Path) -> bool:
+    """A bond, a VLAN or a bridge has the speed of the interfaces below it."""
+    below = list(interface.glob("lower_*"))
+    return (interface / "device").exists() or (bool(below) and all(map(_has_hardware, below)))
 
 
 def host_address() -> str:

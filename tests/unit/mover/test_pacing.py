@@ -7,6 +7,7 @@ import statistics
 import pytest
 
 from rdzv.mover.throttle import Throttle
+from rdzv.net.interfaces import speed_of
 from rdzv.rescue.stores.slots.slowdown import CoreTimes, Slowdown, Span, delay_s
 
 GBIT = 1e9 / 8
@@ -25,14 +26,35 @@ def rate_of(throttle, link):
     return sent / seconds
 
 
-@pytest.mark.parametrize(("gbit", "reported"), [(0.2, 10), (1, None), (1, 1), (10, None), (25, 25)])
+@pytest.mark.parametrize(("gbit", "reported"), [(0.2, 10), (1, None), (1, 1), (10, 10), (25, 25)])
 def test_a_transfer_takes_a_twentieth_of_the_link_also_if_the_interface_overstates_it(gbit, reported):
     assert rate_of(Throttle(None, reported and reported * GBIT), gbit * GBIT) == pytest.approx(0.05 * gbit * GBIT)
 
 
-@pytest.mark.parametrize("reported", [100 * GBIT, math.inf])
+@pytest.mark.parametrize("reported", [100 * GBIT, math.inf, None])
 def test_on_a_fast_link_the_sender_takes_a_quarter_of_a_core(reported):
     assert rate_of(Throttle(None, reported), 100 * GBIT) * CPU_S_A_BYTE == pytest.approx(0.25)
+
+
+def test_a_fast_link_of_unknown_speed_is_idle_for_two_thirds_of_the_time():
+    assert rate_of(Throttle(None, None), 5 * GBIT) == pytest.approx(5 * GBIT / 3)
+
+
+@pytest.mark.parametrize(
+    ("folders", "megabits", "expected"),
+    [
+        pytest.param(["device"], 25000, 25 * GBIT, id="card"),
+        pytest.param(["device"], -1, None, id="ENA"),
+        pytest.param([], 10000, None, id="veth"),
+        pytest.param(["lower_bond0/lower_eth0/device"], 50000, 50 * GBIT, id="VLAN on a bond"),
+        pytest.param(["lower_eth0/device", "lower_veth0"], 10000, None, id="bridge"),
+    ],
+)
+def test_only_hardware_has_a_speed(tmp_path, folders, megabits, expected):
+    (tmp_path / "speed").write_text(f"{megabits}\n")
+    for folder in folders:
+        (tmp_path / folder).mkdir(parents=True)
+    assert speed_of(tmp_path) == expected
 
 
 @pytest.mark.parametrize("bandwidth", [1e5, 1e9])
