@@ -202,10 +202,16 @@ def refuse_world_size() -> None:
         page.words[Word.REFUSES_SIZE] = 1
 
 
+def note_unsaved_steps(count: int) -> None:
+    """Report that this round may repeat this many more steps, because they were within `--rescue-interval`."""
+    if (page := mine.page()) is not None:
+        page.words[Word.UNSAVED_STEPS] = count
+
+
 def _begin(words: memoryview[int], after_step: int) -> None:
     after_step = max(0, after_step)
     words[Word.BEGAN] = after_step + 1
-    if after_step < words[Word.STEP_MIN]:
+    if after_step + words[Word.UNSAVED_STEPS] < words[Word.STEP_MIN]:
         raise StateLostError(
             f"this round begins after step {after_step}, and the job was further (--on-step-loss=fail)"
         )

@@ -101,6 +101,11 @@ def calls() -> int:
     return 0 if _state.words is None else _state.words[_CALL]
 
 
+def is_prepared() -> bool:
+    """Return whether the launcher has begun an agreed stop. Other workers may learn that a step earlier or later."""
+    return _state.words is not None and bool(_state.words[_GATE])
+
+
 class StopCaller:
     """Calls `should_stop()` for a training under `--rescue`, as long as its script makes no such call."""
 

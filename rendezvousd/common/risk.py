@@ -21,6 +21,8 @@ class Risk(Struct, frozen=True, kw_only=True):
     worker: Loss
     host: Loss
     why: str = ""  # the latest steps are not saved; empty: they are
+    interval_ms: int = 0  # from one saved step to the next; 0: the job has no interval now
+    cost_us: int = 0  # the CPU time of a saved step; 0: unknown
 
 
 def loss_text(steps: int, seconds: float, *, to_checkpoint: bool) -> str:
@@ -29,3 +31,8 @@ def loss_text(steps: int, seconds: float, *, to_checkpoint: bool) -> str:
         return "the steps since the last checkpoint"
     text = "1 step" if steps == 1 else f"{steps} steps"
     return f"{text} ({age_text(seconds)})" if seconds >= 1 else text
+
+
+def interval_text(interval_s: float, cost_s: float) -> str:
+    """Return how often a job saves, as the end of "a step is saved"."""
+    return f"every {age_text(max(1, interval_s))}, which takes {1e3 * cost_s:.0f} ms"

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from rendezvousd.common.risk import loss_text
+from rendezvousd.common.risk import interval_text, loss_text
 from rendezvousd.common.text import listed, snapshots
 from rendezvousd.core.goodput import Spent
 from rendezvousd.engine.history import Recorded
@@ -131,6 +131,8 @@ def _risk(risk: pb.Risk) -> dict[str, str]:
     found = {
         name: loss_text(loss.steps, loss.ms / 1000, to_checkpoint=loss.to_checkpoint) for name, loss in losses.items()
     }
+    if risk.interval_ms:
+        found["A step is saved"] = interval_text(risk.interval_ms / 1e3, risk.cost_us / 1e6)
     if risk.why:
         found["Why steps are not saved"] = risk.why
     return found

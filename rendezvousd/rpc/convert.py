@@ -546,7 +546,13 @@ def read_progress(it: pb.Progress) -> Progress:
 
 def _risk(risk: pb.Risk) -> Risk:
     why = cut(risk.why, RESCUE_BYTES, one_line=True)
-    return Risk(worker=_bounded(Loss, risk.worker), host=_bounded(Loss, risk.host), why=why)
+    return Risk(
+        worker=_bounded(Loss, risk.worker),
+        host=_bounded(Loss, risk.host),
+        why=why,
+        interval_ms=min(risk.interval_ms, NUMBER_MAX),
+        cost_us=min(risk.cost_us, NUMBER_MAX),
+    )
 
 
 def _snapshots(it: pb.Snapshots) -> Snapshots:

@@ -881,8 +881,14 @@ class Risk(google.protobuf.message.Message):
     WORKER_FIELD_NUMBER: builtins.int
     HOST_FIELD_NUMBER: builtins.int
     WHY_FIELD_NUMBER: builtins.int
+    INTERVAL_MS_FIELD_NUMBER: builtins.int
+    COST_US_FIELD_NUMBER: builtins.int
     why: builtins.str
     """the latest steps are not saved, for people; empty: they are"""
+    interval_ms: builtins.int
+    """from one saved step to the next; 0: the job has no interval now"""
+    cost_us: builtins.int
+    """the CPU time of a saved step, in all threads of the slowest rank; 0: unknown"""
     @property
     def worker(self) -> global___Loss: ...
     @property
@@ -893,9 +899,11 @@ class Risk(google.protobuf.message.Message):
         worker: global___Loss | None = ...,
         host: global___Loss | None = ...,
         why: builtins.str = ...,
+        interval_ms: builtins.int = ...,
+        cost_us: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["host", b"host", "worker", b"worker"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["host", b"host", "why", b"why", "worker", b"worker"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cost_us", b"cost_us", "host", b"host", "interval_ms", b"interval_ms", "why", b"why", "worker", b"worker"]) -> None: ...
 
 global___Risk = Risk
 

@@ -52,6 +52,7 @@ benchmarks:
   month       torchtitan and TRL's SFT through 20 faults, with --rescue and under torchrun (needs root and 2.5 hours)
               with --calm: a small loop through events that torchrun sits out, at each kind of endpoint (30 minutes)
   failure     a node or a worker dies -> back at the same step, with --rescue and under torchrun (15 minutes a program)
+  heaps       whether partners or glibc's malloc slow DeepSpeed's steps: pairs of equal and of different jobs
   sft         worker SIGKILL -> first step of TRL's SFT script, with the parts of this time; time and memory of learning
   torchtitan  the same for torchtitan's debug model
   deepspeed   the same for TRL's DPO script with DeepSpeed
@@ -103,7 +104,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "names",
         nargs="+",
-        choices=[*ALL, "month", "failure", *PUBLIC, "all", "saved"],
+        choices=[*ALL, "month", "failure", "heaps", *PUBLIC, "all", "saved"],
         metavar="NAME",
     )
     parser.add_argument("--repeat", type=int, default=3, metavar="N", help="times each side is measured (3)")
@@ -245,6 +246,9 @@ def main(arguments: list[str] | None = None) -> int:
     failed = False
     for name in names:
         try:
+            if name == "heaps":
+                failure.compare_heaps(options.program or ["deepspeed"], options.repeat)
+                continue
             failed |= not (month.run(options) if name == "month" else _run(name, options, cases, tables))
         except BenchFailed as error:
             print(f"{name}: could not be measured: {error}", file=sys.stderr)

@@ -30,6 +30,8 @@ STEPS_PER_EPOCH = TEXTS // 4  # of TRL's scripts: two workers with batches of tw
 START_BOUND_S = 300.0
 SWAP_S = 2.0
 WARM_UP_S = 20.0
+HEAP_S = 40.0  # of a pair in `compare_heaps`
+MINOR_FAULTS = 7  # the field of /proc/PID/stat after the name
 # Depending on their heap, glibc returns the activations of some workers to the kernel in each step.
 STEADY_HEAP = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(4 << 30)}
 POLL_S = 0.02  # the same before and after a fault, so that both meet the same load
@@ -151,18 +153,43 @@ def _new_job(scene, program, side_name, inputs, **variables):
     return _Job(scene, Ours(options=OPTIONS[side_name], **common) if side_name in OPTIONS else Torchrun(**common))
 
 
+def compare_heaps(programs, repeat):
+    """Print pairs of jobs with glibc's default malloc: in turn two without partners (A/A), and one of each (B/A)."""
+    with scenario() as inputs:
+        write_inputs(inputs.folder)
+        for program in programs:
+            _write_checkpoint(program, inputs.folder)
+            for side in ("unsent", "ours") * repeat:
+                (first_s, second_s), faults = _pair(program, inputs.folder, side, HEAP_S, {})
+                kind = "A/A" if side == "unsent" else "B/A"
+                counts = " and ".join(f"{count:,.0f}" for count in faults)
+                print(f"{program}, {kind}: {first_s / second_s:.3f}, with {counts} page faults a step", flush=True)
+
+
 def _compare_steps(program, inputs, seconds):
-    """Print what partners add to a step. Runs differ by more than that, so both jobs run at once, on a core each."""
-    with scenario() as sending, scenario() as unsent, ThreadPoolExecutor(2) as threads:
-        scenes = {"ours": sending, "unsent": unsent}
-        jobs = [_new_job(scene, program, side, inputs, **STEADY_HEAP) for side, scene in scenes.items()]
+    """Print what partners add to a step."""
+    (with_partners, without), _ = _pair(program, inputs, "ours", seconds, STEADY_HEAP)
+    times = f"{1000 * with_partners:.0f} ms with partners, and {1000 * without:.0f} ms without"
+    print(f"{program}: a step takes {times}: {with_partners / without:.3f} times as long", flush=True)
+
+
+def _pair(program, inputs, first_side, seconds, variables):
+    """Return the seconds and the page faults of a step, for this side and for a job without partners.
+
+    Runs differ by more than the sides do, so both jobs run at once, on a core each.
+    """
+    with scenario() as first, scenario() as unsent, ThreadPoolExecutor(2) as threads:
+        scenes = ((first_side, first), ("unsent", unsent))
+        jobs = [_new_job(scene, program, side, inputs, **variables) for side, scene in scenes]
         list(threads.map(_Job.start, jobs))  # together, so that they have the same batches
         for job in jobs:
             job.settle()
         _mean_steps_s(jobs, WARM_UP_S)
-        with_partners, without = _mean_steps_s(jobs, seconds)
-    times = f"{1000 * with_partners:.0f} ms with partners, and {1000 * without:.0f} ms without"
-    print(f"{program}: a step takes {times}: {with_partners / without:.3f} times as long", flush=True)
+        before = {job: (job.page_faults(), job.steps()) for job in jobs}
+        steps_s = _mean_steps_s(jobs, seconds)
+        return steps_s, [
+            (job.page_faults() - faults) / (job.steps() - steps) for job, (faults, steps) in before.items()
+        ]
 
 
 def _mean_steps_s(jobs, seconds):
@@ -256,6 +283,11 @@ class _Job:
         """Return the number of steps that the present workers have printed."""
         self._read()
         return self._round.steps
+
+    def page_faults(self):
+        """Return the minor faults of both workers so far."""
+        lines = (Path(f"/proc/{worker.pid}/stat").read_text() for worker in self._workers().values())
+        return sum(int(line.rpartition(")")[2].split()[MINOR_FAULTS]) for line in lines)
 
     def pin(self, core):
         _pin(self._scene, core)

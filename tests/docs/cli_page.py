@@ -45,6 +45,7 @@ COMMON = {"--help", "--endpoint", "-o", "--reason", "--yes"}
 MORE = {
     "--rescue": "rescue.md",
     "--rehearse": "rehearsal.md",
+    "--rescue-interval": "interval.md",
     "--rescue-write-interval": "shards.md#when-a-host-dies",
     "--rescue-bandwidth": "dead-hosts.md#the-rate",
     "--host-daemon": "hosting.md",

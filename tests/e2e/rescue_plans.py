@@ -31,6 +31,8 @@ PRELOADED["sharded_lightning"] = "pytorch_lightning,torch._dynamo,torch.distribu
 SHAPES = ((2, 1), (3, 1), (2, 2))  # nodes, and workers on each
 PLACES = ("begin", "gradients", "update", "end", "evaluation", "save", "after")
 FAULTS = (*["kill"] * 8, "raise", "node", "node", "drain")  # a new node takes long for its imports
+GAP = 6
+STRETCH = 4
 
 
 def plan_of(seed: int, kind: str = "", shape: tuple[int, int] | None = None, **fixed) -> dict:
@@ -65,6 +67,23 @@ def plan_of(seed: int, kind: str = "", shape: tuple[int, int] | None = None, **f
         plan["loader"] = chance.choice(("distributed", "random", "generator", "wrapped", "stateful", "accelerate"))
         plan |= {name: chance.random() < 0.4 for name in ("two_optimizers", "evaluates_alone")}
     return plan | fixed
+
+
+def with_gaps(plan: dict) -> dict:
+    """Return a longer training that saves only one step in GAP, as a healthy job does."""
+    repeats = {kind: plan.get("repeats", {}).get(kind, 2) + GAP for kind in ("kill", "raise", "node", "nan")}
+    repeats["node"] += GAP  # the newest snapshot may not have left its host
+    plan = plan | {"gap": GAP, "repeats": repeats}
+    if plan["kind"] == "titan":  # its length is fixed
+        return plan
+    faults = [fault | {"step": STRETCH * fault["step"] - 1} for fault in plan["faults"]]
+    return plan | {"stretch": STRETCH, "samples": STRETCH * plan["samples"], "faults": faults}
+
+
+def in_drawn_mode(plan: dict) -> dict:
+    """Return a plan with or without gaps, by its seed. `rescue_point()` has none."""
+    has_gaps = plan["kind"] != "loop" and random.Random(f"mode {plan['seed']}").random() < 0.5
+    return with_gaps(plan) if has_gaps else plan
 
 
 def _fault(chance: random.Random, plan: dict) -> dict:
@@ -221,7 +240,7 @@ def _repeats(of: list[dict], plan: dict) -> list[str]:
 
 
 def main(first: int, seeds: int, kinds: Sequence[str]) -> int:
-    plans = [plan_of(seed) for seed in range(first, first + seeds)]
+    plans = [in_drawn_mode(plan_of(seed)) for seed in range(first, first + seeds)]
     problems, faults = [], 0
 
     def job_of(plan: dict) -> tuple:

@@ -56,6 +56,7 @@ def plan_of(seed: int, sharding: str, shape: tuple[int, int], **fixed) -> dict:
 def main(first: int, seeds: int, shape: tuple[int, int], shardings: Sequence[str]) -> int:
     shardings = shardings or SHARDINGS[: 5 + (shape == (2, 2))]
     plans = [plan_of(seed, shardings[seed % len(shardings)], shape) for seed in range(first, first + seeds)]
+    plans = list(map(rescue_plans.in_drawn_mode, plans))
     print(folder := Path(tempfile.mkdtemp(prefix="shards-")), flush=True)
     with redirect_stdout(io.StringIO()), JobHarness(folder) as jobs:
         jobs.daemon()

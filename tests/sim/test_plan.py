@@ -6,6 +6,10 @@ Invariants:
 - Pinned: a slot keeps its shard while it is sent, and while the partners have no newer one.
 - As said: ranks that keep in step lose no more steps than the plan promises, unless it has said that memory is short.
 - Saves again: ranks that are far apart still have a recent step in common.
+- Pays: a healthy job that keeps in step votes within a gap only during a transfer.
+- Requested: ranks that keep in step save the boundary of a request.
+
+Each round changes at random between saving each step, the automatic interval and a given one.
 """
 
 import random
@@ -23,6 +27,13 @@ from tests.mutations import mutated
 from tests.slow import HUNT, SEED
 
 RANKS, ROUNDS = 3, 3
+HOUR_US = 3600 * 10**6
+MODES = (
+    {},
+    {"needs_each_step": False, "healthy_us": HOUR_US // 10},
+    {"needs_each_step": False, "healthy_us": HOUR_US},
+    {"needs_each_step": False, "interval_us": 5 * 10**6},
+)
 
 
 class Rank:
@@ -30,6 +41,8 @@ class Rank:
         self.number, self.slots, self.plan, self.fitting = number, slots, first, fitting
         self.reached = self.followed = 0
         self.answers, self.sending = {}, {}
+        self.taken = 0  # requests
+        self.is_read = True  # its present boundary
         self.has_given_way = False
 
     def holds(self, slot, step):
@@ -44,6 +57,8 @@ class Round:
         self.capture_interval = 1
         self.has_partner = chance.random() < 0.5
         self.has_lost_memory = False
+        self.mode = chance.choice(MODES)
+        self.requests = []  # one after each decision, as rank 0 of a loop sends them
         fitting = [SLOTS_MAX] * (RANKS - 1) + [chance.choice((2, 3, 3, 4, 8))]
         first = first_plan(slot_count=SLOTS_MAX, tickets_max=chance.choice((1, LOOP_TICKETS)), resumed_step=resumed)
         self.ranks = [Rank(number, slots[number], first, fitting[number]) for number in range(RANKS)]
@@ -54,6 +69,8 @@ class Round:
         for _ in range(self.chance.choice((5, 100, 500))):
             if self.chance.random() < 0.01:
                 self.capture_interval = self.chance.choice((1, 4, 8))
+            if self.chance.random() < 0.005:
+                self.mode = self.chance.choice(MODES)
             if self.chance.random() < 0.001:
                 self.give_way(self.chance.choice(self.ranks))
             if self.distance:
@@ -92,6 +109,7 @@ class Round:
 
     def step(self, rank):
         rank.reached += 1
+        rank.is_read = not rank.plan.skips(rank.reached)
         if not (self.distance or self.has_lost_memory) and rank.plan.slot_count > 2:
             assert self.lost_steps() <= rank.plan.promised_steps, "As said"
         self.answer(rank)
@@ -102,6 +120,9 @@ class Round:
             return
         rank.answers[ticket] = ticket.reason
         if ticket.slot is None:
+            return
+        if not rank.is_read:
+            rank.answers[ticket] = Reason.UNREAD
             return
         if ticket.slot >= rank.fitting or rank.has_given_way:
             rank.answers[ticket] = Reason.NO_MEMORY
@@ -123,6 +144,8 @@ class Round:
             assert rank.holds(snapshot.slot, snapshot.step), "Pinned"
 
     def talk(self, rank):
+        if rank.taken < rank.followed and not self.takes_request(rank):
+            return
         if rank.followed < len(self.decisions):
             self.follow(rank, self.decisions[rank.followed])
         elif rank.number not in self.votes[-1] and rank.plan.tickets[0].boundary <= rank.reached:
@@ -132,10 +155,33 @@ class Round:
                 self.votes.append({})
                 self.talk(rank)
 
+    def takes_request(self, rank):
+        if rank.taken == len(self.requests):
+            is_due = rank.number == 0 and rank.plan.tickets[0].boundary <= rank.reached
+            if is_due or not rank.plan.has_gaps:
+                self.requests.append(range(0))
+            elif rank.number == 0 and self.chance.random() < 0.01:
+                self.requests.append(range(rank.reached + 1, rank.reached + self.chance.choice((2, 3))))
+            else:
+                return False
+        requested = self.requests[rank.taken]
+        rank.taken += 1
+        rank.plan = plan.with_request(rank.plan, requested)
+        rank.answers = {ticket: answer for ticket, answer in rank.answers.items() if ticket in rank.plan.tickets}
+        if requested and not self.distance and rank.plan.free_slots():
+            assert rank.plan.may_copy(requested.start), "Requested"
+        self.answer(rank)
+        return True
+
     def vote(self, rank):
         ticket = rank.plan.tickets[0]
         copy_s = self.copy_s * (ticket.boundary - 1 in self.copied)
+        if rank.plan.gap > 1 and not (self.distance or rank.plan.sending):
+            assert ticket.reason in (Reason.NONE, Reason.NO_FREE_SLOT, Reason.NO_MEMORY), "Pays"
         return Vote(
+            **self.mode,
+            spent_us=30_000,
+            mean_step_us=10**6,
             reached=rank.reached,
             failure=rank.answers.get(ticket, Reason.LATE_TICKET),
             step=self.first_step + ticket.boundary,
@@ -200,6 +246,9 @@ BUGS = {
     "two intervals multiply": ((plan._open_tickets, "plan.interval", "plan.interval * plan.pace.interval"), "As said"),
     "a shorter interval counts at once": ((plan._set_pace, "plan.promised_steps - 1", "1"), "As said"),
     "transfers take all slots": ((plan._transfers_to_begin, "plan.slot_count - SLOTS_MIN", "9"), "As said"),
+    "the promise lacks the gap": ((plan._open_tickets, "ticket.gap)", "2 * ticket.gap - 1)"), "As said"),
+    "ranks vote in each gap": ((plan._ask_about_transfers, "not plan.sending or ", ""), "Pays"),
+    "a request waits for the gap": ((plan._end_gap, "next_copy=requested.start, ", ""), "Requested"),
     "the stride never grows": ((plan.Stride.after, "factor * ", ""), "Saves again"),
 }
 
@@ -219,6 +268,48 @@ def test_a_stop_copies_the_next_step_whatever_the_pace_is():
         "2 of 3 slots are free"
     )
     assert decide(decision.plan, [Vote(reached=1, is_early=True, must_copy=True)]).plan.tickets == (plan.Ticket(2, 1),)
+
+
+def healthy_plan(healthy_s, **more):
+    """Return the plan after some saved steps of one second, each of which costs 30 ms."""
+    present = first_plan(slot_count=3, tickets_max=1, resumed_step=None)
+    usual = Vote(needs_each_step=False, healthy_us=healthy_s * 10**6, spent_us=30_000, mean_step_us=10**6)
+    usual = usual._replace(**more)
+    for _ in range(300):
+        present = decide(present, [usual._replace(reached=present.tickets[0].boundary)]).plan
+    return present, usual
+
+
+@pytest.mark.parametrize(
+    ("healthy_s", "more", "gap"),
+    [
+        (599, {}, 1),
+        (3600, {}, 14),
+        (86_400, {}, 72),
+        (30 * 86_400, {}, 300),
+        (86_400, {"needs_each_step": True}, 1),
+        (0, {"interval_us": 900 * 10**6}, 900),
+        (86_400, {"write_interval_us": 10 * 10**6}, 10),
+        (3600, {"capture_interval": 64}, 64),
+    ],
+)
+def test_the_interval_is_young_and_dalys_within_its_limits(healthy_s, more, gap):
+    present, _ = healthy_plan(healthy_s, **more)
+    assert present.tickets[0].boundary - present.whole.boundary == gap
+    assert present.promised_steps == gap + 1
+
+
+def test_a_failed_copy_does_not_wait_for_another_interval():
+    present, usual = healthy_plan(86_400)
+    boundary = present.tickets[0].boundary
+    (ticket,) = decide(present, [usual._replace(reached=boundary, failure=Reason.CHANGED)]).plan.tickets
+    assert (ticket.boundary, ticket.reason) == (boundary + 2, Reason.NONE)
+
+
+def test_a_transfer_rests_longer_only_if_it_costs_the_steps_something():
+    interval = healthy_plan(86_400)[0].healthy
+    assert (interval.rest_s(0.0), interval.rest_s(0.12), interval.rest_s(9)) == (0, 144, 300)
+    assert healthy_plan(599)[0].healthy.rest_s(9) == 0
 
 
 def test_each_reason_has_words():

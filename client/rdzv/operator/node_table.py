@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from rdzv.operator.durations import duration
 from rdzv.operator.records import Job, Node, Risk
-from rendezvousd.common.risk import loss_text
+from rendezvousd.common.risk import interval_text, loss_text
 from rendezvousd.common.text import snapshots
 
 
@@ -65,6 +65,8 @@ def _risk(risk: Risk) -> list[str]:
         f"a dead {name} costs {loss_text(loss.steps, loss.seconds, to_checkpoint=loss.to_checkpoint)}"
         for name, loss in (("worker", risk.worker), ("host", risk.host))
     ]
+    if risk.interval_s:
+        lines.append(f"a step is saved {interval_text(risk.interval_s, risk.cost_s)}")
     if risk.why:
         lines.append(f"the latest steps are not saved: {risk.why}")
     return lines

@@ -44,6 +44,8 @@ class Risk(Struct, kw_only=True):
     worker: Loss
     host: Loss
     why: str  # the latest steps are not saved; empty: they are
+    interval_s: float = 0.0  # from one saved step to the next; 0: the job has no interval now
+    cost_s: float = 0.0  # the CPU time of a saved step; 0: unknown
 
 
 class Progress(Struct, kw_only=True):
@@ -341,7 +343,13 @@ def _progress(it: pb.Progress) -> Progress:
 
 
 def _risk(risk: pb.Risk) -> Risk:
-    return Risk(worker=_loss(risk.worker), host=_loss(risk.host), why=risk.why)
+    return Risk(
+        worker=_loss(risk.worker),
+        host=_loss(risk.host),
+        why=risk.why,
+        interval_s=risk.interval_ms / 1e3,
+        cost_s=risk.cost_us / 1e6,
+    )
 
 
 def _loss(loss: pb.Loss) -> Loss:

@@ -92,6 +92,7 @@ class Word(enum.IntEnum):
     SAVES = 102  # 1: it is inside a library's function that writes a checkpoint
     COLLECTIVES = 103  # grows with those of the script's process groups
     GROUP_TIMEOUT = 104  # the longest of those groups (s)
+    UNSAVED_STEPS = 105  # that --rescue-interval has allowed after the step from which this round resumes
 
 
 class Stage(enum.IntEnum):

@@ -28,6 +28,7 @@ class Job:
     continues: bool  # the scheduler may have run this lineage before
     trainings: tuple[Path, ...]  # the stems that earlier rounds have used
     adopted: tuple[str, ...] = ()  # the uids of the jobs that `--rescue-from` continues
+    interval_s: float | None = 0.0  # of `--rescue-interval`; None: auto. A launcher before 0.9 expects each step
     write_interval_s: float | None = None  # of `--rescue-write-interval`; None: auto
     is_inexact: bool = False  # `--rescue-inexact`
     budget: float = 1.0  # of `--rescue-budget`
@@ -65,6 +66,7 @@ def present() -> Job:
         continues=given.get("continues", False),
         trainings=in_use(map(Path, given.get("trainings", ()))),
         adopted=tuple(given.get("adopted", ())),
+        interval_s=given.get("interval_s", 0.0),
         write_interval_s=given.get("write_interval_s"),
         is_inexact=given.get("is_inexact", False),
         budget=given.get("budget", 1.0),

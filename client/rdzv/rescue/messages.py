@@ -121,6 +121,8 @@ class Snapshots(Message):
     promised_host_s: float | None = None  # the most that a dead host costs; 0: as a dead worker; None: no promise
     reading_s: float = 0.0  # for which a resume would read data again
     why: str = ""  # the latest steps are not saved; empty: they are
+    interval_s: float = 0.0  # from one saved step to the next; 0: the job has no interval now
+    cost_s: float = 0.0  # of a saved step; 0: unknown
 
 
 @dataclass(frozen=True)

@@ -534,6 +534,7 @@ def _snapshot(found: Resumed, owner: str, fields: dict[str, Any], *, has_files: 
         return []
     is_final = saved.is_final or fields.get("last_point", sys.maxsize) <= saved.step
     known: dict[str, Any] = {"is_of_this_job": saved.job == owner, "is_final": is_final, "place": saved.place}
+    known["unsaved_steps"] = saved.unsaved_steps
     return [
         Saved(
             path=str(found.files.path),

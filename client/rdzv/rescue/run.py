@@ -59,6 +59,7 @@ from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import Exchange
 from rendezvousd.common.text import listed
 
+CHECKED_STEPS = 2  # after a saved one, which keep their records for the check of a resume
 SENT_BYTES = 3 << 20  # of a rank's small state in each step. A larger one stays in the slots of its rank
 TOO_SLOW = (
     "a copy of {} takes {:.0f} ms, and the budget of a step is {:.0f} ms. If that goes on, {}. Keep it in one tensor, "
@@ -122,6 +123,9 @@ class Run:
         self._costly, self._interval = CostlyValues(), 1  # steps from one capture to the next
         self._has_named_unread = self._has_paced = False
         self._has_skipped = False  # the capture of the last step
+        self._skipped = 0  # such steps in a row
+        self._guard: NonFiniteGuard | None = None
+        self._is_rehearsal = worker.REHEARSAL in os.environ
         meter.present = meter.Budget(self._job.budget, compares_all=worker.REHEARSAL in os.environ).start()
         self.check, self.left_out = StepCheck(self._on_difference), left_out.LeftOutValues()
         self._ranks.notice = self.left_out.notice
@@ -187,6 +191,7 @@ class Run:
         if self._may_be_set_aside:
             step = 0 if self.resumed is None else self.resumed.step
             launcher_link.send(messages.Resumes(str(self.folder.stem), self.resumed is not None, step))
+        reporting.note_unsaved_steps(0 if self.resumed is None else self.resumed.unsaved_steps)
         has_its_size = self.resumed is not None and self.resumed.size == exchange.size()  # or the batches are others
         self._processes.begin(self.resumed.row.drawn if self.resumed and has_its_size else None)
         return chosen.checkpoint
@@ -244,8 +249,34 @@ class Run:
             store=lambda: self.store,
             writes=self._vote.writes,
             on_gradients=self.check.note_gradients,
+            weights=self.state.trained if self.is_armed else list,
+            is_after_gap=self.resumed is not None and self.resumed.unsaved_steps > 0,
         )
-        return NonFiniteGuard(guarded)
+        self._guard = NonFiniteGuard(guarded)
+        return self._guard
+
+    def check_weights(self) -> None:
+        """Return only if the unsaved steps have left finite weights."""
+        if self._guard is not None:
+            self._guard.settle()
+
+    def _allowed_interval_s(self) -> float | None:
+        """Return this rank's vote on the interval; see `pace.Interval.given_s`."""
+        if self._guard is not None and self._guard.needs_each_step:
+            return 0.0
+        return rehearsal.gaps.interval_s if self._is_rehearsal else self._job.interval_s
+
+    def _must_read(self) -> bool:
+        """Return whether the next step is read even in a gap, because all ranks are about to save it at once."""
+        return self._has_put_off or rehearsal.gaps.must_end
+
+    def _set_resting(self, is_resting: bool) -> None:
+        """Begin or end the steps that are neither read nor recorded, and whose gradients are not checked."""
+        meter.present.is_resting = is_resting
+        if self._guard is not None:
+            self._guard.is_resting = is_resting
+        if is_resting and self._is_rehearsal:
+            rehearsal.note(rehearsal.GAP)
 
     @contextmanager
     def disabling_on_error(self) -> Iterator[None]:
@@ -305,6 +336,7 @@ class Run:
             self.stops.withdraw()
         elif asks_to_stop and self.stops.should_stop() and not self.puts_off_stop():
             self.stop(must_save=False)
+        rehearsal.gaps.is_unread = self._has_skipped
         rehearsal.after_step(step, self._keep)
 
     def puts_off_stop(self) -> bool:
@@ -330,6 +362,7 @@ class Run:
             self.record.end(SHARDED if shards.is_sharded(found) else fingerprints.of_weights(found.values()))
 
     def close(self) -> None:
+        self._set_resting(False)
         self.compare_skipped()
         self.check.close()
         self._processes.close()
@@ -345,7 +378,7 @@ class Run:
         if saved is not None:
             rehearsal.note(rehearsal.RESUME)
             own = [it for it in records.read(training) if origin in it.rounds and it.size == saved.size == self._size]
-            own = [it for it in own if 0 < it.step - saved.step <= 2 and it.values]
+            own = [it for it in own if 0 < it.step - saved.step <= CHECKED_STEPS and it.values]
             moved = [record for record in own if record.rank != exchange.rank()]
             arrived, of_all = self._ranks.judged((moved, saved.row.left_out or {}), _pass_on)
             earlier = [record for record in own if record.rank == exchange.rank()] + arrived
@@ -397,27 +430,33 @@ class Run:
         is_audit: bool,
         fetch: Callable[[object], object] = id,
         remade: Container[str] = (),
+        gap: int = 0,
     ) -> dict[str, Any]:
-        """See `TrainingState.of_step`. `remade`: the names of members that the next round gets by skipping to it."""
+        """See `TrainingState.of_step`. `remade`: the names of members that the next round gets by skipping to it.
+
+        `gap`: the unsaved steps before this one. It makes up for their comparisons, and has their budget.
+        """
         is_audit, self.must_compare_all = is_audit or self.must_compare_all, False
-        with meter.present.audit() if is_audit else nullcontext():
-            small = self.state.of_step(parts, is_audit=is_audit, fetch=fetch)
-        self._stale_steps.after_read(step, is_whole=is_audit and self.state.graph.has_compared_all())
+        compares_all = is_audit or gap > 0
+        with meter.present.audit() if compares_all else nullcontext():
+            small = self.state.of_step(parts, is_audit=compares_all, fetch=fetch)
+        self._stale_steps.after_read(step, is_whole=compares_all and self.state.graph.has_compared_all())
         self._process.before_saving(self.state.graph, is_audit=is_audit)
-        self._keep_to_budget()
+        self._keep_to_budget(steps=gap + 1)
         if is_audit and not self._has_named_unread:
             self._name_unread()
         found = self.state.left_out(parts) | self._processes.left_out() | parameters.replaced(self.state.graph)
         self.left_out.note({name: it for name, it in found.items() if name not in remade})
         return small
 
-    def _keep_to_budget(self) -> None:
+    def _keep_to_budget(self, steps: int) -> None:
         limits, graph, may_pace = meter.present, self.state.graph, self._may_skip_steps()
+        costs = {name: seconds / steps for name, seconds in graph.costs().items()}
         decision = self._costly.note(
-            graph.costs(), limits.step_s, limits.pause_s, may_pace=may_pace, is_kept=self.state.is_declared
+            costs, limits.step_s, limits.pause_s, may_pace=may_pace, is_kept=self.state.is_declared
         )
         if exchange.rank() and decision.interval > 1 and not self._has_paced:  # rank 0 may not have such a value
-            self._has_paced, costs = True, graph.costs()
+            self._has_paced = True
             launcher_link.log.warning(PACED, spelled(max(costs, key=costs.__getitem__)), exchange.rank())
         self._interval = decision.interval
         for name, seconds in decision.named.items():
@@ -459,7 +498,8 @@ class Run:
         # In a large job, no survivor has the small state of all ranks.
         # A bucket is for the loss of all hosts, which leaves no survivor.
         has_bucket = self._ranks.any(self._job.bucket)
-        if is_sharded or has_snapshot or has_bucket or not self.is_shared or self._ranks.is_large:
+        self._needs_slots = is_sharded or has_bucket or not self.is_shared or self._ranks.is_large
+        if self._needs_slots or has_snapshot:
             self._copy_each_step()
         else:
             self._write_at_failure(self.state.state_bytes())

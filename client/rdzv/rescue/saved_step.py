@@ -86,6 +86,7 @@ class SavedStep:
     tensors: Mapping[Key, Tensor] | None = None  # in a file: the large ones. A snapshot has them in its shards
     copiers: bytes | None = None  # of a snapshot: the rank whose shard has each tensor that all ranks share
     placing: str | None = None  # of a snapshot: see `sharing.placing_of`
+    unsaved_steps: int = 0  # the most that the job has planned to make after it without saving them
     whole: Mapping[str, Any] = field(default_factory=dict)  # as it was read, for rdzv.rescue.formats
 
     @staticmethod

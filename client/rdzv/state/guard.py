@@ -96,6 +96,11 @@ class StepGuard:
             self.arrive()
             threading.Event().wait()
 
+    def skip_step(self) -> None:
+        """`pause` in a step without `begin_update`. `freeze` must not take many of those for one long step."""
+        self.pause()
+        self._updated_at = self._active_at
+
     def arrive(self) -> None:
         """Record that the training thread changes nothing more."""
         with self._turn:

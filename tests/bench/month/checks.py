@@ -58,11 +58,12 @@ def _resumes(record):
             steps[round_of_host[line.host]].add(line.step)
         elif "resume differs" in line.text:
             yield line.text
+    unsaved = record.interval_s / record.schedule.gpu_s if record.interval_s else 0
     for before, number in itertools.pairwise(sorted(steps)):
         first = min(steps[number])
         if number not in resumed or first < resumed[number]:
             yield f"round {number} begins with step {first}, which follows no rescue and no snapshot"
-        elif first < max(steps[before]) - REPEATED_MAX:
+        elif first < max(steps[before]) - REPEATED_MAX - unsaved:
             yield f"round {number} goes back from step {max(steps[before])} to {first}"
 
 

@@ -17,6 +17,7 @@ SEEDS = (1, 2)
 
 def add_options(parser):
     parser.add_argument("--seed", type=int, action="append", help="month: of the faults; may be repeated (1 and 2)")
+    parser.add_argument("--interval", type=float, metavar="S", help="month: the value of --rescue-interval (auto)")
     parser.add_argument("--short", action="store_true", help="month: only six faults, to test the benchmark")
     parser.add_argument("--calm", action="store_true", help="month, saved: only events that torchrun sits out (seed 1)")
     parser.add_argument(
@@ -41,7 +42,7 @@ def planned(options):
     draw = schedule.short if options.short else schedule.draw
     cases = [(name, seed) for name in names for seed in options.seed or SEEDS]
     return [
-        records.Record(name, side, seed, draw(seed))
+        records.Record(name, side, seed, draw(seed), interval_s=options.interval)
         for side in sides
         for name, seed in (cases if side == "ours" else cases[:1])
     ]

@@ -77,6 +77,8 @@ class Ours(Job):
         disk = self.folder / "disk"
         health = f"--health-command=! cat {disk / BROKEN_GPU} 2>/dev/null"  # in place of the checks of real GPUs
         command = [command_path("rdzvrun"), "--rescue", "--rdzv-endpoint=head", health, *self._arguments]
+        if (interval_s := self.journal.record.interval_s) is not None:
+            command.insert(2, f"--rescue-interval={interval_s}")
         await host.start(command, self._variables | {"RENDEZVOUSD_TOKEN_FILE": str(disk / "tokens")})
         self.hosts.append(host)
 

@@ -55,6 +55,7 @@ class Record:
     error: str = "the run was interrupted"  # why the job has not ended by itself, with success
     weights: str = ""  # a digest
     calm_weights: str = ""  # that of a run without faults
+    interval_s: float | None = None  # of --rescue-interval; None: auto
 
     @property
     def name(self):

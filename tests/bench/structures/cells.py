@@ -18,6 +18,7 @@ class Cell:
     batch: int = 2
     steps: int = 200  # in each epoch
     epochs: int = 3
+    gap: int = 0  # the steps from one saved step to the next, as in a healthy job; 0: each one is saved
     scale: float = 1.0  # multiplies the layers, rows, bytes and log entries
 
     def scaled(self, full: int) -> int:
@@ -33,6 +34,7 @@ _LOADED = {"loaders": 2, "batch": 64}
 CELLS = {
     **_in("loop trainer lightning", "small"),
     **_in("loop trainer lightning", "llama", model="llama", steps=40, epochs=2),
+    **_in("loop trainer lightning", "llama-healthy", model="llama", gap=12, steps=70, epochs=1),
     **_in("loop", "llama-fsdp", model="llama", is_sharded=True, steps=20, epochs=2),
     **_in("loop trainer", "lora", model="lora", steps=20, epochs=2),
     **_in("loop", "experts", model="experts", is_sharded=True, steps=6, epochs=2),

@@ -32,6 +32,8 @@ class Step:
     own_s: float = 0.0
     others_s: float = 0.0  # of the other threads
     ends_epoch: bool = False
+    is_unsaved: bool = False  # neither read nor recorded
+    updated_at: float = 0.0  # by the wall clock; only in a cell with gaps
 
     @property
     def rest_s(self) -> float:
@@ -94,6 +96,9 @@ def _steps(marks: Sequence[Mark]) -> list[Step]:
             step.gaps[gap] = step.gaps.get(gap, 0.0) + spent_s
         if mark.label == "epoch":
             step.ends_epoch = step.number > 0
+        elif mark.label in ("unsaved", "watched"):
+            step.is_unsaved = mark.label == "unsaved"
+            step.updated_at = mark.value
         elif mark.label == "forward+":
             step.others_s = mark.process_s - mark.thread_s - others_s
             others_s += step.others_s

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from statistics import median
 
-from tests.bench.structures import figures
+from tests.bench.structures import figures, healthy
 from tests.bench.structures.figures import Figures, Run, mean
 
 TITLES = ("mean step", "longest pause", "epoch's start", "before step 2", "loader CPU", "loader memory")
@@ -62,7 +62,18 @@ def summary(cells: Mapping[str, Mapping[str, Run]], unfinished: set[str]) -> lis
         more = [f"{1e3 * all_s:.1f} ms" if rescue.ordinary else "-", f"{1e3 * figures.whole_step_s(plain):.1f} ms"]
         texts = _texts(figures.added(rescue, plain), figures.limits(plain))
         lines.append(_row(name, texts + more) + "  ! out of time" * (name in unfinished))
-    return [*lines, LEGEND, *_against_release(cells)]
+    return [*lines, LEGEND, *_against_release(cells), *_of_healthy_jobs(cells)]
+
+
+def _of_healthy_jobs(cells: Mapping[str, Mapping[str, Run]]) -> list[str]:
+    rows = []
+    for name, runs in cells.items():
+        if (costs := healthy.costs(runs["rescue"], runs["plain"])) is not None:
+            texts = [f"{1e3 * costs.saved_s:.0f} ms", f"{1e3 * costs.unsaved_s:.2f} ms"]
+            texts += [f"{costs.month_share:.3%}", f"{costs.background_share:.3%}"]
+            rows.append(_row(name.replace("-healthy", ""), texts))
+    titles = ("saved step", "unsaved step", "of a month", "watchers")
+    return ["", _row("a healthy job pays", titles), *rows] if rows else []
 
 
 def _against_release(cells: Mapping[str, Mapping[str, Run]]) -> list[str]:

@@ -45,6 +45,7 @@ def test_the_same_training_passes_and_leaves_only_what_it_names(jobs, project, s
     node = rehearse(jobs, project, *ALONE, SCRIPT, style)
     assert node.ends() == 0
     assert f"{PASSED}  bit-equal: inputs, weights, gradients, optimizer, buffers and random state" in node.text()
+    assert ("after steps that were not saved" in node.text()) == (style != "point")
     assert f"the script has written {written};" in node.text()
     assert left_in(project) == [written]
 

@@ -11,7 +11,7 @@ import pytest
 from tests import needs
 from tests.e2e.common import workers
 from tests.e2e.harness import RDZVRUN
-from tests.e2e.rescue_plans import SHAPES, differences, harm, plan_of
+from tests.e2e.rescue_plans import SHAPES, differences, harm, in_drawn_mode, plan_of
 from tests.e2e.step_logs import reach, steps
 from tests.e2e.wrapped_commands import PARENT, TORCHRUN
 from tests.paths import ROOT
@@ -107,7 +107,7 @@ def test_the_end_of_a_loop_is_kept_for_later_ones_if_a_round_has_resumed_at_its_
 )
 def test_seeded_faults_on_several_nodes_change_no_training(jobs, kind, shape):
     jobs.daemon()
-    assert differences(jobs, [plan_of(SEED + it, kind, shape) for it in range(3)]) == []
+    assert differences(jobs, [in_drawn_mode(plan_of(SEED + it, kind, shape)) for it in range(3)]) == []
 
 
 @pytest.mark.system(needs.root())

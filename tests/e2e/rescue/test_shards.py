@@ -12,7 +12,7 @@ import pytest
 
 from tests.e2e.common import workers
 from tests.e2e.inprocess_jobs import needs_fsdp2
-from tests.e2e.rescue_plans import differences
+from tests.e2e.rescue_plans import differences, in_drawn_mode
 from tests.e2e.shard_plans import SHARDINGS, plan_of
 from tests.e2e.sharded_jobs import (
     DEEPSPEED,
@@ -51,7 +51,7 @@ def test_seeded_faults_change_no_sharded_training(jobs, faults):
 def test_seeded_faults_change_no_training_with_any_sharding(jobs, shape):
     jobs.daemon()
     shardings = SHARDINGS[: 5 + (shape == (2, 2))]
-    assert differences(jobs, [plan_of(SEED + at, it, shape) for at, it in enumerate(shardings)]) == []
+    assert differences(jobs, [in_drawn_mode(plan_of(SEED + at, it, shape)) for at, it in enumerate(shardings)]) == []
 
 
 @SLOW
@@ -163,7 +163,7 @@ def test_a_kill_changes_no_training_of_lightning_with_fsdp2_hsdp_or_tp(jobs):
 )
 def test_seeded_faults_change_no_training_of_lightning_with_any_sharding(jobs, shape, shardings):
     jobs.daemon()
-    plans = [plan_of(SEED + at, f"sharded_lightning:{it}", shape) for at, it in enumerate(shardings)]
+    plans = [in_drawn_mode(plan_of(SEED + at, f"sharded_lightning:{it}", shape)) for at, it in enumerate(shardings)]
     assert differences(jobs, plans) == []
 
 

@@ -55,6 +55,7 @@ NAMES = PrivateNames(
         "call._call_lightning_module_hook",
         *(f"saver.{name}" for name in OF_SAVER),
         *(f"logged.{name}" for name in ("_forward_cache", "_computed", "_defaults", "has_reset")),
+        "saver._every_n_train_steps",
         "closure._result",
         "fit._restarting",
         "epoch._batches_that_stepped",

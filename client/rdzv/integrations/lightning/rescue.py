@@ -21,6 +21,7 @@ from rdzv.integrations.lightning import RendezvousCallback, datamodule
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.batch import skip_trained
 from rdzv.integrations.lightning.fetcher import CheckedFetcher, PeekingFetcher, can_read_again, is_state_ahead
+from rdzv.integrations.lightning.pauses import Pauses
 from rdzv.integrations.lightning.position import BeforeStep, LightningPosition
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
 from rdzv.integrations.lightning.reloads import Reloads
@@ -425,6 +426,8 @@ class LightningAdapter:
         epoch, which another round may not run."""
         if not self._has_begun:
             self._begin()
+        if self._pauses.are_epochs_common:
+            self.run.hooks.save_soon()
         if self._reloads is not None:
             self._reloads.begin_epoch()
         stock()
@@ -477,6 +480,7 @@ class LightningAdapter:
     def _begin(self) -> None:
         module = self._trainer.lightning_module
         self._has_begun = True
+        self._pauses = Pauses(self._trainer)
         self._metrics = [(name, it) for name, it in module.named_modules() if hasattr(it, "_defaults")]
         if self._reloads is not None:
             self._reloads.prepare()
@@ -528,9 +532,12 @@ class LightningAdapter:
             self._resume()
         if self._epoch.batch_progress.current.ready % trainer.accumulate_grad_batches == 0:
             batch = f"batch {self._epoch.batch_progress.current.ready} of epoch {trainer.current_epoch}"
-            self.run.begin_step(trainer.global_step + 1, batch, self._shared)
+            step = trainer.global_step + 1
+            is_read = self.run.plan_step(must_save=self._pauses.follow(step))
+            self.run.begin_step(step, batch, self._shared)
             self._callback.numbers_steps = not (self.run.resumed and self.run.resumed.is_final)
-            self._read_position()
+            if is_read:
+                self._read_position()
         if resumes and is_state_ahead(trainer, fetcher):
             assert self.run.resumed is not None
             self._before_step = LightningPosition.of(self.run.resumed.position).before_step
@@ -577,6 +584,8 @@ class LightningAdapter:
 
     def _validate(self, stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
         self.run.hooks.release_weights()
+        if self._pauses.are_validations_common:
+            self.run.hooks.save_soon()
         self._validation.note_validation()
         return stock(*more, **named)
 

@@ -73,6 +73,9 @@ class TitanAdapter(ABC):
         """Return the finished steps and their tokens, at the beginning of `train_step`."""
 
     @abstractmethod
+    def _last_step(self) -> int: ...
+
+    @abstractmethod
     def _put_counters(self, step: int, tokens: int) -> None: ...
 
     def position(self) -> dict[str, Any]:
@@ -104,6 +107,16 @@ class TitanAdapter(ABC):
         self._put_counters(position.step, position.tokens)
         self._loader_class.load_state_dict(self._trainer.dataloader, values.snapshot(position.loader))
 
+    def _pauses_after(self, step: int) -> bool:
+        """Return whether a checkpoint, a validation or the end follows this step, or a validation precedes it."""
+        trainer = self._trainer
+        if self._manager is not None and self._manager._should_save(step, False):
+            return True
+        validator = getattr(trainer, "validator", None)
+        if validator is not None and (validator.should_validate(step) or validator.should_validate(step - 1)):
+            return True
+        return step >= self._last_step()
+
     def _note_batch(self, batch: Any) -> Any:
         return self._run.note_batch(batch)
 
@@ -120,7 +133,7 @@ class TitanAdapter(ABC):
         finished, tokens = self._counters()
         step = finished + 1
         has_ended_before = run.resumed is not None and run.resumed.is_final
-        if run.is_armed:
+        if run.plan_step(must_save=self._pauses_after(step)):
             loader = values.snapshot(self._loader_class.state_dict(self._trainer.dataloader))
             self._position = TitanPosition(step=finished, tokens=tokens, loader=loader)
         run.begin_step(step, f"the batch after its first {tokens} tokens")

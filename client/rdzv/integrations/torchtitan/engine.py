@@ -94,6 +94,9 @@ class EngineAdapter(adapter.TitanAdapter):
     def _counters(self) -> tuple[int, int]:
         return self._engine.num_completed_steps, self._engine.ntokens_seen
 
+    def _last_step(self) -> int:
+        return int(self._engine.config.training.steps)
+
     def _put_counters(self, step: int, tokens: int) -> None:
         self._engine.load_state_dict({"step": step, "ntokens_seen": tokens})
 

@@ -99,6 +99,9 @@ class TrainerAdapter(adapter.TitanAdapter):
     def _counters(self) -> tuple[int, int]:
         return self._trainer.step - 1, self._trainer.ntokens_seen
 
+    def _last_step(self) -> int:
+        return int(_config_of(self._trainer).training.steps)
+
     def _put_counters(self, step: int, tokens: int) -> None:
         self._trainer.step = step
         self._trainer.ntokens_seen = tokens

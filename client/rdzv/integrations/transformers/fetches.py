@@ -45,10 +45,13 @@ class Fetches:
         self._left: int | None = None  # batches of this step that are still to be read
         self._batches: object = None  # the iterator of the last step, which has read one in advance
         self._is_new = False
+        self.is_in_gap = False  # the present step is not saved
 
     def fetch(self, stock: Callable[..., Any], batches: Iterator[Any], count: int, *more: Any, **named: Any) -> Any:
         """Stands for `Trainer.get_batch_samples`."""
         self._is_new, self._batches = batches is not self._batches, batches
+        if self.is_in_gap:
+            return stock(batches, count, *more, **named)
         self._before_next, self._left = generators.read(), count
         try:
             return stock(batches, count, *more, **named)

@@ -214,11 +214,23 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         noted = lru_cache(1)(lambda batches: map(run.note_batch, batches))
 
         def fetch(stock: Callable[..., Any], batches: Any, *more: Any, **named: Any) -> Any:
+            self._fetches.is_in_gap = not run.plan_step(must_save=self._pauses_after_step())
             return stock(noted(batches), *more, **named)
 
         NAMES.wrap(self._stack, trainer, "get_batch_samples", fetch)
 
+    def _pauses_after_step(self) -> bool:
+        """Return whether the arguments call for an evaluation, a checkpoint or an end after the next step."""
+        args = self._trainer.args
+        state = self._trainer.state
+        step = state.global_step + 1
+        for strategy, steps in ((args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)):
+            if strategy == "steps" and steps and step % steps == 0:
+                return True
+        return step >= state.max_steps or self._epoch_steps + 1 == self._steps_in_epoch
+
     def on_epoch_begin(self, args: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:
+        self.run.hooks.save_soon()  # an evaluation or a checkpoint may have ended the last epoch
         self.run.loaders.begin_epoch()
         self._keep_epoch_random(args, getattr(train_dataloader, "base_dataloader", train_dataloader))
         if self._draws is not None:
@@ -244,13 +256,16 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
 
     def on_step_begin(self, _: Any, state: Any, *__: Any, **___: Any) -> None:
         self._callback.numbers_steps = not (self.run.resumed and self.run.resumed.is_final)  # or it would go back
+        batch = f"batch {self._epoch_steps * self._trainer.args.gradient_accumulation_steps} of epoch {self._epoch}"
+        if self._fetches.is_in_gap:
+            self.run.begin_step(state.global_step + 1, batch)
+            return
         mark = copy.copy(state)
         mark.stateful_callbacks = state.stateful_callbacks | {
             name: [snapshot(it.state()) for it in callbacks] if callbacks[1:] else snapshot(callbacks[0].state())
             for name, callbacks in self._exportable().items()
         }
         shared = partial(self._shared, mark, self._odd_position(), self._epoch_random, len(state.log_history))
-        batch = f"batch {self._epoch_steps * self._trainer.args.gradient_accumulation_steps} of epoch {self._epoch}"
         self.run.begin_step(state.global_step + 1, batch, shared)
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
@@ -261,6 +276,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         self.run.after_hooks()
         self.run.end_step()
         if control.should_evaluate:
+            self.run.hooks.save_soon()
             self.run.hooks.release_weights()
         self.run.between_steps(state.global_step, AgreedStop(has_stopped(), self._leaves, self._callback.go_on))
 

@@ -133,6 +133,7 @@ class WorkersBegan(Struct, frozen=True, kw_only=True):
     round_uid: str
     local_rank: int
     after_step: int
+    unsaved_steps: int = 0  # that `--rescue-interval` has allowed after that one
 
 
 class SizesRequested(Struct, frozen=True, kw_only=True):

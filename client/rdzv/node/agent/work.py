@@ -39,6 +39,7 @@ def began(agent: Agent, worker_group: WorkerGroup, fact: WorkersBegan, now: floa
     worker_group = replace(worker_group, has_begun=True)
     before = worker_group.after_step
     repeated = REPEATED_STEPS + agent.trials.has_shards  # the copy of the last step may not have ended
+    repeated += fact.unsaved_steps
     if before is None or worker_group.went_back is not None or fact.after_step >= before - repeated:
         return worker_group
     worker_group = replace(worker_group, went_back=(before, fact.after_step))

@@ -114,6 +114,13 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             ours=True,
         ),
         Argument(
+            "rescue-interval",
+            "SECONDS|auto",
+            "time between two saved steps, which a failure repeats at most; 0: save each step (auto: 0 for ten minutes "
+            "after a start or a fault, then growing up to 300; 0 with --on-step-loss=fail)",
+            ours=True,
+        ),
+        Argument(
             "rescue-write-interval",
             "SECONDS|auto",
             "time between two writes of a snapshot to the folder or bucket, which a job needs if a host dies "

@@ -93,6 +93,7 @@ class Options(NodeOptions):
     chain: str = ""  # with --rescue, the same for all runs of this command
     rescue_inexact: bool = False
     rescue_budget: int = 1
+    rescue_interval_s: float | None = None  # None: auto
     rescue_write_interval_s: float | None = None  # None: auto
     rescue_command: str = ""  # see Owner in rdzv.rescue.catalogue.core.owner
     rescue_run: str = ""  # the same
@@ -159,6 +160,7 @@ def check_alone(line: CommandLine, environ: Mapping[str, str]) -> None:
     line.take("rdzv_id", "", as_name)
     _late_seats(line, is_source=True)
     rescue_places(line)
+    _rescue_interval_s(line)
     _write_interval_s(line)
     _outage_timeout_s(line)
     _hang_limits(line, environ, rescue=_rescue(line))
@@ -234,6 +236,7 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
         **rescue_places(line)._asdict(),
         takes_latest=line.text("rescue_from") == LATEST,
         rescue_inexact=line.flag("rescue_inexact"),
+        rescue_interval_s=_rescue_interval_s(line),
         rescue_write_interval_s=_write_interval_s(line),
         outage_timeout_s=_outage_timeout_s(line),
         module=module,
@@ -256,6 +259,13 @@ def _late_seats(line: CommandLine, *, is_source: bool) -> bool:
     if not is_source:
         raise UsageError("--late-seats needs a script or a module of Python source, which it runs with a hook")
     return True
+
+
+def _rescue_interval_s(line: CommandLine) -> float | None:
+    text = line.text("rescue_interval")
+    if not text and line.fields().get("on_step_loss") == "fail":
+        return 0.0
+    return None if text in ("", "auto") else line.given["rescue_interval"].read(as_seconds_or_auto)
 
 
 def _write_interval_s(line: CommandLine) -> float | None:
@@ -295,6 +305,7 @@ def _rescue(line: CommandLine) -> bool:
     for name in (
         "rescue_dir",
         "rescue_from",
+        "rescue_interval",
         "rescue_write_interval",
         "rescue_inexact",
         "rescue_budget",

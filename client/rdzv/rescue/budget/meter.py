@@ -44,6 +44,9 @@ class Budget:
         self._last_s = 0.0  # of the last step
         self._updated_at, self._steps_s = time.monotonic(), deque[float](maxlen=TIMED_STEPS)
         self.step_s = factor * step_limit_s(0)  # what a step may cost
+        self.is_resting = False  # the present step is not saved, and reading the clock would be much of its cost
+        self._training_s = 0.0
+        self._beside_s = 0.0
 
     def start(self) -> Budget:
         """Measure the calling thread. The import must not do that, or the zygote could not preload this module."""
@@ -53,6 +56,21 @@ class Budget:
     @property
     def pause_s(self) -> float:
         return self._factor * PAUSE_S
+
+    @property
+    def total_s(self) -> float:
+        """The CPU time so far, in all threads."""
+        return self._training_s + self._beside_s
+
+    @contextmanager
+    def beside(self) -> Iterator[None]:
+        """Add a block to `total_s` if another thread runs it. The budget does not limit those."""
+        began = time.thread_time()
+        try:
+            yield
+        finally:
+            if self._thread != (os.getpid(), threading.get_ident()):
+                self._beside_s += time.thread_time() - began
 
     @contextmanager
     def metered(self) -> Iterator[None]:
@@ -111,7 +129,7 @@ class Budget:
             spent.start_s += own_s
         elif not is_step:
             spent.epoch_s = max(spent.epoch_s or 0, own_s)
-        else:
+        elif not self.is_resting:
             self._steps_s.append(self._updated_at - before - own_s)
             spent.steps, spent.steps_s, spent.script_s = spent.steps + 1, spent.steps_s + own_s, median(self._steps_s)
             self.step_s, self._last_s = self._factor * step_limit_s(spent.script_s), own_s
@@ -133,6 +151,7 @@ class Budget:
         if self._began is not None:
             took_s, self._began = self._clock() - self._began - allowance.take_excess(), None
             self._own_s += took_s
+            self._training_s += took_s
             self.spent.pause_s = max(self.spent.pause_s, took_s * self._is_step())
 
 
@@ -146,5 +165,16 @@ def metered(function: Callable[P, T]) -> Callable[P, T]:
     def call(*args: P.args, **named: P.kwargs) -> T:
         with present.metered():
             return function(*args, **named)
+
+    return call
+
+
+def metered_unless_resting(function: Callable[P, T]) -> Callable[P, T]:
+    """The same for a function of each step, which does almost nothing if that step is not saved."""
+    counted = metered(function)
+
+    @functools.wraps(function)
+    def call(*args: P.args, **named: P.kwargs) -> T:
+        return function(*args, **named) if present.is_resting else counted(*args, **named)
 
     return call

@@ -49,15 +49,18 @@ def of_this_worker() -> int | None:
     return fd
 
 
-def write(fd: int, record: StepRecord) -> None:
-    """One call replaces the record, so a kill cannot tear it."""
+def write(fd: int, record: StepRecord, skipped: int = 0) -> None:
+    """One call replaces the record, so a kill cannot tear it.
+
+    `skipped`: the earlier steps of its round that have no record. So the file always has the newest records.
+    """
     if len(text := json.dumps(vars(record) | {"changes": {}}).encode()) < RECORD_BYTES:
-        os.pwrite(fd, text + b"\0", _offset(record.training, record.step))
+        os.pwrite(fd, text + b"\0", _offset(record.training, record.step - skipped))
 
 
-def write_changes(fd: int, record: StepRecord) -> None:
+def write_changes(fd: int, record: StepRecord, skipped: int = 0) -> None:
     if len(text := json.dumps([_identity(record), record.changes]).encode()) < CHANGES_BYTES:
-        os.pwrite(fd, text + b"\0", _offset_of_changes(record.training, record.step))
+        os.pwrite(fd, text + b"\0", _offset_of_changes(record.training, record.step - skipped))
 
 
 def read(training: str) -> list[StepRecord]:

@@ -78,6 +78,7 @@ class StepCheck:
         self._record: StepRecord | None = None  # of the present step
         self._first = StepRecord(training="", rounds=[], rank=0, size=0, step=0)  # until `begin`
         self._counts = Counter[str]()
+        self._skipped = 0  # see `records.write`
         self._pending: deque[tuple[int, Any, Callable[[], None]]] = deque()  # with the step and a GPU's event
         self._earlier: dict[int, dict[str, Sketch]] = {}  # by step: what is left to compare
         self._compared: dict[int, list[str]] = {}
@@ -110,8 +111,17 @@ class StepCheck:
         self._counts.clear()
         if step == self._first.step:
             self._first.paused_in = min(self._first.paused_in, step - 1)
+        elif self._first.step and step > self._first.step + 1:
+            self._pending.clear()
+            self._skipped += step - self._first.step - 1
         self._first.step = step
         self._record = None if self._fd is None else replace(self._first, values={})
+
+    def skip_step(self) -> None:
+        """Record nothing until the next `begin_step`."""
+        self._record = None
+        if self._pending:
+            self.flush()
 
     def note_batch(self, batch: Any, kind: str = BATCH) -> Any:
         if self._wants(kind, 1 if kind == INPUT else EACH_MAX):
@@ -161,7 +171,7 @@ class StepCheck:
         def deliver() -> None:
             assert self._fd is not None
             record.changes = changes.stored()
-            records.write_changes(self._fd, record)
+            records.write_changes(self._fd, record, self._skipped)
             if self._earlier.get(record.step, {}).pop(TENSORS, None) is not None:
                 self._compare_changes(record.step, changes, is_replay=is_replay, is_exact=is_exact)
 
@@ -185,7 +195,7 @@ class StepCheck:
         """No resume should repeat the present step for the sake of its check, nor this many `more`."""
         if self._record is not None and self._fd is not None and self._record.paused_in < self._record.step + more:
             self._first.paused_in = self._record.paused_in = self._record.step + more
-            records.write(self._fd, self._record)
+            records.write(self._fd, self._record, self._skipped)
         self._record = None if ends_step else self._record
 
     def flush(self) -> None:
@@ -242,7 +252,7 @@ class StepCheck:
         if name.startswith(BATCH):
             self._recent_batches.append((found.check, f"a batch of step {record.step}"))
             record.batches = dict(self._recent_batches) | self._first_batch
-        records.write(self._fd, record)
+        records.write(self._fd, record, self._skipped)
         self._compare(record.step, name, found)
 
     def _compare(self, step: int, name: str, now: Sketch) -> None:

@@ -41,6 +41,7 @@ class TrainerData:
         self._epoch, self._made = b"", dict[object, bytes]()
         self._loads: list[tuple[object, bytes]] = []  # the last one of the step before, and all since
         self._is_read_again = False
+        self.is_in_gap = False  # the present step is not saved
         self.close = loader_private.around_loads(self._load)
 
     def follow(self, loaders: Iterable[Any], parts_of: Callable[[Any], Iterable[str]]) -> None:
@@ -89,9 +90,17 @@ class TrainerData:
             self._data_sets = data_sets
         self.state.put(before)
 
+    def skip_update(self) -> None:
+        """Call this in the place of `at_update` if the step is not saved."""
+        del self._loads[:-1]
+
     def _load(self, load: loader_private.Load, indexes: object) -> object:
         number = next((at for at, it in enumerate(self._data_sets) if it is load.data), None)
         if number is None or self._is_read_again:
+            return load(indexes)
+        # A load may be for the next step, so data that changes keeps its last state also in a gap.
+        if self.is_in_gap and not any(state for _, state in self._loads):
+            self._loads.clear()
             return load(indexes)
         with meter.present.metered():
             self._put(key := (number, zlib.crc32(repr(indexes).encode())))

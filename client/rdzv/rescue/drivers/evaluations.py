@@ -55,7 +55,8 @@ class Evaluations:
 
     def next_iteration(self) -> None:
         self._switched.appendleft(set())
-        self.end()
+        if self._is_open:
+            self.end()
 
     def _before_update(self, optimizer: Optimizer, *_: object) -> None:
         if id(optimizer) not in self._sizes:

@@ -2,6 +2,7 @@
 
 non_finite.py     refuses an update whose gradients are NaN or infinite, and watches the loss scale of fp16
 late_checks.py    lets an update begin before the GPU has delivered that result
+unchecked.py      checks the weights that unsaved steps have left
 own_gradients.py  finds the rank on which the NaN has appeared
 divergence.py     how long a script may go on, and what it may save, if the NaN returns in the retry
 last_weights.py   checks the weights at the end of any training

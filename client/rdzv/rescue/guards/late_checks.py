@@ -2,6 +2,7 @@
 
 The weights on the GPU are then only a draft. The result is read before they are copied, and before the script takes
 their `state_dict()`, evaluates them or replaces a file. The exchange before each copy has waited for the GPU already.
+The updates of unsaved steps get their only check at the same places; see rdzv.rescue.guards.unchecked.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch.nn import Module
@@ -31,11 +32,15 @@ def destroys(event: str, args: tuple[Any, ...]) -> bool:
     return event in _DESTROYING or bool(event == "open" and args[2] & (os.O_TRUNC | os.O_EXCL))
 
 
+class Check(Protocol):
+    def is_finite(self) -> bool: ...
+
+
 class LateChecks:
     """The checks whose results are not read yet. Any thread may call `settle`."""
 
     def __init__(self, stack: ExitStack) -> None:
-        self._open: dict[finite.Norms, Callable[[], None]] = {}
+        self._open: dict[Check, Callable[[], None]] = {}
         self._hooks = TorchHooks(stack)
         self._thread = os.getpid(), threading.get_ident()
         self._audit = self._before_event  # it must outlive a call in which the hook becomes idle
@@ -44,7 +49,10 @@ class LateChecks:
         stack.callback(self._close)
         stack.callback(atexit.unregister, atexit.register(stack.close))  # rescue points have no end
 
-    def add(self, check: finite.Norms, refuse: Callable[[], None]) -> None:
+    def __contains__(self, check: Check) -> bool:
+        return check in self._open
+
+    def add(self, check: Check, refuse: Callable[[], None]) -> None:
         """`refuse` is called if the check fails, and never returns."""
         self._open[check] = refuse
         for owner, name in _USING:

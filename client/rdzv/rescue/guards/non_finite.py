@@ -32,6 +32,7 @@ from rdzv.rescue.guards import divergence, replicas
 from rdzv.rescue.guards.late_checks import LateChecks
 from rdzv.rescue.guards.own_gradients import OwnGradients
 from rdzv.rescue.guards.speed_probe import SpeedProbe
+from rdzv.rescue.guards.unchecked import UncheckedUpdates
 from rdzv.rescue.stores.slots.store import SlotStore
 from rdzv.rescue.stores.store import StepStore
 from rdzv.rescue.torch_hooks import TorchHooks
@@ -44,6 +45,7 @@ SCALED_STEPS = 32  # between two looks at the scale of a GradScaler, which wait 
 SCALE_MIN = 2.0**-14  # 30 skipped updates in a row lead there from torch's first scale
 # Their optimizers apply any gradient. Another `step` may skip or repair bad ones, so its result is checked instead.
 _APPLY_ALL = ("torch", "transformers", "deepspeed", "bitsandbytes", "apex", "timm", "torchao", "transformer_engine")
+UNCHECKED = "the steps since the last snapshot have left weights that are not finite"
 
 _halting = threading.Lock()
 
@@ -60,6 +62,8 @@ class Guarded:
     store: Callable[[], StepStore | None]
     writes: replicas.Writes | None = None  # follows the updates
     on_gradients: Callable[[finite.Norms], object] = id  # before each update whose gradients are checked
+    weights: Callable[[], list[torch.Tensor]] = list  # this rank's part of the trained ones
+    is_after_gap: bool = False  # the round resumes from a step that unchecked ones have followed
 
 
 class NonFiniteGuard:
@@ -82,6 +86,10 @@ class NonFiniteGuard:
         if self._writes is not None:
             self._stack.callback(self._writes.close)
         self._updates = 0
+        self.is_resting = False  # the present step is not saved, so only its result is checked, and later
+        self._unchecked: UncheckedUpdates | None = None
+        self._has_skipped = False  # the check of the present update
+        self._is_with_all_ranks = False  # in a check
         self._last: int | None = None  # the last step in which an optimizer has begun
         self._is_doubtful = False  # the present optimizer has got bad gradients, and may cope with them
         self._probe: SpeedProbe | None = None
@@ -94,6 +102,18 @@ class NonFiniteGuard:
         if self.retries:
             self._own.watch(all_weights=True, is_first=True)
 
+    @property
+    def needs_each_step(self) -> bool:
+        """Whether this round retries a refused update, or its script deals with bad gradients by itself."""
+        return self.retries and (bool(self._words[Word.IS_RETRY]) or self._is_script_in_charge())
+
+    def settle(self) -> None:
+        """Return only if the unsaved steps have left finite weights. Call this before a step is saved."""
+        if self._unchecked is not None and self._unchecked in self._late:
+            self._is_with_all_ranks = True
+            self._late.settle()
+            self._is_with_all_ranks = False
+
     def look_ahead(self) -> None:
         """Call this before a wait for the GPU that precedes an update. The check then needs no wait of its own."""
         if self.retries and torch.cuda.is_initialized() and not finite.is_capturing():
@@ -103,6 +123,7 @@ class NonFiniteGuard:
     def close(self) -> None:
         self._early = {}
         self._stack.close()
+        self._unchecked = None
 
     def _follow(self, optimizer: Optimizer, *_: object) -> None:
         """Add the hooks at the first step of an optimizer, so that they come after those of the script."""
@@ -118,7 +139,39 @@ class NonFiniteGuard:
             self._stack.callback(optimizer.register_step_post_hook(torch.compiler.disable(self._after)).remove)
 
     def _before(self, optimizer: Optimizer, args: tuple[Any, ...], options: dict[str, Any]) -> updates.Arguments | None:
+        self._has_skipped = self.is_resting and self._may_skip()
+        if self._has_skipped:
+            if self._unchecked is None and self.retries:
+                self._unchecked = UncheckedUpdates(self._guarded.weights)
+            return None
         return updates.before_step(partial(self._check, optimizer, options), optimizer, args, options)
+
+    def _may_skip(self) -> bool:
+        is_refused = self._guarded.step() == self._words[Word.REFUSED]
+        return self._updates >= EARLY_UPDATES and not (is_refused or self.needs_each_step)
+
+    def _after_skipped(self, optimizer: Optimizer) -> None:
+        step = self._last = self._guarded.step()
+        unchecked = self._unchecked
+        if self._writes is not None:
+            self._writes.skip_update(optimizer)
+        if unchecked is None or step is None or self._guarded.is_checked:
+            return
+        if unchecked not in self._late:
+            unchecked.clear()
+            self._late.add(unchecked, partial(self._refuse_unchecked, unchecked))
+            if isinstance(store := self._guarded.store(), SlotStore):
+                store.at_break = self._late.settle
+        unchecked.add(step, self._own.sums())
+
+    def _refuse_unchecked(self, unchecked: UncheckedUpdates) -> None:
+        """A step after the fault, the gradients of all ranks are bad, so the daemon takes the earliest report.
+
+        A GPU that waits in a collective cannot report. So a rank that may be checking alone claims no origin.
+        """
+        fault = unchecked.first_fault()
+        is_origin = fault.is_own and (self._is_with_all_ranks or not torch.cuda.is_initialized())
+        _halt(self._rank, fault.step, "", lambda: is_origin, UNCHECKED, self._guarded.store())
 
     @meter.metered
     def _check(self, optimizer: Optimizer, options: dict[str, Any]) -> None:
@@ -160,8 +213,16 @@ class NonFiniteGuard:
         if self._is_doubtful and applies_all:
             self.refuse(step, _weights(optimizer), is_untouched=step != self._last)
 
-    @meter.metered
     def _after(self, optimizer: Optimizer, *_: object) -> None:
+        if self._has_skipped:
+            self._after_skipped(optimizer)
+        else:
+            self._after_checked(optimizer)
+        if self._probe is not None and not finite.is_capturing():
+            self._probe.after_update()
+
+    @meter.metered
+    def _after_checked(self, optimizer: Optimizer) -> None:
         if self._is_doubtful and self._last is not None and not finite.are_finite(_weights(optimizer)):
             self.refuse(self._last, _weights(optimizer), is_untouched=False)
         elif self.retries and not self._is_doubtful and not finite.is_capturing():
@@ -171,8 +232,6 @@ class NonFiniteGuard:
                 self._words[Word.IS_RETRY] = 0
         if self._writes is not None and self._guarded.step() is not None:  # a rescue overwrites a replayed step
             self._writes.after_update(optimizer, _weights(optimizer))
-        if self._probe is not None and not finite.is_capturing():
-            self._probe.after_update()
 
     def _report_step(self, step: int) -> None:
         """Show the daemon that a retry has passed its step, unless the checksums of a ReplicaVote do."""
@@ -194,14 +253,22 @@ class NonFiniteGuard:
         halt(store)
 
     def _leaves_to_script(self, step: int) -> bool:
-        return step == self._words[Word.REFUSED] or self._divergence.is_expected or self._divergence.halt is not None
+        refused = self._words[Word.REFUSED]
+        # A check after unsaved steps may have named a later step than that of the fault.
+        is_retried = self._guarded.is_after_gap and self._words[Word.IS_RETRY] and step < refused
+        return bool(step == refused or is_retried or self._is_script_in_charge())
+
+    def _is_script_in_charge(self) -> bool:
+        return self._divergence.is_expected or self._divergence.halt is not None
 
     def _mark_store(self) -> None:
         if isinstance(store := self._guarded.store(), SlotStore):
             store.keeper.voter.is_spoiled = self._divergence.halt is not None
 
     def _halt_at(self, step: int, place: str = "") -> Callable[[StepStore | None], None]:
-        return partial(_halt, self._rank, step, self._guarded.batch(), self._own.sums(), place)
+        sums = self._own.sums()
+        text = f"{place}step {step} has gradients that are not finite"
+        return partial(_halt, self._rank, step, self._guarded.batch(), lambda: not finite.are_finite(sums), text)
 
 
 def is_retry() -> bool:
@@ -209,11 +276,10 @@ def is_retry() -> bool:
     return (page := mine.page()) is not None and bool(page.words[Word.IS_RETRY])
 
 
-def _halt(rank: int, step: int, batch: str, own_sums: list[torch.Tensor], place: str, store: StepStore | None) -> None:
+def _halt(rank: int, step: int, batch: str, is_own: Callable[[], bool], text: str, store: StepStore | None) -> None:
     """Never returns. An exception could be caught, or make the script save or skip something."""
     with _halting:  # two threads may read a late check
-        is_origin = os.environ.get("WORLD_SIZE") == "1" or not finite.are_finite(own_sums)
-        text = f"{place}step {step} has gradients that are not finite"
+        is_origin = os.environ.get("WORLD_SIZE") == "1" or is_own()
         launcher_link.send(messages.RefusedUpdate(rank=rank, step=step, is_origin=is_origin, batch=batch, line=text))
         if store is not None:
             store.arrive()

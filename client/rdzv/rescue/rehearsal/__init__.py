@@ -12,11 +12,25 @@ It may import the check and all parts below it in rdzv.rescue.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 listeners: list[Callable[[int | None, Callable[[], bool]], None]] = []  # empty without --rehearse
 observers: list[Callable[[str], None]] = []
 handles: list[str] = []  # what the rescue that was kept has left to the process, for the verdict
 RESUME, EPOCH, CHECKPOINT, END = "resume", "epoch", "checkpoint", "end"
+GAP = "gap"  # a step was neither read nor recorded
+
+
+@dataclass
+class Gaps:
+    """How a rehearsal tries the interval of a healthy job. The recorder sets the first two fields."""
+
+    interval_s: float = 0.0  # in the place of `--rescue-interval`
+    must_end: bool = False  # each step is read again, so that it can be kept
+    is_unread: bool = False  # the present step
+
+
+gaps = Gaps()
 
 
 def note(event: str) -> None:

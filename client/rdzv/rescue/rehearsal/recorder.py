@@ -34,7 +34,9 @@ from rdzv.worker import REHEARSAL
 T = TypeVar("T")
 
 UNFOLLOWED = 30  # updates without the end of a step, until the rehearsal gives up
+GAP_STEPS = 16  # within which a gap begins, however slow the steps are
 SOON_STEPS, SOON_S = 200, 30.0  # for a checkpoint or an epoch, until the rehearsal does without
+INTERVAL_S = 3600.0  # longer than any rehearsal, which ends its gap after a few steps
 WAIT_S = 60.0  # for the other ranks, besides the time of the recorded steps. One may have skipped this update
 
 
@@ -82,6 +84,7 @@ class StepRecorder:
         self._plan, self._records, self._steps, self._due_at = plan, plan.task == "repeat", 0, 0
         self._take, self._next, self._present = Take(updates=plan.updates), Moment(), Moment()
         self._events.update(plan.seen)
+        rehearsal.gaps = rehearsal.Gaps(interval_s=INTERVAL_S if rehearsal.GAP in plan.awaited else 0.0)
 
     def _note(self, event: str) -> None:
         if self._thread == (os.getpid(), threading.get_ident()) and (self._has_trained or event == rehearsal.RESUME):
@@ -178,9 +181,12 @@ class StepRecorder:
     def _is_due(self) -> bool:
         """Return whether all ranks keep this step. They wait for an event, and then for loader processes that have no
         state to lose yet."""
-        take, events = self._take, (rehearsal.CHECKPOINT, rehearsal.EPOCH)
+        take, events = self._take, (rehearsal.CHECKPOINT, rehearsal.EPOCH, rehearsal.GAP)
         is_late = self._steps >= SOON_STEPS or sum(take.followed_s[1:]) >= SOON_S
-        votes = [is_too_early(self._present.loads, self._steps - (self._due_at or self._steps)), is_late]
+        if rehearsal.GAP in self._plan.awaited and self._steps < GAP_STEPS:
+            is_late = False
+        is_early = is_too_early(self._present.loads, self._steps - (self._due_at or self._steps))
+        votes = [is_early or rehearsal.gaps.is_unread, is_late]
         found = torch.tensor([*votes, *(it in self._events for it in events)], dtype=torch.int64)
         if exchange.size() > 1:
             with self._aside():
@@ -192,6 +198,7 @@ class StepRecorder:
                 self._finish("nothing new")
             return False
         self._due_at = self._due_at or self._steps
+        rehearsal.gaps.must_end = True
         return not waits
 
     def _aside_of_load(self) -> AbstractContextManager[object]:

@@ -9,7 +9,7 @@ import torch
 import torch._dynamo  # the first optimizer imports it, which would add a second of noise to the start
 
 from tests.bench.structures.cells import Cell
-from tests.bench.structures.worker import marks
+from tests.bench.structures.worker import gaps, marks
 from tests.bench.structures.worker.data import DATA
 from tests.bench.structures.worker.models import MODELS
 
@@ -24,6 +24,8 @@ def main():
     gc.disable()  # collections would slow the building of millions of rows
     driver = importlib.import_module(f"tests.bench.structures.worker.in_{cell.driver}")
     model, data = MODELS[cell.model](cell).train(), DATA[cell.data](cell)
+    if cell.gap:
+        gaps.prepare(cell, model)
     gc.enable()
     gc.collect()
     driver.train(cell, model, data, sys.argv[2])

@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 
 from rdzv.rescue.stores.slots import pace
+from tests.e2e.workers.gaps import save_one_step_in
 from tests.e2e.workers.large_job import as_large_job, with_long_steps
 from tests.e2e.workers.rescued.common import Case
 
@@ -27,6 +28,7 @@ for plan in plans:
     if not case.result.exists():
         print(f"training {plan['seed']}", flush=True)
         case.guard()
+        save_one_step_in(case["gap"] or 0)
         if case["no_memory"]:  # for this plan and all later ones
             pace.room_for_slots = lambda *_, **__: 0
             with_long_steps()

@@ -26,6 +26,7 @@ class Case:
     def __init__(self, folder: Path, plan: dict):
         self.folder, self.plan, self.output, self.result = folder, plan, folder / "output", folder / "result.json"
         self.call = 0
+        self.stretch = plan.get("stretch", 1)  # of the steps between two evaluations or checkpoints
         folder.mkdir(exist_ok=True)
         random.seed(plan["seed"] + rank())
         np.random.seed(plan["seed"] + rank())

@@ -126,14 +126,16 @@ class Run:
             dist.barrier()
 
     def by_range(self):
-        for i, number in rdzv.batches(self.state, range(100, 100 + STEPS * self.case["accumulation"])):
+        for i, number in rdzv.batches(
+            self.state, range(100, 100 + STEPS * self.case.stretch * self.case["accumulation"])
+        ):
             self.learn(i, torch.utils.data.default_collate(list(Samples(4, 10 * number + rank(), noisy=True))))
 
     def endless(self):
         batches = (batch for epoch in count() for batch in self.epoch_of(epoch))
         for i, batch in rdzv.batches(self.state, batches):
             self.learn(i, batch)
-            if self.state.step == STEPS:
+            if self.state.step == STEPS * self.case.stretch:
                 break
 
     def learn(self, i, batch, scale=1):
@@ -158,7 +160,7 @@ class Run:
             for mean, weight in zip(self.average.parameters(), self.model.parameters(), strict=True):
                 mean.data.lerp_(weight.data, 0.1)
         case.at("end", step)
-        if step % EVERY == 0 and not (case["by_epoch"] and case["style"] == "epochs"):
+        if step % (EVERY * case.stretch) == 0 and not (case["by_epoch"] and case["style"] == "epochs"):
             self.evaluate()
 
     def evaluate(self):

@@ -108,7 +108,8 @@ def train(case, kind=Model, strategy=lambda: "ddp", read=weights_in, finish=lamb
         folder = case.output / str(case.call)
         best = ModelCheckpoint(folder, monitor="loss", save_top_k=2, save_last=True)
         callbacks = [Faults(case), best]
-        callbacks += [] if case["by_epoch"] else [ModelCheckpoint(folder, "every-{step}", every_n_train_steps=5)]
+        if not case["by_epoch"]:
+            callbacks.append(ModelCheckpoint(folder, "every-{step}", every_n_train_steps=5 * case.stretch))
         callbacks += [EMAWeightAveraging(decay=0.9)] * case["average"] + [EarlyStopping("loss", 0.3, 2)] * case["early"]
         if case["callback"]:
             from rdzv.integrations.lightning import RendezvousCallback
@@ -128,7 +129,7 @@ def train(case, kind=Model, strategy=lambda: "ddp", read=weights_in, finish=lamb
             num_nodes=case["nodes"],
             max_epochs=3,
             accumulate_grad_batches=case["accumulation"],
-            val_check_interval=1.0 if case["by_epoch"] else 3,
+            val_check_interval=1.0 if case["by_epoch"] else 3 * case.stretch,
             gradient_clip_val=1.0,
             callbacks=callbacks,
             logger=False,

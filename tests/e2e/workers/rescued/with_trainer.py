@@ -123,14 +123,14 @@ def train(case, **sharding):
         model = peft.get_peft_model(model, config)
     every = {"eval_strategy": "epoch", "save_strategy": "epoch"}
     if not case["by_epoch"]:
-        every = {"eval_strategy": "steps", "eval_steps": 3, "save_steps": 6}
+        every = {"eval_strategy": "steps", "eval_steps": 3 * case.stretch, "save_steps": 6 * case.stretch}
     arguments = TrainingArguments(
         case.output,
         ddp_backend="gloo",
         per_device_train_batch_size=4,
         gradient_accumulation_steps=case["accumulation"],
         num_train_epochs=3,
-        max_steps=16 if case["stream"] else -1,
+        max_steps=16 * case.stretch if case["stream"] else -1,
         learning_rate=0.03,
         lr_scheduler_type="reduce_lr_on_plateau" if case["plateau"] else "cosine",
         lr_scheduler_kwargs={"patience": 0, "factor": 0.7, "threshold": 0.2} if case["plateau"] else {},

@@ -164,6 +164,15 @@ def test_the_file_of_release_0_8_counts_unless_any_user_could_have_written_it(tm
     assert JobTrainings(given).recall(Answer(), pytest.fail) == ()
 
 
+@pytest.mark.parametrize(
+    ("words", "interval_s"),
+    [("--rescue-interval=20", 20), ("--on-step-loss=fail", 0), ("--on-step-loss=fail --rescue-interval=auto", None)],
+)
+def test_the_workers_get_the_interval(words, interval_s):
+    rescues = ActiveRescues(options("--rescue", *words.split()), "n", print, pytest.fail)
+    assert json.loads(rescues.describe())["interval_s"] == interval_s
+
+
 def test_the_end_of_a_job_reaches_the_trainings_of_other_nodes_and_no_other_files(tmp_path, monkeypatch):
     monkeypatch.setenv("RENDEZVOUSD_JOB_UID", "j")
     monkeypatch.setenv("RENDEZVOUSD_ROUND_UID", "r")
@@ -175,6 +184,7 @@ def test_the_end_of_a_job_reaches_the_trainings_of_other_nodes_and_no_other_file
     rescues.follow(AgentSim(earlier_trainings=(str(ours), str(foreign))).agent)
     assert json.loads(rescues.describe()).items() >= {  # workers of release 0.8 read these
         "launcher": "n", "dir": "", "lineage": "", "continues": False, "trainings": [str(ours), str(foreign)],
+        "interval_s": None,
         "adopted": [], "lacks_memory": False, "write_interval_s": None, "is_inexact": False, "budget": 1,
         "chain": options("--rescue").chain, "takes_latest": False, "is_probe": False, "is_try": False,
         "bucket": "", "round": 0, "peer": None, "has_partner": False, "has_fixed_bandwidth": False, "copy_bytes": 0,

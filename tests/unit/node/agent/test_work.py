@@ -144,6 +144,15 @@ def test_going_back_is_reported_and_may_end_the_job(after, fails, back):
     assert [it.kind for it in sim.worker_group.failures] == [WENT_BACK] * (fails and back)
 
 
+@pytest.mark.parametrize(("unsaved", "back"), [(9, None), (8, (90, 80))])
+def test_steps_within_the_interval_are_no_loss(unsaved, back):
+    sim = AgentSim(watches_work=True).running()
+    breaks(sim)
+    sim.receive(WorkersGone(round_uid="r1", reached=90))
+    sim.running(2).receive(WorkersBegan(round_uid="r2", local_rank=0, after_step=80, unsaved_steps=unsaved))
+    assert report(sim.agent).work.went_back == back
+
+
 def test_a_new_node_learns_the_step_from_the_daemon_and_prints_its_line_once():
     sim = AgentSim(watches_work=True)
     sim.opened()

@@ -162,3 +162,14 @@ def test_the_page_has_the_most_telling_check_of_all_nodes(last, check):
         note_startup(engine, "job", startup_pb(startup).SerializeToString())
     (row,) = rounds.overview(timeline)["rounds"]
     assert (row["resumedStep"], row["check"], row["differs"]) == (30, check, check == "differs")
+
+
+def test_the_status_shows_the_interval_and_its_cost_without_an_alert():
+    training = Training()
+    training.train(1, promised_steps=73)
+    found = training.train(500, every=72, interval_s=72.0, cost_s=0.03)
+    assert (training.alerts, found.why) == ([], "")
+    message = progress_pb(read_progress(progress_pb(Progress(workers=1, step=1, idle_s=0, step_s=0, risk=found))))
+    text = shown.progress(pb.JobView(nodes=[pb.NodeView(progress=message)]))["A step is saved"]
+    assert text == "every 72 s, which takes 30 ms"
+    assert node_table._risk(records._progress(message).risk)[-1] == f"a step is saved {text}"

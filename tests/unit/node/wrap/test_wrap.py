@@ -144,6 +144,8 @@ def test_workers_get_the_python_that_they_would_have_had() -> None:
         ("--rescue --rescue-dir=ftp://host/x --wrap true", "expected a folder, or s3://"),
         ("--rescue --rescue-from=nowhere --wrap true", "there is no such rescue"),
         ("--rescue --rescue-write-interval=often --wrap true", "or auto"),
+        ("--rescue --rescue-interval=-1 --wrap true", "or auto"),
+        ("--rescue-interval=0 --wrap true", "it is for --rescue"),
         ("--rescue-write-interval=60 --wrap true", "it is for --rescue"),
         ("--rescue-dir=x --wrap true", "it is for --rescue"),
     ],

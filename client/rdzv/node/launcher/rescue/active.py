@@ -138,6 +138,7 @@ class ActiveRescues:
         job |= {"patience_s": waiting.patience_s(it.outage_timeout_s, automatic_timeout_s(trained_s))}
         job |= {"must_resume": it.on_step_loss == "fail" or self._awaits_named()}
         job |= {"write_interval_s": it.rescue_write_interval_s, "is_inexact": it.rescue_inexact}
+        job |= {"interval_s": it.rescue_interval_s}
         job |= {"budget": it.rescue_budget}
         job |= {"is_probe": self.verdict.resume is Resume.PROBE, "is_try": self.verdict.is_try}
         # All ranks or none must know of rescue points, and an old daemon does not pass them to a new node.

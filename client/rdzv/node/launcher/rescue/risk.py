@@ -101,7 +101,13 @@ class TrainingRisk:
             return Risk(worker=worker, host=worker if self._nodes > 1 else self._loss(0, now))
         is_silent = self._pace.steps_between(self._received, now) > saved.promised_steps + LATE_STEPS
         why = SILENT if is_silent and saved.promised_steps else saved.why
-        return Risk(worker=self._loss(saved.in_memory, now), host=self._loss(saved.beyond_host, now), why=why)
+        return Risk(
+            worker=self._loss(saved.in_memory, now),
+            host=self._loss(saved.beyond_host, now),
+            why=why,
+            interval_ms=round(1e3 * saved.interval_s),
+            cost_us=round(1e6 * saved.cost_s),
+        )
 
     def alert(self, now: Counters) -> str:
         """Return the text of the alert if a promise has been broken for long. Call this every few seconds."""

@@ -325,6 +325,10 @@ class Pages:
         began = ((page.words[Word.BEGAN] - 1, rank) for rank, page in enumerate(self._pages))
         return max((it for it in began if it[0] >= 0), default=None) if round_uid == self.round_uid else None
 
+    def unsaved_steps(self) -> int:
+        """Return how many steps this round may repeat because of `--rescue-interval`."""
+        return max((page.words[Word.UNSAVED_STEPS] for page in self._pages), default=0)
+
     def world_sizes(self) -> tuple[int, int, bool] | None:
         """Return the sizes that a worker has asked for, as in `Work.world_sizes`. None: any."""
         asked = ((page.words[Word.MULTIPLE_OF], page.words[Word.DIVISOR_OF]) for page in self._pages)

@@ -184,7 +184,11 @@ class WorkerWatcher:
         if (found := self._pages.began_after(group.round_uid)) is None:
             return True
         self._began = group.round_uid
-        self._apply(facts.WorkersBegan(round_uid=group.round_uid, after_step=found[0], local_rank=found[1]))
+        after_step, rank = found
+        unsaved = self._pages.unsaved_steps()
+        self._apply(
+            facts.WorkersBegan(round_uid=group.round_uid, after_step=after_step, local_rank=rank, unsaved_steps=unsaved)
+        )
         return False
 
     def _poll_busy(self, group: WorkerGroup, watch: Watch) -> None:

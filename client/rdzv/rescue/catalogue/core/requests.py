@@ -30,6 +30,12 @@ class Saved:
     is_final: bool = False  # the training has ended there
     is_finite: bool = True
     place: str = ""  # the folder of this training's checkpoints
+    unsaved_steps: int = 0  # that may have followed a rescue, by `--rescue-interval`
+
+    @property
+    def reach(self) -> int:
+        """The last step whose checkpoint it wins over. A checkpoint may lack the optimizer or the random state."""
+        return self.step + self.unsaved_steps + 1 if self.unsaved_steps and self.is_of_this_job else self.step
 
 
 def choose(asked: Asked, saved: Sequence[Saved]) -> Saved | None:
@@ -37,7 +43,7 @@ def choose(asked: Asked, saved: Sequence[Saved]) -> Saved | None:
     if any(it.path == asked.path and not it.is_finite for it in saved):
         asked = replace(asked, step=-1, written_ns=0)  # any finite state is better
     usable = [it for it in saved if it.is_finite and _is_wanted(asked, it) and _is_newer(it, asked)]
-    best = max(usable, key=lambda it: (it.step, it.is_rescue), default=None)
+    best = max(usable, key=lambda it: (it.reach, it.is_rescue), default=None)
     return None if best is not None and best.path == asked.path else best
 
 
@@ -84,5 +90,5 @@ def _is_wanted(asked: Asked, it: Saved) -> bool:
 
 def _is_newer(it: Saved, asked: Asked) -> bool:
     if it.is_of_this_job:  # the script's newest checkpoint may be that of its next training
-        return it.is_final or it.step >= asked.step
+        return it.is_final or it.reach >= asked.step
     return it.step >= asked.step and it.written_ns >= asked.written_ns  # or a job in between has started afresh

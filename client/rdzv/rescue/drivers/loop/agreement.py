@@ -9,6 +9,9 @@ has only this rank's row, and a seal of what the rank has assumed. Such shards a
 
 The vote comes whenever the slowest rank gets there. It shows whether the assumptions were right, and brings the rows
 of the replicas. The shard is then *confirmed*, and stands in for those replicas if their host dies.
+
+In a gap of the plan, the ranks do not meet. Rank 0 may evaluate or save alone there, so it can send all ranks one
+*request* to end the gap. If it has none, it sends an empty one before the next vote.
 """
 
 from __future__ import annotations
@@ -91,6 +94,8 @@ class Agreement:
         self._boundary: Boundary | None = None  # from `submit` until its update
         self._readings: dict[Ticket, Reading] = {}
         self._is_called = False  # the side thread has yet to begin `_catch_up`
+        self.wanted = range(0)  # the boundaries that this rank would request
+        self._taken = self.wanted  # the last of those that a request has dealt with
         self._must_survey = False
         self._began: tuple[object, RankStates] | None = None  # this rank's `RankRow.began`, and the rows with that
 
@@ -102,6 +107,29 @@ class Agreement:
         if not self._channel.thread.is_idle and self._unanswered() is not None:
             with suppress(RuntimeError):  # the main thread has ended, and the loop has another one. `close` then copies
                 self._reader.submit(self.finish_copy)
+        self._call()
+
+    def skip(self, step: int) -> None:
+        """Count a boundary that is not read."""
+        self._voter.reach_boundary(step)
+        if self._voter.is_vote_due or self._is_request_due():
+            self._call()
+
+    def request(self, count: int) -> None:
+        """Ask that this many boundaries are saved from the next one on, although they are in a gap."""
+        first = self._voter.times.reached + 1
+        if first + count > self.wanted.stop:
+            self.wanted = range(first, first + count)
+            if self._channel.expects_request:
+                self._call()
+
+    def look_for_request(self) -> None:
+        """Call this before an update, so that the plan is known at the next boundary."""
+        if self._channel.has_request():
+            self._call()
+            self.finish_copy()
+
+    def _call(self) -> None:
         if not self._is_called:
             self._is_called = True
             self._channel.thread.submit(self._catch_up)
@@ -128,7 +156,7 @@ class Agreement:
 
     def report_problem(self) -> None:
         """Let all ranks give up at their next vote, also if this one reaches no further boundary."""
-        self._channel.thread.submit(partial(self._training.guarded, partial(self._meet, _END, Reading())))
+        self._channel.thread.submit(partial(self._training.guarded, self._end))
 
     def together(self, call: Callable[[], bool], *, has_ended: bool = False) -> bool:
         """Return the result of a call that makes exchanges, as for an agreed stop. All ranks must come here.
@@ -139,8 +167,9 @@ class Agreement:
 
         def meet_and_call() -> None:
             if has_ended:
-                self._meet(_END, Reading())
+                self._end()
             else:
+                self._end_gap()
                 self._settle(None)
             results.append(call())
 
@@ -151,8 +180,43 @@ class Agreement:
 
     def _catch_up(self) -> None:
         self._is_called = False
-        while self._voter.plan.tickets[0].boundary <= self._voter.times.reached and self._training.guarded(self._vote):
+        while (self._voter.is_vote_due or self._is_request_due()) and self._training.guarded(self._advance):
             pass
+
+    def _advance(self) -> None:
+        if self._channel.expects_request:
+            self._take_request()
+        else:
+            self._vote()
+
+    def _own_request(self) -> range:
+        """Return the wanted boundaries, unless the plan saves them anyway, or has saved a later one."""
+        wanted = self.wanted
+        if wanted is self._taken:
+            return range(0)
+        plan = self._voter.plan
+        left = range(max(wanted.start, plan.whole.boundary + 1 if plan.whole else 0), wanted.stop)
+        return left if any(map(plan.skips, left)) else range(0)
+
+    def _is_request_due(self) -> bool:
+        return self._channel.expects_request and (self._channel.has_request() or bool(self._own_request()))
+
+    def _take_request(self) -> None:
+        wanted = self.wanted
+        own = self._own_request()
+        if own:
+            self._taken = wanted
+        self._voter.request(self._channel.take_request(own))
+        self._answer_ticket()
+
+    def _end_gap(self) -> None:
+        """Make the exchanges that another rank may have begun, so that all come to the next one together."""
+        while self._channel.expects_request or self._voter.is_vote_due:
+            self._advance()
+
+    def _end(self) -> None:
+        self._end_gap()
+        self._meet(_END, Reading())
 
     def _vote(self) -> None:
         self._answer_ticket()
@@ -167,6 +231,8 @@ class Agreement:
             except OSError as error:  # the next vote ends the rescue on all ranks
                 self._training.problem = f"its shards cannot be copied ({reason(error)})"
         self._voter.follow(tally, self._channel)
+        if self._voter.plan.has_gaps:
+            self._channel.expect_request()
         self._readings = {ticket: own for ticket, own in self._readings.items() if self._voter.has_answered(ticket)}
 
     def _unanswered(self) -> Ticket | None:

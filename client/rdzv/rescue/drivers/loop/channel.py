@@ -90,6 +90,8 @@ class SideChannel(Exchange):
         self._numbers = itertools.count()
         self._tree: list[Any] = []  # this rank's groups, first the one with its children. A small job has one in all
         self._of_peers: Any = None
+        self._request: torch.Tensor | None = None  # from `expect_request` until `take_request`
+        self._arrival: Any = None  # the work that receives it
         self._round_store: Any = None
         self._is_connecting = False
         atexit.register(self._end)  # a thread that returns from torch while Python exits aborts the process
@@ -128,6 +130,40 @@ class SideChannel(Exchange):
         for group in reversed(self._tree):
             self._wait(group.broadcast([found], dist.BroadcastOptions()), found)
         return list(found.tolist())
+
+    def expect_request(self) -> None:
+        """Let rank 0 send one request at any time. All ranks call this, and `take_request` before the next exchange.
+
+        The others post their part of a broadcast now, so a step only looks whether that has ended.
+        """
+        self._request = torch.zeros(2, dtype=torch.int64, device="cpu")
+        if self._rank:
+            self._arrival = self._tree[-1].broadcast([self._request], dist.BroadcastOptions())
+
+    @property
+    def expects_request(self) -> bool:
+        return self._request is not None
+
+    def has_request(self) -> bool:
+        """Return whether it has arrived. Any thread may call this."""
+        arrival = self._arrival
+        return arrival is not None and bool(arrival.is_completed())
+
+    def take_request(self, own: range) -> range:
+        """Send `own` on rank 0. All other ranks wait for that, and return it too."""
+        request = self._request
+        assert request is not None
+        groups = self._tree
+        if self._rank:
+            self._wait(self._arrival, request)
+            groups = groups[:-1]
+        else:
+            request[0] = own.start
+            request[1] = own.stop
+        self._request = self._arrival = None
+        for group in groups:
+            self._wait(group.broadcast([request], dist.BroadcastOptions()), request)
+        return range(*request.tolist())
 
     def _families(self) -> list[list[int]]:
         """Return the ranks of this rank's groups in the tree, each with the parent first."""

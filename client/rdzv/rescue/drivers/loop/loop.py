@@ -80,7 +80,8 @@ class ResumableLoop:
         self._way_back: WayBack | None = None  # until that batch
         self._reading_s = 0.0  # see `LoopPosition`
         self._has_beginning = False
-        self._boundaries = self._steps_before = 0  # of this round; before the present pass
+        self._length = 0  # of the present pass; 0: unknown
+        self._boundaries = self._steps_before = 0  # that this round has taken; before the present pass
 
     def identity(self) -> Description:
         return self._description
@@ -201,7 +202,10 @@ class ResumableLoop:
         resumer = (
             None if saved is None else (V05LoopResumer if saved.has_old_format else LoopResumer)(run, saved, declared)
         )
-        wins = resumer is not None and is_later(loaded, resumer.place, resumer.step, has_epochs=has_epochs)
+        unsaved = 0 if saved is None else saved.unsaved_steps
+        wins = resumer is not None and is_later(
+            loaded, resumer.place, resumer.step, has_epochs=has_epochs, unsaved_steps=unsaved
+        )
         ranks = Exchange()
         if ranks.any(wins or (resumer is None and (loaded.step or loaded.updates or loaded.start))):
             torn_saves.require_whole(run.folder)
@@ -297,9 +301,43 @@ class ResumableLoop:
                 self.run.state.large.watch_until_update()
         return self.present
 
-    @meter.metered
     def fetch(self, present: Pass) -> tuple[int, Any] | None:
         """Return the next batch with its index. None: the pass has ended. Raises SystemExit in a drain."""
+        run = self.run
+        steps = self.steps
+        has_trained = present is self.present and self._steps_before != steps.count
+        if has_trained and run.is_armed and run.taken is None and self.resumer is None:
+            if steps.has_updated and 0 < self._length - present.index <= self.place.span:
+                run.save_soon(is_on_all_ranks=True)  # an evaluation, a checkpoint or the end usually follows a pass
+            if run.skips_boundary() if steps.has_updated else meter.present.is_resting:
+                return self._fetch_in_gap(present)
+        return self._fetch_and_read(present)
+
+    def _fetch_in_gap(self, present: Pass) -> tuple[int, Any] | None:
+        """Only count the step, and note the position of the data."""
+        run = self.run
+        steps = self.steps
+        steps.is_in_body = False
+        is_boundary = steps.has_updated
+        if is_boundary:
+            self._note_place(present)
+            run.iterators.at_boundary()
+            run.skip(steps.count)
+        else:
+            run.pause()
+        batch = present.fetch()
+        if batch is END:
+            run.check.note_pause(ends_step=True)
+            return None
+        steps.begin_body()
+        run.check.note_batch(batch)
+        if is_boundary:
+            steps.has_updated = False
+            run.count_skipped(steps.count)
+        return present.index - 1, batch
+
+    @meter.metered
+    def _fetch_and_read(self, present: Pass) -> tuple[int, Any] | None:
         run = self.run
         steps = self.steps
         if run.is_armed and (why := self._obstacle(present)):
@@ -321,6 +359,7 @@ class ResumableLoop:
         if batch is END:
             run.check.note_pause(ends_step=True)
             return None
+        self._length = present.length or 0
         if before is not None:
             after = run.state.graph.changes()
             self._fetched |= {(key[0], str(key[1])) for key, it in after.items() if before.get(key, END) is not it}
@@ -349,6 +388,8 @@ class ResumableLoop:
         self.present = None
         has_trained = self._steps_before != self.steps.count
         self.run.release_weights()
+        if has_trained:  # no resume should repeat what the script does between two passes
+            self.run.save_soon(is_on_all_ranks=True)
         meter.present.note_epoch()
         self.run.compare_skipped(meter.present.pause_s / 2)
         self.place.earlier = [*self.place.earlier, has_trained]
@@ -476,16 +517,20 @@ class ResumableLoop:
 
     # ------------------------------------------------------------------------------------------------------ boundaries
 
+    def _note_place(self, present: Pass) -> None:
+        place = self.place
+        self._counts.at_boundary(self.steps.count)
+        place.span = max(place.span, present.index - place.index)
+        place.index = present.index
+        place.updates = self.steps.updates
+
     def _take(self, present: Pass) -> None:
         """Read the state at a boundary, before its batch is fetched."""
         run = self.run
         steps = self.steps
         place = self.place
         self._boundaries += 1
-        self._counts.at_boundary(steps.count)
-        place.span = max(place.span, present.index - place.index)
-        place.index = present.index
-        place.updates = steps.updates
+        self._note_place(present)
         with run.disabling_on_error():
             self._inner.read()
             if self._boundaries == 1:

@@ -52,13 +52,17 @@ class Loaded:
     taken: dict[str, int] = field(default_factory=dict)  # from each iterator, up to that `step`
 
 
-def is_later(loaded: Loaded, place: LoopPlace, step: int, *, has_epochs: bool) -> bool:
+def is_later(loaded: Loaded, place: LoopPlace, step: int, *, has_epochs: bool, unsaved_steps: int = 0) -> bool:
     """Return whether the script's own state wins over the boundary of this step.
 
     A checkpoint of the next steps does not if the loop's range can begin earlier: those steps lead to that very state.
+    The same holds for one within the `unsaved_steps` after the boundary, and there also if it has only the weights.
     """
     own = place.epoch_item if has_epochs else None if place.start is None else place.start + place.index
     starts_later = loaded.start is not None and own is not None and loaded.start > own
+    can_go_back = (loaded.start is not None and own is not None) or loaded.updates < place.updates
+    if loaded.step is not None and unsaved_steps and can_go_back:
+        return loaded.step > step + unsaved_steps + REPEATED_MAX
     if loaded.step is not None:
         return loaded.step > step + REPEATED_MAX * starts_later
     return starts_later or loaded.updates > place.updates

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from rdzv import worker
+from rdzv import reporting, stopping, worker
 from rdzv.compat import torch_private
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.observer import GraphPart
@@ -53,7 +53,6 @@ from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import RankStates
 from rdzv.state.shards import locals_of
 
-CHECKED_STEPS = 2  # after a boundary, that a resume compares
 PROVING_STEPS = 3  # with collectives, after which all ranks are known to live. A GPU's queue may hold earlier ones
 NO_EXCHANGE = "its workers cannot exchange their state ({})"
 PARTS = (GraphPart.OBJECTS, *UPDATED)
@@ -90,19 +89,68 @@ class LoopRun(run.Run):
         self._weights: list[weakref.ref[Tensor]] = []  # after the loop
         self._stored = 0  # the last step
         self._surveyed = 0  # the step of the last survey
-        self._skipped = 0  # boundaries in a row without a copy, for the sake of the budget
+        self._gap = 0  # the boundaries since the last one that was taken
         self._was_own = False  # the restored boundary was of this job and size
+
+    def skips_boundary(self) -> bool:
+        """Return whether the next boundary is in a gap of the plan. It then gets `skip` in the place of `take`."""
+        voter = self._keeper.voter
+        number = voter.times.reached + 1
+        if self._agreement is None or not voter.plan.skips(number) or number in self._agreement.wanted:
+            return False
+        return not (self._must_read() or self._loss is not None or stopping.is_prepared())
+
+    def skip(self, step: int) -> None:
+        """Note the boundary after this step, before its batch is fetched."""
+        assert self.store is not None
+        self._has_skipped = True
+        self._gap += 1
+        if self._gap <= run.CHECKED_STEPS:
+            self._end_record(step)
+        else:
+            self.check.skip_step()
+        self.store.guard.skip_step()
+
+    def count_skipped(self, step: int) -> None:
+        """The boundary of `skip` has a batch. Raises SystemExit in a drain."""
+        assert self._agreement is not None
+        self._agreement.skip(step)
+        self.after_step(step)
+
+    def save_soon(self, *, is_on_all_ranks: bool) -> None:
+        """Save the next boundary, whatever the interval is. Other ranks may learn of it only for the one after."""
+        if self._agreement is not None and self.is_armed:
+            self._agreement.request(1 if is_on_all_ranks or self._size == 1 else 2)
+
+    @meter.metered
+    def _end_record(self, step: int) -> None:
+        with self.disabling_on_error():
+            self._carried.look(self.state.large.trained, counts=True)
+        self._note_changes()
+        if self._gap < run.CHECKED_STEPS:
+            self.check.begin_step(step + 1)
+        else:
+            self._carried.skip()
+            self.check.skip_step()
+            self._set_resting(True)
+
+    def _note_changes(self) -> None:
+        # DeepSpeed's CPU Adam rounds differently in a new process.
+        self.check.note_changes(self._carried.take(), is_exact=self.state.objects.masters is None)
 
     def take(self, step: int, place: tuple[int, ...], remade: Container[str], *, is_audit: bool) -> None:
         """Read the state at a boundary. `place` ends with the index of the batch. `remade`: the names of members that
         the next round gets by skipping to it."""
+        self._set_resting(False)
+        self.check_weights()
         collectives = torch_private.collectives()
         places = _checksum(step, place), _checksum(step, place[:-1], collectives)
         boundary = self.taken = Boundary(step=step, places=places, is_audit=is_audit)
         self._processes.mark()
         voter = self._keeper.voter
         is_needed = is_audit or self.must_compare_all or self._has_put_off or not self._may_skip_steps()
-        is_paced = voter.plan.capture_interval > 1 and not voter.plan.may_copy(voter.times.reached + 1)
+        is_slow = voter.plan.capture_interval > 1 and not voter.plan.has_gaps
+        is_paced = is_slow and not voter.plan.may_copy(voter.times.reached + 1)
         self._has_skipped = is_paced and not is_needed
         self._skipped = self._skipped + 1 if is_paced else 0
         if self._has_skipped:
@@ -110,9 +158,10 @@ class LoopRun(run.Run):
         else:
             self._read_boundary(boundary, remade)
         voter.capture_interval = self._interval
-        # DeepSpeed's CPU Adam rounds differently in a new process.
-        self.check.note_changes(self._carried.take(), is_exact=self.state.objects.masters is None)
-        if self._skipped < CHECKED_STEPS:
+        voter.interval_s = self._allowed_interval_s()
+        self._gap = 0
+        self._note_changes()
+        if self._skipped < run.CHECKED_STEPS:
             self.check.begin_step(step + 1)
         else:  # its record would replace those of the steps after the last boundary
             self.check.note_pause(ends_step=True)
@@ -128,7 +177,7 @@ class LoopRun(run.Run):
 
     def _read_boundary(self, boundary: Boundary, remade: Container[str]) -> None:
         with self.disabling_on_error():
-            small = self._read_step(boundary.step, PARTS, is_audit=boundary.is_audit, remade=remade)
+            small = self._read_step(boundary.step, PARTS, is_audit=boundary.is_audit, remade=remade, gap=self._gap)
             self._carried.look(self.state.large.trained, counts=True)
             boundary.large, boundary.probe = self.state.large.settled(keeps_addresses=self.is_copied)
             boundary.small = small
@@ -142,6 +191,7 @@ class LoopRun(run.Run):
 
     def at_top(self) -> None:
         """A pass begins."""
+        self._set_resting(False)
         self._processes.is_at_top = True
         self._carried.skip()
 
@@ -169,9 +219,15 @@ class LoopRun(run.Run):
         if not (self.is_copied and self._keeper.voter.may_overlap):
             self._agreement.finish_copy()
 
-    @meter.metered
     def before_update(self) -> None:
         """Return when an optimizer may begin. This never returns while a survivor writes the boundary."""
+        if self._agreement is not None and self.is_armed and self._loss is None:
+            self._agreement.look_for_request()
+        if not self._gap:
+            self._close_boundary()
+
+    @meter.metered
+    def _close_boundary(self) -> None:
         self.submit()
         if self._agreement is not None:
             self._agreement.close(is_updated=True)
@@ -227,12 +283,15 @@ class LoopRun(run.Run):
         """The script has loaded a later state by itself."""
         launcher_link.not_resumed(f"{why}, so the rescue is not used after all")
         self.resumed = None
+        reporting.note_unsaved_steps(0)
         self.check.forget()
         self._processes.begin(None)
         self.record.update(has_ended=False, last_point=sys.maxsize)
 
     def leave(self, *, has_run_out: bool) -> None:
         """The script has left its loop. Its last boundary stays in the slots until another training needs them."""
+        self._set_resting(False)
+        self._guard = None  # it has the model
         self.taken = None
         self.check.close()
         self._processes.close()
@@ -273,7 +332,9 @@ class LoopRun(run.Run):
     def _record_last_boundary(self) -> None:
         if not self.record.fields.get("has_ended"):
             self.record_end(it for ref in self._weights if (it := ref()) is not None)
-        self.record.update(last_point=max(0, self._stored - 1))
+        plan = self._keeper.voter.plan
+        last = min(self._stored - 1, plan.whole.step) if plan.has_gaps and plan.whole else self._stored - 1
+        self.record.update(last_point=max(0, last))
 
     def _may_skip_steps(self) -> bool:
         return self.is_copied and worker.REHEARSAL not in os.environ
@@ -330,7 +391,7 @@ class LoopRun(run.Run):
             return False
         try:
             try:
-                with self._gpu.beside_training(None):
+                with meter.present.beside(), self._gpu.beside_training(None):
                     call()
             except NoRoom as why:
                 self._do_without_copies(why)
@@ -438,7 +499,8 @@ class LoopRun(run.Run):
         elif reading.division is None:
             voter.decline(ticket, boundary.step, Reason.OTHER_TENSORS)
         else:
-            small = self._shard_record(SavedStep(step=boundary.step), {self._ranks.rank(): reading.row.stored()})
+            step = SavedStep(step=boundary.step, unsaved_steps=ticket.gap - 1)
+            small = self._shard_record(step, {self._ranks.rank(): reading.row.stored()})
             common = _checksum(reading.division, reading.common) if reading.division else 0
             self._keeper.copy_provisionally(ticket, boundary.step, small, Seal(*boundary.places, common))
 

@@ -57,6 +57,8 @@ class ScriptSaves:
                 last = dict(list(saves.items())[-SAVES_MAX:])
                 run.record.update(saves=last | {self._declared.fingerprint(): step})
             self._counts.at_save(step)
+        if not hasattr(f, "getvalue"):
+            self._steps.note_save()
         run.check.note_pause(more=1)  # an iterator that reads ahead cannot go back to its checkpoint
         phase = nullcontext() if hasattr(f, "getvalue") else reporting.save_phase()
         with phase, torn_saves.noted(run.folder, f):

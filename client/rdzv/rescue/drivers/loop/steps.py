@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
@@ -51,7 +53,7 @@ class StepWatch:
         self._found: object = None  # the modules of the last `find_models`
         self._stepped: list[Any] = []  # optimizers, in this iteration
         self._is_forward_last = self._has_resumed = self._has_reported = False
-        self._idle = unseen_updates.IdleIterations(declared.fingerprint)
+        self._idle = unseen_updates.IdleIterations(partial(_look_at_weights, declared, run))
         self._weights = {*map(id, declared.model.parameters()), *map(id, declared.weights)}
 
     def begin(self) -> None:
@@ -64,6 +66,9 @@ class StepWatch:
             deepspeed.around_updates(engine, stack, self._before_update, lambda: self._after_update(engine))
         hooks.before(Module, "train", self._before_mode)
         hooks.before(Module, "state_dict", self._note_use)
+        if hasattr(safetensors := sys.modules.get("safetensors.torch"), "serialize_file"):
+            hooks.before(safetensors, "serialize_file", self.note_save)
+        hooks.before(torch.optim.Optimizer, "state_dict", self.note_save)
         self.find_models()
         self.evaluations = Evaluations(stack, self._declared.weights, lambda it: id(it) in self._models)
 
@@ -90,6 +95,10 @@ class StepWatch:
         self._wrappers = {name: it for name, it in wrappers if it.process_group.size() > 2}
         for it in outer:
             self._hooks.before(type(it), "__call__", self._before_forward)
+
+    def note_save(self, /, *_: object, **__: object) -> None:
+        """The script writes a checkpoint, and no resume should go back behind that."""
+        self._run.save_soon(is_on_all_ranks=not self.is_in_body)
 
     def present(self) -> int:
         """Return the number of the step in progress."""
@@ -158,11 +167,15 @@ class StepWatch:
         if self.is_in_body and id(module) in self._models and module.training and not mode:
             self._run.release_weights()
             self._run.check.note_pause()
+            self._run.save_soon(is_on_all_ranks=False)
 
     def _before_forward(self, module: Module, /, *args: Any, **named: Any) -> None:
         if id(module) not in self._models or not self.is_followed:
             return
         self.has_used_model = True
+        if meter.present.is_resting:
+            self._is_forward_last |= self.is_in_body and module.training and torch.is_grad_enabled()
+            return
         if finite.is_capturing():  # the update submits the boundary instead
             return
         wrapper = getattr(module, torch_private.COMPILED, module)
@@ -189,7 +202,9 @@ class StepWatch:
             self._after_update(optimizer)
 
     def _before_update(self) -> None:
-        if self.is_followed and not finite.is_capturing():
+        if self.is_followed and meter.present.is_resting:
+            self._run.before_update()
+        elif self.is_followed and not finite.is_capturing():
             with self._declared.on_device():
                 if self.is_in_body:
                     self.on_update(False)
@@ -209,8 +224,14 @@ class StepWatch:
             reporting.report_step(None)
         if self.is_in_body:
             self._stepped.append(optimizer)
-            if self.is_followed and not finite.is_capturing():
+            if self.is_followed and not (meter.present.is_resting or finite.is_capturing()):
                 self.on_update(True)
+
+
+def _look_at_weights(declared: DeclaredTraining, run: LoopRun) -> str:
+    """Return their fingerprint. A script that skips each batch with a bad loss would never reach the next check."""
+    run.check_weights()
+    return declared.fingerprint()
 
 
 def _sort_before_evaluation(wrapper: DistributedDataParallel) -> None:

@@ -55,6 +55,9 @@ class Hooks(Protocol):
     def release_weights(self, *, is_update: bool = False) -> None:
         """Call this before an evaluation, and before an update that precedes `begin_update`."""
 
+    def save_soon(self) -> None:
+        """Save the next step that begins, whatever the interval is. All ranks must call this in the same step."""
+
     def swap(self, swap: Callable[[], None]) -> None:
         """Call a function that exchanges the weights for others. A second call takes that back."""
 

@@ -57,6 +57,13 @@ class TrainerRescue(Protocol):
     def begin(self) -> None:
         """Call this when the model is wrapped and the optimizer exists. It calls `Adapter.objects`."""
 
+    def plan_step(self, *, must_save: bool = False) -> bool:
+        """Return whether the next step may be saved. If not, the adapter need not read its position for it.
+
+        This call is optional, and precedes `begin_step`. `must_save`: an evaluation, a checkpoint or the end is known
+        to follow that step. It must be the same on all ranks.
+        """
+
     def begin_step(self, step: int, batch: str) -> None:
         """Call this before a step takes its first batch. `step` counts from 1 over all epochs. `batch` says for people
         where its data begins, such as "batch 7 of epoch 2"."""

@@ -60,6 +60,7 @@ class TrainerLoaders:
         self._run.check.note_pause()
         meter.present.note_epoch()
         rehearsal.note(rehearsal.EPOCH)
+        self.plan_step(is_read=True)
         return self._data is not None and self._data.begin_epoch()
 
     @property
@@ -119,6 +120,17 @@ class TrainerLoaders:
                     run.state.graph.hide(refused)  # a datamodule or a callback may reach them too
         self._processes.mark()
         return found
+
+    def plan_step(self, *, is_read: bool) -> None:
+        """Call this before a step takes its first batch."""
+        if self._data is not None:
+            self._data.is_in_gap = not is_read
+
+    def skip(self) -> None:
+        """Call this in the place of `read` if the step is not saved."""
+        if self._data is not None:
+            self._data.skip_update()
+        self._processes.mark()
 
     def unread(self) -> dict[str, float]:
         """Return the data that is too large to compare at once, with the seconds that this would take."""

@@ -10,6 +10,9 @@ step, on which the rounding of its sums depends.
 Hooks may change large state, like an average of the weights. It is saved as it was after the last group, and put back
 after each one up to there. After `end_step`, which precedes an evaluation or a save, it must not change: the repeated
 evaluation would see other values.
+
+A healthy job reads only the steps that its plan saves. `plan_step` decides that before a step takes its first batch,
+because a saved step has the position from there.
 """
 
 from __future__ import annotations
@@ -46,13 +49,15 @@ from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.formats.v05_restore import V05Restore
 from rdzv.rescue.guards import replicas, unseen_updates
 from rdzv.rescue.restore import Restore
-from rdzv.rescue.run import Run
+from rdzv.rescue.run import CHECKED_STEPS, Run
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
+from rdzv.rescue.stores.slots import pace
+from rdzv.rescue.stores.slots.store import SlotStore
 from rdzv.rescue.stores.store import FinishedStep
 from rdzv.rescue.tensor_keys import Key
 from rdzv.state import tensors, values
 from rdzv.state.changes import is_audit
-from rdzv.state.errors import Refused
+from rdzv.state.errors import NoRoom, Refused
 from rdzv.state.exchange import RankStates
 from rdzv.state.finite import are_finite, is_capturing
 from rdzv.state.link import is_secondary
@@ -62,6 +67,7 @@ T = TypeVar("T")
 STEPS_WITHOUT_UPDATE = 8  # a trainer may begin a step, and then find that its epoch has ended
 NO_UPDATE = "the hook for the updates of its trainer was not called"
 DRY_RUN_STEP = 3  # in which a rescue is put together once, so that an obstacle is named before the first failure
+WITHOUT_SLOTS = "%s. So each step is read, and a survivor writes the last one at a failure"
 
 
 class _Stage(Enum):
@@ -105,7 +111,14 @@ class TrainerRun(Run):
         self._carried: CarriedTensors | None = None
         self._update: _LastUpdate | None = None
         self._large: dict[Key, Tensor] = {}
-        self._steps = self._refreshes = 0  # of this round; groups of hooks since the last update
+        self._steps = self._refreshes = 0  # that this round has read; groups of hooks since the last update
+        self._is_requested = False  # the next step is saved, whatever the interval is
+        self._planned: bool | None = None  # the result of `plan_step`, until that step begins
+        self._is_in_gap = False  # the present step is not read
+        self._gap = 0  # the unsaved steps before the present one
+        self._uncompared = 0  # steps since the last comparison of the replicas that was due
+        self._first_update_at: float | None = None
+        self._has_tried_slots = False
         self._step, self._batch = 0, ""  # as `begin_step` has got them
         self._guards, self._skipping = ExitStack(), ExitStack()  # until the end; until the first step
 
@@ -137,8 +150,8 @@ class TrainerRun(Run):
         super().begin()
         if self.is_armed:
             self._carried = CarriedTensors(self.state.graph, only_averages=True)
-        self._guard = self.guard_updates(lambda: None if self.is_replaying else self._step, lambda: self._batch)
-        self._guards.callback(self._guard.close)
+        guard = self.guard_updates(lambda: None if self.is_replaying else self._step, lambda: self._batch)
+        self._guards.callback(guard.close)
         if (saved := self.resumed) is not None:
             state = self.state
             self._restore = V05Restore(saved, state.objects) if saved.has_old_format else Restore(saved, state)
@@ -149,10 +162,38 @@ class TrainerRun(Run):
                 self._restore.restore_weights()  # for the loss that the replayed step logs
             self.loaders.restore_made()
 
-    @meter.metered
-    def begin_step(self, step: int, batch: str, shared: SharedReader = _nothing_shared) -> None:
+    def save_soon(self) -> None:
+        self._is_requested = True
+
+    def plan_step(self, *, must_save: bool = False) -> bool:
         self.end_step()
+        store = self.store
+        is_read = True
+        if isinstance(store, SlotStore) and store.is_armed:
+            voter = store.keeper.voter
+            boundary = voter.times.reached + 1
+            if must_save or self._is_requested or self._must_read():
+                voter.request(range(boundary, boundary + 1))
+            is_read = not voter.plan.skips(boundary)
+        self._is_requested = False
+        self.loaders.plan_step(is_read=is_read)
+        self._planned = is_read and self.is_armed
+        return self._planned
+
+    def begin_step(self, step: int, batch: str, shared: SharedReader = _nothing_shared) -> None:
+        is_read = self.plan_step() if self._planned is None else self._planned
+        self._planned = None
+        self._is_in_gap = not is_read and self.is_armed
         self._step, self._batch = step, batch
+        self._set_resting(self._is_in_gap and self._skipped >= CHECKED_STEPS)
+        if self._is_in_gap and self.store is not None:
+            self.store.guard.skip_step()
+        else:
+            self._begin_read_step(shared)
+
+    @meter.metered
+    def _begin_read_step(self, shared: SharedReader) -> None:
+        self.check_weights()
         self._shared, self._steps = shared, self._steps + 1
         self.pause()
         if self._steps == STEPS_WITHOUT_UPDATE and self.is_replaying:
@@ -171,8 +212,12 @@ class TrainerRun(Run):
             self.check.note_first_batch(batch)
         return batch
 
-    @meter.metered
+    @meter.metered_unless_resting
     def begin_update(self) -> None:
+        if self._is_in_gap:
+            self._skip_update()
+            return
+        self._gap = self._skipped
         self._skipping.close()
         if is_capturing():  # the next step gives up
             return
@@ -180,26 +225,33 @@ class TrainerRun(Run):
             self.check.note_update(self.state.optimizers)
             if self._batch.startswith("batch 0 "):
                 self.check.note_first_step()
-            if self.state.objects.masters is None:  # otherwise the update is over
+            if self.state.objects.masters is None and self._guard is not None:  # otherwise the update is over
                 self._guard.look_ahead()
             self.state.large.before_update()
-        self._rows, self._own = None, self.loaders.read(is_audit=is_audit(self._steps))
+        self._rows, self._own = None, self.loaders.read(is_audit=is_audit(self._steps) or self._gap > 0)
         if self._restore is not None and self.resumed is not None and self.is_replaying:
             with self.restoring():
                 self._adapter.seek(self.resumed.position)
                 self._restore.restore_rank_state()
             if self._reloads is not None:
                 self._reloads.rebind()
-        if self.store is not None:
-            with tensors.fetching(self._ranks.collectives.wait) as fetch:
-                read = partial(self._read_row, fetch)
-                self._rows = self.store.begin_update(read, lambda: self._needs_comparison(self.state.large.found()))
+        store = self.store
+        self._rows = self._exchange_rows()
+        if self.store is not store:  # the slots have failed, and a survivor needs the rows
+            self._rows = self._exchange_rows()
         if self._rows is not None:
             self.check.flush()
             self.left_out.print_new(self._rows)
 
-    @meter.metered
+    @meter.metered_unless_resting
     def end_update(self, step: int) -> None:
+        self._has_skipped = self._is_in_gap
+        self._uncompared += 1
+        if self._is_in_gap:
+            self._end_skipped_update(step)
+            return
+        self._skipped = 0
+        self._first_update_at = self._first_update_at or time.monotonic()
         if is_capturing():
             return
         rows, is_replayed, self._rows, self._update = self._rows, self.is_replaying, None, None
@@ -216,7 +268,7 @@ class TrainerRun(Run):
         self._stage, self._refreshes = _Stage.RESTORING if is_replayed else _Stage.REFRESHING, 0
         self.after_hooks()
 
-    @meter.metered
+    @meter.metered_unless_resting
     def after_hooks(self) -> None:
         """Take the large state again, because hooks may have changed it since the update."""
         if self._stage in (_Stage.RESTORING, _Stage.REFRESHING):
@@ -227,7 +279,7 @@ class TrainerRun(Run):
                 self._look_at_carried(counts=False)
             self._offer(is_first=self._refreshes == 1)
 
-    @meter.metered
+    @meter.metered_unless_resting
     def end_step(self) -> None:
         if self._stage is _Stage.RESTORING:
             self._restore_large(is_last=True)
@@ -260,6 +312,8 @@ class TrainerRun(Run):
         """Record a regular checkpoint that the block writes, so that a script without code to resume can go back."""
         path, began_at = os.path.abspath(path), time.monotonic()
         rehearsal.note(rehearsal.CHECKPOINT)
+        self.check_weights()
+        self._is_requested |= self._has_skipped
         self.release_weights()
         if self.record.is_kept:
             room.give_way()
@@ -277,6 +331,7 @@ class TrainerRun(Run):
         """Save the last step, before the framework loads the best model. A restart runs the script from its first
         line, so a failure in a later training or evaluation would repeat this one. The launcher removes the file."""
         self._require_replay()
+        self.check_weights()
         rehearsal.note(rehearsal.END)
         self._stage = _Stage.ENDED
         self.files.note_finish()
@@ -285,7 +340,10 @@ class TrainerRun(Run):
             self._offer(is_first=False)
         if self.store is not None:
             with reporting.phase(RESCUE):
-                self.files.has_last_step = self.store.save_now(is_final=True)
+                if not self._has_skipped:
+                    self.files.has_last_step = self.store.save_now(is_final=True)
+                elif isinstance(self.store, SlotStore) and self.is_armed:
+                    self.store.file_last_snapshot()
             launcher_link.send(messages.Advanced())
             self.make_room(has_ended=True)
         self.close()
@@ -307,6 +365,76 @@ class TrainerRun(Run):
         self._carried = None
         super().close()
         self._update, self._restore, self._large = None, None, {}
+
+    def _skip_update(self) -> None:
+        self.check.note_update(self.state.optimizers)
+        self.loaders.skip()
+        if isinstance(self.store, SlotStore):
+            self.store.skip_update()
+
+    def _end_skipped_update(self, step: int) -> None:
+        self._update = None
+        self._skipped += 1
+        meter.present.note_update()
+        if self._skipped < CHECKED_STEPS:
+            self.check.begin_step(step + 1)
+        else:
+            self.check.skip_step()
+        if isinstance(self.store, SlotStore) and self.store.is_armed:
+            self.store.keeper.skip_step(step)
+
+    def _exchange_rows(self) -> RankStates | None:
+        def is_flagged() -> bool:
+            return self._needs_comparison(self.state.large.found()) or self._wants_slots()
+
+        if isinstance(self.store, SlotStore):
+            self.store.keeper.voter.interval_s = self._allowed_interval_s()
+        if self.store is None:
+            return None
+        with tensors.fetching(self._ranks.collectives.wait) as fetch:
+            return self.store.begin_update(partial(self._read_row, fetch), is_flagged)
+
+    def _wants_slots(self) -> bool:
+        """Return whether the job could now save at an interval. A survivor has only the present step."""
+        if self._has_tried_slots or self.is_replaying:
+            return False
+        interval_s = self._allowed_interval_s()
+        if interval_s is not None:
+            return interval_s > 0
+        return self._first_update_at is not None and time.monotonic() >= self._first_update_at + pace.PROBATION_S
+
+    def _try_slots(self) -> None:
+        """Replace the survivor's store if any rank asks for that. All ranks call this."""
+        if self._has_tried_slots or not self._ranks.any(self._wants_slots()):
+            return
+        try:
+            self._copy_each_step()
+        except NoRoom as why:
+            launcher_link.log_on_rank_0(WITHOUT_SLOTS % why)
+
+    def _copy_each_step(self) -> None:
+        self._has_tried_slots = True
+        super()._copy_each_step()
+        assert isinstance(self.store, SlotStore)
+        self.store.falls_back = self._leave_slots
+        if self._first_update_at is not None:
+            self.store.keeper.voter.times.first_at = self._first_update_at
+
+    def _leave_slots(self, why: str) -> None:
+        """Go back to the survivor's store, or give up if that cannot serve this training. All ranks call this."""
+        store = self.store
+        assert isinstance(store, SlotStore)
+        store.falls_back = None
+        if self._needs_slots or self.sharing is None or not self.sharing.is_uniform:
+            store.give_up(why)
+            return
+        launcher_link.log_on_rank_0(WITHOUT_SLOTS % why)
+        self._write_at_failure(self.state.state_bytes())
+        store.keeper.voter.shelf.free()
+        self.loaders.note_replicas()
+
+    def _unsaved_steps(self) -> int:
+        return self.store.keeper.voter.plan.tickets[0].gap - 1 if isinstance(self.store, SlotStore) else 0
 
     def _unread(self) -> dict[str, float]:
         return super()._unread() | self.loaders.unread()
@@ -354,7 +482,9 @@ class TrainerRun(Run):
             self._own = replace(self._own, loaders=self._reloads.read())
         position = self._adapter.position()
         parts, audits = [GraphPart.OBJECTS], is_audit(self._steps)
-        small = self._read_step(self._step, parts, is_audit=audits, fetch=lambda it: fetch((it, position)))
+        small = self._read_step(
+            self._step, parts, is_audit=audits, fetch=lambda it: fetch((it, position)), gap=self._gap
+        )
         self._own = replace(self._own, position=position).with_small(small)
         if self._steps == DRY_RUN_STEP:
             reading.check_readable(position)
@@ -384,7 +514,7 @@ class TrainerRun(Run):
         self.store.guard.begin_update()
         with self.disabling_on_error():
             if is_first:
-                update.updated = state.parts(UPDATED, is_audit=is_audit(self._steps))
+                update.updated = state.parts(UPDATED, is_audit=is_audit(self._steps) or self._gap > 0)
                 self.left_out.note(state.left_out(UPDATED))
             elif state.graph.new_large(GraphPart.OBJECTS):  # a hook may have replaced them
                 state.parts([GraphPart.OBJECTS], is_audit=False)
@@ -395,6 +525,7 @@ class TrainerRun(Run):
         try:
             if is_first and update.rows.is_flagged:
                 self._compare(self._large, update.step)
+                self._try_slots()
             if self.sharing is not None and self.is_copied:
                 self._copied.found = self.sharing.copied_here(self._large)
             self.store.end_update(step)
@@ -406,7 +537,8 @@ class TrainerRun(Run):
             return
         step = self.store.last
         try:
-            if is_audit(self._steps) or replicas.is_due(self._steps):
+            if is_audit(self._steps) or self._uncompared >= replicas.COMPARED_STEPS:
+                self._uncompared %= replicas.COMPARED_STEPS
                 self._compare(self._large, self._step)
                 self._copied.found = self.sharing.copied_here(self._large)
             self.store.end_update(step, is_settled=True)
@@ -419,6 +551,7 @@ class TrainerRun(Run):
                 step=update.step,
                 is_final=self._stage is _Stage.ENDED,
                 refreshes=refreshes,
+                unsaved_steps=self._unsaved_steps(),
                 updated=values.encode(update.updated),
                 shared=update.shared(is_copied=self.is_copied, is_dry_run=False),
             )

@@ -7,7 +7,7 @@ rdzv.rescue.catalogue has their format, their places, and the choice among them.
 Without torch, so that the launcher can use them:
 
 plan.py         which steps are saved, where they go, which slots are free, and why; pure. Begin here
-pace.py         its arithmetic: the limits for memory and disk, the cost of a copy, the rest between writes; pure
+pace.py         its arithmetic: the limits for memory and disk, the cost of a copy, the intervals; pure
 filing.py       lets the mover write a slot to the folder
 memory.py       the memory that is left on the node
 slowdown.py     how long transfers to the partner rest; pure

@@ -13,6 +13,10 @@ FAR_APART = (
     "the ranks are several steps apart, and none waits for another, so --rescue saves fewer steps. "
     "rdzvctl status shows what a failure would cost"
 )
+HEALTHY = (
+    "the job has trained for ten minutes without a fault, so it saves fewer steps from now on. A failure repeats "
+    "seconds at first, and up to five minutes after some days (--rescue-interval)"
+)
 REASONS = {
     Reason.NONE: "",
     Reason.SLOW_COPY: "a copy holds its step up",
@@ -26,6 +30,7 @@ REASONS = {
     Reason.NOT_FINITE: "the weights are not finite",
     Reason.NO_MEMORY: "a node is short of memory",
     Reason.ERROR: "a copy has failed",
+    Reason.INTERVAL: "the interval has not passed",
 }
 
 
@@ -48,6 +53,8 @@ class Announcer:
                 f"a node has memory for only {plan.slot_count} copies of its shards, so copies pause during a write to "
                 "the folder. A failure then also repeats the steps of that pause"
             )
+        if plan.gap > 1 and plan.healthy.given_s is None:
+            launcher_link.say_once(HEALTHY)
         if plan.stride.boundaries >= FAR_STRIDE:
             launcher_link.say_once(FAR_APART)
         if plan.lasting_interval > self._interval or plan.pace.interval != before.pace.interval:
@@ -73,7 +80,8 @@ def describe(before: Plan, decision: Decision) -> str:
     last = before.last_ticket
     for ticket in (ticket for ticket in plan.tickets if ticket not in before.tickets):
         if ticket.boundary > last + 1:
-            parts.append(f"boundaries {last + 1} to {ticket.boundary - 1} get no ticket: {_named(Reason.LATE_TICKET)}")
+            why = Reason.INTERVAL if plan.gap > 1 else Reason.LATE_TICKET
+            parts.append(f"boundaries {last + 1} to {ticket.boundary - 1} get no ticket: {_named(why)}")
         slot = f"no slot: {_named(ticket.reason)}" if ticket.slot is None else f"slot {ticket.slot}"
         parts.append(f"boundary {ticket.boundary} gets {slot}")
         last = ticket.boundary

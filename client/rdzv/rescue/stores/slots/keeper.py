@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from rdzv.compat.swallowed import log_swallowed
 from rdzv.rescue import job, launcher_link, messages
+from rdzv.rescue.budget import meter
 from rdzv.rescue.catalogue.core.label import BLIND, Label, Name, Seal
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.place import PROBE_S, within
@@ -23,7 +24,7 @@ from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots import pace, writes
 from rdzv.rescue.stores.slots.copier import Mark
 from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.stores.slots.plan import Decision, Destination, Snapshot, Ticket, Vote, first_plan
+from rdzv.rescue.stores.slots.plan import Decision, Destination, Reason, Snapshot, Ticket, Vote, first_plan
 from rdzv.rescue.stores.slots.sends import UNPAIRED, Sends
 from rdzv.rescue.stores.slots.shelf import Shelf
 from rdzv.rescue.stores.slots.voter import Outlet, Voter
@@ -75,7 +76,8 @@ class SlotKeeper:
 
         rank = exchange.rank()
         has_partner = job.present().has_partner
-        fewest, any_has_partner, any_lacks_partner = ranks.greatest([-len(slots), has_partner, not has_partner])
+        own = [-len(slots), has_partner, not has_partner, bool(job.present().interval_s)]
+        fewest, any_has_partner, any_lacks_partner, has_given_interval = ranks.greatest(own)
         count = min(-fewest, pace.SLOTS_MAX)
         at_partners = None
         if start.at_partners is not None and any_has_partner:
@@ -85,6 +87,7 @@ class SlotKeeper:
             tickets_max=tickets,
             resumed_step=start.step,
             at_partners=at_partners,
+            has_given_interval=bool(has_given_interval),
         )
         is_recorded = rank == 0 and plan.slot_count and not start.is_away
         generation = files.begin_generation(start.seen) if is_recorded else start.seen + 1
@@ -125,6 +128,8 @@ class SlotKeeper:
         if self.voter.times.reached >= ticket.boundary:
             return
         self.voter.reach_boundary(step)
+        if not self.voter.is_vote_due:
+            return
         if ticket.slot is None:
             self.voter.decline(ticket, step, ticket.reason)
             return
@@ -133,13 +138,19 @@ class SlotKeeper:
         small = _result_of(read)
         fill = partial(self.voter.fill, ticket, step, lambda: (mark.result(), small.result()))
         try:
-            self._copy = self._thread.submit(fill)
+            self._copy = self._thread.submit(meter.present.beside()(fill))
         except RuntimeError:  # no thread can be started. The pool would still make this call later
             log_swallowed()
             self._thread.shutdown(cancel_futures=True)
             fill()
         if not self.voter.may_overlap:
             self.wait()
+
+    def skip_step(self, step: int) -> None:
+        """Call this in the place of `end_step` if the state of the step has not been read."""
+        self.voter.reach_boundary(step)
+        if self.voter.is_vote_due:
+            self.voter.decline(self.voter.plan.tickets[0], step, Reason.UNREAD)
 
     def copy_provisionally(self, ticket: Ticket, step: int, small: dict[str, Any], seal: Seal) -> None:
         """Copy the last `mark` in this thread, for an owner that votes by itself."""
@@ -149,7 +160,7 @@ class SlotKeeper:
 
     def wait(self, seconds: float | None = None) -> None:
         """Return when this rank's copy has ended, or after this long."""
-        if self._copy is not None:
+        if self._copy is not None and not self._copy.done():
             wait([self._copy], seconds)
 
     def before_update(self, greatest: Callable[[Sequence[int]], list[int]] | None = None) -> None:

@@ -1,4 +1,4 @@
-"""The arithmetic of plan.py: how many slots fit, what a copy costs, and how long writes rest. Pure."""
+"""The arithmetic of plan.py: how many slots fit, what a copy costs, and how often saving pays. Pure."""
 
 from __future__ import annotations
 
@@ -24,6 +24,11 @@ WRITE_SHARE = 0.02  # of the time, at most
 WRITE_COST = 0.1  # an assumption: the share of its time that a write in the background takes from the training
 HOST_LIFE_S = 30 * 86400.0  # an assumption: the mean time until a host dies without notice
 RETRY_S = 60.0  # after a write that has failed
+PROBATION_S = 600.0  # of training without a fault, in which each step is saved
+INTERVAL_MAX_S = 300.0  # of the automatic interval
+WARM_UP_SAVES = 3  # of a round, before any interval. They check its resume, and time its steps
+TIMED_SAVES = 5
+STEP_MIN_S = 1e-4
 
 
 def room_for_slots(free_bytes: int, *, surge_bytes: float) -> float:
@@ -104,7 +109,66 @@ class Pace:
 
 
 def _needed(cost_s: float, step_s: float, free_s: float) -> int:
-    return 1 if cost_s <= free_s else math.ceil(cost_s / (WAIT_SHARE * max(step_s, 1e-4)))
+    return 1 if cost_s <= free_s else math.ceil(cost_s / (WAIT_SHARE * max(step_s, STEP_MIN_S)))
+
+
+def paying_interval_s(cost_s: float, healthy_s: float) -> float:
+    """Return Young and Daly's interval for work of this cost, this long after the last fault. 0: in each step.
+
+    Rule "Saving must pay": For ten minutes after its start or a fault, a job saves each step. Then its interval is the
+    square root of twice the cost of a saved step times the time since that fault, and at most five minutes.
+    Why: A job that fails once a month loses more by saving each step than by repeating a few minutes.
+    Checked in tests/sim/test_plan.py.
+    """
+    if healthy_s < PROBATION_S:
+        return 0.0
+    return min(math.sqrt(2 * cost_s * healthy_s), INTERVAL_MAX_S)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Interval:
+    """The time from one saved step to the next, and the measurements from which it follows."""
+
+    given_s: float | None = 0.0  # by `--rescue-interval`; None: auto; 0: each step is saved
+    limit_s: float = math.inf  # of the automatic one, because a write needs a new snapshot
+    healthy_s: float = 0.0  # of training since the last fault
+    costs_s: tuple[float, ...] = ()  # of the last saved steps
+    steps_s: tuple[float, ...] = ()  # the mean time of the steps before each of those
+
+    @property
+    def cost_s(self) -> float:
+        return statistics.median_low(self.costs_s or (0.0,))
+
+    @property
+    def is_timed(self) -> bool:
+        return len(self.steps_s) >= WARM_UP_SAVES
+
+    @property
+    def seconds(self) -> float:
+        if self.given_s is not None:
+            return self.given_s
+        return min(paying_interval_s(self.cost_s, self.healthy_s), self.limit_s)
+
+    @property
+    def steps(self) -> int:
+        """The same in steps, because the ranks share no clock. Slower steps count at once, and quicker ones later."""
+        if not self.is_timed:
+            return 1
+        step_s = max(self.steps_s[-1], statistics.median(self.steps_s), STEP_MIN_S)
+        return max(1, int(self.seconds / step_s))
+
+    def after_save(self, cost_s: float, step_s: float) -> Interval:
+        """Return the interval with the measurements of one more saved step."""
+        costs_s = (*self.costs_s, cost_s)[-TIMED_SAVES:]
+        return replace(self, costs_s=costs_s, steps_s=(*self.steps_s, step_s)[-TIMED_SAVES:])
+
+    def rest_s(self, delay_s: float) -> float:
+        """Return the least time between two transfers or writes, if each holds the steps up for this long."""
+        return paying_interval_s(delay_s, self.healthy_s) if self.given_s is None else 0.0
+
+    def is_over(self, left_s: float) -> bool:
+        """Return whether a rest with this time left ends nearer to the present saved step than to the next."""
+        return left_s <= (self.seconds / 2 if self.steps > 1 else 0)
 
 
 def rest_s(took_s: float, nodes: int) -> float:

@@ -8,8 +8,9 @@ the same `Plan`, because all give the same votes to `decide`:
 A ticket comes before its boundary, so a rank never has to wait for the others. If ranks copied first and agreed
 afterwards, those that are some steps apart could be left with no step in common.
 
-A step is saved only if its ticket has a slot and all ranks have filled that. So there are three ways to miss one:
+A step is saved only if its ticket has a slot and all ranks have filled that. So there are four ways to miss one:
 
+- it is in the *gap* between two tickets of a healthy job, and no rank reads it: see `pace.Interval` and `Plan.skips`
 - its ticket has no slot: see `_ticket_for`
 - a rank has not filled the slot: see `Vote.failure`
 - its boundary gets no ticket, because the ranks are far apart: see `_open_tickets`
@@ -20,14 +21,16 @@ no ticket has the slot of the last whole snapshot, and that this snapshot is no 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, IntEnum
 from typing import NamedTuple
 
-from rdzv.rescue.stores.slots.pace import SLOTS_MAX, SLOTS_MIN, SLOTS_WITH_PARTNER, Pace
+from rdzv.rescue.stores.slots.pace import SLOTS_MAX, SLOTS_MIN, SLOTS_WITH_PARTNER, Interval, Pace
 
 LOOP_TICKETS = 6  # that are open at once. Ranks that are fewer steps apart miss none, if they have a slot for each
+WARM_UP_TICKETS = 2  # the same while a given interval waits for the time of a step
 PUNCTUAL_VOTES = 16  # in a row, after which the stride is halved
 
 
@@ -50,6 +53,9 @@ class Reason(IntEnum):
     NOT_FINITE = 9  # its weights are not finite, and must not replace good ones
     NO_MEMORY = 10  # its node has no room for the slot, or has freed it for the script. Also: the plan has no slots
     ERROR = 11  # the copy has raised an exception, which ends the rescue
+
+    # The ticket is in a gap, and only asks whether a transfer has ended.
+    INTERVAL = 12
 
 
 class Destination(Enum):
@@ -86,6 +92,12 @@ class Vote(NamedTuple):
     partner_us: int = 0
     must_copy: int = False  # the job stops, so the next boundary is copied at any cost
     must_store: int = False  # the same for a write of the last whole snapshot
+    needs_each_step: int = True  # by `--rescue-interval=0`, by its driver, or while it retries a refused update
+    interval_us: int = 0  # of `--rescue-interval`; 0: auto
+    write_interval_us: int = 0  # of `--rescue-write-interval`; 0: auto
+    healthy_us: int = 0  # since the first boundary of the round
+    spent_us: int = 0  # the CPU time of the rescue since the last saved step, in all threads
+    mean_step_us: int = 0  # since that step
 
     def sender(self, destination: Destination) -> Sender:
         return Sender(self.storage if destination is Destination.STORAGE else self.partner)
@@ -100,6 +112,7 @@ class Ticket(NamedTuple):
     boundary: int
     slot: int | None
     reason: Reason = Reason.NONE  # why it has no slot
+    gap: int = 1  # the most boundaries from this one to the next copy, in a healthy job
 
 
 class Snapshot(NamedTuple):
@@ -147,6 +160,14 @@ class Plan:
     planned_interval: int = 1  # a longer one that still has an effect, until a boundary after `planned_until` is saved
     planned_until: int = 0
     stride: Stride = field(default_factory=Stride)
+    healthy: Interval = field(default_factory=Interval)
+    gap: int = 1  # that follows the newest snapshot
+    requested: range = range(0)  # the boundaries of the last `with_request`
+
+    @property
+    def has_gaps(self) -> bool:
+        """Whether the job saves at its interval, and not each step."""
+        return self.gap > 1 or any(ticket.gap > 1 for ticket in self.tickets)
 
     @property
     def lasting_interval(self) -> int:
@@ -160,7 +181,7 @@ class Plan:
     @property
     def promised_steps(self) -> int:
         """The most steps that a dead worker repeats if the ranks keep in step, with the interrupted one."""
-        return max(self.interval, self.planned_interval) + 1
+        return max(self.interval, self.planned_interval, self.gap) + 1
 
     def ticket_of(self, boundary: int) -> Ticket | None:
         return next((ticket for ticket in self.tickets if ticket.boundary == boundary), None)
@@ -171,6 +192,10 @@ class Plan:
             return boundary >= self.next_copy
         ticket = self.ticket_of(boundary)
         return ticket is not None and ticket.slot is not None
+
+    def skips(self, boundary: int) -> bool:
+        """Return whether this boundary is in a gap, so that a rank only counts it."""
+        return self.has_gaps and not self.may_copy(boundary)
 
     def pinned(self) -> set[Snapshot]:
         """Return the snapshots that are being sent, and that of the partners: all go back to it if a host dies."""
@@ -203,7 +228,12 @@ class Decision:
 
 
 def first_plan(
-    *, slot_count: int, tickets_max: int, resumed_step: int | None, at_partners: Snapshot | None = None
+    *,
+    slot_count: int,
+    tickets_max: int,
+    resumed_step: int | None,
+    at_partners: Snapshot | None = None,
+    has_given_interval: bool = False,
 ) -> Plan:
     """Return the plan of a new round. The snapshot that it has resumed from counts as that of slot 0.
 
@@ -213,18 +243,32 @@ def first_plan(
     plan = Plan(slot_count=slot_count, tickets_max=tickets_max, whole=whole)
     if at_partners is not None and slot_count >= SLOTS_WITH_PARTNER:
         plan = replace(plan, delivered={Destination.PARTNER: at_partners})
-    return _open_tickets(plan, reached=0)
+    return _open_tickets(plan, reached=0, is_warming_up=has_given_interval)
+
+
+def with_request(plan: Plan, boundaries: range) -> Plan:
+    """Return a plan that ends its gap early, and copies these boundaries, as for an evaluation or a checkpoint.
+
+    All ranks must call this between the same two votes.
+    """
+    is_past = plan.whole is not None and plan.whole.boundary >= boundaries.start
+    if is_past or not any(map(plan.skips, boundaries)):
+        return plan
+    return _open_tickets(_end_gap(plan, boundaries), reached=0)
 
 
 def decide(plan: Plan, votes: Iterable[Vote]) -> Decision:
     """Return what follows from the votes of all ranks on the oldest ticket. Their tally alone gives the same result."""
     tally = Vote(*map(max, zip(*votes, strict=True)))
     closed = None if tally.is_early else plan.tickets[0]
+    had_gaps = plan.has_gaps
     reason = Reason.NONE
     if closed is not None:
         reason = Reason.NO_MEMORY if tally.has_given_way else closed.reason or Reason(tally.failure)
         plan = _close_ticket(plan, tally, reason)
     is_fresh = closed is not None and reason is Reason.NONE
+    has_failed = closed is not None and closed.slot is not None and not is_fresh
+    plan = _set_interval(plan, tally, is_fresh=is_fresh)
 
     ended = {place: snapshot for place, snapshot in plan.sending.items() if tally.sender(place) is not Sender.BUSY}
     plan = _fit_memory(_end_transfers(plan, tally, ended), tally)
@@ -233,10 +277,13 @@ def decide(plan: Plan, votes: Iterable[Vote]) -> Decision:
 
     if tally.must_copy:
         plan = replace(plan, tickets=(), last_ticket=tally.reached, next_copy=0, stride=Stride())
-    plan = _open_tickets(plan, tally.reached)
+    elif had_gaps and (has_failed or tally.has_given_way or not plan.slot_count):
+        plan = _retry_soon(plan, tally.reached)
+    is_warming_up = bool(plan.healthy.given_s) and not plan.healthy.is_timed
+    plan = _open_tickets(plan, tally.reached, is_warming_up=is_warming_up)
+    plan = _ask_about_transfers(plan, tally.reached)
 
     # This changes only later tickets, so that `may_copy` holds.
-    has_failed = closed is not None and closed.slot is not None and not is_fresh
     plan = _set_pace(plan, tally, has_failed=has_failed)
     return Decision(plan=plan, tally=tally, closed=closed, reason=reason, ended=ended, begun=begun)
 
@@ -244,11 +291,52 @@ def decide(plan: Plan, votes: Iterable[Vote]) -> Decision:
 def _close_ticket(plan: Plan, tally: Vote, reason: Reason) -> Plan:
     """The slot of the snapshot before becomes free only here, when all ranks are known to have a newer one."""
     ticket = plan.tickets[0]
-    whole = plan.whole
     if reason is Reason.NONE and ticket.slot is not None:
-        whole = Snapshot(ticket.boundary, tally.step, ticket.slot)
-    stride = plan.stride.after(ticket, is_late=tally.failure == Reason.LATE_TICKET, last_ticket=plan.last_ticket)
-    return replace(plan, tickets=plan.tickets[1:], whole=whole, stride=stride)
+        plan = replace(plan, whole=Snapshot(ticket.boundary, tally.step, ticket.slot), gap=ticket.gap)
+    stride = plan.stride
+    if ticket.reason is not Reason.INTERVAL and ticket.boundary not in plan.requested:  # those come at short notice
+        stride = stride.after(ticket, is_late=tally.failure == Reason.LATE_TICKET, last_ticket=plan.last_ticket)
+    return replace(plan, tickets=plan.tickets[1:], stride=stride)
+
+
+def _set_interval(plan: Plan, tally: Vote, *, is_fresh: bool) -> Plan:
+    """A saved step costs its CPU time, or the time by which its copy has held a step up if that is more."""
+    healthy = replace(
+        plan.healthy,
+        given_s=0.0 if tally.needs_each_step else tally.interval_us / 1e6 or None,
+        limit_s=tally.write_interval_us / 1e6 or math.inf,
+        healthy_s=tally.healthy_us / 1e6,
+    )
+    if is_fresh:
+        healthy = healthy.after_save(max(tally.spent_us / 1e6, plan.pace.cost_s), tally.mean_step_us / 1e6)
+    return replace(plan, healthy=healthy)
+
+
+def _end_gap(plan: Plan, requested: range) -> Plan:
+    earlier = tuple(ticket for ticket in plan.tickets if ticket.boundary < requested.start)
+    return replace(
+        plan, tickets=earlier, last_ticket=requested.start - 1, next_copy=requested.start, requested=requested
+    )
+
+
+def _retry_soon(plan: Plan, reached: int) -> Plan:
+    """A lost copy does not wait for another gap. The step in progress has begun unread, so it cannot be saved."""
+    soon = reached + 1 + plan.stride.boundaries
+    if any(ticket.slot is not None and ticket.boundary <= soon for ticket in plan.tickets):
+        return plan
+    gap = max(plan.gap, soon - reached) if plan.slot_count else 1
+    return replace(plan, tickets=(), last_ticket=reached, next_copy=soon, gap=gap, requested=range(0))
+
+
+def _ask_about_transfers(plan: Plan, reached: int) -> Plan:
+    """Vote within a gap while a transfer runs, at doubling distances. Only a vote shows its end, or its failure."""
+    following = plan.tickets[0]
+    if plan.gap == 1 or not plan.sending or plan.whole is None or following.reason is Reason.INTERVAL:
+        return plan
+    boundary = reached + max(1, reached - plan.whole.boundary)
+    if boundary >= following.boundary:
+        return plan
+    return replace(plan, tickets=(Ticket(boundary, None, Reason.INTERVAL), *plan.tickets))
 
 
 def _end_transfers(plan: Plan, tally: Vote, ended: Mapping[Destination, Snapshot]) -> Plan:
@@ -302,15 +390,32 @@ def _transfers_to_begin(plan: Plan, tally: Vote, *, is_fresh: bool) -> dict[Dest
     return {place: whole for place in idle if is_wanted[place]}
 
 
-def _open_tickets(plan: Plan, reached: int) -> Plan:
-    """Add tickets up to the limit. Boundaries that a rank has left behind, or that the stride skips, get none."""
-    while len(plan.tickets) < plan.tickets_max:
-        ticket = _ticket_for(plan, max(plan.last_ticket + plan.stride.boundaries, reached))
+def _open_tickets(plan: Plan, reached: int, *, is_warming_up: bool = False) -> Plan:
+    """Add tickets up to the limit. Boundaries that a rank has left behind, or that the stride skips, get none.
+
+    No ticket follows a gap before the vote on its beginning, so that each gap rests on recent measurements.
+    """
+    limit = min(plan.tickets_max, WARM_UP_TICKETS) if is_warming_up else plan.tickets_max
+    while len(plan.tickets) < limit and all(ticket.gap == 1 for ticket in plan.tickets):
+        ticket = _ticket_for(plan, max(_next_boundary(plan), reached))
         if ticket.reason is Reason.NO_FREE_SLOT and plan.tickets:
             break  # the next vote may free one in time
-        next_copy = plan.next_copy if ticket.slot is None else ticket.boundary + plan.interval
+        distance = 1 if ticket.boundary + 1 in plan.requested else max(plan.interval, ticket.gap)
+        next_copy = plan.next_copy if ticket.slot is None else ticket.boundary + distance
         plan = replace(plan, tickets=(*plan.tickets, ticket), last_ticket=ticket.boundary, next_copy=next_copy)
     return plan
+
+
+def _next_boundary(plan: Plan) -> int:
+    if plan.last_ticket + 1 in plan.requested:
+        return plan.last_ticket + 1
+    boundary = plan.last_ticket + plan.stride.boundaries
+    return max(boundary, plan.next_copy) if plan.gap > 1 else boundary
+
+
+def _gap_after(plan: Plan, boundary: int) -> int:
+    steps = plan.healthy.steps
+    return 1 if steps == 1 or boundary + 1 in plan.requested else max(steps, plan.interval)
 
 
 def _ticket_for(plan: Plan, boundary: int) -> Ticket:
@@ -321,14 +426,17 @@ def _ticket_for(plan: Plan, boundary: int) -> Ticket:
             return Ticket(boundary, None, Reason.SLOW_CAPTURE)
         return Ticket(boundary, None, Reason.SLOW_COPY if plan.pace.interval > 1 else Reason.TRIAL)
     free = plan.free_slots()
-    return Ticket(boundary, free[0]) if free else Ticket(boundary, None, Reason.NO_FREE_SLOT)
+    if not free:
+        return Ticket(boundary, None, Reason.NO_FREE_SLOT)
+    return Ticket(boundary, free[0], gap=_gap_after(plan, boundary))
 
 
 def _set_pace(plan: Plan, tally: Vote, *, has_failed: bool) -> Plan:
     """Follow the measured costs. A copy that has failed, or that a write waits for, does not wait for the interval."""
-    pace = plan.pace.after_step(tally.step_us / 1e6, tally.copy_us / 1e6) if tally.step_us else plan.pace
+    is_timed = tally.step_us and not plan.has_gaps
+    pace = plan.pace.after_step(tally.step_us / 1e6, tally.copy_us / 1e6) if is_timed else plan.pace
     is_awaited = tally.storage == Sender.READY and Destination.STORAGE not in plan.sending
-    is_planned = any(ticket.slot is not None for ticket in plan.tickets)
+    is_planned = plan.has_gaps or any(ticket.slot is not None for ticket in plan.tickets)
     next_copy = plan.last_ticket + 1 if (has_failed or is_awaited) and not is_planned else plan.next_copy
     paced = replace(plan, pace=pace, capture_interval=tally.capture_interval, next_copy=next_copy)
     if paced.interval < plan.interval:

@@ -15,10 +15,9 @@ from rdzv.rescue.stores.slots import pace, remote, slowdown
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Sender
 from rdzv.rescue.stores.slots.slowdown import CoreTimes, Span
-from rdzv.rescue.stores.slots.step_times import StepTimes
+from rdzv.rescue.stores.slots.step_times import StepTimes, core_times
 from rdzv.rescue.stores.slots.writes import duration, require_finite
 from rdzv.state.errors import reason
-from rendezvousd.common.text_files import read_kernel_file
 
 INTERVAL_MIN_S = 0.1  # each transfer has a fixed cost of a few milliseconds
 SIDES = 2  # a node also receives a shard, which takes about the CPU time of sending one
@@ -42,6 +41,7 @@ class Sends:
         self.step = 0
         self.outlives_host = True  # False: only for some nodes
         self.promised_s: float | None = None
+        self.interval = pace.Interval()
         self._rank = rank
         self._parts = parts
         self._times = times
@@ -73,7 +73,8 @@ class Sends:
             needs_quiet_step = self._must_compare(self._label)
         else:
             needs_quiet_step = self._compared is not None and not self._since(self._compared[1]).steps
-        rests = needs_quiet_step or self._parts.is_on_two_hosts or time.monotonic() < self._rests_until
+        has_rested = self.interval.is_over(self._rests_until - time.monotonic())
+        rests = needs_quiet_step or self._parts.is_on_two_hosts or not has_rested
         return Sender.RESTING if rests else Sender.READY
 
     def begin(self, slot: Slot, label: Label) -> None:
@@ -84,8 +85,8 @@ class Sends:
         self.problem = ""
         self._label = label
         self._began = self._now()
-        self._began_with = _core_times()
-        self._rests_until = time.monotonic() + INTERVAL_MIN_S
+        self._began_with = core_times()
+        self._rests_until = time.monotonic() + max(INTERVAL_MIN_S, self._paying_rest_s())
         self._is_checked.clear()
         self._thread = None
         thread = threading.Thread(target=self._send, args=(slot, label), name="rdzv-shard-send", daemon=True)
@@ -116,6 +117,8 @@ class Sends:
             self._rests_until = max(self._rests_until, time.monotonic() + rest_s)
         self._note_delay(during)
         self._promise(2 * took_s + rest_s, during)
+        if self.promised_s is not None:
+            self.promised_s += self._paying_rest_s()
 
     def wait(self) -> None:
         if self._thread is not None:
@@ -162,9 +165,11 @@ class Sends:
         during = self._since(self._began)
         return self._gives_way and not self._slowdown.is_negligible(self._node_bytes(label), self.took_s, during)
 
+    def _paying_rest_s(self) -> float:
+        return self.interval.rest_s(self._slowdown.cost_s(self.took_s)) if self._gives_way else 0.0
+
     def _note_delay(self, during: Span) -> None:
-        now = _core_times()
-        training = CoreTimes(now.ran_s - self._began_with.ran_s, now.waited_s - self._began_with.waited_s)
+        training = core_times().since(self._began_with)
         self._slowdown.note_delay(slowdown.delay_s(self._cpu_s * len(self._own_node), during, training))
 
     def _note_failure(self, problem: str) -> None:
@@ -193,9 +198,3 @@ class Sends:
     def _since(self, then: Span) -> Span:
         now = self._now()
         return Span(now.steps - then.steps, now.seconds - then.seconds)
-
-
-def _core_times() -> CoreTimes:
-    """Return those of the main thread since its start. They are 0 if the kernel does not count them."""
-    ran_ns, waited_ns, *_ = read_kernel_file("/proc/self/schedstat").split() or ("0", "0")
-    return CoreTimes(int(ran_ns) / 1e9, int(waited_ns) / 1e9)

@@ -34,6 +34,9 @@ class CoreTimes(NamedTuple):
     ran_s: float
     waited_s: float
 
+    def since(self, then: CoreTimes) -> CoreTimes:
+        return CoreTimes(self.ran_s - then.ran_s, self.waited_s - then.waited_s)
+
 
 def delay_s(cpu_s: float, during: Span, training: CoreTimes) -> float:
     """Return how long a transfer with this CPU time has held these steps up.
@@ -76,19 +79,24 @@ class Slowdown:
         return node_bytes <= TINY_BYTES or self._usual_delay_s() <= allowed_s
 
     def rest_s(self, took_s: float, during: Span) -> float:
-        """Return the rest after a transfer that has taken this long, within these steps.
+        """Return the rest after a transfer that has taken this long, within these steps."""
+        if len(self._costs_s) < COMPARED_MIN:
+            return 0.0
+        return max(0.0, min(self.cost_s(took_s) / SHARE - during.seconds, REST_MAX * during.seconds))
+
+    def cost_s(self, took_s: float) -> float:
+        """Return how long a transfer of this length holds the steps up.
 
         Its cost is its usual delay, unless three quarters of the comparisons show more, or less. The
         noise of busy cores would otherwise lead both to long lags and to runs of transfers without any rest.
         """
         costs_s = sorted(self._costs_s)
         if len(costs_s) < COMPARED_MIN:
-            return 0.0
+            return self._usual_delay_s()
         quarter = (len(costs_s) - 1) // 4
         at_least_s = costs_s[quarter]
         at_most_s = min(max(costs_s[-1 - quarter], NOISE_S), took_s)
-        cost_s = min(max(self._usual_delay_s(), at_least_s), at_most_s)
-        return max(0.0, min(cost_s / SHARE - during.seconds, REST_MAX * during.seconds))
+        return min(max(self._usual_delay_s(), at_least_s), at_most_s)
 
     def _usual_delay_s(self) -> float:
         return statistics.median_low(self._delays_s or [0.0])

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from rdzv import stopping
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import launcher_link, messages
 from rdzv.rescue.catalogue.places.folder import Folder
@@ -17,6 +18,10 @@ from rdzv.state.exchange import Exchange, RankStates
 
 LAST_COPY_S = 2.0  # at a break; the launcher waits 10 s for an answer
 LATE_CHECK_S = 0.5
+MISSED_STOP = (
+    "no step has ended in time for the stop, so the job keeps the snapshot of step {saved}, and will repeat the steps "
+    "up to {finished} (--rescue-interval)"
+)
 
 
 class SlotStore(StepStore):
@@ -25,7 +30,9 @@ class SlotStore(StepStore):
     def __init__(self, folder: Folder, ranks: Exchange, keeper: SlotKeeper) -> None:
         self.keeper = keeper
         self.before_copy: Callable[[], object] = lambda: None  # it never returns if the last update must not count
+        self.at_break: Callable[[], object] = lambda: None  # the same for unsaved steps, which all ranks then report
         self.wait_for_copy: Callable[[float], object] = keeper.wait  # for at most this many seconds
+        self.falls_back: Callable[[str], None] | None = None  # replaces this store, if the training can do without it
         self._is_marked = False
         ranks.keep_to_peers()
         super().__init__(folder, ranks)
@@ -48,6 +55,28 @@ class SlotStore(StepStore):
         super().end_update(step)
         if step is not None and is_settled:
             self.keeper.end_step(step.step, self._reader(step))
+
+    def skip_update(self) -> None:
+        """Call this in the place of `begin_update` in a step that is not read. Most of those have no vote."""
+        self.last = None
+        if self.keeper.voter.is_vote_due:
+            try:
+                self.keeper.before_update()
+            except Refused as why:
+                self.give_up(str(why))
+
+    def file_last_snapshot(self) -> None:
+        """Write it to the folder, for a training that has ended within a gap. All ranks call this."""
+        try:
+            self.keeper.file_now()
+        except Refused as why:
+            self.give_up(str(why))
+
+    def give_up(self, why: str) -> None:
+        if self.falls_back is None:
+            super().give_up(why)
+        else:
+            self.falls_back(why)
 
     def release_weights(self, *, is_update: bool = False) -> None:
         self.keeper.wait()
@@ -73,6 +102,7 @@ class SlotStore(StepStore):
             self._read_late_checks()
             self.compare_skipped()
             self.wait_for_copy(LAST_COPY_S)
+            self._name_missed_stop()
         launcher_link.send(messages.HoldsNothing())
 
     def close(self) -> None:
@@ -84,12 +114,19 @@ class SlotStore(StepStore):
         self._is_marked = True
         self.keeper.mark()
 
+    def _name_missed_stop(self) -> None:
+        voter = self.keeper.voter
+        whole = voter.plan.whole
+        if stopping.is_prepared() and voter.plan.has_gaps and whole is not None and whole.step < voter.finished - 1:
+            launcher_link.log_on_rank_0(MISSED_STOP.format(saved=whole.step, finished=voter.finished))
+
     def _read_late_checks(self) -> None:
         """A faster rank may have refused the last update. The daemon finds the origin only if this one reports too."""
 
         def read() -> None:
             with suppress(Exception):
                 self.before_copy()
+                self.at_break()
 
         thread = threading.Thread(target=read, name="rdzv-late-check", daemon=True)
         thread.start()

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
 from rdzv.compat.swallowed import log_swallowed
-from rdzv.rescue import launcher_link, messages
+from rdzv.rescue import job, launcher_link, messages
 from rdzv.rescue.catalogue.core.copying import Cover, step_without_host
 from rdzv.rescue.catalogue.core.label import Label, Seal
 from rdzv.rescue.catalogue.places.slots import Slot
@@ -17,7 +18,17 @@ from rdzv.rescue.stores.slots import image, pace
 from rdzv.rescue.stores.slots.announcements import REASONS, Announcer
 from rdzv.rescue.stores.slots.copier import Mark
 from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.stores.slots.plan import Decision, Destination, Plan, Reason, Sender, Ticket, Vote, decide
+from rdzv.rescue.stores.slots.plan import (
+    Decision,
+    Destination,
+    Plan,
+    Reason,
+    Sender,
+    Ticket,
+    Vote,
+    decide,
+    with_request,
+)
 from rdzv.rescue.stores.slots.sends import LOSS
 from rdzv.rescue.stores.slots.shelf import Shelf
 from rdzv.rescue.stores.slots.step_times import StepTimes
@@ -33,6 +44,7 @@ class Outlet(Protocol):
     step: int  # the newest one that all ranks have delivered; 0: none
     outlives_host: bool  # False: the destination is a disk of the same host
     promised_s: float | None  # the most that a dead host costs, as the job has said
+    interval: pace.Interval  # the voter sets that of the present plan
 
     def state(self) -> Sender: ...
 
@@ -53,7 +65,7 @@ class _Outcome(NamedTuple):
 class Voter:
     """Follows the `Plan` on one rank. It has no thread: its owner calls `fill`, `vote` and `follow` one at a time.
 
-    Any thread may read `plan`, and set `is_spoiled` and `capture_interval`.
+    Any thread may read `plan`, and set `is_spoiled`, `capture_interval` and `interval_s`.
     """
 
     def __init__(
@@ -67,6 +79,8 @@ class Voter:
         self.is_spoiled = False  # the weights of this rank are not finite
         self.reading_s = 0.0  # see `messages.Snapshots`
         self.capture_interval = 1
+        self.interval_s: float | None = 0.0  # that this rank allows; see `pace.Interval.given_s`
+        self._write_interval_s = job.present().write_interval_s
         self.finished = 0  # the step before the newest boundary
         self.may_overlap = True  # a copy may run beside the next step, because no hook has changed its tensors
         self._blank = blank
@@ -80,6 +94,15 @@ class Voter:
         """Count the boundary after this step. The training thread calls this, also during the other calls."""
         self.finished = step
         self.times.note_boundary()
+
+    @property
+    def is_vote_due(self) -> bool:
+        return self.plan.tickets[0].boundary <= self.times.reached
+
+    def request(self, boundaries: range) -> None:
+        """See `with_request`."""
+        self.plan = with_request(self.plan, boundaries)
+        self._outcomes = {ticket: outcome for ticket, outcome in self._outcomes.items() if ticket in self.plan.tickets}
 
     def fill(
         self, ticket: Ticket, step: int, read: Callable[[], tuple[Mark, dict[str, Any]]], seal: Seal | None = None
@@ -125,6 +148,12 @@ class Voter:
             storage_us=int(1e6 * storage.took_s),
             partner=Sender.RESTING if partner is None else partner.state(),
             partner_us=0 if partner is None else int(1e6 * partner.took_s),
+            needs_each_step=self.interval_s == 0,
+            interval_us=math.ceil(1e6 * (self.interval_s or 0)),
+            write_interval_us=math.ceil(1e6 * (self._write_interval_s or 0)),
+            healthy_us=int(1e6 * self.times.healthy_s),
+            spent_us=int(1e6 * self.times.spent_s),
+            mean_step_us=int(1e6 * self.times.mean_step_s),
         )
 
     def follow(self, tally: Vote, ranks: Exchange) -> Decision:
@@ -143,6 +172,10 @@ class Voter:
             self.shelf.free()
             raise NoRoom(ranks.first(lack))
         self._tidy(before, decision)
+        if decision.has_saved:
+            self.times.note_save()
+        for outlet in self.outlets.values():
+            outlet.interval = self.plan.healthy
         for place in decision.ended:
             outlet = self.outlets[place]
             problem = ranks.first(outlet.problem) if tally.sender(place) is Sender.FAILED else ""
@@ -213,7 +246,12 @@ class Voter:
         in_memory = 0 if whole is None else whole.step
         covers = [Cover(outlet.step, outlet.outlives_host) for outlet in outlets.values()]
         covers.append(Cover(in_memory, self._parts.is_on_two_hosts))
-        promises = [outlet.promised_s for outlet in outlets.values() if outlet.promised_s is not None]
+        interval_s = self.plan.healthy.seconds if self.plan.has_gaps else 0.0
+        why = Reason.NONE if decision.reason is Reason.INTERVAL else decision.reason
+        if self.plan.stride.boundaries > self.plan.gap:
+            why = Reason.LATE_TICKET
+        # A transfer begins only at a saved step.
+        promises = [outlet.promised_s + interval_s for outlet in outlets.values() if outlet.promised_s is not None]
         if self._parts.is_on_two_hosts:
             promises.append(0)
         report = messages.Snapshots(
@@ -224,6 +262,8 @@ class Voter:
             promised_steps=self.plan.promised_steps,
             promised_host_s=min(promises, default=None),
             reading_s=self.reading_s,
-            why=REASONS[Reason.LATE_TICKET if self.plan.stride.boundaries > 1 else decision.reason],
+            why=REASONS[why],
+            interval_s=interval_s,
+            cost_s=self.plan.healthy.cost_s if self.plan.healthy.is_timed else 0.0,
         )
         launcher_link.send(report)

@@ -24,6 +24,7 @@ from rdzv.rescue.stores.slots import filing, pace, remote
 from rdzv.rescue.stores.slots.image import Image
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Sender
+from rdzv.rescue.stores.slots.step_times import core_times
 from rdzv.state.errors import Refused, reason
 from rendezvousd.common.text import size_text
 
@@ -37,6 +38,8 @@ class Writes:
         self.step = filed_step
         self.outlives_host = bool(job.present().bucket) or _outlives_host(files, is_network_mount=False)
         self.promised_s: float | None = None
+        self.interval = pace.Interval()
+        self._delay_s = 0.0  # for which the last write has kept the training from its core; only rank 0 measures it
         self._files = files
         self._rank = rank
         self._parts = parts
@@ -54,9 +57,9 @@ class Writes:
             return Sender.BUSY
         if self._label is not None:
             return Sender.FAILED if self.problem else Sender.RESTING
-        if time.monotonic() < self._rests_until:
+        if not self.interval.is_over(self._rests_until - time.monotonic()):
             return Sender.RESTING
-        if self._due_at is None and self._rests_until > -math.inf:
+        if self._due_at is None and self._rests_until > -math.inf and self.interval.steps == 1:
             self._due_at = time.monotonic()
         return Sender.READY
 
@@ -94,6 +97,7 @@ class Writes:
         rest_s = job.present().write_interval_s
         if rest_s is None:
             rest_s = pace.rest_s(took_s, int(os.environ.get("GROUP_WORLD_SIZE", "1")))
+            rest_s = max(rest_s, self.interval.rest_s(self._delay_s))
         due_at = self._due_at or time.monotonic()
         self._due_at = None
         self._rests_until = time.monotonic() + max(rest_s, pace.RETRY_S) if has_failed else due_at + rest_s
@@ -144,6 +148,7 @@ class Writes:
 
     def _write(self, slot: Slot, label: Label) -> None:
         began_at = time.monotonic()
+        began_with = core_times()
         try:
             require_finite(slot, label)  # or it would replace the last good snapshot
             checked_s = time.monotonic() - began_at
@@ -153,6 +158,8 @@ class Writes:
         except Exception as error:  # noqa: BLE001  the other ranks must learn of any failure
             self.problem = reason(error)
             self.took_s = time.monotonic() - began_at
+        if self._rank == 0:
+            self._delay_s = core_times().since(began_with).waited_s
 
 
 def _outlives_host(files: Files, *, is_network_mount: bool) -> bool:

@@ -30,7 +30,7 @@ from rdzv.node.processes.scratch import PREFIX, Scratch, location
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.rescue.budget.spent import Spent
 from rdzv.rescue.catalogue.places.folder import OF_REHEARSAL
-from rdzv.rescue.rehearsal import CHECKPOINT, EPOCH
+from rdzv.rescue.rehearsal import CHECKPOINT, EPOCH, GAP
 from rdzv.rescue.rehearsal.records import PLAN, WRITES, Plan, Take
 from rdzv.worker import REHEARSAL
 from rendezvousd.common.model import HUNG
@@ -38,9 +38,9 @@ from rendezvousd.common.text import one_line
 
 T = TypeVar("T")
 
-EVENTS = frozenset({CHECKPOINT, EPOCH})
+EVENTS = frozenset({CHECKPOINT, EPOCH, GAP})
 POLL_S = 0.02
-KILLS = 4  # after the first rescue, inside a step, and after a checkpoint and an epoch
+KILLS = 5  # after the first rescue, inside a step, and after each of the events
 OTHERS_S = 600.0  # for the other nodes to finish the same step
 _NO_RESULT = re.compile(
     rf"^/(dev|proc|sys)/|/(__pycache__|\.cache|\.triton|(torchinductor_|pymp-|{PREFIX})[^/]*)(/|$)|\.(lock|pyc)$"
@@ -202,7 +202,8 @@ class RehearsalNode(Launcher):
         self._passed = found
         if is_first:
             return self._kill_one(seat, takes)
-        if then.style != "point" and (awaited := tuple(sorted(EVENTS - then.passed))):
+        events = EVENTS - {GAP} if self._options.rescue_interval_s == 0 else EVENTS
+        if then.style != "point" and (awaited := tuple(sorted(events - then.passed))):
             return Plan(awaited=awaited, seen=tuple(self._events & EVENTS))
         self._verdict = found
         return Plan(task="exit")

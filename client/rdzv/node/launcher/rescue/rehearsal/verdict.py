@@ -10,7 +10,7 @@ from statistics import median
 from rdzv.node.launcher.rescue.rehearsal.comparison import Difference
 from rdzv.rescue.budget import spent
 from rdzv.rescue.budget.spent import Spent
-from rdzv.rescue.rehearsal import RESUME
+from rdzv.rescue.rehearsal import GAP, RESUME
 from rdzv.rescue.rehearsal.records import BATCHES, COMPARED, LENGTH, Take
 from rendezvousd.common.text import listed
 
@@ -25,6 +25,7 @@ _PARTS = {
     "data": "the loader's",
     "variables": "the variable",
 }
+_AFTER_GAP = "also the same after steps that were not saved, as in a healthy job"
 _SEE_ABOVE = 'a line above that begins with "rdzv:" has the reason'
 _LOOP = "a loop needs `for i, batch in rdzv.batches(state, loader):`"
 _DATA = (
@@ -104,7 +105,11 @@ def after_kill(passed: Verdict, then: Take, now: Take, ranks: int) -> Verdict:
 
 
 def also_same(passed: Verdict, then: Take) -> Verdict:
-    events = " and ".join(sorted(then.passed))
+    if GAP in then.passed and _AFTER_GAP not in passed.lines:
+        passed = _with_line(passed, _AFTER_GAP)
+    events = " and ".join(sorted(then.passed - {GAP}))
+    if not events or any(line.endswith(f"past the first {events}") for line in passed.lines):
+        return passed
     return _with_line(passed, f"also the same after the rescue of step {then.step}, past the first {events}")
 
 

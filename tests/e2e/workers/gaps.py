@@ -1,0 +1,20 @@
+"""Give a worker an interval in steps, so that its gaps do not depend on the speed of the machine."""
+
+import json
+import os
+
+from rdzv.rescue.stores.slots import pace
+from rdzv.worker import RESCUE_JOB
+
+_GIVEN = os.environ.get(RESCUE_JOB)
+_STEPS = pace.Interval.steps
+
+
+def save_one_step_in(steps):
+    """Call this before a training. 0: as the launcher's options ask."""
+    if _GIVEN and steps:
+        os.environ[RESCUE_JOB] = json.dumps(json.loads(_GIVEN) | {"interval_s": 1})
+        pace.Interval.steps = property(lambda interval: steps if interval.is_timed and interval.seconds else 1)
+    elif _GIVEN:
+        os.environ[RESCUE_JOB] = _GIVEN
+        pace.Interval.steps = _STEPS

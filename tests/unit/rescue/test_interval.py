@@ -1,0 +1,274 @@
+"""A healthy job saves only some steps. The others cost almost nothing, and nothing gets less safe."""
+
+import math
+import re
+import sys
+from collections import Counter
+
+import pytest
+import torch
+
+import rdzv
+from rdzv import stopping, worker
+from rdzv.page.layout import Word
+from rdzv.rescue import launcher_link
+from rdzv.rescue.guards import divergence, non_finite, replicas
+from rdzv.rescue.guards.unchecked import JOINED, UncheckedUpdates
+from rdzv.rescue.stores.slots import pace
+from rdzv.rescue.stores.slots.plan import Sender
+from rdzv.rescue.stores.slots.writes import Writes
+from tests.unit.rescue.loop_job import Broken, Script
+
+pytestmark = [pytest.mark.xdist_group("optimizers"), pytest.mark.filterwarnings("ignore")]
+
+GAP = 10  # so a first round saves the steps 1 to 4, 14, 24 and 34
+STEPS = 40
+
+
+@pytest.fixture(autouse=True)
+def _interval(monkeypatch):
+    monkeypatch.setenv(worker.RESCUE_JOB, '{"interval_s": 60}')
+    monkeypatch.setattr(pace.Interval, "steps", property(lambda own: GAP if own.is_timed and own.seconds else 1))
+    monkeypatch.setattr(Writes, "state", lambda _: Sender.RESTING)  # the time of a write would move the votes
+    monkeypatch.setattr(divergence, "of_process", divergence.Divergence())
+    monkeypatch.setattr("rdzv.rescue.drivers.trainer.run.is_secondary", lambda error: isinstance(error, Broken))
+
+
+def nothing(*_):
+    pass
+
+
+class Model(torch.nn.Module):
+    def __init__(self, script):
+        super().__init__()
+        self.net = script.model
+        self.state = script.state
+        self.at = script.at
+
+    def forward(self, rows):
+        self.at("begin")
+        return {"loss": (self.net(rows) * getattr(self.net[0], "factor", 1) - rows.sin()).square().mean()}
+
+
+def rows():
+    return [{"rows": row} for row in torch.linspace(0, 9, 8 * STEPS).view(-1, 4)]
+
+
+def loop(script, after_step=nothing):
+    model = Model(script)
+    for _, batch in rdzv.batches(script.state, torch.utils.data.DataLoader(rows(), 2)):
+        script.optimizer.zero_grad()
+        model(**batch)["loss"].backward()
+        script.optimizer.step()
+        script.state.step += 1
+        after_step(script)
+
+
+def trainer(script, after_step=nothing, **options):
+    import transformers
+
+    from rdzv.integrations.transformers import rescue
+
+    class Hooks(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            script.state.step = state.global_step
+            control.should_save |= bool(after_step(script))
+
+        def on_save(self, *_, **__):
+            script.at("saved")
+
+    fixed = {"use_cpu": True, "disable_tqdm": True, "per_device_train_batch_size": 2, "num_train_epochs": 1}
+    folder = f"trained-{launcher_link.is_open()}"
+    arguments = transformers.TrainingArguments(folder, learning_rate=0.1, **fixed, **{"save_strategy": "no"} | options)
+    made = transformers.Trainer(Model(script), arguments, train_dataset=rows(), callbacks=[Hooks()])
+    rescue.train(transformers.Trainer.train, made, transformers.trainer_utils.get_last_checkpoint(folder))
+
+
+def lightning(script, after_step=nothing, **options):
+    import pytorch_lightning
+
+    from rdzv.integrations.lightning import rescue
+
+    class Module(pytorch_lightning.LightningModule):
+        def training_step(self, batch):
+            return self.model(**batch)
+
+        def validation_step(self, _):
+            script.at("evaluation")
+
+        def on_train_batch_end(self, *_):
+            script.state.step = self.global_step
+            after_step(script)
+
+        def configure_optimizers(self):
+            return script.optimizer
+
+    off = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
+    made = pytorch_lightning.Trainer(default_root_dir="trained", max_epochs=1, num_sanity_val_steps=0, **off, **options)
+    module = Module()
+    module.model = Model(script)
+    loaders = torch.utils.data.DataLoader(rows(), 2), torch.utils.data.DataLoader(rows()[:1])
+    rescue.fit(pytorch_lightning.Trainer.fit, made, module, *loaders)
+
+
+each_driver = pytest.mark.parametrize("train", [loop, trainer, lightning])
+
+
+def resumed_steps(caplog):
+    return list(map(int, re.findall(r"resuming from the \w+ of step (\d+)", caplog.text)))
+
+
+@each_driver
+@pytest.mark.usefixtures("gradients")
+def test_a_resume_is_exact_and_checked_and_has_what_only_unsaved_steps_have_changed(job, caplog, train):
+    def change(script):
+        if script.state.step == 9:
+            script.model[0].factor = 1.5
+
+    job.resume(lambda script: train(script, change), ("begin", 21))
+    assert resumed_steps(caplog) == [14]
+    assert job.said("checked") == ["steps 15 and 16 are the same as before the failure"]
+
+
+@each_driver
+@pytest.mark.usefixtures("gradients")
+def test_an_unsaved_step_makes_the_same_few_calls_for_any_number_of_tensors(job, train, tmp_path, monkeypatch):
+    def calls_with(tensors):
+        found = Counter()
+
+        def count(frame, event, _):
+            if event in ("call", "c_call") and "/rdzv/" in frame.f_code.co_filename:
+                found[frame.f_code.co_filename.rpartition("/rdzv/")[2]] += 1
+
+        def profile(script):
+            sys.setprofile(count if script.state.step == 10 else None)
+
+        (folder := tmp_path / str(tensors)).mkdir()
+        monkeypatch.chdir(folder)
+        script = Script(("begin", 11))
+        script.model[0].more = torch.nn.ParameterList(torch.ones(2) for _ in range(tensors))
+        script.optimizer.add_param_group({"params": list(script.model[0].more)})
+        job.fail(lambda script: train(script, profile), script)
+        return found
+
+    few = calls_with(1)
+    many = calls_with(290)
+    assert 0 < many.total() < few.total() + 50 < 500  # some clocks are read once a second
+    assert not [name for name in many if re.search("observer/|exchange|stamps|capture/|copier", name)]
+
+
+@pytest.mark.parametrize(("place", "step"), [("saved", 14), ("begin", 19)])
+def test_a_loop_is_exact_after_a_checkpoint_that_has_only_weights(job, caplog, tmp_path, place, step):
+    def save(script):
+        if script.state.step == 19 and launcher_link.is_open():
+            torch.save(script.model.state_dict(), tmp_path / "weights.pt")
+            script.at("saved")
+
+    def train(script):
+        if (tmp_path / "weights.pt").exists():
+            script.model.load_state_dict(torch.load(tmp_path / "weights.pt"))
+        loop(script, save)
+
+    job.resume(train, (place, 19 if place == "saved" else 22))
+    assert resumed_steps(caplog) == [step]
+
+
+@pytest.mark.parametrize(
+    ("is_planned", "breaks_at", "step"),
+    [(True, ("saved", 19), 19), (False, ("saved", 19), 14), (False, ("begin", 23), 20)],
+)
+def test_a_trainer_is_exact_after_a_checkpoint_that_has_only_weights(job, caplog, is_planned, breaks_at, step):
+    options = {"save_strategy": "steps", "save_steps": 19} if is_planned else {}
+    job.resume(lambda own: trainer(own, lambda own: own.state.step == 19, save_only_model=True, **options), breaks_at)
+    assert resumed_steps(caplog) == [step]
+
+
+def test_an_evaluation_of_a_loop_brings_a_saved_step(job, caplog):
+    job.resume(lambda own: loop(own, lambda own: own.state.step == 19 and own.model.eval().train()), ("begin", 23))
+    assert resumed_steps(caplog) == [19]
+
+
+@pytest.mark.parametrize(("breaks_at", "step"), [(("evaluation", 19), 19), (("begin", 23), 20)])
+def test_a_validation_of_lightning_has_a_saved_step_on_each_side(job, caplog, breaks_at, step):
+    job.resume(lambda script: lightning(script, val_check_interval=19), breaks_at)
+    assert resumed_steps(caplog) == [step]
+
+
+@pytest.mark.parametrize(("breaks_at", "step"), [(("begin", 16), 12), (("after", 18), 17)])
+def test_the_first_and_the_last_boundary_of_a_pass_are_saved(job, caplog, breaks_at, step):
+    job.resume(Script.by_epochs, breaks_at)
+    assert resumed_steps(caplog) == [step]
+
+
+def test_a_stop_that_reaches_no_boundary_names_the_snapshot_that_stays(job, caplog, monkeypatch):
+    def stall(script):
+        if script.state.step == 20:
+            monkeypatch.setattr(stopping, "is_prepared", lambda: True)
+            raise Broken
+
+    job.fail(lambda script: loop(script, stall), Script())
+    assert "keeps the snapshot of step 14, and will repeat the steps up to 19" in caplog.text
+
+
+@pytest.mark.parametrize("lack", ["slots", "memory"])
+def test_a_trainer_without_room_for_slots_keeps_each_step_for_a_survivor(job, caplog, monkeypatch, lack):
+    if lack == "slots":
+        job.slots = []
+    else:
+        monkeypatch.setattr(pace, "room_for_slots", lambda *_, **__: 0)
+    job.resume(trainer, ("begin", 21))
+    assert "resuming from the rescue of step 21" in caplog.text
+    assert "is off" not in caplog.text
+
+
+@each_driver
+@pytest.mark.parametrize("use", ["snapshot", "save", "file"])
+def test_bad_weights_of_unsaved_steps_reach_no_snapshot_and_no_file(
+    job, gradients, caplog, monkeypatch, tmp_path, train, use
+):
+    reports = []
+
+    def halt(_rank, step, _batch, is_own, *_):
+        if not reports:
+            reports.append((step, is_own()))
+            gradients.update({Word.REFUSED: step, Word.IS_RETRY: 1})
+            raise Broken
+
+    def spoil(script):
+        if script.breaks_at:
+            script.model[0].factor = math.nan if script.state.step == 18 else 1
+        if script.breaks_at and script.state.step == 21 and use == "save":
+            torch.save(list(script.model.parameters()), tmp_path / "spoiled")
+        if script.breaks_at and script.state.step == 21 and use == "file":
+            (tmp_path / "spoiled").write_text("")
+
+    monkeypatch.setattr(non_finite, "_halt", halt)
+    job.resume(lambda script: train(script, spoil), ("never", 0))
+    assert (reports, resumed_steps(caplog)) == ([(19, True)], [14])
+    assert not (tmp_path / "spoiled").exists()
+    assert not gradients[Word.IS_RETRY], "the retry has checked that step"
+
+
+def test_the_first_fault_is_not_one_that_the_script_has_repaired_and_a_mask_is_none():
+    weights = [torch.ones(2), torch.tensor([0, -math.inf])]
+    unchecked = UncheckedUpdates(lambda: weights)
+    for step in range(1, 2 * JOINED + 9):
+        unchecked.add(step, [torch.tensor(1.0), torch.tensor(math.nan if step == 5 or step >= 300 else 1)])
+    assert unchecked.first_fault() == (300, True)
+    assert unchecked.is_finite()
+    weights[0][0] = math.inf
+    assert not unchecked.is_finite()
+
+
+def test_a_weight_that_the_script_writes_in_an_unsaved_step_is_not_healed():
+    weights = [torch.ones(2), torch.ones(2)]
+    writes = replicas.Writes()
+    for _ in range(2):
+        writes.before_update(None)
+        torch._foreach_add_(weights, 1)
+        writes.after_update(None, weights)
+    for _ in range(5):
+        torch._foreach_add_(weights, 1)
+        writes.skip_update(None)
+    weights[1].mul_(2)
+    assert writes.addresses() == {weights[1].data_ptr()}
