@@ -12,7 +12,7 @@ import pytest
 
 from tests.e2e.common import workers
 from tests.e2e.inprocess_jobs import needs_fsdp2
-from tests.e2e.rescue_plans import differences, in_drawn_mode
+from tests.e2e.rescue_plans import differences, in_drawn_mode, with_gaps
 from tests.e2e.shard_plans import SHARDINGS, plan_of
 from tests.e2e.sharded_jobs import (
     DEEPSPEED,
@@ -68,7 +68,7 @@ def test_seeded_faults_change_no_training_of_torchtitan(jobs, sharding):
 def test_a_kill_changes_no_training_of_torchtitan(jobs):
     jobs.daemon()
     faults = [{"kind": "kill", "call": 0, "step": 5, "place": "copy", "rank": 1}]
-    assert differences(jobs, [plan_of(1, "titan:fsdp2", (1, 2), faults=faults)]) == []
+    assert differences(jobs, [with_gaps(plan_of(1, "titan:fsdp2", (1, 2), faults=faults))]) == []
 
 
 @SLOW
