@@ -33,7 +33,7 @@ requeue() {
   own=$(squeue --noheader --jobs="$SLURM_JOB_ID" --format=%x)
   [ -z "$own" ] || own=$(scontrol show hostnames "$own" | grep -vxFf "$added")
   usable=$(sinfo --noheader --Node --partition="$SLURM_JOB_PARTITION" --format=%N | grep -vxF "$own")
-  bad=$(grep -ixFf <(tr -d '\r' <"$bad_hosts" | awk '{print $1}') <<<"$usable")
+  bad=$(grep -ixFf <(tr -d '\r' <"$bad_hosts" | awk '{print $1; sub(/[.].*/, "", $1); print $1}') <<<"$usable")
   if (($(wc -w <<<"$usable") - $(wc -w <<<"$bad") < SLURM_NNODES)); then
     echo "the hosts in $bad_hosts are not excluded, because too few others are left"
     bad=

@@ -1,5 +1,6 @@
 """The file of --bad-hosts-file, and what the command of --on-event gets."""
 
+import asyncio
 import json
 import os
 from concurrent.futures import ThreadPoolExecutor
@@ -9,6 +10,7 @@ import pytest
 from rdzv.node.agent.events import ALERT, BAD_HOST, LOST_HOST, Event, Queue
 from rdzv.node.cli.scheduler import scheduler_host
 from rdzv.node.launcher.events import hosts_file
+from rdzv.node.launcher.events.bad_hosts import BadHostsFile
 from rdzv.node.launcher.events.command import message
 
 NOON = 1769860800.0  # of 2026-01-31
@@ -59,6 +61,27 @@ def test_another_file_is_left_unchanged(path, why):
     with pytest.raises(ValueError, match=why):
         hosts_file.update(path, {"gpu5": "slow"}, (), NOON)
     assert path.read_bytes() == data
+
+
+@pytest.mark.parametrize(
+    ("line", "machine", "printed"),
+    [
+        ("gpu2.cluster.example", "gpu2", "is in --bad-hosts-file"),
+        ("GPU2", "gpu2.cluster.example", "is in --bad-hosts-file"),
+        ("gpu1 gpu2", "login", "line 1 lists only gpu1; give 'gpu2' its own line"),
+        ("alpha beta", "beta", "line 1 lists only alpha; give 'beta' its own line"),
+        ("gpu2.east", "gpu2.west", ""),
+        ("gpu21", "gpu2", ""),
+        ("10.0.0.1", "10.0.0.2", ""),
+        ("gpu1 has Xid 79 # unlike gpu2", "gpu2", ""),
+    ],
+)
+def test_a_host_is_found_with_its_domain_and_a_second_one_in_a_line_is_named(path, line, machine, printed):
+    path.write_text(f"{line}\n")
+    warnings = []
+    listing = asyncio.run(BadHostsFile(str(path), warnings.append).listing_of(machine))
+    assert [printed in warning for warning in warnings] == ([True] if printed else [])
+    assert bool(listing) == printed.startswith("is in")
 
 
 def test_jobs_that_write_at_once_lose_no_line(path):

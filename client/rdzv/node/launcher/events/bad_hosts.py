@@ -31,15 +31,16 @@ class BadHostsFile:
 
     async def listing_of(self, machine: str) -> str:
         """Return what an earlier job or a person has written about this machine. Empty: nothing."""
+        read = partial(hosts_file.read, self._path, time.time(), machine)
         try:
-            entries, problems = await run_blocking(partial(hosts_file.read, self._path, time.time()), within_s=FILE_S)
+            entries, problems = await run_blocking(read, within_s=FILE_S)
         except (OSError, TimeoutError, ValueError) as error:
             self._report(error)
             return ""
-        for problem in first_few(problems, "lines are ignored"):
+        for problem in first_few(problems, "lines have problems"):
             self._warn(f"--bad-hosts-file={self._path}: {problem}")
         for entry in entries:
-            if entry.host.lower() == machine.lower():
+            if hosts_file.is_same_host(entry.host, machine):
                 text = f"host {machine} is in --bad-hosts-file, so rounds prefer a spare"
                 text += f": {one_line(entry.reason[:200])}" if entry.reason else ""
                 self._warn(text)

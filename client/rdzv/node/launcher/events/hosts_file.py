@@ -41,8 +41,17 @@ class Entry:
         return self.unix_s is not None and unix_s - self.unix_s >= DAY_S
 
 
-def read(path: str, unix_s: float) -> tuple[list[Entry], list[str]]:
-    """Return the entries that apply, and what is wrong with the other lines. Raises OSError and ValueError."""
+def is_same_host(one: str, other: str) -> bool:
+    """Return whether two names are equal, or one only adds a domain. Two different domains mean different hosts."""
+    short, long = sorted((one.lower().rstrip("."), other.lower().rstrip(".")), key=len)
+    return f"{long}.".startswith(f"{short}.")
+
+
+def read(path: str, unix_s: float, machine: str = "") -> tuple[list[Entry], list[str]]:
+    """Return the entries that apply, and what is wrong with the lines. Raises OSError and ValueError.
+
+    `machine` is the name of this host, which helps to recognise a line with two hosts.
+    """
     try:
         with _locked(path, os.O_RDONLY) as file:
             lines = _lines(file.read(BYTES_MAX + 1))
@@ -59,7 +68,20 @@ def read(path: str, unix_s: float) -> tuple[list[Entry], list[str]]:
         else:
             if entry is not None and not entry.has_expired(unix_s):
                 entries.append(entry)
+                if second := _second_host(entry, machine):
+                    problems.append(f"line {number} lists only {entry.host}; give {second[:60]!r} its own line")
     return entries, problems
+
+
+def _second_host(entry: Entry, machine: str) -> str:
+    """Return a word of a person's reason that is this machine, or differs from the line's host only in its numbers."""
+    if entry.unix_s is not None:
+        return ""
+    for word in re.findall(r"[^\s,;]+", entry.reason.partition("#")[0]):
+        is_alike = is_same_host(re.sub(r"\d+", "0", word), re.sub(r"\d+", "0", entry.host))
+        if (is_alike or (machine and is_same_host(word, machine))) and not is_same_host(word, entry.host):
+            return str(word)
+    return ""
 
 
 def update(path: str, bad: Mapping[str, str], cleared: Collection[str], unix_s: float) -> None:
@@ -122,7 +144,9 @@ def _stays(line: str, replaced: Collection[str], unix_s: float) -> bool:
     except ValueError:
         log_swallowed()
         return True
-    return entry is None or entry.unix_s is None or not (entry.host in replaced or entry.has_expired(unix_s))
+    if entry is None or entry.unix_s is None:
+        return True
+    return not entry.has_expired(unix_s) and not any(is_same_host(entry.host, host) for host in replaced)
 
 
 def _parse(line: str) -> Entry | None:
