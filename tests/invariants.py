@@ -56,6 +56,7 @@ from rendezvousd.core.command import was_run
 from rendezvousd.core.events import Event, NodeReported, OptionsChanged, TimePassed
 from rendezvousd.core.explain import explain
 from rendezvousd.core.health import BUILT_IN
+from rendezvousd.core.ledger import Kind
 from rendezvousd.core.machine import step, wakes_at
 from rendezvousd.core.model import (
     CauseKind,
@@ -201,7 +202,7 @@ class InvariantChecker(ReportRecords):
         is_odd = {it.value for it in own.sums} - {it.value for other in vitals.values() for it in other.sums}
         probes = [it.probe_ns for other in vitals.values() for it in other.speeds]
         is_slow = any(it.probe_ns > min(probes) for it in own.speeds) and self._ready_strangers(self.record.uid)
-        has_erred = after.vitals.faults.count(cause.name) > 1 and self._ready_strangers(self.record.uid)
+        has_erred = self._faults(after, cause.name, Kind.NUMBERS) > 1 and self._ready_strangers(self.record.uid)
         assert is_odd or is_slow or has_erred
         self._evidence(before, Evidence(False, now, CauseKind.HARDWARE, cause.uid))
 
@@ -307,13 +308,19 @@ class InvariantChecker(ReportRecords):
                 continue
             if (health := self.words[uid].health) is not None and health.is_degraded:
                 continue
-            if self.words[uid].name in (*before.vitals.avoided, *before.vitals.faults, retry and retry.suspect):
+            name = self.words[uid].name
+            if self._faults(before, name, Kind.NUMBERS, Kind.SLOW) or (
+                retry and retry.suspect and retry.suspect.name == name
+            ):
                 continue
             assert before.spec.unit > 1 or before.work.node_counts, f"live member {uid} lost its seat"
             rivals = seated - last.members
             if before.spec.segment_size:
                 rivals = {it for it in rivals if self.words[it].spec.topology == self.words[uid].spec.topology}
             assert not rivals, f"member {uid} is a spare, and a newcomer has a seat that it could have"
+
+    def _faults(self, job: Job, name: str, *kinds: Kind) -> int:
+        return sum(fault.host.name == name and fault.kind in kinds for fault in job.hosts.faults)
 
     def _is_unfit(self, uid: NodeUid) -> bool:
         """Return whether the node reports a failed check, other than one that most nodes fail."""
@@ -396,7 +403,7 @@ class InvariantChecker(ReportRecords):
         """Return the nodes that must sit out because only their own workers keep failing, and update the records."""
         assert record.broken_at is not None
         names = {s.uid: s.name for s in record.seats}
-        lasted = record.broken_at - record.sealed_at >= before.spec.timing.growth_backoff_reset_s
+        lasted = record.broken_at - record.sealed_at >= 600
         own = [e for e in record.causes if e.kind.is_failure and e.uid and (e.spawn or not e.victim)]
         if not first.kind.is_failure:
             blamed = {first.uid} if first.kind is CauseKind.HARDWARE else set()

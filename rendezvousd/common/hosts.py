@@ -1,6 +1,6 @@
 """What the daemon reports to all nodes about the hosts of their job.
 
-The protocol has a message with the name of each class. rendezvousd.core.rules.bad_hosts has the decisions.
+The protocol has a message with the name of each class. rendezvousd.core.standing has the decisions.
 """
 
 from __future__ import annotations
@@ -9,10 +9,12 @@ from msgspec import Struct
 
 DAY_S = 86400.0  # how long a host counts as bad
 IS_BAD = "is bad:"  # in the alert about a confirmed verdict
+MAY_BE_BAD = "may be bad:"
 
 # The evidence against a host, as the protocol spells it.
 UNFIT = "unfit"
 SLOW = "slow"
+NUMBERS = "numbers"
 BREAKS = "breaks"
 NO_START = "no-start"
 
@@ -34,7 +36,7 @@ class BadHost(Struct, frozen=True, kw_only=True):
 
     @property
     def text(self) -> str:
-        certainty = IS_BAD if self.is_confirmed else "may be bad:"
+        certainty = IS_BAD if self.is_confirmed else MAY_BE_BAD
         return f"{host_of(self.node_name, self.machine)} {certainty} {self.reason}"
 
 

@@ -20,6 +20,8 @@ HANG = 1  # the error of all workers that hang
 AUTO_SHARE = 0.1  # of the time that the job has trained
 AUTO_MIN_S = 30.0  # a shorter timeout is none, so a job that is being debugged fails at once
 AUTO_MAX_S = 600.0
+# A round that has run this long is past its set-up, and past what a resume could break at once.
+LONG_ROUND_S = 300.0
 
 
 class Recap(Struct, frozen=True, kw_only=True):
@@ -32,6 +34,7 @@ class Recap(Struct, frozen=True, kw_only=True):
     unfit: str = ""  # why they cannot go on from their rescue
     is_stranded: bool = False  # the node has a saved step that it cannot hand over
     outage_timeout_s: float | None = None  # None: auto
+    late_error: int = 0  # by `error_of`: a worker's own exception, if it has ended after the order to stop
 
 
 class Resume(enum.IntEnum):
@@ -63,6 +66,11 @@ def automatic_timeout_s(trained_s: float) -> float:
     """Return the default of --outage-timeout for a job that has trained this long."""
     share_s = AUTO_SHARE * trained_s
     return min(share_s, AUTO_MAX_S) if share_s >= AUTO_MIN_S else 0.0
+
+
+def has_trained(ran_s: float, *, has_step: bool, reports_steps: bool) -> bool:
+    """Return whether a round has trained. It must have finished a step, or have run long if the script reports none."""
+    return has_step or (not reports_steps and ran_s >= LONG_ROUND_S)
 
 
 def error_words(text: str) -> list[str]:

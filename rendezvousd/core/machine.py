@@ -46,8 +46,8 @@ from rendezvousd.core.rules import (
     sealing,
     silence,
     steering,
-    suspects,
     timeouts,
+    unfit,
     verdicts,
     worker_lease,
 )
@@ -110,15 +110,15 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = health.distrust(job, now)
     job = timeouts.blame(job)
     job = health.blame(job)
-    job = bad_numbers.settle(job)
+    job = bad_numbers.settle(job, now)
     job = peers.settle(job, now)
     job = notifier.settle(job)  # a job that ends keeps its notifier
     job = root_cause.fix_root_cause(job, now)
-    job = suspects.take_back(job, now)
+    job = bad_hosts.end_pauses(job, now)
     job = ending.succeed(job, now)
     job = ending.note_short(job, now)
     job = ending.fail_if_hopeless(job, now)
-    job = notifier.settle(bad_hosts.settle(job, now))
+    job = notifier.settle(unfit.settle(bad_hosts.settle(job, now), now))
     job = growth.note_waiting(job, now)
     job = resize.settle(job, now)
     job = worker_lease.drop_expired(job, now)
@@ -142,6 +142,7 @@ def wakes_at(job: Job) -> float | None:
         worker_lease.due_at(job),
         hangs.due_at(job),
         bad_hosts.due_at(job),
+        unfit.due_at(job),
         job.hold_until_at,
         job.work.retry_at,
         job.peer_check.due_at,
@@ -156,9 +157,9 @@ def _reported(job: Job, reported: NodeReport, limits: Limits, now: float) -> Job
     job = report.apply(job, reported, limits, now)
     job = ending.succeed_late(job, reported.uid, now)
     job = decisions.adopt(job, reported, limits)
-    job = pauses.adopt(job, reported)
+    job = pauses.adopt(job, reported, now)
     job = notifier.note_end(job, reported)
-    job = notifier.note(bad_hosts.note(job, reported.uid, now), reported.uid)
+    job = notifier.note(unfit.note(job, reported.uid, now), reported.uid)
     if reported.work is not None and reported.work.late_seat is not None:
         job = late_seats.charge(job, reported.uid, limits, now)
     if reported.drain is None:

@@ -31,7 +31,7 @@ from rendezvousd.common.model import (
 from rendezvousd.common.vitals import Description
 from rendezvousd.core.command import Command
 from rendezvousd.core.excuses import Seen
-from rendezvousd.core.host_record import Case, HostRecord, key_of
+from rendezvousd.core.ledger import Fault, Host, Kind, Ledger, Standing
 from rendezvousd.core.pairing import Pairing
 from rendezvousd.core.ring import Ring
 from rendezvousd.core.settings import Timing
@@ -106,7 +106,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     pid: int = 0  # for people
     ended_unix_ms: int = 0  # for people; by the clock of its node
     preceding: str = ""  # the lines of its stderr before the traceback, for the page
-    at_start: bool = False  # its node has trained before, and it has not got that far
+    at_start: bool = False  # the job has trained before, and this worker has not got that far
 
 
 class Assignment(Struct, frozen=True, kw_only=True, gc=False):
@@ -225,6 +225,10 @@ class SitOut(enum.Enum):
     FAILING = "failing"
     SPAWN = "spawn"
 
+    @staticmethod
+    def after(fault: Fault) -> SitOut:
+        return SitOut.SPAWN if fault.is_spawn or fault.kind is Kind.NO_START else SitOut.FAILING
+
     @property
     def text(self) -> str:
         """The reason, for people."""
@@ -235,16 +239,6 @@ class SitOut(enum.Enum):
                 return "its workers were again the first to fail"
             case SitOut.SPAWN:
                 return "its workers could not be started"
-
-
-class Suspect(Struct, frozen=True, kw_only=True):
-    """The failures of a node and of earlier nodes with the same name."""
-
-    rounds: int = 0  # rounds in a row that this node broke
-    pauses: int = 0  # pauses in a row
-    round: int = 0  # number of the last round that it broke
-    until_at: float | None = None  # the end of its pause, for every launcher with its name
-    why: SitOut = SitOut.FAILING  # the reason for the pause
 
 
 class Node(Struct, frozen=True, kw_only=True, gc=False):
@@ -299,9 +293,9 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
         return self.leaving is None and not self.overdue and self.cooling_until_at is None and not self.unfit
 
     @property
-    def key(self) -> int:
-        """The number by which the job remembers this node's host."""
-        return key_of(self.name, self.machine or self.name)
+    def key(self) -> Host:
+        """The key of its record in the ledger."""
+        return Host(self.name, self.machine)
 
     @property
     def is_stranded(self) -> bool:
@@ -564,7 +558,7 @@ class Job(Struct, frozen=True, kw_only=True):
     backoff: GrowthBackoff = GrowthBackoff()
     ending: Ending | None = None
     recovering: Recovery | None = None
-    suspects: Map[str, Suspect] = Map()  # by node name
+    hosts: Ledger = Ledger()  # the memo has all of it, and a record what pauses depend on
     # For OnDaemonLoss.STOP: the longest lease that a node of this job may have received, and the unreachable nodes.
     lease_s: float = 0.0
     unreachable_waits: Map[NodeUid, UnreachableWait] = Map()
@@ -592,12 +586,8 @@ class Job(Struct, frozen=True, kw_only=True):
     hold_until_at: float | None = None  # until then, other nodes wait for the lost ones
     scan_at: float | None = None  # the earliest `due_at` or end of a pause of any node, or earlier
 
-    @property
-    def hosts(self) -> HostRecord:
-        return self.work.streak.hosts
-
-    def case_of(self, node: Node) -> Case | None:
-        """Return the verdict against the host of this node. None: there is none."""
+    def case_of(self, node: Node) -> Standing | None:
+        """Return the standing of the host of this node. None: it is sound."""
         return self.hosts.case_of(node.key) if self.hosts.cases else None
 
     @property

@@ -16,9 +16,7 @@ def oddities(job: Job) -> dict[str, str]:
         for ranks, what in ((slow, "is slow"), (known.odd_replicas, "has other weights than its replicas")):
             for uid, rank in {alerts.seat_of(round_, it).uid: it for it in reversed(ranks)}.items():
                 found.setdefault(uid, []).append(f"rank {rank} {what}")
-    for node in job.nodes.values() if job.vitals.avoided or job.hosts.cases else ():
+    for node in job.nodes.values() if job.hosts.cases else ():
         if (case := job.case_of(node)) is not None:
             found.setdefault(node.uid, []).append(case.verdict.text)
-        elif node.name in job.vitals.avoided:
-            found.setdefault(node.uid, []).append("it was slow or has computed bad numbers, so rounds prefer a spare")
     return {uid: "; ".join(texts) for uid, texts in found.items()}

@@ -13,6 +13,7 @@ from rendezvousd.common.model import NO_ROUND, Health
 from rendezvousd.core.command import Command
 from rendezvousd.core.counts import offer_state, recompute
 from rendezvousd.core.lease_math import pause_s
+from rendezvousd.core.ledger import HOST_FAULTS_MAX, Fault, Host, Kind, Ledger
 from rendezvousd.core.model import (
     LONG_AGO_S,
     Cause,
@@ -26,7 +27,6 @@ from rendezvousd.core.model import (
     Seat,
     SitOut,
     StopPlan,
-    Suspect,
     UnreachableWait,
     WorkerGroupStatus,
 )
@@ -51,7 +51,7 @@ from rendezvousd.core.records import (
     check_version,
     whole_parts,
 )
-from rendezvousd.core.settings import Timing
+from rendezvousd.core.standing import pauses_in_row
 
 # Stored failures are dated this long (1 ms) after the takeover, until their nodes report their true age again.
 LATER_S = 2**-10
@@ -122,7 +122,7 @@ def _job(head: StoredHead, parts: _Parts, seed: str, now: float, answered_until_
         last_cause=_read_cause_or_none(causes.last, now),
         watermark=head.watermark,
         backoff=replace(head.backoff, admitted_at=None if head.backoff.admitted_at is None else now),
-        suspects=Map([_read_suspect(stored, head.spec.timing, now) for stored in parts.suspects]),
+        hosts=_read_suspects(parts, head.spec.timing.cooldown_max_s, now),
         lease_s=head.lease_s,
         unreachable_waits=Map(
             [_read_unreachable_wait(stored, answered_until_at) for stored in parts.unreachable_waits]
@@ -153,7 +153,7 @@ def _job(head: StoredHead, parts: _Parts, seed: str, now: float, answered_until_
 
 def _read_node(job: Job, stored: StoredNode, now: float) -> Node:
     worker_group, unreachable = stored.worker_group, stored.sits_out is SitOut.UNREACHABLE
-    times = stored.unreachables if unreachable else job.suspects.get(stored.name, Suspect()).pauses
+    times = stored.unreachables if unreachable else pauses_in_row(job.hosts.of(Host(stored.name, stored.machine)))
     cooldown_s = pause_s(job.spec.timing, times - 1)
     node = Node(
         uid=stored.uid,
@@ -190,11 +190,18 @@ def _read_node(job: Job, stored: StoredNode, now: float) -> Node:
     return replace(node, offer_state=offer_state(job, node)) if node.overdue else node
 
 
-def _read_suspect(stored: StoredSuspect, timing: Timing, now: float) -> tuple[str, Suspect]:
-    until_at = now + pause_s(timing, stored.pauses - 1) if stored.sits_out else None
-    return stored.name, Suspect(
-        rounds=stored.rounds, pauses=stored.pauses, round=stored.round, until_at=until_at, why=stored.why
-    )
+def _read_suspects(parts: _Parts, longest_pause_s: float, now: float) -> Ledger:
+    """Return a ledger with one fault for each round that a suspect has broken. A running pause starts again."""
+    machines = {node.name: node.machine for node in parts.nodes}
+    faults = []
+    for stored in parts.suspects:
+        host = Host(stored.name, machines.get(stored.name, ""))
+        is_spawn = stored.why is SitOut.SPAWN
+        last = Fault(host=host, kind=Kind.UNCLEAR, round=stored.round, is_spawn=is_spawn, is_in_row=True)
+        earlier = replace(last, pause=stored.pauses, age_s=longest_pause_s)
+        faults += [earlier] * (min(stored.rounds, HOST_FAULTS_MAX) - 1)
+        faults.append(replace(last, pause=stored.pauses) if stored.sits_out else last)
+    return Ledger(faults=tuple(faults), at=now)
 
 
 def _read_unreachable_wait(stored: StoredUnreachableWait, read_at: float) -> tuple[NodeUid, UnreachableWait]:

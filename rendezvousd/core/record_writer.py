@@ -18,7 +18,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from rendezvousd.core.counts import membership_open
-from rendezvousd.core.model import Cause, Job, Node, Seat, StopPlan
+from rendezvousd.core.ledger import Fault
+from rendezvousd.core.model import Cause, Job, Node, Seat, SitOut, StopPlan
 from rendezvousd.core.records import (
     END_LETTERS,
     MAJOR,
@@ -41,6 +42,7 @@ from rendezvousd.core.records import (
     encode_head,
     encode_part,
 )
+from rendezvousd.core.standing import pauses_in_row
 
 # Nodes, seats or departures in one part. This makes parts of some 10 KB, which etcd writes as fast as a few bytes, and
 # 160 parts for 10,000 nodes, so that their names fit into the head.
@@ -112,8 +114,8 @@ def _sources(job: Job, nodes: list[Node], last: Record | None) -> dict[str, Sequ
             sources["round_causes"] = round_.causes
     if job.unreachable_waits:
         sources["unreachable_waits"] = (job.unreachable_waits,)
-    if job.suspects:
-        sources["suspects"] = (job.suspects,)
+    if any(fault.is_in_row for fault in job.hosts.faults):
+        sources["suspects"] = (job.hosts.faults,)
     if job.last_cause is not None or (job.ending is not None and job.ending.cause is not None):
         sources["causes"] = (job.last_cause, job.ending.cause if job.ending is not None else None)
     return sources
@@ -306,16 +308,21 @@ def _unreachable_waits_part(job: Job, source: Sequence[Any]) -> list[StoredUnrea
 
 
 def _suspects_part(job: Job, source: Sequence[Any]) -> list[StoredSuspect]:
+    """Return the part of the ledger that pauses depend on. Nodes of stock torchrun keep no memo with the rest."""
+    rows: dict[str, list[Fault]] = {}
+    for fault in source[0]:
+        if fault.is_in_row:
+            rows.setdefault(fault.host.name, []).append(fault)
     return [
         StoredSuspect(
             name=name,
-            rounds=it.rounds,
-            pauses=it.pauses,
-            round=it.round,
-            sits_out=it.until_at is not None,
-            why=it.why,
+            rounds=len(row),
+            pauses=pauses_in_row(row),
+            round=row[-1].round,
+            sits_out=bool(row[-1].pause),
+            why=SitOut.after(row[-1]),
         )
-        for name, it in sorted(source[0].items())
+        for name, row in sorted(rows.items())
     ]
 
 

@@ -6,17 +6,18 @@ without memory. Times are seconds of the job's age, which is the sum of its roun
 
 from __future__ import annotations
 
-import msgspec
-from msgspec import Struct
+from typing import Annotated
+
+from msgspec import Meta, Struct
 
 from rendezvousd.common.verdicts import Resume
-from rendezvousd.core.host_record import Count, Digest, HostRecord, Seconds
 
-MEMO_BYTES = 32768  # a usual one has a few hundred
 ERRORS_MAX = 16  # different errors that are remembered
 WHY_MAX = 500  # characters
-# A round that has run this long is past its set-up, and past what a resume could break at once.
-LONG_ROUND_S = 300.0
+
+Seconds = Annotated[float, Meta(ge=0, le=1e12)]
+Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+Digest = Annotated[int, Meta(ge=0, lt=2**32)]
 
 
 class Position(Struct, frozen=True):
@@ -74,34 +75,20 @@ class Streak(Struct, frozen=True, kw_only=True, omit_defaults=True):
     was_free: bool = False  # the same
     outage: Outage | None = None
     trial: Trial = Trial()
-    hosts: HostRecord = HostRecord()
 
 
 class RoundEnd(Struct, frozen=True, kw_only=True):
     """How a round has ended, by its root cause and the recaps of all its nodes."""
 
+    has_recaps: bool  # of this round or an earlier one. Stock torchrun and launchers before 0.8 report none
     ran_s: float
     reached: Position | None
-    is_new: bool  # it has made a new step, or it was long and its script reports none
+    is_new: bool  # it has trained, and has not merely repeated steps
     is_failure: bool  # it uses a restart, unless a rule excuses it
     error: int  # 0: no worker has failed by itself
     has_resumed: bool
     has_probed: bool  # it was a probe, and has trained
     unfit: str
     has_spare: bool  # one node alone has failed, and another one can take its seat and its saved step
-    sits_out: bool  # one node alone has failed, and the job goes on without it
+    sits_out: bool = False  # one node alone has failed, and the job goes on without it
     restarts_left: int
-
-
-def to_memo(streak: Streak) -> bytes:
-    return msgspec.msgpack.encode(streak)
-
-
-def from_memo(memo: bytes) -> Streak | None:
-    """Return the streak that a node has returned. None: there is none, or it cannot be read."""
-    if not 0 < len(memo) <= MEMO_BYTES:
-        return None
-    try:
-        return msgspec.msgpack.decode(memo, type=Streak)
-    except (ValueError, RecursionError):
-        return None

@@ -6,6 +6,7 @@ from immutables import Map
 from msgspec import Struct
 
 from rendezvousd.common.vitals import Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum
+from rendezvousd.core.ledger import Host
 
 
 class Repair(Struct, frozen=True):
@@ -38,9 +39,13 @@ class Retry(Struct, frozen=True, kw_only=True):
     step: int
     origins: tuple[RefusedUpdate, ...]
     where: str  # their ranks and nodes, for people
-    suspect: str  # the name of the only node among them; empty: there is none
+    suspect: Host | None  # of the only node among them
     attempts: int
     is_passed: bool = False  # workers have reported a later step since
+
+    def replaces(self, host: Host) -> bool:
+        """Return whether a spare makes the next attempt in the place of this host."""
+        return self.attempts > 1 and not self.is_passed and self.suspect == host
 
 
 class JobVitals(Struct, frozen=True, kw_only=True):
@@ -49,9 +54,7 @@ class JobVitals(Struct, frozen=True, kw_only=True):
     alerts: tuple[Alert, ...] = ()  # the newest last
     over: frozenset[str] = frozenset()  # kinds whose last alert no longer applies
     retry: Retry | None = None
-    faults: tuple[str, ...] = ()  # the name of a node for each time that it has computed wrong numbers
     healed: frozenset[str] = frozenset()  # names of nodes whose odd replica has got the weights of the majority
-    avoided: frozenset[str] = frozenset()  # names of nodes that count as degraded
     odd: Map[str, str] = Map()  # by node uid: how its description differs, for people
     round: int = 0  # that `of_round` belongs to
     of_round: RoundVitals = RoundVitals()

@@ -10,6 +10,7 @@ from rendezvousd.common.model import LateSeat, Rescue, Rescued, RescuePlan, Resc
 from rendezvousd.common.pauses import NO_PAUSES, Pauses
 from rendezvousd.common.verdicts import Recap
 from rendezvousd.common.vitals import Alert, Vitals
+from rendezvousd.core.memo import Memo
 from rendezvousd.core.streak import Streak
 
 
@@ -45,7 +46,7 @@ class Work(Struct, frozen=True, kw_only=True):
     vitals: Vitals = Vitals()
     late_seat: LateSeat | None = None
     recap: Recap | None = None  # None: its workers run, or it reports none
-    streak: Streak | None = None  # as an earlier daemon has sent it
+    memo: Memo | None = None  # as an earlier daemon has sent it
     begun_round: int = 0  # in which its workers have come to their steps; reported only while a host may be bad
     duties: int = 0  # see rendezvousd.common.hosts
     decisions: Decisions = Decisions()  # as an earlier daemon has sent them

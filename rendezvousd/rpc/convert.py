@@ -46,9 +46,9 @@ from rendezvousd.common.vitals import (
 from rendezvousd.core import model
 from rendezvousd.core.errors import BadRequest
 from rendezvousd.core.lease_math import LEASE_MAX_S
+from rendezvousd.core.memo import from_memo
 from rendezvousd.core.model import Failure
 from rendezvousd.core.settings import Limits
-from rendezvousd.core.streak import from_memo
 from rendezvousd.core.work import Reached, Work
 from rendezvousd.rpc.bounds import (
     COUNT_MAX,
@@ -450,7 +450,7 @@ def _work(it: pb.Work) -> Work:
         not_resumed=cut(it.not_resumed, RESCUE_BYTES, one_line=True),
         has_resumed=it.has_resumed,
         recap=_recap(it.recap) if it.HasField("recap") else None,
-        streak=from_memo(it.memo),
+        memo=from_memo(it.memo),
         begun_round=min(it.begun_round, NUMBER_MAX),
         duties=it.duties,
         decisions=read_decisions(it.decisions) if it.HasField("decisions") else _IDLE.decisions,
@@ -470,6 +470,7 @@ def _recap(recap: pb.Recap) -> Recap:
         has_resumed=recap.has_resumed,
         unfit=cut(recap.unfit, RESCUE_BYTES, one_line=True),
         is_stranded=recap.is_stranded,
+        late_error=recap.late_error,
         outage_timeout_s=timeout_s if recap.HasField("outage_timeout_ms") else None,
     )
 

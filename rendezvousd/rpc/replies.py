@@ -142,7 +142,7 @@ def add_verdict(message: pb.DesiredState, job: model.Job) -> None:
     if job.work.pauses != NO_PAUSES:
         message.work.pauses.CopyFrom(pauses_pb(job.work.pauses))
     if job.work.streak.round:
-        message.work.verdict.CopyFrom(pb.Verdict(**asdict(verdicts.for_nodes(job.work.streak))))
+        message.work.verdict.CopyFrom(pb.Verdict(**asdict(verdicts.for_nodes(job))))
 
 
 def add_hosts(message: pb.DesiredState, job: model.Job, now: float) -> None:

@@ -1271,6 +1271,7 @@ class Recap(google.protobuf.message.Message):
     UNFIT_FIELD_NUMBER: builtins.int
     IS_STRANDED_FIELD_NUMBER: builtins.int
     OUTAGE_TIMEOUT_MS_FIELD_NUMBER: builtins.int
+    LATE_ERROR_FIELD_NUMBER: builtins.int
     ran_ms: builtins.int
     step: builtins.int
     """the last finished one"""
@@ -1284,6 +1285,8 @@ class Recap(google.protobuf.message.Message):
     """the node has a saved step that it cannot hand over"""
     outage_timeout_ms: builtins.int
     """--outage-timeout; unset: auto"""
+    late_error: builtins.int
+    """as `Verdict.error`: a worker's own exception, if it has ended after the order to stop"""
     def __init__(
         self,
         *,
@@ -1294,9 +1297,10 @@ class Recap(google.protobuf.message.Message):
         unfit: builtins.str = ...,
         is_stranded: builtins.bool = ...,
         outage_timeout_ms: builtins.int | None = ...,
+        late_error: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_outage_timeout_ms", b"_outage_timeout_ms", "_step", b"_step", "outage_timeout_ms", b"outage_timeout_ms", "step", b"step"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_outage_timeout_ms", b"_outage_timeout_ms", "_step", b"_step", "has_resumed", b"has_resumed", "is_stranded", b"is_stranded", "outage_timeout_ms", b"outage_timeout_ms", "ran_ms", b"ran_ms", "step", b"step", "training", b"training", "unfit", b"unfit"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_outage_timeout_ms", b"_outage_timeout_ms", "_step", b"_step", "has_resumed", b"has_resumed", "is_stranded", b"is_stranded", "late_error", b"late_error", "outage_timeout_ms", b"outage_timeout_ms", "ran_ms", b"ran_ms", "step", b"step", "training", b"training", "unfit", b"unfit"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_outage_timeout_ms", b"_outage_timeout_ms"]) -> typing.Literal["outage_timeout_ms"] | None: ...
     @typing.overload
@@ -2933,7 +2937,7 @@ class BadHost(google.protobuf.message.Message):
     node_name: builtins.str
     machine: builtins.str
     evidence: builtins.str
-    """"unfit", "slow", "breaks" or "no-start" """
+    """"unfit", "slow", "numbers", "breaks" or "no-start" """
     reason: builtins.str
     """for people"""
     is_confirmed: builtins.bool

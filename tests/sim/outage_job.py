@@ -28,6 +28,8 @@ from tests.slow import HUNT, SEED
 TRAINING = "/out/.rescue/training"
 SET_UP_S = 3.0
 KILL = "kill"
+SEGFAULT = "segfault"
+SIGNALS = {KILL: 9, SEGFAULT: 11}
 UNFIT = "unfit"
 STALE = "OSError: Stale file handle"
 SEEDS = range(SEED, SEED + (HUNT or 12))
@@ -102,7 +104,9 @@ class OutageJob:
             self.add(name)
 
     def add(self, name, **config):
-        names = {"node_name": name, "machine": f"gpu-{name}", "nproc_per_node": config.pop("nproc_per_node", 1)}
+        """Start a launcher. `name` is its uid, and by default also gives the names of the node and its machine."""
+        names = {"node_name": name, "machine": f"gpu-{name}", "nproc_per_node": 1}
+        names = {key: config.pop(key, default) for key, default in names.items()}
         node = Node(name, convert.identity(NodeOptions(**self.options, **names), name))
         self.nodes.append(node)
         settings = agents.Config(node_uid=name, **names, **self.config, **config)
@@ -144,6 +148,26 @@ class OutageJob:
                 self.between_rounds()
         raise AssertionError("the job never ends")
 
+    def roster(self):
+        """Wait for a round, and return its members by group rank."""
+        self._exchange()
+        while self.job.running is None:
+            assert self.job.ending is None, self.job.ending.cause
+            self._wait()
+            self._exchange()
+        return [seat.uid for seat in self.job.running.seats]
+
+    def fail(self, name, error, steps):
+        """Let the next round make some steps, and then the worker of this node fail. An empty name means all."""
+
+        def fault(round_):
+            round_.culprit = name
+            return error if round_.step >= round_.first + steps else None
+
+        self.roster()
+        self._train(fault)
+        self._exchange()
+
     def restart_daemon(self):
         """Replace the daemon with one that has no memory."""
         if self.job.ending is None:
@@ -173,7 +197,7 @@ class OutageJob:
         (is_probe,) = {node.agent.worker_group.is_probe for node in members}
         first = 0 if is_probe else self.saved
         round_ = Round(
-            [seat.name for seat in self.job.running.seats], self.now, first, self.rescue and first > 0, is_probe
+            [seat.uid for seat in self.job.running.seats], self.now, first, self.rescue and first > 0, is_probe
         )
         round_.step = first
         round_.now = self.now + SET_UP_S
@@ -220,8 +244,8 @@ class OutageJob:
                 local_rank=0,
                 at=self.now,
                 step=self._last_step(),
-                exit_code=int(round_.error not in ("", KILL)),
-                signal=9 if round_.error == KILL else 0,
+                exit_code=int(round_.error not in ("", *SIGNALS)),
+                signal=SIGNALS.get(round_.error, 0),
                 text=round_.error,
                 kind=NO_RETRY if round_.error == NO_RETRY else "",
             )

@@ -62,8 +62,8 @@ def test_flaky_host_loses_its_seat_however_long_its_rounds_were(error, restarts_
         job.between_rounds = job.restart_daemon
     assert job.run(on("b", after(100), error))
     assert rosters(job) == ["ab", "ab", "ac"]
-    assert (verdicts(job), replaced(job)) == ({"gpu-b": True}, {})
-    assert notified(job, "bad-host") == [("a", "gpu-b")]
+    assert (verdicts(job), replaced(job)) == ({"gpu-b": False}, {})
+    assert (notified(job, "alert"), notified(job, "bad-host")) == ([("a", "gpu-b")], [])
 
 
 def test_flaky_host_is_not_excused_by_a_dead_one_that_had_its_ranks():
@@ -76,7 +76,7 @@ def test_flaky_host_is_not_excused_by_a_dead_one_that_had_its_ranks():
 
     job.between_rounds = lose_b
     assert job.run(any_of(away(5, 0.1), on("c", after(100), KILL)))
-    assert verdicts(job) == {"gpu-c": True}
+    assert verdicts(job) == {"gpu-c": False}
 
 
 def test_a_free_failure_of_another_host_ends_a_row():
@@ -263,4 +263,4 @@ def test_a_flaky_and_a_broken_host_cost_one_restart_each(seed):
     job = cluster("abcdef", (4, 4), restarts=2, steps=3000)
     crash = on(flaky, lambda round_: round_.step > round_.first and rng.random() < 0.01, rng.choice([CRASH, KILL]))
     assert job.run(any_of(crash, on(broken, from_step(2500), NO_GPU)))
-    assert (verdicts(job), replaced(job)) == ({f"gpu-{flaky}": True, f"gpu-{broken}": True}, {broken: 91})
+    assert (verdicts(job), replaced(job)) == ({f"gpu-{flaky}": False, f"gpu-{broken}": True}, {broken: 91})

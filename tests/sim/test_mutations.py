@@ -14,8 +14,19 @@ import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from rendezvousd.core import counts, machine, ranks
-from rendezvousd.core.rules import admit, ending, growth, hangs, node_loss, report, root_cause, sealing, suspects
+from rendezvousd.core import counts, culprits, machine, ranks, standing
+from rendezvousd.core.rules import (
+    admit,
+    bad_hosts,
+    ending,
+    growth,
+    hangs,
+    node_loss,
+    report,
+    root_cause,
+    ruling,
+    sealing,
+)
 from tests.mutations import Mutation, mutated
 from tests.sim.job_history import JobHistory
 from tests.slow import mostly_slow
@@ -86,22 +97,22 @@ BY_HISTORIES: dict[str, Mutation] = {
         "False",
     ),
     "a lost node is charged": (
-        root_cause.fix_root_cause,
-        "round_.cause.kind.is_failure and round_.cause.uid",
-        "(round_.cause.kind.is_failure or round_.cause.kind is CauseKind.NODE_LOST) and round_.cause.uid",
+        ruling._why,
+        "not cause.kind.is_failure",
+        "not cause.kind.is_failure and cause.kind is not CauseKind.NODE_LOST",
     ),
     "a hang is decided before all nodes have replied": (
         hangs.settle,
         "len(check.replies) < len(round_.seats)",
         "False",
     ),
-    "failures are free": (root_cause.fix_root_cause, "round_.cause.uid not in out", "False"),
+    "failures are free": (ruling._why, "if sits_out:", "if True:"),
     "the first reported cause is the root cause": (
         root_cause.add_cause,
         "tuple(sorted((*round_.causes, cause), key=_order)[:CAUSES_MAX])",
         "(*round_.causes, cause)",
     ),
-    "the budget has no end": (root_cause._charge, "watermark.restarts_used >= job.spec.max_restarts", "False"),
+    "the budget has no end": (ruling.rule, "job.watermark.restarts_used >= job.spec.max_restarts", "False"),
     "a loss breaks nothing": (
         node_loss.remove_lost,
         "return add_cause(job, cause, now) if missed else job",
@@ -122,16 +133,8 @@ BY_HISTORIES: dict[str, Mutation] = {
     "a full round grows": (growth.has_room, "len(round_.seats) < job.spec.wanted_nodes", "True"),
     "too few nodes wait for ever": (machine.settle, "job = ending.fail_if_hopeless(job, now)", "pass"),
     "no deadline ends a wait": (machine.settle, "job = node_loss.give_up_overdue(job, now)", "pass"),
-    "the first failure of a node is free": (
-        suspects._again,
-        "suspect.rounds >= ROUNDS_IN_A_ROW",
-        "suspect.rounds >= 1",
-    ),
-    "a node sits out though the job needs it": (
-        suspects.weigh,
-        "shape.usable_without(job, out) < job.spec.min_nodes",
-        "False",
-    ),
+    "the first failure of a node is free": (standing.must_sit_out, "if new.is_spawn:", "if True:"),
+    "a node sits out though the job needs it": (ruling._out, "_is_needed(job, out.keys() | unwanted)", "False"),
     "success of one is success of all": (ending.succeed, "round_.done < len(round_.seats)", "round_.done == 0"),
 }
 
@@ -158,11 +161,11 @@ BY_STORIES: dict[str, Mutation] = {
     "success is not noticed": (ending.succeed, "round_.done < len(round_.seats)", "True"),
     "the join timeout runs while the root cause is open": (ending.too_few_due_at, " or job.cause_open", ""),
     "half of all nodes fail and sit out": (
-        suspects.to_blame,
-        "len(few) == 1 or 2 * len(few) < len(round_.seats)",
+        culprits.to_blame,
+        "count == 1 or 2 * count < len(round_.seats)",
         "True",
     ),
-    "a bad host comes back by another launcher": (suspects.inherit, "suspect is None", "True"),
+    "a bad host comes back by another launcher": (bad_hosts.with_pause, "now < until_at", "False"),
     "newcomers that trickle in cost a restart each": (growth._backed_off_until, "backoff.admitted_at is None", "True"),
     "round numbers start at 1 in a new submission": (
         admit.superseding,

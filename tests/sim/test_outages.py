@@ -8,10 +8,12 @@ import pytest
 from rdzv.node.agent.orders import Topic
 from rendezvousd.common.model import NO_RETRY
 from rendezvousd.core.history import Activity
+from rendezvousd.core.ledger import Ledger
+from rendezvousd.core.memo import from_memo, to_memo
 from rendezvousd.core.rules import outages, resumes
-from rendezvousd.core.streak import Streak, from_memo, to_memo
+from rendezvousd.core.streak import Streak
 from tests.mutations import mutated
-from tests.sim.outage_job import KILL, SEEDS, STALE, UNFIT, OutageJob, any_of, away, once
+from tests.sim.outage_job import KILL, SEEDS, SEGFAULT, STALE, UNFIT, OutageJob, any_of, away, once
 
 PLANTED = "KeyError: log"
 
@@ -80,6 +82,15 @@ def test_each_try_has_one_line():
     assert all("outage: next try in" in text for text in tries)
 
 
+def test_a_round_with_new_steps_is_no_try_so_the_next_one_has_its_line():
+    job = OutageJob("ab", step_s=1.0)
+    for error, steps in (KILL, 400), (SEGFAULT, 30), (SEGFAULT, 6):
+        job.fail("b", error, steps)
+    job.roster()
+    (line,) = [line for line in job.nodes[0].lines if line.text.startswith("round 4:")]
+    assert not line.is_repeated
+
+
 def broken_node(name, step):
     def fault(round_):
         if name in round_.nodes and round_.step >= step:
@@ -94,7 +105,7 @@ def test_a_spare_is_tried_without_a_pause_and_without_blame():
     job = OutageJob("abc", (2, 2))
     assert job.run(broken_node("b", 700))
     assert (job.rounds[-1].nodes, pauses(job), job.restarts) == (["a", "c"], [0, 0], 1)
-    assert job.job.suspects["b"].pauses == 0
+    assert not any(fault.pause for fault in job.job.hosts.faults)
 
 
 def test_no_spare_is_tried_that_the_saved_step_cannot_reach():
@@ -231,7 +242,7 @@ def test_the_invariants_find_a_missing_guard(guard, instead, invariant):
 
 
 @pytest.mark.parametrize(
-    "memo", [b"", b"\xc1", b"\x91" * 4000, bytes(5000), to_memo(Streak(age_s=float("nan")))], ids=len
+    "memo", [b"", b"\xc1", b"\x91" * 4000, bytes(5000), to_memo(Streak(age_s=float("nan")), Ledger())], ids=len
 )
 def test_a_damaged_memo_is_ignored(memo):
     assert from_memo(memo) is None

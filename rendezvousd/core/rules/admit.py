@@ -11,6 +11,7 @@ from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
 from rendezvousd.common.model import JobUid, JobWatermark
 from rendezvousd.core.command import continues, is_same, or_entry
 from rendezvousd.core.counts import drop_node, recompute
+from rendezvousd.core.ledger import Ledger
 from rendezvousd.core.model import Departure, Job, JobSpec, Node, NodeReport, NodeUid
 from rendezvousd.core.rules import decisions, lost, restored, trainings, worker_lease
 from rendezvousd.core.rules.recover import begin, is_sole_member
@@ -332,4 +333,5 @@ def yield_to(job: Job, report: NodeReport, now: float) -> Job:
     job = worker_lease.wait_for_all(job, now)
     job = replace(job, uid=report.watermark.job_uid, watermark=watermark, round=None, last_cause=None, ending=None)
     job = replace(job, provisional_until_at=0.0, work=replace(job.work, streak=Streak(), retry_at=None))
+    job = replace(job, hosts=Ledger())
     return begin(job, report.watermark, now)

@@ -1,205 +1,247 @@
-"""Give the verdict "bad host", confirm it, and take it back (Bad host).
-
-    evidence   given after                      confirmed when                       taken back when
-    unfit      a minute of failed checks        at once                              it passes, or most nodes fail
-    slow       three slow probes                at once                              never
-    breaks     two broken rounds in a row       a far longer round runs without it   its error comes elsewhere
-    no-start   one failure at the start         a round starts without it            the same, or its workers start
-
-rules.flaky_hosts finds the last two in a broken round. A verdict ends after a day.
-"""
+"""Keep the standings of a job's hosts in step with its ledger, and announce each change."""
 
 from __future__ import annotations
 
-import math
+from collections.abc import Mapping
+from functools import reduce
 
-from immutables import Map
 from msgspec.structs import replace
 
-from rendezvousd.common.hosts import NO_START, UNFIT, BadHost, host_of
+from rendezvousd.common.hosts import BREAKS, NO_START, host_of
 from rendezvousd.common.model import Outcome
-from rendezvousd.common.text import cut
+from rendezvousd.common.text import one_line
+from rendezvousd.common.verdicts import LONG_ROUND_S
 from rendezvousd.common.vitals import BAD_NODE
-from rendezvousd.core.health import BUILT_IN
-from rendezvousd.core.host_record import MOST_NODES, Case, Fault, HostRecord
-from rendezvousd.core.model import CauseKind, Job, Node, NodeUid, Round
+from rendezvousd.core import memo, shape
+from rendezvousd.core.counts import update_node
+from rendezvousd.core.lease_math import pause_s
+from rendezvousd.core.ledger import Fault, Host, Kind, Ledger, Outlasted, Standing
+from rendezvousd.core.model import CauseKind, Job, Node, Round, SitOut
 from rendezvousd.core.rules import alerts
-from rendezvousd.core.streak import LONG_ROUND_S
+from rendezvousd.core.standing import is_in_window, standing
 
-UNFIT_S = 60.0  # a GPU can be reset within this time
-UNFIT_TIMED = 64  # nodes at a time
-JUDGED = math.inf  # in place of the time for that
-REASON_BYTES = 200
-# A round is past a fault after this many times the length of the rounds that the fault broke, and after SETTLE_S more.
-LONGER = 3
-SETTLE_S = 30.0
+VERDICTS_MIN = 2
+CASES_MAX = 16  # verdicts and suspicions
+NODES_PER_VERDICT = 10
+TEXT_BYTES = 160
+FADED = "it has trained well since its faults"
 
 
-def age_s(job: Job, now: float) -> float:
-    """Return the job's age, as its Streak counts it."""
-    return job.work.streak.age_s + now - (job.began_at if job.work.streak_at is None else job.work.streak_at)
+def shortened(text: str) -> str:
+    """Return the text of a fault as the ledger keeps it."""
+    data = one_line(text[: TEXT_BYTES + 1]).encode()
+    return data.decode() if len(data) <= TEXT_BYTES else data[:TEXT_BYTES].decode(errors="ignore") + "..."
 
 
-def with_record(job: Job, record: HostRecord) -> Job:
-    return replace(job, work=replace(job.work, streak=replace(job.work.streak, hosts=record)))
+def add(job: Job, host: Host, kind: Kind, text: str, now: float) -> Job:
+    """Return the job after a detector has measured a fault of this host."""
+    fault = Fault(host=host, kind=kind, round=job.watermark.round, text=shortened(text))
+    return review(job, job.hosts.aged(now).append(fault), now)
 
 
-def give(job: Job, node: Node, evidence: str, reason: str, now: float, fault: Fault | None = None) -> Job:
-    """Return the job with a verdict about the host of this node, if the limit allows one.
+def withdraw(job: Job, faults: list[Fault], why: str, now: float) -> Job:
+    """Return the job without these faults, which no longer apply."""
+    return review(job, job.hosts.without(faults), now, {fault.host: why for fault in faults}) if faults else job
 
-    Rule "Bad host": A host is bad if it stays unfit, stays slow, alone breaks two rounds in a row, or can no longer
-    start its workers. Rounds then prefer a spare. Where the script may be at fault, the verdict is confirmed only when
-    the job has got further without the host. A job has verdicts for a tenth of its nodes, at least 2 and at most 16.
-    Why: A scheduler gives a bad host back, and a fault of the script must not wear down a cluster.
-    Checked in tests/sim/test_bad_hosts.py.
-    """
-    job = with_record(job, job.hosts.without_old(age_s(job, now)))
-    known = job.hosts.case_of(node.key)
-    if not job.hosts.has_room(node.key, job.spec.wanted_nodes) or (known and known.verdict.evidence == evidence):
-        return job
-    verdict = BadHost(
-        node_name=node.name,
-        machine=node.machine or node.name,
-        evidence=evidence,
-        reason=cut(reason, REASON_BYTES).replace("\n", " "),
-        is_confirmed=fault is None or (known is not None and known.verdict.is_confirmed),
-        may_exit=evidence == UNFIT,
+
+def review(job: Job, ledger: Ledger, now: float, refuted: Mapping[Host, str] | None = None) -> Job:
+    """Return the job with this ledger, its standings, and an alert for each change. `refuted`: why hosts are sound."""
+    ledger = _evaluated(job, ledger, now)
+    cleared = list(ledger.cleared)
+    for old in job.hosts.cases:
+        host = old.fault.host
+        new = ledger.case_of(host)
+        why = (refuted or {}).get(host, "")
+        if why and old.verdict.is_confirmed:
+            cleared.append(old.verdict.machine)
+        if not why and old.verdict.evidence == BREAKS and now < job.hosts.at + old.lasts_s:
+            why = FADED if standing(ledger.of(host)) is None else ""
+        if why and new is None:
+            job = alerts.add(job, BAD_NODE, f"{host_of(host.name, old.verdict.machine)} is cleared: {why}")
+    for case in ledger.cases:
+        if _is_news(job.hosts.case_of(case.fault.host), case):
+            job = alerts.add(job, BAD_NODE, case.verdict.text)
+    if job.hosts.cases and not ledger.cases:
+        job = alerts.end(job, BAD_NODE)
+    bad = {case.verdict.machine for case in ledger.cases if case.verdict.is_confirmed}
+    cleared = [machine for machine in dict.fromkeys(cleared) if machine not in bad]
+    return replace(job, hosts=replace(ledger, cleared=tuple(cleared[-CASES_MAX:])))
+
+
+def has_room(job: Job, *hosts: Host) -> bool:
+    """Return whether the limit on verdicts allows one for each of these hosts."""
+    return len({*hosts, *(case.fault.host for case in job.hosts.cases if _is_limited(case))}) <= _limit(job)
+
+
+def _limit(job: Job) -> int:
+    """A wrong rule or check must not wear down a cluster."""
+    return min(max(VERDICTS_MIN, job.spec.wanted_nodes // NODES_PER_VERDICT), CASES_MAX)
+
+
+def _is_limited(case: Standing | None) -> bool:
+    return case is not None and (case.verdict.is_confirmed or case.verdict.evidence == NO_START)
+
+
+def _is_news(old: Standing | None, new: Standing) -> bool:
+    if old is None or old.verdict.evidence != new.verdict.evidence:
+        return True
+    return new.verdict.is_confirmed and not old.verdict.is_confirmed
+
+
+def _evaluated(job: Job, ledger: Ledger, now: float) -> Ledger:
+    """Return the ledger with the standings at this instant. Hosts beyond the limit on verdicts stay suspects."""
+    ledger = ledger.aged(now)
+    ledger = replace(ledger, faults=tuple(filter(is_in_window, ledger.faults)))
+    found = [case for record in ledger.by_host().values() if (case := standing(record)) is not None]
+    found.sort(key=lambda case: (-case.severity, not _is_limited(job.hosts.case_of(case.fault.host))))
+    cases = []
+    for place, case in enumerate(found[:CASES_MAX]):
+        verdict = case.verdict
+        old = job.hosts.case_of(case.fault.host)
+        if place >= _limit(job):
+            verdict = replace(verdict, is_confirmed=False, may_exit=False)
+        elif old is not None and verdict.is_confirmed and not _is_news(old, case):
+            verdict = replace(verdict, reason=old.verdict.reason)  # another text would be another event
+        cases.append(replace(case, verdict=verdict))
+    return replace(ledger, cases=tuple(cases))
+
+
+# ------------------------------------------------------------------------------------------- other launchers
+
+
+def adopt(job: Job, kept: Ledger, number: int, now: float) -> Job:
+    """Return the job with the ledger that a node has kept of the rounds up to this one. Its standings are no news."""
+    known = {(fault.host.name, fault.round) for fault in kept.faults}
+    faults = list(replace(kept, at=job.began_at).aged(now).faults)
+    faults += (
+        fault
+        for fault in job.hosts.aged(now).faults
+        if fault.round > number or (fault.is_in_row and (fault.host.name, fault.round) not in known)
     )
-    case = Case(verdict=verdict, at_s=age_s(job, now), round=job.watermark.round, fault=fault)
-    return alerts.add(with_record(job, job.hosts.with_case(case)), BAD_NODE, verdict.text)
+    ledger = reduce(Ledger.append, faults, Ledger(at=now, cleared=kept.cleared))
+    return replace(job, hosts=_evaluated(job, ledger, now))
 
 
-def take_back(job: Job, case: Case, why: str) -> Job:
-    job = with_record(job, job.hosts.without_case(case))
-    job = alerts.add(job, BAD_NODE, f"{host_of(case.verdict.node_name, case.verdict.machine)} is cleared: {why}")
-    return job if job.hosts.cases else alerts.end(job, BAD_NODE)
+def is_named(host: Host, node: Node) -> bool:
+    """Return whether this record has the node's name, and no other machine."""
+    return host.name == node.name and host.machine in ("", node.machine)
 
 
-def note(job: Job, uid: NodeUid, now: float) -> Job:
-    """Return the job after a report of this node: it may have become unfit, or fit again."""
-    node = job.nodes.get(uid)
-    if node is None or node.health is None or job.ending is not None:
+def inherit(job: Job, node: Node, now: float) -> Job:
+    """Return the job in which this node has the records of the earlier launchers on its host.
+
+    A scheduler gives a bad host back, in a pod with another name. So a new launcher inherits the record of its machine,
+    unless the earlier one still lives, or both were alive at its last fault. A name on another machine inherits none.
+    """
+    if not job.hosts.faults:
         return job
-    timers = job.work.unfit_due_at
-    if node.health.findings:
-        is_timed = uid in timers or len(timers) >= UNFIT_TIMED
-        return job if is_timed else _with_timer(job, uid, now + _unfit_s(job))
-    if uid in timers:
-        job = _with_timer(job, uid, None)
-    case = job.case_of(node)
-    if case is None or case.verdict.evidence != UNFIT or node.health.is_checking:
+    key = node.key
+    near = {fault.host: fault for fault in job.hosts.faults if fault.host.machine in ("", key.machine)}
+    hosts = [host for host, last in near.items() if host != key and _is_heir(job, node, last)]
+    if not hosts:
         return job
-    return take_back(job, case, "it is no longer unfit")
+    ledger = job.hosts.amend([fault for fault in job.hosts.faults if fault.host in hosts], host=key)
+    cases = (
+        replace(case, fault=replace(case.fault, host=key)) if case.fault.host in hosts else case
+        for case in ledger.cases
+    )
+    return review(replace(job, hosts=replace(ledger, cases=tuple(cases))), ledger, now)
+
+
+def _is_heir(job: Job, node: Node, last: Fault) -> bool:
+    if not last.host.machine:
+        return last.host.name == node.name or last.host == memo.alias(node.key)
+    if node.started_at is None or job.recovering is not None:
+        return False
+    has_come_later = node.started_at >= job.hosts.at - last.age_s
+    return has_come_later and not any(other.key == last.host for other in job.nodes.values())
+
+
+def with_pause(job: Job, node: Node, now: float) -> Node:
+    """Return a new node that sits out the rest of its host's pause."""
+    for fault in job.hosts.of(node.key):
+        until_at = job.hosts.at - fault.age_s + pause_s(job.spec.timing, fault.pause - 1)
+        if fault.pause and now < until_at:
+            node = replace(node, cooling_until_at=until_at, sits_out=SitOut.after(fault))
+    return node
+
+
+def end_pauses(job: Job, now: float) -> Job:
+    """Return the job without pauses for failed workers, if it has too few nodes otherwise. Workers that no longer
+    start keep their pause, because their tries are free."""
+    if not job.gathering or job.cause_open or not job.counts.suspended or shape.usable(job) >= job.spec.min_nodes:
+        return job
+    for node in list(job.nodes.values()):
+        if node.cooling_until_at is None or node.sits_out is SitOut.UNREACHABLE:
+            continue
+        case = job.case_of(node)
+        if case is None or case.verdict.evidence != NO_START:
+            job = update_node(job, replace(node, cooling_until_at=None), now)
+    return job
+
+
+# ------------------------------------------------------------------------------------------------------ time
 
 
 def settle(job: Job, now: float) -> Job:
-    """Return the job after all that the passing of time proves about its hosts."""
-    if job.hosts.cases and (record := job.hosts.without_old(age_s(job, now))) != job.hosts:
-        job = with_record(job, record)
+    """Return the job after all that the passing of time shows about its hosts."""
     for case in job.hosts.cases:
-        if job.round is not None and _is_tested(job, case) and _is_past_fault(job, job.round, case, now):
-            job = _conclude(job, job.round, case)
-        elif case.verdict.evidence == NO_START and _has_waited_in_vain(job):
-            job = _confirm(job, case, may_exit=case.verdict.may_exit)
-    return _settle_unfit(job, now) if job.work.unfit_due_at else job
+        if job.round is not None and _is_tested(job, case) and _is_outlasted(job, job.round, case, now):
+            return settle(_conclude(job, job.round, case, now), now)
+        if case.fault.kind is Kind.NO_START and not case.fault.outlasted and _has_waited_in_vain(job):
+            return settle(review(job, job.hosts.amend([case.fault], outlasted=Outlasted.WITHOUT_RANKS), now), now)
+        if now >= _ends_at(job, case):
+            return settle(review(job, job.hosts, now), now)
+    return job
 
 
 def due_at(job: Job) -> float | None:
     """Return when `settle` has something to do. None: only after a report."""
-    instants = [at for at in job.work.unfit_due_at.values() if at != JUDGED]
-    if job.running is not None:
-        instants += [_past_fault_at(job, job.running, case) for case in job.hosts.cases if _is_tested(job, case)]
-    return min(instants, default=None)
+    if job.running is None or not job.hosts.cases:
+        return None
+    tests = (_outlasted_at(job, job.running, case) for case in job.hosts.cases if _is_tested(job, case))
+    return min([*tests, *(_ends_at(job, case) for case in job.hosts.cases)])
 
 
-def _unfit_s(job: Job) -> float:
-    return min(UNFIT_S, job.spec.timing.join_s / 2)
+def _ends_at(job: Job, case: Standing) -> float:
+    return job.hosts.at + case.lasts_s + 1  # the second keeps rounding from repeating the review
 
 
-def _with_timer(job: Job, uid: NodeUid, at: float | None) -> Job:
-    timers = job.work.unfit_due_at
-    return replace(job, work=replace(job.work, unfit_due_at=timers.delete(uid) if at is None else timers.set(uid, at)))
-
-
-def _settle_unfit(job: Job, now: float) -> Job:
-    job = _time_again(job, now)
-    for uid, at in sorted(job.work.unfit_due_at.items()):
-        if now >= at or uid not in job.nodes:
-            job = _judge_unfit(job, NodeUid(uid), now)
-    return _time_again(job, now)
-
-
-def _time_again(job: Job, now: float) -> Job:
-    """Give all unfit nodes a new minute if the answer may have changed. After a fault of all, they pass one by one."""
-    basis = (_are_most_unfit(job), bool(job.distrusted), job.hosts.has_room(MOST_NODES, job.spec.wanted_nodes))
-    if basis == job.work.unfit_basis:
-        return job
-    timers = Map(dict.fromkeys(job.work.unfit_due_at, now + _unfit_s(job)))
-    return replace(job, work=replace(job.work, unfit_due_at=timers, unfit_basis=basis))
-
-
-def _are_most_unfit(job: Job) -> bool:
-    return 2 * job.counts.unfit > len(job.nodes)
-
-
-def _judge_unfit(job: Job, uid: NodeUid, now: float) -> Job:
-    node = job.nodes.get(uid)
-    if node is None or node.health is None or job.ending is not None:
-        return _with_timer(job, uid, None)
-    job = _with_timer(job, uid, JUDGED)
-    # A site's command may be wrong, so it counts only if other nodes pass it. Built-in checks have the rule Distrust.
-    is_built_in = any(finding.check in BUILT_IN - job.distrusted for finding in node.health.findings)
-    if node.unfit and (is_built_in or not _are_most_unfit(job)):
-        return give(job, node, UNFIT, f"it stays unfit: {node.unfit}", now)
-    case = job.case_of(node)
-    if case is not None and case.verdict.evidence == UNFIT and (job.counts.unfit > 1 or not node.unfit):
-        return take_back(job, case, "most nodes fail their checks")
-    return job
-
-
-def _is_tested(job: Job, case: Case) -> bool:
+def _is_tested(job: Job, case: Standing) -> bool:
     """Return whether the last round can still show something about this case."""
-    return case.fault is not None and job.round is not None and job.round.number > case.round and not job.round.causes
+    if case.outlasted_after_s is None or job.round is None or job.round.causes:
+        return False
+    return job.round.number > max(case.fault.round, case.fault.tested_round)
 
 
-def _past_fault_at(job: Job, round_: Round, case: Case) -> float:
-    assert case.fault is not None
-    awaits_step = case.verdict.evidence == NO_START and job.work.streak.has_steps
-    return round_.sealed_at + LONGER * case.fault.ran_s + (LONG_ROUND_S if awaits_step else SETTLE_S)
+def _outlasted_at(job: Job, round_: Round, case: Standing) -> float:
+    assert case.outlasted_after_s is not None
+    awaits_step = case.fault.kind is Kind.NO_START and job.work.streak.has_steps
+    return round_.sealed_at + case.outlasted_after_s + (LONG_ROUND_S if awaits_step else 0.0)
 
 
-def _is_past_fault(job: Job, round_: Round, case: Case, now: float) -> bool:
-    assert case.fault is not None
+def _is_outlasted(job: Job, round_: Round, case: Standing, now: float) -> bool:
+    is_of_start = case.fault.kind is Kind.NO_START
     if job.ending is not None:
-        return job.ending.outcome is Outcome.SUCCEEDED and job.ending.at - round_.sealed_at >= case.fault.ran_s
+        has_succeeded = job.ending.outcome is Outcome.SUCCEEDED
+        return is_of_start and has_succeeded and job.ending.at - round_.sealed_at >= case.fault.ran_s
     holder = job.nodes.get(round_.seats[min(case.fault.group_rank, len(round_.seats) - 1)].uid)
     has_begun = holder is not None and holder.work is not None and holder.work.begun_round == round_.number
-    return (has_begun and case.verdict.evidence == NO_START) or now >= _past_fault_at(job, round_, case)
+    return (has_begun and is_of_start) or now >= _outlasted_at(job, round_, case)
 
 
-def _conclude(job: Job, round_: Round, case: Case) -> Job:
+def _conclude(job: Job, round_: Round, case: Standing, now: float) -> Job:
     """Return the job whose round has got further than the fault of this case let the earlier ones."""
-    assert case.fault is not None
-    has_same_ranks = case.fault.group_rank < len(round_.seats)
-    case = replace(case, round=round_.number)
-    job = with_record(job, job.hosts.with_case(case))
-    is_member = any(node.key == case.host for node in job.nodes.values() if node.uid in round_.index)
-    if case.verdict.evidence != NO_START:
-        return job if is_member else _confirm(job, case, may_exit=False)
-    # The script starts, so this error says nothing against it if the next host has it too.
-    faults = tuple(fault for fault in job.hosts.faults if fault.host != case.host)
-    job = with_record(job, replace(job.hosts, faults=faults))
-    if is_member:
-        return take_back(job, case, "its workers start again")
-    return _confirm(job, replace(case, waits_since_s=0.0), may_exit=has_same_ranks)
-
-
-def _confirm(job: Job, case: Case, *, may_exit: bool) -> Job:
-    confirmed = replace(case, verdict=replace(case.verdict, is_confirmed=True, may_exit=may_exit))
-    if confirmed in job.hosts.cases:
-        return job
-    job = with_record(job, job.hosts.with_case(confirmed))
-    return job if case.verdict.is_confirmed else alerts.add(job, BAD_NODE, confirmed.verdict.text)
+    host = case.fault.host
+    record = job.hosts.of(host)
+    if not any(node.key == host for node in job.nodes.values() if node.uid in round_.index):
+        outlasted = Outlasted.ELSEWHERE if case.fault.group_rank < len(round_.seats) else Outlasted.WITHOUT_RANKS
+    elif case.fault.kind is Kind.NO_START:
+        starts = [fault for fault in record if fault.kind is Kind.NO_START or fault.error == case.fault.error]
+        return withdraw(job, starts, "its workers start again", now)
+    else:
+        outlasted = Outlasted.HERE
+    return review(job, job.hosts.amend(record, outlasted=outlasted, tested_round=round_.number), now)
 
 
 def _has_waited_in_vain(job: Job) -> bool:

@@ -10,14 +10,13 @@ from msgspec.structs import replace
 
 from rendezvousd.common.model import DIVERGED, NOT_FINITE, RescueState
 from rendezvousd.common.vitals import BAD_NODE, GRADIENTS, HEALED, REPLICA, Alert, RefusedUpdate, ReplicaSum
+from rendezvousd.core.ledger import Host, Kind
 from rendezvousd.core.model import Cause, Job, Node, Round
-from rendezvousd.core.rules import alerts, health
+from rendezvousd.core.rules import alerts, bad_hosts, health
 from rendezvousd.core.vitals import Repair, Retry
 
-FAULTS_KEPT = 64
 
-
-def settle(job: Job) -> Job:
+def settle(job: Job, now: float) -> Job:
     """Return the job with the verdict on a refused update, once the end of every member is known.
 
     Rule "Retry": A step whose gradients are not finite is tried again, which uses no restart. If that fails too, the
@@ -30,7 +29,7 @@ def settle(job: Job) -> Job:
     if round_ is None or job.ending is not None or len(round_.ends) < len(round_.seats):
         return job
     if retry is not None and round_.done == len(round_.seats):
-        return _passed(job, retry.step + 1)
+        return _passed(job, retry.step + 1, now)
     if not job.cause_open or (retry is not None and retry.round == round_.number):
         return job
     first = round_.causes[0]
@@ -40,12 +39,12 @@ def settle(job: Job) -> Job:
         return job
     nodes = (it for it in job.nodes.values() if it.worker_group and it.worker_group.round_uid == round_.uid)
     refused = sorted((it for node in nodes if node.work for it in node.work.vitals.refused), key=lambda it: it.rank)
-    return _decide(job, round_, cause, refused) if refused else job
+    return _decide(job, round_, cause, refused, now) if refused else job
 
 
-def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate]) -> Job:
+def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate], now: float) -> Job:
     step = min(it.step for it in refused)
-    job = _passed(job, step)
+    job = _passed(job, step, now)
     last, origins = job.vitals.retry, tuple(it for it in refused if it.is_origin and it.step == step)
     where = f" from {alerts.named(round_, (it.rank for it in origins))}" if origins else ""
     what = f"step {step} has gradients that are not finite"
@@ -56,12 +55,12 @@ def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate])
     if last is not None and last.step == step and not origins:
         origins, where = last.origins, last.where
     node = _only_node(job, round_, (it.rank for it in origins))
-    is_repeated = attempts == 2 and node is not None and last is not None and last.suspect == node.name
+    is_repeated = attempts == 2 and node is not None and last is not None and last.suspect == node.key
     goes_on, text, shown = True, what + where, (origins or refused)[0]
     if attempts == 1:
         job = alerts.add(job, GRADIENTS, f"{text}; its update was refused, and the job tries again")
     elif is_repeated and node is not None and health.has_spare_for(job, node):
-        job = alerts.add(health.avoid(job, node.name), GRADIENTS, f"{text}, in attempt 2 too; a spare tries it")
+        job = alerts.add(job, GRADIENTS, f"{text}, in attempt 2 too; a spare tries it")
     else:
         goes_on = False
         text += f", in attempt {attempts} too" + f"; rank {shown.rank} had {shown.batch}" * bool(shown.batch)
@@ -70,7 +69,7 @@ def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate])
     assert cause.failure is not None
     failure = replace(cause.failure, kind=NOT_FINITE if goes_on else DIVERGED, likely_secondary=False)
     causes = (replace(cause, text=text, failure=failure), *(it for it in round_.causes if it is not cause))
-    suspect = "" if node is None else node.name
+    suspect = None if node is None else node.key
     retry = Retry(round=round_.number, step=step, suspect=suspect, origins=origins, where=where, attempts=attempts)
     return alerts.remember(replace(job, round=replace(round_, causes=causes)), retry=retry)
 
@@ -84,14 +83,14 @@ def note_alerts(job: Job, raised: Iterable[Alert]) -> Job:
     return alerts.remember(job, retry=replace(retry, is_passed=True))
 
 
-def _passed(job: Job, step: int) -> Job:
+def _passed(job: Job, step: int, now: float) -> Job:
     """Return the job whose workers have reached the update of this step."""
     retry = job.vitals.retry
     if retry is None or retry.is_passed or step <= retry.step:
         return job
     text = f"step {retry.step} is finite in attempt {retry.attempts + 1}, so the fault{retry.where} has left no trace"
     job = alerts.add(alerts.remember(alerts.end(job, GRADIENTS), retry=replace(retry, is_passed=True)), HEALED, text)
-    return _count_faults(job, retry.suspect, retry.attempts) if retry.suspect else job
+    return _count_faults(job, retry.suspect, retry, now) if retry.suspect else job
 
 
 def _only_node(job: Job, round_: Round, ranks: Iterable[int]) -> Node | None:
@@ -99,25 +98,24 @@ def _only_node(job: Job, round_: Round, ranks: Iterable[int]) -> Node | None:
     return job.nodes.get(uids.pop()) if len(uids) == 1 else None
 
 
-def _count_faults(job: Job, name: str, count: int) -> Job:
-    """Return the job in which this node is known to have computed bad numbers `count` more times."""
-    job = alerts.remember(job, faults=(*job.vitals.faults, *[name] * count)[-FAULTS_KEPT:])
-    if job.vitals.faults.count(name) < 2:
+def _count_faults(job: Job, host: Host, retry: Retry, now: float) -> Job:
+    """Return the job in which this host is known to have computed bad numbers in each attempt of a step."""
+    for _ in range(retry.attempts):
+        job = bad_hosts.add(job, host, Kind.NUMBERS, f"step {retry.step}", now)
+    case = job.hosts.case_of(host)
+    node = next((member for member in job.nodes.values() if member.member and member.key == host), None)
+    if case is None or case.fault.kind is not Kind.NUMBERS or node is None or job.round is None or job.round.done:
         return job
-    text, then = f"node {name} has computed bad numbers again", ""
-    node = next((it for it in job.nodes.values() if it.member and it.name == name), None)
-    if node is not None and job.round is not None and not job.round.done:
-        # Without a rescue, a swap would cost all steps since the last checkpoint.
-        is_cheap = job.running is None or (node.work is not None and node.work.rescue.state is RescueState.ARMED)
-        if is_cheap and health.has_spare_for(job, node):
-            job = alerts.measured(job, repair=Repair(node.uid, text, needs_spare=True))
-            then = ", so a spare takes its seat"
-        else:
-            then = ", so later rounds prefer a spare"
-    return alerts.add(health.avoid(job, name), BAD_NODE, text + then)
+    # Without a rescue, a swap would cost all steps since the last checkpoint.
+    is_cheap = job.running is None or (node.work is not None and node.work.rescue.state is RescueState.ARMED)
+    if not is_cheap or not health.has_spare_for(job, node):
+        return job
+    text = f"node {node.name} has computed bad numbers again"
+    job = alerts.measured(job, repair=Repair(node.uid, text, needs_spare=True))
+    return alerts.add(job, BAD_NODE, f"{text}, so a spare takes its seat")
 
 
-def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...]) -> Job:
+def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...], now: float) -> Job:
     """Return the job after this member has reported the checksums of its workers' weights.
 
     Rule "Odd replica": If replicas were equal, and then a minority differs, the workers stop between two steps. The
@@ -136,7 +134,7 @@ def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...])
     if len(found) < len(round_.seats):
         return alerts.measured(job, sums=found)
     odd, undecided = _differing(it for of_node in found.values() for it in of_node)
-    job = alerts.measured(_passed(job, step), sums=Map(), were_equal=not odd and not undecided)
+    job = alerts.measured(_passed(job, step, now), sums=Map(), were_equal=not odd and not undecided)
     job = alerts.measured(job, odd_replicas=()) if known.odd_replicas and not (odd or undecided) else job
     heals = all(it.heals for it in sums)  # then the workers have seen that they were equal
     if not (heals if known.were_equal is None else known.were_equal) or not (odd or undecided):

@@ -6,6 +6,7 @@ it is unfit is derived in `counts`, like its offer state.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from heapq import nsmallest
 
@@ -40,9 +41,10 @@ def distrust(job: Job, now: float) -> Job:
     return job
 
 
-def without_degraded(job: Job, able: list[Node], size: int) -> list[Node]:
+def without_degraded(job: Job, able: list[Node], size: int, doubted: str = "") -> list[Node]:
     """Return the nodes for a round of this size, without the degraded ones that it does not need. Newcomers go first,
-    then high ranks. A member whose workers hold the state of the training stays.
+    then high ranks. A member whose workers hold the state of the training stays. `doubted`: the uid of a member that
+    yields to a sound spare, and to no other.
 
     Rule "Degraded": A node with a weaker finding, such as a port that is down, gets a seat unless a sound spare can
     take it.
@@ -52,7 +54,7 @@ def without_degraded(job: Job, able: list[Node], size: int) -> list[Node]:
     if len(able) <= size:
         return able
     ranks = job.round.index if job.round is not None else Map()
-    flaws = _flaws(job, able)
+    flaws = _flaws(job, able, doubted)
     degraded = [node for node in able if any(flaws[node.uid])]
     if not degraded:
         return able
@@ -70,46 +72,49 @@ def without_degraded(job: Job, able: list[Node], size: int) -> list[Node]:
     return [it for it in able if it.uid not in out]
 
 
-def _flaws(job: Job, able: list[Node]) -> dict[str, tuple[bool, bool, bool]]:
-    """Return for each node whether it has another size, is degraded, or has another description. The worst is first.
+def _flaws(job: Job, able: list[Node], doubted: str) -> dict[str, tuple[bool, float, bool, int]]:
+    """Return for each node whether it has another size, how unsound it is, whether it has another description, and for
+    a spare how often it has failed again. The worst flaw is first.
 
     Rule "Like spares": A spare with the workers, the role and the description of the members gets a seat before others.
     Why: A script may need its number of ranks.
     Checked in tests/sim/test_bad_hosts.py.
     """
-    degraded = {node.uid for node in able if _is_degraded(job, node)}
-    staying = {node.uid for node in able if node.member} - degraded
+    severities = {node.uid: _severity(job, node, doubted) for node in able}
+    staying = {node.uid for node in able if node.member and not severities[node.uid]}
+    records = job.hosts.by_host()
     seats = job.round.seats if job.round is not None else ()
     free = [seat for seat in seats if seat.uid not in staying] or seats
     sizes = {(seat.slots, seat.role) for seat in free}
     descriptions = {node.description for node in able if node.member and node.description}
-    flaws: dict[str, tuple[bool, bool, bool]] = {}
+    flaws: dict[str, tuple[bool, float, bool, int]] = {}
     for node in able:
         has_other_size = bool(sizes) and not node.member and (node.spec.slots, node.spec.role) not in sizes
         differs = bool(descriptions and node.description) and node.description not in descriptions
-        flaws[node.uid] = (has_other_size, node.uid in degraded, differs)
+        repeats = 0 if node.member else len(records.get(node.key, [])[1:])
+        flaws[node.uid] = (has_other_size, severities[node.uid], differs, repeats)
     return flaws
 
 
-def _is_degraded(job: Job, node: Node) -> bool:
+def _severity(job: Job, node: Node, doubted: str) -> float:
+    """Return how much speaks against a seat for this node, as in Standing. 0: nothing."""
     if node.member and node.work is not None and node.work.holds_state:
-        return False
-    if job.case_of(node) is not None and not (node.member and node.is_stranded):
-        return True
-    has_finding = node.health is not None and node.health.is_degraded
-    return has_finding or node.name in job.vitals.avoided or node.uid == job.work.replaced
-
-
-def avoid(job: Job, name: str) -> Job:
-    """Return the job in which nodes with this name count as degraded."""
-    return replace(job, vitals=replace(job.vitals, avoided=job.vitals.avoided | {name}))
+        return 0.0
+    if node.uid == doubted:
+        return math.ulp(0.0)
+    retry = job.vitals.retry
+    is_replaced = node.uid == job.work.replaced or (retry is not None and retry.replaces(node.key))
+    if is_replaced or (node.health is not None and node.health.is_degraded):
+        return math.inf
+    case = job.case_of(node)
+    return 0.0 if case is None or (node.member and node.is_stranded) else case.severity
 
 
 def has_spare_for(job: Job, node: Node) -> bool:
-    """Return whether the next round would do without this member if it were degraded."""
+    """Return whether a sound spare could take the seat of this member in the next round."""
     able = [it for it in job.nodes.values() if it.usable and (it.member or it.offer_state is OfferState.READY)]
     size = shape.fit(job, min(job.spec.wanted_nodes, len(able)))
-    return all(it.uid != node.uid for it in without_degraded(avoid(job, node.name), able, size))
+    return all(it.uid != node.uid for it in without_degraded(job, able, size, node.uid))
 
 
 def awaits_check(job: Job, node: Node) -> bool:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec import Struct
 from msgspec.structs import replace
 
-from rendezvousd.common.verdicts import automatic_timeout_s
-from rendezvousd.core.streak import LONG_ROUND_S, Outage, RoundEnd, Streak
+from rendezvousd.common.verdicts import LONG_ROUND_S, automatic_timeout_s
+from rendezvousd.core.streak import Outage, RoundEnd, Streak
 
 PAUSE_SHARE = 0.25  # of the outage so far. This bounds the time that the job loses after its end
 PAUSE_MIN_S = 1.0
@@ -25,7 +25,7 @@ def timeout_s(given_s: float | None, trained_s: float) -> float:
     return automatic_timeout_s(trained_s) if given_s is None else given_s
 
 
-def has_trained(streak: Streak, end: RoundEnd) -> bool:
+def is_over(streak: Streak, end: RoundEnd) -> bool:
     """Return whether a round shows that no outage was under way.
 
     A new step shows that. A round that only repeats steps, or whose script reports none, must have run for five
@@ -39,7 +39,7 @@ def has_trained(streak: Streak, end: RoundEnd) -> bool:
 
 
 def decide(outage: Outage | None, end: RoundEnd, age_s: float, limit_s: float) -> Decision:
-    """Return what follows from a round. `outage`: None if it has trained. `limit_s`: the timeout of a new outage.
+    """Return what follows from a round. `outage`: None if it is over. `limit_s`: the timeout of a new outage.
 
     Rule "Outage": A failure is followed by a restart at once. If the next rounds fail by themselves without a new step,
     the job tries again after growing pauses, until `--outage-timeout` has passed. These tries use no restart, and count

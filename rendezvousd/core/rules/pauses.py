@@ -11,7 +11,7 @@ from rendezvousd.common.pauses import Pauses, StoppedPause, stopped_in
 from rendezvousd.common.verdicts import HANG
 from rendezvousd.common.vitals import HEALED, LONG_PAUSE
 from rendezvousd.core.model import Job, NodeReport, Round
-from rendezvousd.core.rules import alerts, decisions
+from rendezvousd.core.rules import alerts, bad_hosts, decisions
 
 
 def note_hang(job: Job, round_: Round, culprits: Sequence[WorkerEvidence]) -> Job:
@@ -34,7 +34,7 @@ def note_charge(job: Job, round_: Round) -> Job:
     return _with(job, replace(job.work.pauses, stopped=stopped))
 
 
-def adopt(job: Job, report: NodeReport) -> Job:
+def adopt(job: Job, report: NodeReport, now: float) -> Job:
     """Return the job with what this node knows of its pauses.
 
     Rule "Learnt pauses": All nodes of a job know its longest pauses, and the step and the place of its last hang. If
@@ -52,17 +52,14 @@ def adopt(job: Job, report: NodeReport) -> Job:
     if merged.longest != known.longest:
         job = alerts.end(job, LONG_PAUSE)
     if merged.stopped is not None and merged.stopped.has_passed and merged.stopped != known.stopped:
-        job = _return_restarts(_without_blame(job, merged.stopped), merged.stopped)
+        job = _return_restarts(_without_blame(job, merged.stopped, now), merged.stopped)
     return job
 
 
-def _without_blame(job: Job, stopped: StoppedPause) -> Job:
-    """Return the job in which this pause does not count towards two failures in a row of its host."""
-    streak = job.work.streak
-    if streak.round != stopped.round or streak.hosts.last is None or streak.hosts.last.error != HANG:
-        return job
-    streak = replace(streak, hosts=replace(streak.hosts, last=None))
-    return replace(job, work=replace(job.work, streak=streak))
+def _without_blame(job: Job, stopped: StoppedPause, now: float) -> Job:
+    """Return the job in which this pause does not count against its host."""
+    hangs = [fault for fault in job.hosts.faults if fault.round == stopped.round and fault.error == HANG]
+    return bad_hosts.withdraw(job, hangs, "its pause was no hang", now)
 
 
 def _return_restarts(job: Job, stopped: StoppedPause) -> Job:

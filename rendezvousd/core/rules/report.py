@@ -23,11 +23,10 @@ from rendezvousd.core.model import (
     OfferState,
     WorkerGroupStatus,
 )
-from rendezvousd.core.rules import hangs, health, releases, vitals, work, worker_lease
+from rendezvousd.core.rules import bad_hosts, hangs, health, releases, vitals, work, worker_lease
 from rendezvousd.core.rules.admit import admit, block, merge_watermark, yield_to, yields_to
 from rendezvousd.core.rules.recover import add_report
 from rendezvousd.core.rules.root_cause import add_cause, end_membership, give_up_seat, has_saved, is_missed
-from rendezvousd.core.rules.suspects import inherit
 from rendezvousd.core.settings import Limits
 
 # How a membership ended, by the phase of the worker group. STARTING, RUNNING and STOPPING are not ends.
@@ -89,6 +88,7 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
     if report.work is not work_before or report.rescue_wire:  # idle nodes share one value
         job = work.apply(job, job.nodes[report.uid], work_before, now)
         job = vitals.apply(job, job.nodes[report.uid], work_before, now)
+    job = bad_hosts.inherit(job, node, now)  # its predecessor may have gone since, or a memo may have come
     if fresh and job.nodes[report.uid].offer_state is OfferState.READY and job.running is not None:
         job = replace(job, last_arrival_at=now)  # the growth delay counts from the time when a node is ready
     if report.leaving is not None or node.leaving is not None:
@@ -104,7 +104,11 @@ def _admitted(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple
     if report.uid in job.nodes or report.uid in refusals:
         return job, job.nodes.get(report.uid)
     job, node = admit(job, report, limits, now)
-    return job, None if node is None else inherit(job, node, now)
+    if node is None or not job.hosts.faults:
+        return job, node
+    node = replace(node, machine=report.machine)
+    job = bad_hosts.inherit(job, node, now)
+    return job, bad_hosts.with_pause(job, node, now)
 
 
 def _is_still_busy(job: Job, report: NodeReport) -> bool:

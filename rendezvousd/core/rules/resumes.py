@@ -10,8 +10,8 @@ from __future__ import annotations
 from msgspec import Struct
 from msgspec.structs import replace
 
-from rendezvousd.common.verdicts import Resume
-from rendezvousd.core.streak import ERRORS_MAX, LONG_ROUND_S, RoundEnd, Streak, Suspicion, Trial
+from rendezvousd.common.verdicts import LONG_ROUND_S, Resume
+from rendezvousd.core.streak import ERRORS_MAX, RoundEnd, Streak, Suspicion, Trial
 
 ASIDES_MAX = 2  # the first one leaves a trainer its last checkpoint, and the second one leaves the choice to the script
 CRAWLS_MAX = 10

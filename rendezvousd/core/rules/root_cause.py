@@ -1,4 +1,4 @@
-"""Why a round broke, and what follows from it (Root cause, Charge, Success is kept, Unreachable peers).
+"""Why a round broke, and what follows from it (Root cause, Success is kept).
 
 A round breaks at the first failure that is reported. Its cause may change until the end of every member is known. Then
 it is fixed once and uses a restart at most once.
@@ -10,15 +10,13 @@ from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import BAD_NUMBERS, DO_NOT_RUN_AGAIN, RUN_AGAIN
 from rendezvousd.common.model import DIVERGED, HOPELESS, SPAWN, Outcome, WorkerGroupPhase
-from rendezvousd.common.resumes import may_follow_from_resume
-from rendezvousd.common.text import NAMES_MAX
 from rendezvousd.core.counts import recompute, update_node
+from rendezvousd.core.culprits import CAUSES_MAX, hopeless
 from rendezvousd.core.exit_text import timeout_in
-from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.model import Cause, CauseKind, Ending, Job, MembershipEnd, Node, NodeUid, PeerCheck, Round, SitOut
-from rendezvousd.core.rules import flaky_hosts, pauses, verdicts
+from rendezvousd.core.rules import bad_hosts, pauses
 from rendezvousd.core.rules.growth import backoff_after
-from rendezvousd.core.rules.suspects import CAUSES_MAX, clear_bystanders, hopeless, weigh
+from rendezvousd.core.rules.ruling import Ruling, Why, rule
 
 
 def add_cause(job: Job, cause: Cause, now: float) -> Job:
@@ -110,57 +108,30 @@ def fix_root_cause(job: Job, now: float) -> Job:
         return job
     if job.peer_check.members:
         return job  # it may find another cause
-    assert round_.cause is not None
-    apart_at = _apart_at(job, round_)
-    short_rounds = job.backoff.short_rounds
-    job = replace(job, round=replace(round_, final=True), backoff=backoff_after(job, round_), apart_at=apart_at)
-    hosts = flaky_hosts.judge(verdicts.decide(job, round_, now), round_, now)
-    job = verdicts.excuse(hosts.job) if hosts.pauses else hosts.job
-    is_free = verdicts.is_free(job, round_)
-    if is_free:
-        job = replace(job, backoff=replace(job.backoff, short_rounds=min(short_rounds, job.backoff.short_rounds)))
-    if hosts.pauses:
-        return _wait_for_starts(job, round_.cause, hosts, now)
-    return _after_root_cause(job, round_, now, is_free=is_free, is_replaced=hosts.is_replaced)
+    return _apply(job, round_, rule(job, round_, now), now)
 
 
-def _after_root_cause(job: Job, round_: Round, now: float, *, is_free: bool, is_replaced: bool) -> Job:
-    """Let the nodes sit out that must, or else use a restart. `is_replaced`: a spare takes the seat of the cause."""
-    assert round_.cause is not None
-    if verdicts.has_own_rule(job, round_, round_.cause):
-        return job
-    if is_free and round_.cause.kind.is_failure and not verdicts.may_shrink(job, round_):
-        return clear_bystanders(job, round_)
-    job, out = weigh(job, round_, now)
-    if out:
-        job = _suspend(job, out, now)
-    is_excused = is_free or is_replaced or round_.cause.uid in out or _follows_resume(job, round_, round_.cause)
-    if round_.cause.kind.is_failure and not is_excused:
-        return _charge(job, round_, round_.cause, now)
-    if round_.cause.kind is CauseKind.NETWORK:  # members that cannot reach a lost host do not sit out
-        return _cool_down(job, round_, now)
-    return job
-
-
-def _wait_for_starts(job: Job, cause: Cause, hosts: flaky_hosts.Outcome, now: float) -> Job:
-    """Let the nodes sit out whose workers no longer start, or end the job that has tried them for long enough."""
-    if hosts.is_in_vain:
-        text = f"the workers of {cause.name} have not started for {job.spec.timing.join_s:g} s (join timeout)"
-        return end_failed(job, Cause(kind=CauseKind.JOIN_TIMEOUT, at=now, text=f"{text}; {cause.text}"), now)
-    notes = []
-    for node, seconds in hosts.pauses:
-        notes.append(f"node {node.name} sits out for {seconds:g} s: {SitOut.SPAWN.text}")
-        job = sit_out(job, node, now + seconds, SitOut.SPAWN, now)
-    return verdicts.with_note(job, "; ".join(notes[:NAMES_MAX]))
-
-
-def _follows_resume(job: Job, round_: Round, cause: Cause) -> bool:
-    """Return whether a launcher before 0.8 suspects its rescue of a failure. It limits these rounds by itself."""
-    node, failure = job.nodes.get(cause.uid or round_.master.uid), cause.failure
-    if node is None or node.work is None or node.worker_group is None or node.worker_group.round_uid != round_.uid:
-        return False
-    is_suspected = node.work.has_resumed and node.work.recap is None
-    return is_suspected and (failure is None or may_follow_from_resume(failure.kind, failure.signal))
+def _apply(job: Job, round_: Round, ruling: Ruling, now: float) -> Job:
+    cause, *others = round_.causes
+    backoff = backoff_after(job, round_)
+    if (trying := ruling.trying) is not None:
+        retry_at = now + trying.pause_s if trying.pause_s else None
+        replaced = cause.uid if trying.tries_spare else ""
+        work = replace(job.work, streak=trying.streak, streak_at=now, retry_at=retry_at, replaced=replaced)
+        job = replace(job, work=work)
+        if trying.streak.was_free:
+            backoff = replace(backoff, short_rounds=min(backoff.short_rounds, job.backoff.short_rounds))
+    final = replace(round_, final=True, causes=(replace(cause, note=ruling.note or cause.note), *others))
+    job = replace(job, round=final, backoff=backoff, apart_at=_apart_at(job, round_))
+    job = bad_hosts.review(job, ruling.ledger, now, ruling.refuted)
+    for pause in ruling.pauses:
+        node = job.nodes[pause.uid]
+        if pause.why is SitOut.UNREACHABLE:
+            node = replace(node, unreachables=node.unreachables + 1)
+        job = sit_out(job, node, now + pause.seconds, pause.why, now)
+    if ruling.ending is not None:
+        return end_failed(job, ruling.ending, now)
+    return _charge(job, round_, cause) if ruling.why is Why.FAILURE else job
 
 
 def _apart_at(job: Job, round_: Round) -> float | None:
@@ -180,21 +151,8 @@ def _order(cause: Cause) -> tuple[bool, bool, bool, float]:
     return (not hopeless(cause), victim is not None, victim is not None and not timeout_in(victim.text), cause.at)
 
 
-def _charge(job: Job, round_: Round, cause: Cause, now: float) -> Job:
-    """Use one restart, or end the job if none is left. A round uses at most one.
-
-    Rule "Charge": A worker that fails or hangs uses one of the job's restarts, at most one for each round. Lost nodes,
-    growth, operators, the tries of an outage and failures that a resume may have caused use none.
-    Why: All nodes must agree on the restart count, also after the daemon was restarted.
-    Checked in tests/unit/daemon/core/rules/test_root_cause.py.
-
-    The budget belongs to the job. torchrun counts restarts on each node, so its nodes can disagree.
-    """
+def _charge(job: Job, round_: Round, cause: Cause) -> Job:
     watermark = job.watermark
-    if watermark.charged_round_uid == round_.uid:
-        return job
-    if watermark.restarts_used >= job.spec.max_restarts or hopeless(cause):
-        return end_failed(job, cause, now)
     watermark = replace(
         watermark, restarts_used=watermark.restarts_used + 1, charged_round=round_.number, charged_round_uid=round_.uid
     )
@@ -214,41 +172,6 @@ def conclude(job: Job, ending: Ending, now: float) -> Job:
     return recompute(
         replace(job, ending=ending, peer_check=PeerCheck(), short_at=None, enough_at=None, waiting_at=None), now
     )
-
-
-def _cool_down(job: Job, round_: Round, now: float) -> Job:
-    """Let the members sit out that could not reach the bootstrap store. If these are most nodes, its host sits out
-    instead. Nodes without a seat that failed in earlier rounds count too, because the first report stops all others.
-
-    Rule "Unreachable peers": A node that cannot reach the round's bootstrap store sits out for a growing time. If most
-    nodes cannot, in one round or one after the other, the store's host sits out. This uses no restart.
-    Why: A broken link between two hosts must not use up the restarts of the job.
-    Checked in tests/unit/daemon/core/rules/test_unreachable.py.
-    """
-    culprits, master = round_.unreachable, round_.master.uid
-    earlier = {uid for uid, node in job.nodes.items() if node.unreachables and uid not in round_.index}
-    failed = len(culprits) + len(earlier)
-    if failed > 1 and 2 * failed > len(round_.seats) - 1 + len(earlier):
-        culprits = frozenset({master})
-    for uid in culprits:
-        node = job.nodes.get(uid)
-        if node is None:
-            continue
-        until_at = now + pause_s(job.spec.timing, node.unreachables)
-        node = replace(node, unreachables=node.unreachables + 1)
-        job = sit_out(job, node, until_at, SitOut.UNREACHABLE, now)
-    return job
-
-
-def _suspend(job: Job, out: frozenset[NodeUid], now: float) -> Job:
-    """Let the nodes sit out whose workers keep failing. A note in the cause reports this to all nodes."""
-    notes: dict[str, None] = {}
-    for node in sorted((job.nodes[uid] for uid in out if uid in job.nodes), key=lambda n: n.arrival):
-        suspect = job.suspects[node.name]
-        assert suspect.until_at is not None
-        notes[f"node {node.name} sits out for {suspect.until_at - now:g} s: {suspect.why.text}"] = None
-        job = sit_out(job, node, suspect.until_at, suspect.why, now)
-    return verdicts.with_note(job, "; ".join(list(notes)[:NAMES_MAX]))
 
 
 def sit_out(job: Job, node: Node, until_at: float, why: SitOut, now: float) -> Job:

@@ -8,9 +8,9 @@ from statistics import median_low
 
 from immutables import Map
 
-from rendezvousd.common.hosts import SLOW
 from rendezvousd.common.model import RescueState
 from rendezvousd.common.vitals import BAD_NODE, SLOW_RANK, RankSpeed
+from rendezvousd.core.ledger import Kind
 from rendezvousd.core.model import Job, Node, NodeUid, Round
 from rendezvousd.core.progress import EXCESS
 from rendezvousd.core.rules import alerts, bad_hosts, health
@@ -86,10 +86,11 @@ def _swap(job: Job, uid: NodeUid, now: float) -> Job:
     node = job.nodes.get(uid)
     if node is None:
         return job
-    job = bad_hosts.give(job, node, SLOW, "it stays slow in a fixed probe", now)
+    if not any(fault.kind is Kind.SLOW for fault in job.hosts.of(node.key)):
+        job = bad_hosts.add(job, node.key, Kind.SLOW, "a slow probe", now)
     if node.work is None or node.work.rescue.state is not RescueState.ARMED:
         return job
-    if not health.has_spare_for(job, node):
+    if job.case_of(node) is None or not health.has_spare_for(job, node):
         return job
-    job = alerts.add(health.avoid(job, node.name), BAD_NODE, f"node {node.name} stays slow, so a spare takes its seat")
+    job = alerts.add(job, BAD_NODE, f"node {node.name} stays slow, so a spare takes its seat")
     return alerts.measured(job, repair=Repair(uid, f"node {node.name} is slow", needs_spare=True))

@@ -5,58 +5,51 @@ Nodes before 0.8, and those of stock torchrun, report no recap. Their jobs get n
 
 from __future__ import annotations
 
+from msgspec import Struct
 from msgspec.structs import replace
 
-from rendezvousd.common.model import NOT_FINITE, PRELOAD, PROBED, SPAWN
-from rendezvousd.common.resumes import may_follow_from_resume
-from rendezvousd.common.verdicts import HANG, Recap, Resume, Verdict, error_of
+from rendezvousd.common.model import PROBED
+from rendezvousd.common.verdicts import LONG_ROUND_S, Resume, Verdict, has_trained
 from rendezvousd.core import shape
+from rendezvousd.core.culprits import error_in, has_own_rule, hopeless, is_stranded, recap_of, to_blame
 from rendezvousd.core.differences import duration
-from rendezvousd.core.model import Cause, CauseKind, Job, NodeUid, Round
-from rendezvousd.core.rules import outages, resumes, suspects
-from rendezvousd.core.streak import LONG_ROUND_S, WHY_MAX, Position, RoundEnd, Streak, to_memo
+from rendezvousd.core.memo import Memo, to_memo
+from rendezvousd.core.model import Job, Round
+from rendezvousd.core.rules import bad_hosts, outages, resumes
+from rendezvousd.core.streak import WHY_MAX, Position, RoundEnd, Streak
 
 EXCUSED = "this error has come only after a resume, so it uses no restart"
 
 
-def adopt(job: Job, streak: Streak | None) -> Job:
+class Trying(Struct, frozen=True, kw_only=True):
+    """How the job tries its next round."""
+
+    streak: Streak
+    was_try: bool = False  # the broken round was a try of an outage
+    pause_s: float = 0.0
+    tries_spare: bool = False  # in the place of the root cause
+    note: str = ""  # for people
+
+
+def adopt(job: Job, memo: Memo | None, now: float) -> Job:
     """Return the job with what a node has kept for an earlier daemon, if that is newer."""
-    if streak is None or not job.work.streak.round < streak.round <= job.watermark.round:
+    if memo is None or not job.work.streak.round < memo.streak.round <= job.watermark.round:
         return job
-    return replace(job, work=replace(job.work, streak=streak, streak_at=None))
+    job = replace(job, work=replace(job.work, streak=memo.streak, streak_at=None))
+    return bad_hosts.adopt(job, memo.ledger, memo.streak.round, now)
 
 
-def is_free(job: Job, round_: Round) -> bool:
-    """Return whether the verdict about this round excuses its failure."""
-    return job.work.streak.round == round_.number and job.work.streak.was_free
-
-
-def has_own_rule(job: Job, round_: Round, cause: Cause) -> bool:
-    """Return whether another rule repeats the round without a restart: Fall back, Retry or Global batch."""
-    if cause.failure is not None and cause.failure.kind in (PRELOAD, NOT_FINITE, PROBED):
-        return True
-    return cause.kind.is_failure and bool(job.work.node_counts) and len(round_.seats) not in job.work.node_counts
-
-
-def may_shrink(job: Job, round_: Round) -> bool:
-    """Return whether the nodes that have failed can leave the job, and no spare is tried in their place."""
-    failed = suspects.to_blame(round_)
-    if _has_spare(job, round_) or shape.usable_without(job, failed) < job.spec.min_nodes:
-        return False
-    return not any(_is_stranded(job, round_, uid) for uid in failed)
-
-
-def decide(job: Job, round_: Round, now: float) -> Job:
-    """Return the job with the verdict about its broken round. Looks at every member, once in a round."""
+def decide(job: Job, round_: Round, end: RoundEnd, now: float) -> Trying | None:
+    """Return what follows from a broken round for outages and rescues. None: the job gets no verdict."""
     before = job.work.streak
-    recaps = {seat.uid: recap for seat in round_.seats if (recap := recap_of(job, round_, seat.uid)) is not None}
-    if before.round >= round_.number or not (recaps or before.round):
-        return job
-    end = _round_end(job, round_, list(recaps.values()), now)
+    if before.round == round_.number:  # an earlier daemon has decided
+        return Trying(streak=before)
+    if before.round > round_.number or not end.has_recaps:
+        return None
     passed_s = end.ran_s if job.work.streak_at is None else now - job.work.streak_at
     streak = _with_progress(replace(before, round=round_.number, age_s=before.age_s + passed_s), end)
 
-    own = recaps.get(round_.causes[0].uid or round_.master.uid)
+    own = recap_of(job, round_, round_.causes[0].uid or round_.master.uid)
     limit_s = 0.0
     if resumes.acts_at_once(before.trial, end):
         streak = replace(streak, outage=streak.outage and replace(streak.outage, is_open=False))
@@ -72,23 +65,15 @@ def decide(job: Job, round_: Round, now: float) -> Job:
         streak = replace(streak, furthest=before.trial.aside)
 
     tries_spare = waiting.tries_spare or resuming.tries_spare
-    work = replace(
-        job.work,
-        streak=streak,
-        streak_at=now,
-        retry_at=now + waiting.pause_s if waiting.pause_s else None,
-        replaced=round_.causes[0].uid if tries_spare else "",
-    )
-    job = replace(job, work=work)
     note = _note(streak, end, waiting, tries_spare=tries_spare)
-    return with_note(job, note) if note else job
+    return Trying(streak=streak, was_try=waiting.was_try, pause_s=waiting.pause_s, tries_spare=tries_spare, note=note)
 
 
-def excuse(job: Job) -> Job:
-    """Return the job whose last failure is the fault of a host. So it is free, and is shown as no outage."""
-    outage = job.work.streak.outage
-    streak = replace(job.work.streak, was_free=True, outage=outage and replace(outage, tries=0))
-    return replace(job, work=replace(job.work, streak=streak, retry_at=None))
+def without_outage(trying: Trying) -> Trying:
+    """Return how the job goes on after a failed start of a host. That is free, and is shown as no outage."""
+    outage = trying.streak.outage
+    streak = replace(trying.streak, was_free=True, outage=outage and replace(outage, tries=0))
+    return Trying(streak=streak, tries_spare=trying.tries_spare)
 
 
 def end_pause(job: Job, now: float) -> Job:
@@ -125,7 +110,8 @@ def describe_outage(job: Job, now: float, step: int | None = None) -> str:
     return f"{tries} failed in {duration(lasted_s)}, of {duration(outage.timeout_s)} (--outage-timeout)"
 
 
-def for_nodes(streak: Streak) -> Verdict:
+def for_nodes(job: Job) -> Verdict:
+    streak = job.work.streak
     trial = streak.trial
     return Verdict(
         round=streak.round,
@@ -137,68 +123,48 @@ def for_nodes(streak: Streak) -> Verdict:
         why=trial.why,
         drops_record=trial.asides > 1,
         has_aside=trial.aside is not None,
-        memo=to_memo(streak),
+        memo=to_memo(streak, job.hosts),
     )
 
 
-def recap_of(job: Job, round_: Round, uid: NodeUid) -> Recap | None:
-    node = job.nodes.get(uid)
-    if node is None or node.work is None or node.worker_group is None or node.worker_group.round_uid != round_.uid:
-        return None
-    return node.work.recap
-
-
-def _round_end(job: Job, round_: Round, recaps: list[Recap], now: float) -> RoundEnd:
+def round_end(job: Job, round_: Round) -> RoundEnd:
+    """Return how a broken round has ended."""
+    recaps = [recap for seat in round_.seats if (recap := recap_of(job, round_, seat.uid)) is not None]
     assert round_.broken_at is not None
     cause = round_.causes[0]
     streak = job.work.streak
     positions = (Position(recap.training, recap.step) for recap in recaps if recap.step is not None)
     reached = max(positions, key=lambda position: position.step, default=None)
-    is_failure = cause.kind.is_failure and not suspects.hopeless(cause) and not has_own_rule(job, round_, cause)
+    is_failure = cause.kind.is_failure and not hopeless(cause) and not has_own_rule(job, round_)
     unfit = next((recap.unfit for recap in recaps if recap.unfit), "")
     # A daemon that has taken the round over knows only the time since then.
     ran_s = max([round_.broken_at - round_.sealed_at, *(recap.ran_s for recap in recaps)])
-    is_long_without_steps = not streak.has_steps and ran_s >= LONG_ROUND_S
+    is_repeated = reached is not None and not reached.is_after(streak.furthest)
     return RoundEnd(
+        has_recaps=bool(recaps or streak.round),
         ran_s=ran_s,
         reached=reached,
-        is_new=is_long_without_steps if reached is None else reached.is_after(streak.furthest),
+        is_new=has_trained(ran_s, has_step=reached is not None, reports_steps=streak.has_steps) and not is_repeated,
         is_failure=is_failure,
         error=error_in(cause) if is_failure and recaps else 0,
         has_resumed=any(recap.has_resumed for recap in recaps),
         has_probed=cause.failure is not None and cause.failure.kind == PROBED,
-        unfit="" if suspects.hopeless(cause) else unfit[:WHY_MAX],
+        unfit="" if hopeless(cause) else unfit[:WHY_MAX],
         has_spare=_has_spare(job, round_),
-        sits_out=may_shrink(job, round_) and bool(suspects.weigh(job, round_, now)[1]),
         restarts_left=job.spec.max_restarts - job.watermark.restarts_used,
     )
 
 
-def error_in(cause: Cause) -> int:
-    """Return the error of a failure. 0: the worker was killed from outside."""
-    failure = cause.failure
-    if failure is None or cause.kind is CauseKind.WORKER_HUNG:
-        return HANG
-    if failure.kind == SPAWN or may_follow_from_resume(failure.kind, failure.signal):
-        return error_of(failure.text, failure.exit_code, failure.signal)
-    return 0
-
-
 def _has_spare(job: Job, round_: Round) -> bool:
     uid = round_.causes[0].uid
-    if suspects.to_blame(round_) != {uid} or _is_stranded(job, round_, uid):
+    if to_blame(job, round_).keys() != {uid} or is_stranded(job, round_, uid):
         return False
     is_full = len(round_.seats) >= job.spec.wanted_nodes
     return is_full and job.counts.newcomers_ready > 0 and shape.usable_without(job, {uid}) >= len(round_.seats)
 
 
-def _is_stranded(job: Job, round_: Round, uid: NodeUid) -> bool:
-    recap = recap_of(job, round_, uid)
-    return recap is not None and recap.is_stranded
-
-
 def _with_progress(streak: Streak, end: RoundEnd) -> Streak:
-    if streak.trial.resume is Resume.PROBE or not outages.has_trained(streak, end):
+    if streak.trial.resume is Resume.PROBE or not outages.is_over(streak, end):
         return streak
     return replace(
         streak,
@@ -219,10 +185,3 @@ def _note(streak: Streak, end: RoundEnd, waiting: outages.Decision, *, tries_spa
     if tries_spare:
         notes.append("trying a spare")
     return "; ".join(notes)
-
-
-def with_note(job: Job, note: str) -> Job:
-    """Return the job whose root cause names this consequence."""
-    assert job.round is not None
-    cause, *others = job.round.causes
-    return replace(job, round=replace(job.round, causes=(replace(cause, note=note), *others)))

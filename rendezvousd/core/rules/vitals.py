@@ -27,5 +27,5 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
     if new.speeds and new.speeds != old.speeds:
         job = slow_ranks.note(job, round_, node, new.speeds, now)
     if new.sums and new.sums != old.sums:
-        job = bad_numbers.note_sums(job, round_, node, new.sums)
+        job = bad_numbers.note_sums(job, round_, node, new.sums, now)
     return job

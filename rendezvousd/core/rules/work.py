@@ -30,7 +30,7 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
         return job
     if job.work.ended_round < work.ended_round <= job.watermark.round:
         job = replace(job, work=replace(job.work, ended_round=work.ended_round))
-    job = verdicts.adopt(job, work.streak)
+    job = verdicts.adopt(job, work.memo, now)
     job = trainings.note(note_reached(job, work.reached), work)
     if job.work.change is not None and node.member:
         job = replace(job, work=replace(job.work, change=answered(job.work.change, node)))

@@ -16,7 +16,7 @@ CUT_S = 15.0
 OUTAGE_S = 20.0
 FULL_DISK_S = 15.0
 FLAKY_STEPS = 6  # between the two crashes on a flaky host
-_TAKE_A_SEAT = {Kind.DEAD, Kind.SILENT, Kind.FLAKY, Kind.UNFIT, Kind.PREEMPTION}
+TAKE_A_SEAT = {Kind.DEAD, Kind.SILENT, Kind.FLAKY, Kind.UNFIT, Kind.PREEMPTION}
 
 
 class Faults:
@@ -52,7 +52,7 @@ class Faults:
     async def _cause(self, fault, seats):
         await asyncio.sleep(fault.delay_s)
         host, worker = seats[fault.rank]
-        if host is self.veteran and fault.kind in _TAKE_A_SEAT:
+        if host is self.veteran and fault.kind in TAKE_A_SEAT:
             host, worker = seats[1 - fault.rank]
         blow = self._note(fault.kind, self._job.head if fault.kind is Kind.DAEMON else host)
         actions = {

@@ -134,7 +134,7 @@ def test_a_node_that_computes_a_nan_again_gives_its_seat_to_a_spare(jobs, expect
     a.prints("round 1")
     spare = launch(jobs, "c", f"{words} steps=70 slow=none", "2", 1)
     assert a.ends() == 0
-    assert a.printed("node [ab] has computed bad numbers again")
+    assert a.printed("is bad: it has computed bad numbers again")
     expect_alert("bad-node", "bad numbers again")
     expect_alert("healed", "has left no trace")
     assert spare.printed(r"round [34]: ")

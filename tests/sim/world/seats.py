@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 from tests.sim.world.round_record import ObservedRound
@@ -120,16 +119,15 @@ class Seats:
         return any(node.kind == "name" for node in self._checker.job.nodes.values())
 
     def _may_be_flaky(self, uid: str, last: ObservedRound) -> bool:
-        """Return whether this host had a fault in two faulty rounds in a row, with any launcher (Flaky host)."""
-        faulty = []
+        """Return whether this host has had a fault in two rounds, with any launcher (Standing)."""
+        faults = 0
         record: ObservedRound | None = last
         while record is not None:
             hosts = {worker.node.name for worker in record.failures if worker.own_fault}
             hosts |= {dead.partition(".")[0] for dead in record.deaths}
-            if hosts:
-                faulty.append(hosts)
+            faults += uid.partition(".")[0] in hosts
             record = self._checker.books.get(record.before)
-        return any(uid.partition(".")[0] in later & earlier for later, earlier in pairwise(faulty))
+        return faults > 1
 
     def _failed_twice(self, uid: str, last: ObservedRound) -> bool:
         """Return whether workers of this node failed in this round and in an earlier one, and no others between that

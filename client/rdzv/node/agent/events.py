@@ -66,9 +66,9 @@ def find(seen: Seen, agent: Agent) -> tuple[Seen, list[Event]]:
 
 
 def _present(agent: Agent) -> Iterator[tuple[Hashable, Event]]:
-    confirmed = {host.text: host for host in agent.hosts.bad if host.is_confirmed}
-    for text, host in confirmed.items():
-        yield text, Event(BAD_HOST, (text,), (host.machine,))
+    for host in agent.hosts.bad:
+        if host.is_confirmed:
+            yield (host.machine, host.evidence), Event(BAD_HOST, (host.text,), (host.machine,))
     for lost in agent.hosts.lost:
         yield lost, Event(LOST_HOST, (lost.text,), (lost.machine,))
     for alert in agent.alerts_printed:

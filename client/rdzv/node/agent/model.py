@@ -283,6 +283,7 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
     sums: tuple[ReplicaSum, ...] = ()  # the last one of each worker
     verdict: Verdict = Verdict()  # about the round before
     is_stranded: bool = False  # as in Recap
+    late_error: int = 0  # the same
     has_begun: bool = False  # a worker has come to its steps; known only if the job has made some before
 
     @property

@@ -51,7 +51,7 @@ from rendezvousd.common.model import (
     WorkerGroupPhase,
 )
 from rendezvousd.common.releases import MIXED_RELEASES
-from rendezvousd.common.text import cut, headline
+from rendezvousd.common.text import cut, exception_at, headline
 from rendezvousd.common.verdicts import error_of
 from rendezvousd.common.vitals import RefusedUpdate
 
@@ -247,7 +247,7 @@ def _spawn_failed(agent: Agent, worker_group: WorkerGroup, fact: SpawnFailed, no
     if worker_group.stop_at is not None:
         return worker_group  # the stop was ordered before
     failure = worker_group.failure(fact.local_rank, cut(fact.text, TEXT_MAX), now, SPAWN)
-    return _failed(worker_group, replace(failure, at_start=agent.starts.is_at_start(worker_group, failure)))
+    return _failed(worker_group, replace(failure, at_start=_is_at_start(agent, worker_group, failure)))
 
 
 def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) -> WorkerGroup:
@@ -262,7 +262,9 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
         end = WorkerGroupPhase.DRAINED if worker_group.stopped else WorkerGroupPhase.SUCCEEDED
         return worker_group.moved({WorkerGroupPhase.STARTING: end, WorkerGroupPhase.RUNNING: end})
     if worker_group.stop_at is not None and fact.at >= worker_group.stop_at:
-        return worker_group  # it ended after the order to stop, so its exit code does not matter
+        # It ended after the order to stop, so it is no failure. Its exception may still clear the quickest node.
+        has_raised = not fact.victim and not worker_group.late_error and exception_at(fact.text) is not None
+        return replace(worker_group, late_error=error_of(fact.text)) if has_raised else worker_group
     verdict = worker_group.verdict
     is_same_error = verdict.error == error_of(fact.text, fact.exit_code, fact.signal)
     is_expected = is_same_error and (verdict.is_try or worker_group.is_probe)
@@ -280,13 +282,17 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
         ended_unix_s=fact.unix_s,
         preceding=fact.preceding,
     )
-    if not agent.rescue.resumed and agent.starts.is_at_start(worker_group, failure):
+    if not agent.rescue.resumed and _is_at_start(agent, worker_group, failure):
         failure = replace(failure, at_start=True)
     # The failure of a victim shows nothing about progress, and must not become the root cause.
     is_stuck = not (fact.victim or kind) and verdicts.is_stuck(
         replace(agent, worker_group=worker_group), fact.step, failure
     )
     return _failed(worker_group, replace(failure, kind=NO_PROGRESS) if is_stuck else failure)
+
+
+def _is_at_start(agent: Agent, group: WorkerGroup, failure: Failure) -> bool:
+    return agent.starts.is_at_start(group, failure, could_not_start=bad_host.cannot_start(agent))
 
 
 def _failed(worker_group: WorkerGroup, failure: Failure) -> WorkerGroup:

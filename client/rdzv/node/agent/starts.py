@@ -1,6 +1,6 @@
-"""Recognise workers that fail at their start, on a node that has trained before.
+"""Recognise workers that fail at their start, in a job that has trained before.
 
-rendezvousd.core.rules.flaky_hosts decides what follows from that.
+rendezvousd.core.rules.ruling decides what follows from that.
 """
 
 from __future__ import annotations
@@ -14,11 +14,10 @@ from msgspec.structs import replace
 from rdzv.node.agent.model import Failure, WorkerGroup
 from rendezvousd.common.model import SPAWN
 from rendezvousd.common.resumes import may_follow_from_resume
-from rendezvousd.common.verdicts import Verdict, error_of
+from rendezvousd.common.verdicts import Verdict, error_of, has_trained
 
 # For a script that reports no steps:
 START_S = 60.0  # a later failure is not at the start
-TRAINED_S = 300.0  # a round that lasts this long has trained, however it ends
 NOISE_S = 2.0
 _FRAME = re.compile(r'File ".*", line \d+')
 
@@ -29,6 +28,7 @@ class Starts(Struct, frozen=True, kw_only=True):
     has_steps: bool = False
     sound_s: float | None = None  # the longest round without steps that has trained; None: there was none
     traceback: int = 0  # a digest of the exception that has ended the last round that has trained; 0: none has
+    survivors: frozenset[int] = frozenset()  # local ranks that have entered the present round without a start
 
     def after(self, group: WorkerGroup, verdict: Verdict) -> Starts:
         """Return the record with a round that is over."""
@@ -40,18 +40,28 @@ class Starts(Struct, frozen=True, kw_only=True):
         traceback = _traceback_of(own[0]) if own else 0
         if group.step is not None:
             return replace(self, has_steps=True, traceback=traceback)
-        if ran_s >= TRAINED_S or (was_ended_from_outside and not own):
+        if has_trained(ran_s, has_step=False, reports_steps=self.has_steps) or (was_ended_from_outside and not own):
             return replace(self, sound_s=max(ran_s, self.sound_s or 0.0), traceback=traceback)
         return self
 
-    def is_at_start(self, group: WorkerGroup, failure: Failure) -> bool:
-        """Return whether this worker has failed by itself, at a point that earlier ones have passed."""
-        if failure.victim or not _is_by_itself(failure) or group.step is not None:
+    def is_at_start(self, group: WorkerGroup, failure: Failure, *, could_not_start: bool) -> bool:
+        """Return whether this worker has failed by itself, at a point that earlier ones of the job have passed.
+
+        `could_not_start`: the job knows that of this host, perhaps from an earlier launcher.
+        """
+        if (
+            failure.victim
+            or not _is_by_itself(failure)
+            or group.step is not None
+            or failure.local_rank in self.survivors
+        ):
             return False
         if self.traceback and self.traceback == _traceback_of(failure):
             return False  # the script has resumed from its checkpoint just before its bug
         ran_s = 0.0 if group.started_at is None else failure.ended_at - group.started_at
-        return self.has_steps or (self.sound_s is not None and ran_s < min(START_S, self.sound_s + NOISE_S))
+        if self.has_steps or group.after_step is not None:
+            return True
+        return ran_s < START_S and (could_not_start or (self.sound_s is not None and ran_s < self.sound_s + NOISE_S))
 
 
 def _is_by_itself(failure: Failure) -> bool:

@@ -313,6 +313,7 @@ def _recap(agent: Agent, group: WorkerGroup) -> Recap:
         has_resumed=bool(agent.rescue.resumed) and not group.is_probe,
         unfit=agent.rescue.unfit,
         is_stranded=group.is_stranded,
+        late_error=group.late_error,
         outage_timeout_s=agent.config.outage_timeout_s,
     )
 

@@ -45,7 +45,8 @@ def spawn(agent: Agent, seat: Assignment) -> tuple[Agent, Spawn]:
     kept = waiting(agent)
     ranks = range(seat.slots if agent.config.in_process else 0)
     loops = {rank: LoopPhase.OUT if rank in kept else LoopPhase.STARTS for rank in ranks}
-    return replace(agent, loops=loops, holders=frozenset()), Spawn(seat, kept)
+    starts = replace(agent.starts, survivors=kept)
+    return replace(agent, loops=loops, holders=frozenset(), starts=starts), Spawn(seat, kept)
 
 
 def apply(agent: Agent, fact: LoopChanged | LinkClosed) -> tuple[Agent, list[Order]]:

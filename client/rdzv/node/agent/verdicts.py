@@ -20,6 +20,8 @@ def received(agent: Agent, desired: DesiredState) -> Agent:
     is_other_job = bool(desired.job_uid) and desired.job_uid != agent.watermark.job_uid
     if is_other_job or desired.work.verdict.round > agent.verdict.round:
         return replace(agent, verdict=desired.work.verdict)
+    if desired.work.verdict.round == agent.verdict.round and desired.work.verdict.memo != agent.verdict.memo:
+        return replace(agent, verdict=replace(agent.verdict, memo=desired.work.verdict.memo))  # a host's standing
     return agent
 
 
@@ -64,6 +66,8 @@ def is_repeated_try(agent: Agent) -> bool:
     group = agent.worker_group
     if group is None or agent.verdict.round != group.assignment.round:
         return False
+    if group.step is not None and (group.after_step is None or group.step > group.after_step):
+        return False  # a new step has ended the outage
     return group.verdict.is_try and agent.verdict.was_free and agent.verdict.error == group.verdict.error
 
 

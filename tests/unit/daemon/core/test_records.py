@@ -27,6 +27,7 @@ from rendezvousd.core.command import Command
 from rendezvousd.core.counts import membership_open, offer_state, recompute, recount
 from rendezvousd.core.events import NodeLost, NodeReported
 from rendezvousd.core.lease_math import pause_s
+from rendezvousd.core.ledger import Ledger
 from rendezvousd.core.machine import step
 from rendezvousd.core.model import (
     LONG_AGO_S,
@@ -56,7 +57,6 @@ from rendezvousd.core.model import (
     Seat,
     SitOut,
     StopPlan,
-    Suspect,
     UnreachableWait,
     WorkerGroupStatus,
 )
@@ -156,7 +156,7 @@ JOBS = every(
     ending=st.none() | every(Ending, cause=st.none() | CAUSES),
     recovering=st.none() | every(Recovery, reports=st.just(Map())),
     unreachable_waits=st.dictionaries(UIDS.map(NodeUid), every(UnreachableWait), max_size=3).map(Map),
-    suspects=st.dictionaries(TEXT, every(Suspect), max_size=2).map(Map),
+    hosts=st.just(Ledger()),
     counts=st.just(NodeCounts()),
     commands=st.lists(every(Command), max_size=2).map(tuple),
 )
@@ -191,12 +191,6 @@ def rounds(draw: st.DrawFn, uids: list[NodeUid]) -> Round:
         )
     )
     return round_
-
-
-def rearmed(suspect: Suspect, timing: Timing) -> Suspect:
-    if suspect.until_at is None:
-        return suspect
-    return replace(suspect, until_at=NOW + pause_s(timing, suspect.pauses - 1))
 
 
 def rearmed_stop(plan: StopPlan) -> StopPlan:
@@ -237,7 +231,7 @@ def as_stored(job: Job) -> Job:
             (uid, replace(wait, until_at=NOW + wait.bound_s)) for uid, wait in job.unreachable_waits.items()
         ),
         backoff=replace(job.backoff, admitted_at=None if job.backoff.admitted_at is None else NOW),
-        suspects=Map((name, rearmed(suspect, timing)) for name, suspect in job.suspects.items()),
+        hosts=Ledger(at=NOW),  # test_ledger.py has its part of a record
         enough_at=None,
         short_at=None,
         apart_at=None if job.apart_at is None else NOW,
@@ -254,7 +248,7 @@ def as_stored(job: Job) -> Job:
     nodes = {}
     for uid, node in job.nodes.items():
         worker_group, unreachable = node.worker_group, node.sits_out is SitOut.UNREACHABLE
-        times = node.unreachables if unreachable else job.suspects.get(node.name, Suspect()).pauses
+        times = node.unreachables if unreachable else 0
         if worker_group is not None:
             lingers = worker_group.alive > 0 and not membership_open(job, node)
             stub = WorkerGroupStatus(

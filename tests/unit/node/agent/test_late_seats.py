@@ -47,6 +47,15 @@ def test_workers_that_have_set_up_go_on_in_the_round(sim: AgentSim) -> None:
     assert late_seat(sim) is None
 
 
+@pytest.mark.parametrize(("rank", "at_start"), [(0, False), (1, True)])
+def test_only_a_new_worker_can_fail_at_its_start(sim: AgentSim, rank: int, at_start: bool) -> None:
+    sim.agent = replace(sim.agent, reached_step=(1, 50))
+    sim.seat(2)
+    assert only(sim.receive(WorkersGone(round_uid=UID)), Spawn).survivors == {0}
+    sim.ended(rank, 1)
+    assert [failure.at_start for failure in sim.worker_group.failures] == [at_start]
+
+
 def test_a_seat_ends_the_set_up_first(sim: AgentSim) -> None:
     orders = sim.seat(2)
     assert (only(orders, Stop).survivors, none(orders, Spawn)) == ({0}, True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any
 
 import pytest
@@ -273,20 +272,3 @@ def test_suspects_a_host_is_recognised_though_its_launcher_dies_with_its_workers
     assert (sim.roster(), sim.job.watermark.restarts_used) == (["a", "b"], 1)
     assert pause_of(sim, c) > 3
     assert {a.name, b.name} == set(sim.roster())
-
-
-def names(suspects: Iterable[str]) -> list[str]:
-    return sorted(suspects)
-
-
-@pytest.mark.deep
-def test_suspects_the_number_of_remembered_names_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rendezvousd.core.rules.suspects.SUSPECTS_MAX", 8)
-    sim = JobSim("1:24", max_restarts=24, short_rounds_max=1000, growth_backoff_reset_s=1e6)
-    nodes = sim.run(*(f"n{i:02}" for i in range(24)))
-    for node in nodes[1:20]:
-        fails(sim, node, after_s=0.1)
-        sim.kill(node)  # so that it is in none of the later rounds
-        sim.exchange()
-    assert len(sim.job.suspects) == 8
-    assert "n19" in names(sim.job.suspects)

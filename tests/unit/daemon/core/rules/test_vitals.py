@@ -133,7 +133,7 @@ def test_retry_on_a_spare_blames_the_node_only_if_it_passes():
     refuse(sim, 7, {1})
     assert (sim.roster(), standing(sim)) == (list("asc"), ["gradients"])
     sums(sim, 10, 1, 1, 1)
-    assert texts(sim)[-1] == "node b has computed bad numbers again"
+    assert texts(sim)[-1] == "host b is bad: it has computed bad numbers again, in step 7"
 
 
 @pytest.mark.parametrize(("step", "ends"), [(7, True), (70, False)])
@@ -163,7 +163,7 @@ def test_retry_that_a_worker_leaves_to_its_script_blames_no_node(goes_on_with_it
     sums(sim, 100, 1, 1, 1)
     if goes_on_with_it:
         refuse(sim, 7)
-    assert (sim.job.vitals.faults, standing(sim)) == ((), ["gradients"])
+    assert (sim.job.hosts.faults, standing(sim)) == ((), ["gradients"])
     assert (sim.job.ending and sim.job.ending.exit_code) == (94 if goes_on_with_it else None)
 
 

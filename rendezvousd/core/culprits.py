@@ -1,0 +1,96 @@
+"""Which nodes have broken a round, and with which errors."""
+
+from __future__ import annotations
+
+from rendezvousd.common.model import NOT_FINITE, PRELOAD, PROBED, SPAWN
+from rendezvousd.common.resumes import may_follow_from_resume
+from rendezvousd.common.verdicts import HANG, Recap, error_of
+from rendezvousd.core.exit_text import OPTIONS
+from rendezvousd.core.model import Cause, CauseKind, Job, MembershipEnd, NodeUid, Round
+
+# The most likely causes that are kept of one round. More cannot change the root cause, and 10,000 nodes may report
+# failures at once.
+CAUSES_MAX = 32
+# Each has its own error, so that a dead host neither clears nor excuses another host whose workers are killed.
+_ERRORS_OF_HOSTS = {CauseKind.NODE_LOST: error_of("lost node"), CauseKind.HARDWARE: error_of("hardware")}
+
+
+def hopeless(cause: Cause) -> bool:
+    """Return whether no restart can repair this cause."""
+    return cause.failure is not None and cause.failure.kind in OPTIONS
+
+
+def has_own_rule(job: Job, round_: Round) -> bool:
+    """Return whether another rule repeats the round without a restart: Fall back, Retry or Global batch."""
+    cause = round_.causes[0]
+    if cause.failure is not None and cause.failure.kind in (PRELOAD, NOT_FINITE, PROBED):
+        return True
+    return cause.kind.is_failure and bool(job.work.node_counts) and len(round_.seats) not in job.work.node_counts
+
+
+def is_fault(job: Job, round_: Round) -> bool:
+    """Return whether the end of this round can count against a host."""
+    cause = round_.causes[0]
+    is_unwanted = cause.kind.is_failure or cause.kind in _ERRORS_OF_HOSTS
+    return is_unwanted and not hopeless(cause) and not has_own_rule(job, round_)
+
+
+def to_blame(job: Job, round_: Round) -> dict[NodeUid, Cause]:
+    """Return the nodes that have failed by themselves, each with its first failure, if they are few.
+
+    One node is always few, and several are if they are less than half of the round. An exception also counts if its
+    worker ends after the order to stop, because the first node that meets a bug of the script is merely the quickest.
+    A worker that could not be started is always the node's problem, and so is a fault of its hardware.
+    """
+    root = round_.causes[0]
+    if root.kind is CauseKind.NODE_LOST and sum(end is MembershipEnd.LOST for end in round_.ends.values()) != 1:
+        return {}
+    if root.kind in _ERRORS_OF_HOSTS:
+        return {root.uid: root} if root.uid in round_.index else {}
+    if len(round_.causes) >= CAUSES_MAX and _is_own(round_.causes[-1]):
+        return {}
+    own = {cause.uid: cause for cause in reversed(round_.causes) if _is_own(cause)}
+    count = len(own.keys() | _late_raisers(job, round_))
+    if count == 1 or 2 * count < len(round_.seats):
+        return own
+    return {cause.uid: cause for cause in round_.causes if is_spawn(cause)}
+
+
+def is_spawn(cause: Cause) -> bool:
+    return cause.failure is not None and cause.failure.kind == SPAWN
+
+
+def error_in(cause: Cause) -> int:
+    """Return the error of a fault. 0: the worker was killed from outside."""
+    failure = cause.failure
+    if cause.kind in _ERRORS_OF_HOSTS:
+        return _ERRORS_OF_HOSTS[cause.kind]
+    if failure is None or cause.kind is CauseKind.WORKER_HUNG:
+        return HANG
+    if failure.kind == SPAWN or may_follow_from_resume(failure.kind, failure.signal):
+        return error_of(failure.text, failure.exit_code, failure.signal)
+    return 0
+
+
+def recap_of(job: Job, round_: Round, uid: NodeUid) -> Recap | None:
+    node = job.nodes.get(uid)
+    if node is None or node.work is None or node.worker_group is None or node.worker_group.round_uid != round_.uid:
+        return None
+    return node.work.recap
+
+
+def is_stranded(job: Job, round_: Round, uid: NodeUid) -> bool:
+    """Return whether this member has a saved step that it cannot hand over."""
+    recap = recap_of(job, round_, uid)
+    return recap is not None and recap.is_stranded
+
+
+def _is_own(cause: Cause) -> bool:
+    is_victim = cause.failure is not None and cause.failure.likely_secondary and not is_spawn(cause)
+    return cause.kind.is_failure and bool(cause.uid) and not is_victim
+
+
+def _late_raisers(job: Job, round_: Round) -> set[NodeUid]:
+    error = error_in(round_.causes[0])
+    recaps = {seat.uid: recap_of(job, round_, seat.uid) for seat in round_.seats}
+    return {uid for uid, recap in recaps.items() if error and recap is not None and recap.late_error == error}
