@@ -16,7 +16,8 @@ from rdzv.operator.durations import duration
 from rdzv.operator.records import Diagnosis, Event, Job, Node
 from rdzv.operator.safe_text import argument
 from rdzv.operator.topics import CAUSES, REMEDIES, Topic, remedy
-from rendezvousd.common.text import listed
+from rendezvousd.common.hosts import IS_BAD, MAY_BE_BAD
+from rendezvousd.common.text import first_few, listed
 
 # A round that broke within this time did not train: its workers fail on every start (s).
 QUICK_S = 120.0
@@ -75,22 +76,38 @@ class Facts:
 def why_job(facts: Facts) -> Diagnosis:
     """Return why a job is in its state."""
     found = next(found for rule in RULES if (found := rule(facts)) is not None)
-    more = (sentence(it) for it in (facts.job.went_back, *facts.job.alerts.values()) if it)
+    standings = first_few([node.oddity for node in facts.nodes if _has_standing(node.oddity)], "hosts may be bad")
+    alerts = [text for text in facts.job.alerts.values() if not (standings and _has_standing(text))]
+    more = (sentence(text) for text in (facts.job.went_back, *alerts, *standings) if text)
     return replace(found, text=" ".join((found.text, *more)))
 
 
 def why_node(facts: Facts, name: str) -> Diagnosis:
     """Return why a node of this job is in its state. It may have gone."""
-    job = facts.job
     node = next((it for it in facts.nodes if it.name == name), None)
     if node is None:
         return _gone(facts, name)
+    found = _state_of(facts, node)
+    if not _has_standing(node.oddity) or sentence(node.oddity) in found.text:
+        return found
+    return replace(found, text=f"{found.text} {sentence(node.oddity)}")
+
+
+def _has_standing(text: str) -> bool:
+    return IS_BAD in text or MAY_BE_BAD in text
+
+
+def _state_of(facts: Facts, node: Node) -> Diagnosis:
+    job = facts.job
+    name = node.name
     for_s = f"for {duration(node.state_s)}"
     match node.state:
         case "unfit":
             return Diagnosis(
                 topic=Topic.UNFIT, text=f"{name} is unfit: {node.unfit}.", todo=remedy(Topic.UNFIT, node=name)
             )
+        case "spare" if job.spares_explain and _has_standing(node.oddity):
+            return _avoided(facts, node, f"{name} waits as a spare {for_s}, because rounds prefer other nodes.")
         case "spare" if job.spares_explain:
             return _spare(facts, f"{name} waits as a spare {for_s}: {job.spares_explain}.")
         case "spare" if not job.busy:
@@ -175,10 +192,22 @@ def _fails_again(facts: Facts) -> Diagnosis | None:
     has_steps = any(node.progress is not None and node.progress.step is not None for node in facts.nodes)
     if job.state == "running" and has_steps and _AFTER_TRY in cause.text:
         return None  # the outage is over
+    if job.state == "running" and _is_past_failures(facts, cause.node, has_steps=has_steps):
+        return None
     text = f"Workers of {job.id} fail on every start: {cause.text}{again}. "
     text += f"{job.restarts_used} of {job.max_restarts} restarts are used."
     todo = remedy(Topic.WORKER, job=job.id, node=cause.node)
     return Diagnosis(topic=Topic.WORKER, text=text, todo=todo, details=_tail(cause.traceback))
+
+
+def _is_past_failures(facts: Facts, culprit: str, *, has_steps: bool) -> bool:
+    """Return whether the running round lacks the node that has failed, or trains for much longer than the last one."""
+    if any(node.name == culprit and node.node_rank is None and node.state != "running" for node in facts.nodes):
+        return True
+    last = {event.kind: event.unix_s for event in facts.events if event.round == facts.job.round - 1}
+    if not has_steps or not {"round-formed", "round-broke"} <= last.keys():
+        return False
+    return (facts.job.round_age_s or 0) > 2 * (last["round-broke"] - last["round-formed"])
 
 
 def _unreachable(facts: Facts) -> Diagnosis | None:
@@ -411,8 +440,17 @@ def _kept_out(text: str, facts: Facts) -> Diagnosis:
     return Diagnosis(topic=Topic.SAME_ID, text=f"{text} {lines}", todo=remedy(Topic.SAME_ID, job=facts.job.id))
 
 
+def _avoided(facts: Facts, node: Node, text: str) -> Diagnosis:
+    command = f"rdzvctl remove --job={shlex.quote(facts.job.id)} {argument(node.name)}"
+    todo = f"Look at the host of {node.name}. It gets a seat only if no better node waits. To take it out: {command}"
+    return Diagnosis(topic=Topic.SITS_OUT, text=text, todo=todo)
+
+
 def _spare(facts: Facts, text: str) -> Diagnosis:
     job = facts.job
+    spares = [node for node in facts.nodes if node.state == "spare"]
+    if spares and not facts.is_below_minimum and all(_has_standing(node.oddity) for node in spares):
+        return _avoided(facts, spares[0], text)
     if facts.is_below_minimum:
         todo = _lower_minimum(facts)
     elif any(node.state == "succeeded" for node in facts.nodes):

@@ -201,3 +201,33 @@ def test_a_silent_node_is_named_with_the_command_that_ends_the_wait() -> None:
     found = why_job(facts(state="running", nodes=[node("a", "running"), node("b", "silent")]))
     assert "has received nothing from b" in found.text
     assert found.todo.endswith("rdzvctl remove --job=job b")
+
+
+def after_two_failures(nodes, round_age_s=5, **changes):
+    events = [
+        event(kind, number, "worker-failed", 10 * number + after_s)
+        for number in (1, 2)
+        for kind, after_s in (("round-formed", 0), ("round-broke", 9))
+    ]
+    found = facts(state="running", last_break=cause("worker-failed"), round_age_s=round_age_s, nodes=nodes, **changes)
+    return replace(found, events=events)
+
+
+@pytest.mark.parametrize("state", ["spare", "cooling down", "unfit"])
+def test_a_job_that_has_replaced_a_suspect_runs_and_both_answers_have_its_standing(state):
+    suspect = msgspec.structs.replace(node("b", state), oddity="host b may be bad: it alone has broken 3 rounds")
+    older = {"bad-node": "host b may be bad: it alone has broken 2 rounds"}
+    explain = "the round is full" if state == "spare" else ""
+    found = after_two_failures([node("a", "running"), suspect], alerts=older, round_nodes=4, spares_explain=explain)
+    assert why_job(found).text.startswith("job runs")
+    for answer in why_job(found), why_node(found, "b"):
+        assert answer.text.endswith("Host b may be bad: it alone has broken 3 rounds.")
+        assert answer.text.count("may be bad") == 1
+        assert "scale" not in answer.todo
+
+
+@pytest.mark.parametrize(("round_age_s", "topic"), [(5, Topic.WORKER), (30, Topic.RUNNING)])
+def test_workers_no_longer_fail_on_every_start_when_they_have_trained_for_longer(round_age_s, topic):
+    progress = Progress(workers=2, step=7, idle_s=0.1, step_s=1.0, phase="", facts={})
+    member = msgspec.structs.replace(node("b", "running"), progress=progress)
+    assert why_job(after_two_failures([member], round_age_s)).topic is topic
