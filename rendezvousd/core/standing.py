@@ -39,7 +39,7 @@ class Row(Struct, frozen=True):
     reason: str = ""  # for people
 
 
-_BROKEN = "it alone has broken {count} rounds, and other hosts {others} meanwhile; last, {text}"
+_BROKEN = "it alone has broken {count} rounds (other hosts: {others}); in the last one, {text}"
 
 # The strongest evidence is first.
 TABLE = {
@@ -186,7 +186,7 @@ def _verdict(faults: list[Fault], *, is_confirmed: bool, may_exit: bool = False,
         node_name=last.host.name,
         machine=last.host.machine or last.host.name,
         evidence=row.evidence,
-        reason=row.reason.format(count=len(faults), others=_others(faults) or "none", text=text or last.text),
+        reason=row.reason.format(count=len(faults), others=_others(faults), text=text or last.text),
         is_confirmed=is_confirmed,
         may_exit=may_exit,
     )

@@ -83,7 +83,7 @@ def _fault(job: Job, round_: Round, end: RoundEnd, cause: Cause, now: float, *, 
         age_s=max(0.0, now - max(cause.at, round_.sealed_at)) if is_lost else 0.0,  # its successor may be there by now
         is_in_row=not is_lost,
     )
-    before = [] if _has_returned(job.hosts, fault.host) else _with_same_ranks(job.hosts, fault)
+    before = [] if _has_returned(job.hosts, fault) else _with_same_ranks(job.hosts, fault)
     followed = sum(count > 1 for count in Counter(old.host for old in before if old.kind is Kind.UNCLEAR).values())
     is_repair = cause.kind is CauseKind.HARDWARE and alerts.of_round(job).repair is not None
     is_alone = len(round_.seats) == 1 and len(job.nodes) <= 1
@@ -110,9 +110,10 @@ def _elsewhere(ledger: Ledger, fault: Fault) -> list[Fault]:
     return [other for other in broke if other.age_s < DAY_S and other.outlasted is Outlasted.NOWHERE]
 
 
-def _has_returned(ledger: Ledger, host: Host) -> bool:
-    """Return whether this host is a suspect, or was replaced as one. A new fault has then come with the host."""
-    return ledger.case_of(host) is not None or any(fault.outlasted > Outlasted.HERE for fault in ledger.of(host))
+def _has_returned(ledger: Ledger, new: Fault) -> bool:
+    """Return whether the host is a suspect for this error, or was replaced for it. It has then come with the host."""
+    same = [old for old in ledger.of(new.host) if old.error == new.error and old.kind is not Kind.UNCLEAR]
+    return any(old.outlasted > Outlasted.HERE or ledger.case_of(new.host) is not None for old in same)
 
 
 def _with_same_ranks(ledger: Ledger, fault: Fault) -> list[Fault]:
@@ -188,10 +189,9 @@ def _refutations(ledger: Ledger, round_: Round, new: Fault) -> dict[Host, str]:
 
 
 def _has_followed(ledger: Ledger, case: Standing, new: Fault) -> bool:
-    """Return whether a sound host has met the fault of this case with the same ranks, and about as soon."""
+    """Return whether another host has met the fault of this case with the same ranks, and about as soon."""
     old = case.fault
-    if new.group_rank != old.group_rank or old.outlasted is not Outlasted.NOWHERE or _has_returned(ledger, new.host):
+    if new.group_rank != old.group_rank or old.outlasted is not Outlasted.NOWHERE:
         return False
-    return old.kind is Kind.NO_START or any(
-        fault.age_s < (case.outlasted_after_s or 0.0) for fault in ledger.of(old.host)
-    )
+    is_soon = any(fault.age_s < (case.outlasted_after_s or 0.0) for fault in ledger.of(old.host))
+    return old.kind is Kind.NO_START or (is_soon and not _has_returned(ledger, new))
