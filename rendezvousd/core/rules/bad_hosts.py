@@ -1,4 +1,4 @@
-"""Keep the standings of a job's hosts in step with its ledger, and announce each change."""
+"""Keep the standings of a job's hosts in step with its ledger, and announce each change (Standing)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Enter a broken round into the ledger. This detector decides nothing about seats or restarts."""
+"""Enter a broken round into the ledger, without deciding about seats or restarts (Standing)."""
 
 from __future__ import annotations
 

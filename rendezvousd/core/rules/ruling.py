@@ -1,4 +1,4 @@
-"""Decide what a broken round costs (Charge, No start, Unreachable peers). rules.root_cause applies the ruling."""
+"""Decide what a broken round costs (Charge, No start, Unreachable peers)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Enter a node into the ledger if it keeps failing its health checks."""
+"""Enter a node into the ledger if it keeps failing its health checks (Standing)."""
 
 from __future__ import annotations
 
