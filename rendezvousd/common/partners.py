@@ -6,6 +6,7 @@ from msgspec import Struct
 
 KEY_BYTES = 32
 BYSTANDERS_MAX = 64
+HEIRS_MAX = 8
 
 
 class Peer(Struct, frozen=True, kw_only=True):
@@ -25,6 +26,7 @@ class Partners(Struct, frozen=True, kw_only=True):
     holder: Peer | None = None  # for a newcomer: probably has the snapshots of its seat
     orphan: Peer | None = None  # for a newcomer: has sent its snapshots to the last node in this seat
     bystanders: tuple[Peer, ...] = ()  # for the first seat: members of the last round that now have no seat
+    heirs: tuple[Peer, ...] = ()  # take the snapshots of this node when it leaves, if its partner does not
 
     def __repr__(self) -> str:
         """Leave the key out, because facts are logged."""

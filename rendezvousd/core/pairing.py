@@ -16,6 +16,7 @@ class Pairing(Struct, frozen=True, kw_only=True):
     key: bytes = b""
     peers: Map[str, Peer] = Map()  # of the members and the bystanders
     partners: Map[str, str] = Map()
+    heirs: Map[str, tuple[str, ...]] = Map()
     holders: Map[str, str] = Map()
     orphans: Map[str, str] = Map()
     first: str = ""  # the first member that has a mover
@@ -35,6 +36,7 @@ class Pairing(Struct, frozen=True, kw_only=True):
             holder=self.peers.get(self.holders.get(uid, "")),
             orphan=self.peers.get(self.orphans.get(uid, "")),
             bystanders=tuple(self.peers[other] for other in self.bystanders) if uid == self.first else (),
+            heirs=tuple(self.peers[other] for other in self.heirs.get(uid, ())),
         )
 
 
@@ -42,3 +44,11 @@ def opposite(uids: Sequence[str]) -> Map[str, str]:
     """Return the node that is half a circle after each one. A single node has none."""
     half = len(uids) // 2
     return Map(zip(uids, [*uids[half:], *uids[:half]], strict=True)) if half else Map()
+
+
+def quarters(uids: Sequence[str]) -> Map[str, tuple[str, ...]]:
+    """Return the nodes that are a quarter of a circle before and after each one, apart from its partner."""
+    count = len(uids)
+    quarter = max(1, count // 4)
+    distances = sorted({quarter % count, -quarter % count} - {0, count // 2})
+    return Map({uid: tuple(uids[(at + distance) % count] for distance in distances) for at, uid in enumerate(uids)})

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
 from rendezvousd.common.model import WaitReason
+from rendezvousd.common.partners import Peer
 from rendezvousd.core.assignment import Assigned, Waiting, active_round_uid, desired_state, hang_check, waits_like_all
 from rendezvousd.core.command import OTHER_COMMAND
 from rendezvousd.core.explain import explain_spare
@@ -18,6 +19,7 @@ from rendezvousd.core.model import Job, NodeUid
 from rendezvousd.core.ring import neighbours
 from rendezvousd.core.rules import agreed_stop
 from rendezvousd.core.rules.admit import why_it_waits
+from rendezvousd.core.rules.partners import of_node, staying
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.engine.waiting import Waiter
@@ -59,6 +61,7 @@ class _Common:
     brief: bytes
     failure: bytes  # empty: it has no text
     failure_since: int
+    heirs: tuple[Peer, ...]
     waiting: bytes = b""  # the status of all nodes that wait alike; empty: not made yet
     assigned: pb.DesiredState | None = None  # the status of the last member, in which only the seat differs
 
@@ -170,7 +173,7 @@ class Renderer:
         if failure:
             last_failure.text = ""
             brief = message.SerializeToString()
-        return _Common(job, job_entry.revision, now + COMMON_FRESH_S, whole, brief, failure, since)
+        return _Common(job, job_entry.revision, now + COMMON_FRESH_S, whole, brief, failure, since, staying(job))
 
     def _own_bytes(self, job_entry: JobEntry, common: _Common, uid: NodeUid) -> bytes:
         job, engine = job_entry.job, self.engine
@@ -197,7 +200,7 @@ class Renderer:
             grace_s = agreed_stop.grace_left_s(job, engine.now())
             message.drain.CopyFrom(pb.Drain(reason=node.drain.reason, grace_ms=max(1, int(grace_s * 1000))))
         data: bytes = message.SerializeToString()
-        data += _partners_bytes(job, uid)
+        data += _partners_bytes(job, uid, common.heirs)
         if isinstance(it, Assigned):  # an assignment never changes while its round runs
             for paths in neighbours(it.round.ring, uid):
                 data += _NEIGHBOUR % (len(paths) & 0x7F | 0x80, len(paths) >> 7, paths)
@@ -207,7 +210,7 @@ class Renderer:
         return data
 
 
-def _partners_bytes(job: Job, uid: NodeUid) -> bytes:
+def _partners_bytes(job: Job, uid: NodeUid, heirs: tuple[Peer, ...]) -> bytes:
     """Return the field `partners` of a DesiredState. Empty: the node has no part in the transfers of this round."""
-    partners = None if job.running is None or uid not in job.nodes else job.running.pairing.of(uid)
+    partners = of_node(job, job.nodes[uid], heirs) if uid in job.nodes else None
     return b"" if partners is None else pb.DesiredState(partners=partners_pb(partners)).SerializeToString()

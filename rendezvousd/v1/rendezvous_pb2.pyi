@@ -2658,6 +2658,7 @@ class Partners(google.protobuf.message.Message):
     HOLDER_FIELD_NUMBER: builtins.int
     BYSTANDERS_FIELD_NUMBER: builtins.int
     ORPHAN_FIELD_NUMBER: builtins.int
+    HEIRS_FIELD_NUMBER: builtins.int
     key: builtins.bytes
     """a secret of this round, which movers prove to each other"""
     @property
@@ -2678,6 +2679,10 @@ class Partners(google.protobuf.message.Message):
     def orphan(self) -> global___Peer:
         """for a newcomer: has sent its snapshots to the last node in this seat"""
 
+    @property
+    def heirs(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Peer]:
+        """take the snapshots of this node when it leaves, if its partner does not; at most 8"""
+
     def __init__(
         self,
         *,
@@ -2687,9 +2692,10 @@ class Partners(google.protobuf.message.Message):
         holder: global___Peer | None = ...,
         bystanders: collections.abc.Iterable[global___Peer] | None = ...,
         orphan: global___Peer | None = ...,
+        heirs: collections.abc.Iterable[global___Peer] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["holder", b"holder", "orphan", b"orphan", "own", b"own", "partner", b"partner"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bystanders", b"bystanders", "holder", b"holder", "key", b"key", "orphan", b"orphan", "own", b"own", "partner", b"partner"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bystanders", b"bystanders", "heirs", b"heirs", "holder", b"holder", "key", b"key", "orphan", b"orphan", "own", b"own", "partner", b"partner"]) -> None: ...
 
 global___Partners = Partners
 

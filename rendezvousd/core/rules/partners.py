@@ -6,11 +6,14 @@ import hashlib
 from collections.abc import Sequence
 
 from immutables import Map
+from msgspec.structs import replace
 
-from rendezvousd.common.partners import BYSTANDERS_MAX, KEY_BYTES, Peer
+from rendezvousd.common.partners import BYSTANDERS_MAX, KEY_BYTES, Partners, Peer
 from rendezvousd.core.model import Job, Node
-from rendezvousd.core.pairing import Pairing, opposite
+from rendezvousd.core.pairing import Pairing, opposite, quarters
 from rendezvousd.core.ranks import natural
+
+STAYING_MAX = 2  # spares, and as many members, that all members learn of during a planned stop
 
 
 def pair(job: Job, members: Sequence[Node], number: int) -> Pairing:
@@ -18,7 +21,7 @@ def pair(job: Job, members: Sequence[Node], number: int) -> Pairing:
 
     Rule "Partners": The members are sorted by their topology label, their NVLink domain and their host. Each sends its
     snapshots to the one that is half a circle away. A member without a mover is left out. Only the movers of this
-    round get its key.
+    round and of its spares get its key.
     Why: A partner is then in another failure domain, unless one domain has over half of the members.
     Checked in tests/unit/daemon/core/rules/test_partners.py.
     """
@@ -27,17 +30,51 @@ def pair(job: Job, members: Sequence[Node], number: int) -> Pairing:
         return Pairing()
     bystanders = _bystanders(job, members)
     peers = Map[str, Peer]({node.uid: _peer(node) for node in paired} | bystanders)
-    partners = opposite([node.uid for node in sorted(paired, key=_failure_domain)])
+    circle = [node.uid for node in sorted(paired, key=_failure_domain)]
+    partners = opposite(circle)
     before = Map[str, str]() if job.round is None else job.round.pairing.partners
     return Pairing(
         key=hashlib.blake2b(f"movers {job.seed} {job.uid} {number}".encode(), digest_size=KEY_BYTES).digest(),
         peers=peers,
         partners=partners,
+        heirs=quarters(circle),
         holders=_for_newcomers(job, members, before, partners),
         orphans=_for_newcomers(job, members, _reversed(before), _reversed(partners)),
         first=paired[0].uid,
         bystanders=tuple(bystanders),
     )
+
+
+def staying(job: Job) -> tuple[Peer, ...]:
+    """Return some nodes that stay after the running round, if it is about to stop."""
+    running = job.running
+    if running is None or running.stop is None or not running.pairing.key:
+        return ()
+    members = (job.nodes.get(seat.uid) for seat in running.seats)
+    paired = [node.uid for node in members if node is not None and _stays(node) and node.uid in running.pairing.peers]
+    return *(running.pairing.peers[uid] for uid in paired[:STAYING_MAX]), *map(_peer, _first_spares(job))
+
+
+def of_node(job: Job, node: Node, heirs: Sequence[Peer]) -> Partners | None:
+    """Return what a node's mover must know of the running round. `heirs`: the result of `staying`."""
+    if job.running is None or not job.running.pairing.key:
+        return None
+    pairing = job.running.pairing
+    found = pairing.of(node.uid)
+    if found is None:
+        return Partners(key=pairing.key, own=_peer(node)) if _has_mover(node) else None
+    more = (heir for heir in heirs if heir not in (found.own, found.partner, *found.heirs))
+    return replace(found, heirs=(*found.heirs, *more))
+
+
+def _stays(node: Node) -> bool:
+    return not (node.leaving or node.drain or node.overdue)
+
+
+def _first_spares(job: Job) -> list[Node]:
+    assert job.round is not None
+    spares = (node for node in job.nodes.values() if node.uid not in job.round.index and _has_mover(node))
+    return sorted(filter(_stays, spares), key=lambda node: node.arrival)[:STAYING_MAX]
 
 
 def _has_mover(node: Node) -> bool:
@@ -54,12 +91,13 @@ def _failure_domain(node: Node) -> tuple[object, ...]:
 
 
 def _bystanders(job: Job, members: Sequence[Node]) -> dict[str, Peer]:
-    """Return the nodes that have lost their seats and are still there. They may have the only copy of a shard."""
+    """Return the nodes without a seat that may have the only copy of a shard: former members, and their heirs."""
     if job.round is None:
         return {}
     seated = {node.uid for node in members}
     known = job.round.pairing.peers
-    found: dict[str, Peer] = {}
+    heirs = _first_spares(job) if job.round.stop is not None else []
+    found: dict[str, Peer] = {node.uid: _peer(node) for node in heirs if node.uid not in seated}
     for seat in job.round.seats:
         node = job.nodes.get(seat.uid)
         if node is None or node.uid in seated or node.overdue or len(found) == BYSTANDERS_MAX:

@@ -44,7 +44,7 @@ from rendezvousd.common.model import (
     RescuePlan,
     WaitReason,
 )
-from rendezvousd.common.partners import BYSTANDERS_MAX, Partners, Peer
+from rendezvousd.common.partners import BYSTANDERS_MAX, HEIRS_MAX, Partners, Peer
 from rendezvousd.common.paths import Path, Paths
 from rendezvousd.common.pauses import NO_PAUSES
 from rendezvousd.common.releases import RESCUE_WIRE
@@ -247,6 +247,7 @@ def _partners(given: pb.Partners) -> Partners:
         holder=peer(given.holder) if given.HasField("holder") else None,
         orphan=peer(given.orphan) if given.HasField("orphan") else None,
         bystanders=tuple(map(peer, given.bystanders[:BYSTANDERS_MAX])),
+        heirs=tuple(map(peer, given.heirs[:HEIRS_MAX])),
     )
 
 

@@ -1,10 +1,12 @@
 """Which node gets the snapshots of which other one (Partners)."""
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
 from rendezvousd.core.model import Offer
-from rendezvousd.core.rules.partners import pair
+from rendezvousd.core.rules.partners import of_node, pair, staying
 from tests.fake_node import FakeNode
 from tests.job_sim import JobSim
 
@@ -35,7 +37,7 @@ def test_partners_are_in_other_domains_whatever_the_ranks_are(racks):
     assert all(name[0] != partner[0] for name, partner in found.items())
 
 
-def test_partners_a_spare_gets_a_key_only_with_a_seat_and_learns_where_its_shards_are():
+def test_partners_a_spare_that_gets_a_seat_learns_where_its_shards_are():
     sim = JobSim("4")
     dies, *_ = sim.run(*"abcd")
     (spare,) = sim.join("e")
@@ -86,3 +88,15 @@ def test_partners_leave_out_only_a_member_without_a_mover():
     *paired, without = (sim.round.pairing.of(node.uid) for node in sim.run("a", "b", "without"))
     assert [found.partner.node_name for found in paired] == ["b", "a"]
     assert without is None
+
+
+def test_partners_a_node_knows_other_members_and_at_a_stop_also_a_spare():
+    def heirs(job):
+        return [heir.node_name for heir in of_node(job, job.nodes[first.uid], staying(job)).heirs]
+
+    sim = JobSim("4")
+    first, *_ = sim.run(*"abcd")
+    (spare,) = sim.join("e")
+    assert heirs(sim.job) == ["b", "d"]
+    assert heirs(replace(sim.job, round=replace(sim.round, stop=SimpleNamespace()))) == ["b", "d", "e"]
+    assert of_node(sim.job, sim.job.nodes[spare.uid], ()).key == sim.round.pairing.key
