@@ -135,7 +135,7 @@ BUGS = {
         "one node",
         "own disk",
         "True cost",
-        (copying.folder_outlives_host, "nodes > 1", "True"),
+        (copying.storage_outlives_host, "nodes > 1", "True"),
     ),
     "a removed snapshot still counts": (
         "a full disk and a dead host",

@@ -11,7 +11,8 @@ service.py     executes them
 What it has:
 
 copies.py      the copies of another node's shards, and their memory
-spill.py       moves them to a disk, if the workers need that memory to start
+on_disk.py     those on the disk of the rescue
+spill.py       moves them there, if the workers need that memory to start
 records.py     the small records that travel with the shards
 node.py        all of these, and the present round
 
@@ -22,6 +23,7 @@ handshake.py   the proof of the round's key, and TLS
 lanes.py       several connections for one shard
 server.py      answers other movers
 sender.py      sends to the partner
+hand_over.py   gives what only this node has to one that stays
 throttle.py    how fast it sends; pure
 fetching.py    reads from another mover
 prefetch.py    does so ahead on a newcomer

@@ -7,19 +7,19 @@ import mmap
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
+from rdzv.mover.on_disk import CopyDisk
 from rdzv.rescue.catalogue.core.entries import Entry, State, entries_of
 from rdzv.rescue.catalogue.core.label import Label, Name
-from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES
+from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES, NO_ROOM
 from rdzv.rescue.catalogue.places import shards
 from rdzv.rescue.catalogue.places.shards import Copy
 from rdzv.rescue.stores.slots import memory, pace
 from rdzv.state.errors import NoRoom, Refused
 
 COUNT_MAX = 512
-SHORT_S = 600.0  # without copies, after they have given way
-NO_ROOM = "it has no memory to spare"
+SHORT_S = 20.0  # without copies in memory, after they have given way. The workers pause for longer
 
 
 class Copies:
@@ -27,6 +27,7 @@ class Copies:
 
     def __init__(self, own_bytes: Callable[[], int], free_bytes: Callable[[], int | None] = memory.free_bytes) -> None:
         """`own_bytes` returns the size of the node's own slots."""
+        self.disk = CopyDisk()
         self._own_bytes = own_bytes
         self._free_bytes = free_bytes
         self._lock = threading.RLock()
@@ -37,6 +38,11 @@ class Copies:
     def size(self) -> int:
         """The bytes of memory that they take."""
         return sum(len(copy.memory) for copy in self._copies if not copy.is_on_disk)
+
+    @property
+    def uses_disk(self) -> bool:
+        """Whether the job has too little memory for copies, also if its workers leave enough at the moment."""
+        return any(copy.is_on_disk for copy in self._copies)
 
     def whole(self) -> list[Copy]:
         return [copy for copy in self._copies if copy.is_whole]
@@ -55,19 +61,25 @@ class Copies:
         return next((copy for copy in self.whole() if shards.is_same(copy.label, shard)), None)
 
     @contextmanager
-    def filling(self, shard: Label, keep: Collection[Name | None] | None = None) -> Iterator[Copy]:
+    def filling(
+        self, shard: Label, keep: Collection[Name | None] | None = None, *, to_disk: bool = False
+    ) -> Iterator[Copy]:
         """Yield an empty copy, which stays if the block fills it. Raises Refused and OSError.
 
-        `keep`: the only other snapshots that are still needed. None: all.
+        `keep`: the only other snapshots that are still needed. None: all, as in a hand-over. Only such a rare copy
+        goes to the disk unasked, because the workers limit the wear by all others.
         """
         shards.require_valid(shard)
-        with self._lock:
-            reused = None if keep is None else self._replace(shard, {shard.name, *keep})
-            if reused is None:
-                self.require_room(shard.end)
-            # The margin lets a later copy with a larger small state use the same memory.
-            new = Copy(shard, mmap.mmap(-1, shard.end + CHUNK_BYTES) if reused is None else reused)
-            self.add(new)
+        new = None
+        try:
+            if not (to_disk and self.disk.is_usable):
+                new = self._in_memory(shard, keep)
+        except NoRoom:
+            if keep is not None or not self.disk.is_usable:
+                raise
+        if new is None:
+            self.make_room_for(shard, keep)
+            new = self._on_disk(shard)
         try:
             yield new
             if new.is_dropped:
@@ -75,6 +87,10 @@ class Copies:
         finally:
             if not new.is_whole:
                 self.drop(lambda copy: copy is new)
+
+    def make_room_for(self, shard: Label, keep: Collection[Name | None] | None) -> None:
+        if keep is not None:
+            self._replace(shard, {shard.name, *keep})
 
     def add(self, copy: Copy) -> None:
         with self._lock:
@@ -87,7 +103,7 @@ class Copies:
         free = self._free_bytes()
         if free is None:
             return
-        unfilled = sum(copy.label.end for copy in self._copies if not copy.is_whole)
+        unfilled = sum(copy.label.end for copy in self._copies if not copy.is_whole and not copy.is_on_disk)
         total = self.size + size
         if free - unfilled - size < max(total, 1.2 * self._reserve(total)):
             raise NoRoom(NO_ROOM)
@@ -112,6 +128,34 @@ class Copies:
         if spare < 0:
             self.give_way()
         return pace.look_again_s(int(spare), max(1, workers))
+
+    def watch_disk(self) -> None:
+        """Free the oldest snapshot on the disk, if the script's checkpoints need its room."""
+        on_disk = (copy.label for copy in self._copies if copy.is_on_disk)
+        oldest = min(on_disk, key=lambda shard: shard.name, default=None)
+        with suppress(OSError):
+            if oldest is not None and self.disk.spare_bytes(oldest) < 0:
+                self.drop(lambda copy: copy.is_on_disk and copy.label.name == oldest.name)
+
+    def _in_memory(self, shard: Label, keep: Collection[Name | None] | None) -> Copy:
+        with self._lock:
+            reused = None if keep is None else self._replace(shard, {shard.name, *keep})
+            if reused is None:
+                self.require_room(shard.end)
+            # The margin lets a later copy with a larger small state use the same memory.
+            new = Copy(shard, mmap.mmap(-1, shard.end + CHUNK_BYTES) if reused is None else reused)
+            self.add(new)
+        return new
+
+    def _on_disk(self, shard: Label) -> Copy:
+        if len(self._copies) >= COUNT_MAX:
+            raise NoRoom(NO_ROOM)
+        try:
+            new = self.disk.empty_copy(shard)
+        except OSError as error:
+            raise Refused(f"it cannot write to its disk: {error.strerror}") from None
+        self.add(new)
+        return new
 
     def _reserve(self, size: int) -> float:
         """Return more than the free memory at which the workers free their slots, which may not all be filled yet."""

@@ -80,7 +80,7 @@ def to_file(
     return label
 
 
-def to_copy(node: Node, peer: Peer, wanted: Label, on_progress: Callable[[], None]) -> None:
+def to_copy(node: Node, peer: Peer, wanted: Label, on_progress: Callable[[], None], *, to_disk: bool = False) -> None:
     """Add a shard to the copies of this node."""
     checksums: dict[int, int] = {}
 
@@ -92,7 +92,7 @@ def to_copy(node: Node, peer: Peer, wanted: Label, on_progress: Callable[[], Non
 
     with closing(connect(node, peer)) as connection:
         label = Pulled(connection, wanted, (0, 0)).label
-        with node.copies.filling(label) as copy:
+        with node.copies.filling(label, to_disk=to_disk) as copy:
             _pull(node, peer, connection, shards.chunks_in(label), receive)
             copy.checksums = [checksums[number] for number in shards.chunks_in(label)]
 
@@ -119,7 +119,7 @@ def holding_of(node: Node, peer: Peer) -> Holding:
         found = connection.ask(wire.Inquire(), wire.Inventory)
     for shard in found.shards:
         shards.require_valid(shard)
-    return Holding(peer=peer, shards=found.shards, records=found.records, ranks=found.ranks)
+    return Holding(peer=peer, shards=found.shards, records=found.records, ranks=found.ranks, uses_disk=found.uses_disk)
 
 
 def records_of(node: Node, peer: Peer, label: RecordsLabel, rank: int) -> Bundle:

@@ -18,6 +18,8 @@ from rdzv.mover.node import Node
 from rdzv.mover.service import Service
 from rdzv.mover.settings import DOOR_FD, READY, VARIABLE, Settings
 
+DISK_POLL_S = 0.5
+
 
 def main() -> None:
     for number in signal_state.IGNORED:  # a scheduler may signal all processes, and the hand-over comes after that
@@ -30,6 +32,7 @@ def main() -> None:
         logging.getLogger("rdzv.mover").setLevel(logging.DEBUG)
     service = Service(settings)
     threading.Thread(target=_watch_memory, args=(service.node,), daemon=True).start()
+    threading.Thread(target=_watch_disk, args=(service.node,), daemon=True).start()
     os.write(2, f"{READY}\n".encode())
     door.serve(socket.socket(fileno=DOOR_FD), service.execute, service.node.clerk)
     os._exit(0)  # a call may hang in a file system
@@ -38,3 +41,9 @@ def main() -> None:
 def _watch_memory(node: Node) -> None:
     while True:
         time.sleep(node.copies.watch_memory(node.seat.workers))
+
+
+def _watch_disk(node: Node) -> None:
+    while True:
+        time.sleep(DISK_POLL_S)
+        node.copies.watch_disk()

@@ -35,6 +35,7 @@ class Node:
         self.clerk = Clerk()
         self.unshared: set[str] = set()  # the keys of the trainings whose small files travel
         self.sent: set[Name | None] = set()  # the snapshots that the partner may have
+        self.has_left = False
         self._slots: list[Slot] = []
         self._step_files: dict[int, int] = {}  # by local rank
         self._collectors: dict[bytes, Collector] = {}  # of the last round in which the node had a seat
@@ -45,6 +46,11 @@ class Node:
         """The key of the present round. Empty: there is none."""
         partners = self.seat.partners
         return b"" if partners is None else partners.key
+
+    def require_staying(self) -> None:
+        """Raises Refused."""
+        if self.has_left or self.seat.is_leaving:
+            raise Refused("it leaves too")
 
     def is_own(self, peer: Peer) -> bool:
         partners = self.seat.partners
@@ -63,6 +69,8 @@ class Node:
                 self._collectors = {}
                 self.clerk.begin_round()
             self.seat = seat
+            self.copies.disk.training = os.fsdecode(seat.last_training) or self.copies.disk.training
+            self.copies.disk.workers = seat.workers or self.copies.disk.workers
             self._changed.notify_all()
 
     def await_round(self, number: int, seconds: float) -> None:
@@ -86,7 +94,7 @@ class Node:
         fetched = [copy for copy in self.copies.whole() if any(rank in self.seat.ranks for rank in copy.label.ranks)]
         if fetched:
             held = {shard.label for shard in self.in_slots()}
-            self.copies.drop(lambda copy: copy.label in held)
+            self.copies.drop(lambda copy: copy.label in held and not copy.is_on_disk)
 
     def collector(self, stem: bytes) -> Collector:
         with self._changed:

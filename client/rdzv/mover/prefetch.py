@@ -1,7 +1,8 @@
 """Restore on a newcomer what the last node in its seat had, while its workers set up.
 
 The shards of the seat come first, because the workers will ask for them. The copies that the dead node has kept for
-another one follow. So a second host may die before the new round has made a step.
+another one follow. Then come the same of the older snapshot that all partners have.
+So a second host may die before the new round has made a step.
 """
 
 from __future__ import annotations
@@ -42,21 +43,18 @@ class Prefetch:
     def _run(self, holder: Peer, orphan: Peer | None) -> None:
         try:
             log.debug("fetching ahead from node %s", holder.node_name)
-            name = self._fetch_own(fetching.holding_of(self._node, holder))
-            self._has_own.set()
-            if name is not None and orphan is not None:
-                self._cover(fetching.holding_of(self._node, orphan), name)
+            held = fetching.holding_of(self._node, holder)
+            snapshots = copying.to_prefetch(held.shards, self._seat.ranks, self._seat.world_size)
+            for wanted in snapshots:
+                self._copy(held, wanted)
+                self._has_own.set()
+                if orphan is not None:
+                    self._cover(fetching.holding_of(self._node, orphan), wanted[0].name)
             log.debug("%d bytes are fetched ahead", self._node.copies.size)
         except (OSError, Refused) as error:
             log.debug("nothing more is fetched ahead: %s", error)
         finally:
             self._has_own.set()
-
-    def _fetch_own(self, holding: Holding) -> Name | None:
-        """Copy the shards of this seat, and return the name of their snapshot."""
-        wanted = copying.to_prefetch(holding.shards, self._seat.ranks, self._seat.world_size)
-        self._copy(holding, wanted)
-        return wanted[0].name if wanted else None
 
     def _cover(self, holding: Holding, name: Name) -> None:
         """Copy a peer's own shards of a snapshot, unless another node has replicas of them."""
@@ -68,7 +66,7 @@ class Prefetch:
             if self._node.seat.round_uid != self._seat.round_uid:
                 raise Refused("the round is over")
             if self._node.find(shard) is None:
-                fetching.to_copy(self._node, holding.peer, shard, self._has_progressed.set)
+                fetching.to_copy(self._node, holding.peer, shard, self._has_progressed.set, to_disk=holding.uses_disk)
             self._copy_records(holding, shard)
 
     def _copy_records(self, holding: Holding, shard: Label) -> None:

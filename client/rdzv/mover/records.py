@@ -60,8 +60,10 @@ class Bundles:
             kept.pop(label, None)
             kept[label] = bundle
             same = [other for other in kept if other.training == label.training]
-            if len(same) > KEPT_MAX:
-                del kept[min(same, key=lambda other: other.worth)]
+            best = max(other.worth for other in same)  # a node may take over from many
+            for other in sorted(same, key=lambda other: other.worth)[:-KEPT_MAX]:
+                if other.worth < best:
+                    del kept[other]
             while len(kept) > ALL_COUNT_MAX or sum(other.size for other in kept.values()) > ALL_BYTES_MAX:
                 del kept[next(iter(kept))]
 

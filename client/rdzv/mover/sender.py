@@ -1,4 +1,4 @@
-"""Send this node's shards and records to its partner of one round."""
+"""Send this node's shards and records to one other node: its partner of a round, or an heir."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import math
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -16,8 +16,8 @@ from rdzv.mover.node import Node
 from rdzv.mover.throttle import Throttle
 from rdzv.mover.wire import Connection
 from rdzv.net.interfaces import interface_of, speed_of
-from rdzv.rescue.catalogue.core.label import HEAD, Name
-from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES, Enter, RecordsLabel
+from rdzv.rescue.catalogue.core.label import HEAD
+from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES, Enter, RecordsLabel, Send
 from rdzv.rescue.catalogue.places import shards
 from rdzv.rescue.catalogue.places.bundle import BYTES_MAX, Bundle
 from rdzv.rescue.catalogue.places.shards import InSlot, Shard
@@ -41,7 +41,7 @@ def _go_on() -> None:
 class Sender:
     """Has one connection, which its callers use in turn. `on_progress` may raise Refused to end a call."""
 
-    def __init__(self, node: Node, seat: Enter, partner: Peer) -> None:
+    def __init__(self, node: Node, seat: Enter, partner: Peer, *, is_training: bool = True) -> None:
         self.partner = partner
         self.seat = seat
         self._node = node
@@ -52,43 +52,51 @@ class Sender:
         self._pauses_until = 0.0
         self._wakes_follower = threading.Event()
         self._pushed: dict[RecordsLabel, dict[str, list[int]]] = {}  # on the present connection
-        self._pledged: Sequence[InSlot] = ()
-        self._is_training = True
+        self._has_pledged = False
+        self._is_training = is_training
         self._has_ended = threading.Event()
         threading.Thread(target=self._follow_steps, daemon=True).start()
 
-    def send(self, stem: bytes, shard: InSlot | None, keep: Name | None, on_progress: Callable[[], None]) -> None:
+    def send(self, request: Send, shard: Shard | None, on_progress: Callable[[], None]) -> None:
         """Return when the partner has the shard. Raises Refused.
 
         The records go first, because a shard is useless without them.
         """
         self._wakes_follower.set()  # before the workers overwrite the next records
         with self._lock:
-            self._push_all_records(stem)
+            self._push_all_records(request.stem)
             if shard is not None:
+                is_unlimited = request.is_urgent and self._node.settings.bandwidth is None
+                push = self._push_at_full_speed if is_unlimited else self._push
                 with self._turn() as connection:
-                    self._push(connection, shard, keep, on_progress)
+                    push(connection, shard, wire.Push(shard.label, request.keep, request.from_file), on_progress)
 
-    def pledge(self, found: Sequence[InSlot]) -> None:
-        """Send the last records, and let the partner wait for these shards. Raises Refused."""
+    def pledge(self, records: Iterable[RecordsLabel], size: int) -> None:
+        """Send these last records, and let the other node wait for shards of this size. Raises Refused."""
         self._is_training = False
-        for stem in self.seat.trainings:
-            self._push_all_records(stem)
         with self._turn() as connection:
-            if found:
-                connection.ask(wire.Pledge(sum(shard.label.end for shard in found)), wire.Accepted)
-            self._pledged = found
+            self._push_kept_records(connection, records)
+            if size:
+                connection.ask(wire.Pledge(size), wire.Accepted)
+                self._has_pledged = True
 
-    def hand_over(self, on_progress: Callable[[], None]) -> bool:
-        """Send the pledged shards at full speed, and return whether there were any. Raises Refused."""
-        pledged = self._pledged
-        if not pledged:
-            return False
+    def hand_over(
+        self, found: Iterable[Shard], records: Iterable[RecordsLabel], on_progress: Callable[[], None]
+    ) -> None:
+        """Send pledged shards at full speed, after those of the records that the other node lacks. Raises Refused."""
         with self._turn() as connection:
-            for shard in pledged:
-                self._push_at_full_speed(connection, shard, None, on_progress)
+            if not self._has_pledged:
+                raise Refused("the connection has ended")
+            known = connection.ask(wire.Inquire(), wire.Inventory).records
+            self._push_kept_records(connection, (label for label in records if label not in known))
+            for shard in found:
+                push = wire.Push(shard.label, to_disk=self._node.copies.uses_disk)
+                self._push_at_full_speed(connection, shard, push, on_progress)
+
+    def withdraw(self) -> None:
+        """Let the other node wait no longer."""
+        with self._lock:
             self._disconnect()
-        return True
 
     def end(self) -> None:
         """Stop all transfers, and withdraw the pledge. This does not block."""
@@ -100,7 +108,7 @@ class Sender:
         with self._lock, fetching.naming(self.partner):
             try:
                 self._require_round()
-                if time.monotonic() > self._used_at + wire.SILENCE_S - ALIVE_S and not self._pledged:
+                if time.monotonic() > self._used_at + wire.SILENCE_S - ALIVE_S and not self._has_pledged:
                     self._disconnect()  # the partner may have given it up
                 if self._connection is None:
                     self._connection = fetching.connect(self._node, self.partner)
@@ -119,15 +127,15 @@ class Sender:
             self._connection.close()
         self._connection = None
         self._pushed = {}
-        self._pledged = ()
+        self._has_pledged = False
 
-    def _push(self, connection: Connection, shard: InSlot, keep: Name | None, on_progress: Callable[[], None]) -> None:
-        if not connection.ask(wire.Push(shard.label, keep), wire.Accepted).has_it:
+    def _push(self, connection: Connection, shard: Shard, push: wire.Push, on_progress: Callable[[], None]) -> None:
+        if not connection.ask(push, wire.Accepted).has_it:
             chunks = shards.chunks_in(shard.label)
             self._stream(connection, _send_shard(connection, shard, chunks), len(chunks), on_progress)
 
     def _push_at_full_speed(
-        self, connection: Connection, shard: Shard, keep: Name | None, on_progress: Callable[[], None]
+        self, connection: Connection, shard: Shard, push: wire.Push, on_progress: Callable[[], None]
     ) -> None:
         token = secrets.randbits(63)
 
@@ -141,7 +149,8 @@ class Sender:
 
         chunks = shards.chunks_in(shard.label)
         with lanes.opened(self._node, self.partner, connection.key, chunks) as opened:
-            push = wire.PushInParts(shard.label, keep, token=token) if opened else wire.Push(shard.label, keep)
+            if opened:
+                push = wire.PushInParts(push.shard, push.keep, push.to_disk, token=token)
             if connection.ask(push, wire.Accepted).has_it:
                 return
             if opened:
@@ -153,10 +162,15 @@ class Sender:
     def _push_all_records(self, stem: bytes) -> None:
         with self._lock:
             label, bundle = self._node.keep_records(stem, self.seat)
-            if bundle.is_partial:
-                raise Refused(f"a node's files of random draws have over {size_text(BYTES_MAX)}")
+            _require_whole(bundle)
             with self._turn() as connection:
                 self._push_records(connection, label, bundle)
+
+    def _push_kept_records(self, connection: Connection, labels: Iterable[RecordsLabel]) -> None:
+        for label in labels:
+            bundle = self._node.bundles.get(label) or Bundle()
+            _require_whole(bundle)
+            self._push_records(connection, label, bundle)
 
     def _push_records(self, connection: Connection, label: RecordsLabel, bundle: Bundle) -> None:
         if not self._is_news(label, bundle):
@@ -248,6 +262,11 @@ class Sender:
         finally:
             if has_turn:
                 self._lock.release()
+
+
+def _require_whole(bundle: Bundle) -> None:
+    if bundle.is_partial:
+        raise Refused(f"a node's files of random draws have over {size_text(BYTES_MAX)}")
 
 
 def _send_shard(connection: Connection, shard: Shard, chunks: range) -> Iterator[int]:

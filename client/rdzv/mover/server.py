@@ -156,14 +156,25 @@ class Server:
             case wire.PullRecords():
                 self._send_records(connection, message)
             case wire.Inquire():
-                labels = [shard.label for shard in node.all_shards()]
-                connection.send(wire.Inventory(labels, node.bundles.labels(), list(node.seat.ranks)))
+                self._send_inventory(connection)
             case wire.Pledge():
-                node.copies.require_room(message.size)
-                self._pledges[connection] = time.monotonic()
-                connection.send(wire.Accepted())
+                self._accept_pledge(connection, message)
             case _:
                 raise wire.Damaged("a message is out of turn")
+
+    def _send_inventory(self, connection: Connection) -> None:
+        node = self._node
+        if not node.seat.workers and connection not in self._pledges:  # it has no worker that would wait
+            self.await_pledges(connection.sync)
+        labels = [shard.label for shard in node.all_shards()]
+        connection.send(wire.Inventory(labels, node.bundles.labels(), list(node.seat.ranks), node.copies.uses_disk))
+
+    def _accept_pledge(self, connection: Connection, pledge: wire.Pledge) -> None:
+        self._node.require_staying()
+        if not self._node.copies.disk.is_usable:
+            self._node.copies.require_room(pledge.size)
+        self._pledges[connection] = time.monotonic()
+        connection.send(wire.Accepted())
 
     def _serve_lane(self, lane: Connection) -> None:
         if not self._lanes.acquire(blocking=False):
@@ -178,11 +189,16 @@ class Server:
             self._lanes.release()
 
     def _receive_shard(self, connection: Connection, push: wire.Push) -> None:
-        if self._node.copies.find(push.shard) is None:
-            keep = None if connection in self._pledges else [push.keep]
-            with self._node.copies.filling(push.shard, keep) as copy:
+        is_pledged = connection in self._pledges
+        copy = self._node.copies.find(push.shard)
+        if copy is None:
+            keep = None if is_pledged else [push.keep]
+            with self._node.copies.filling(push.shard, keep, to_disk=push.to_disk) as copy:
                 self._fill(_Arrival(copy, connection), push)
             log.debug("step %d of rank %d has arrived", push.shard.name.step, push.shard.ranks[0])
+        if is_pledged:
+            copy.is_inherited = True
+            self._node.require_staying()  # last, so that either this node or the sender passes the shard on
         connection.send(wire.Accepted(has_it=True))
 
     def _fill(self, arrival: _Arrival, push: wire.Push) -> None:

@@ -13,11 +13,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from rdzv.mover import fetching
+from rdzv.mover import fetching, on_disk
 from rdzv.mover.door import Call
+from rdzv.mover.hand_over import HandOver
 from rdzv.mover.node import SETTLE_S, Node
 from rdzv.mover.prefetch import Prefetch
-from rdzv.mover.sender import Sender
 from rdzv.mover.server import Server
 from rdzv.mover.settings import Settings
 from rdzv.mover.spill import spill
@@ -31,6 +31,7 @@ from rdzv.rescue.catalogue.places import shards
 from rdzv.rescue.catalogue.places.bucket import Bucket
 from rdzv.rescue.catalogue.places.bundle import Bundle
 from rdzv.rescue.catalogue.places.disk import Disk
+from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.shards import InSlot, Shard
 from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.state.errors import Refused
@@ -48,7 +49,7 @@ class Service:
         self.node = Node(settings)
         self.server = Server(self.node)
         self._bucket = Bucket(settings.bucket)
-        self._sender: Sender | None = None
+        self._senders = HandOver(self.node, self.node.seat)
         self._prefetch: Prefetch | None = None
         self._is_listening = threading.Lock()
         self._handlers: dict[type, Callable[[Any, Call], object]] = {
@@ -91,15 +92,13 @@ class Service:
             threading.Thread(target=self.server.run, args=(listener,), daemon=True).start()
 
     def _enter(self, seat: calls.Enter, _: Call) -> None:
-        """A node without a seat keeps its last sender, which may still hand over."""
+        """A node without a seat keeps its last senders, which may still hand over."""
         is_new = bool(seat.workers) and seat.round_uid != self.node.seat.round_uid
         if is_new:
-            if self._sender is not None:
-                self._sender.end()
-            partner = None if seat.partners is None else seat.partners.partner
-            self._sender = None if partner is None else Sender(self.node, seat, partner)
-        elif seat.workers and self._sender is not None:
-            self._sender.seat = seat
+            self._senders.end()
+            self._senders = HandOver(self.node, seat)
+        elif seat.workers:
+            self._senders.follow(seat)
         self._bucket.job = seat.job_uid
         self.node.enter(seat)
         if is_new and not seat.trainings and seat.partners is not None and seat.partners.holder is not None:
@@ -107,11 +106,13 @@ class Service:
 
     def _spill(self, request: calls.Spill, call: Call) -> None:
         self.server.await_pledges(call.note_progress)
-        spill(self.node, os.path.dirname(os.fsdecode(request.stem)), call.note_progress)
+        self.node.copies.disk.training = os.fsdecode(request.stem)
+        spill(self.node, call.note_progress)
 
     def _send(self, request: calls.Send, call: Call) -> float:
         cpu_at = time.thread_time()
-        if self._sender is None:
+        sender = self._senders.to_partner
+        if sender is None:
             raise Refused("the daemon has named no partner")
         if request.is_local:
             self.node.unshared.add(request.shard.training)
@@ -119,15 +120,32 @@ class Service:
         self.node.sent = {request.keep, request.shard.name}
         self.node.drop_copies_of_slots()
         self.node.collector(request.stem).pin(request.shard.name.step)
-        shard = InSlot(Slot(call.fds[0]), request.shard) if request.with_tensors else None
-        self._sender.send(request.stem, shard, request.keep, call.note_progress)
+        shard = self._to_send(request, call)
+        sender.send(request, shard if request.with_tensors else None, call.note_progress)
         return time.thread_time() - cpu_at
+
+    def _to_send(self, request: calls.Send, call: Call) -> Shard:
+        """A file stays among the copies, as a slot stays pinned: this node goes back to it if another one dies."""
+        copies = self.node.copies
+        if not request.from_file:
+            copies.drop(lambda copy: copy.label.ranks == request.shard.ranks and copy.label.name != request.keep)
+            return InSlot(Slot(call.fds[0]), request.shard)
+        found = copies.find(request.shard)
+        if found is None:
+            copies.make_room_for(request.shard, [request.keep])
+            found = on_disk.of_own_file(Files(os.fsdecode(request.stem)), request.shard, call.note_progress)
+            copies.add(found)
+        return found
 
     def _write(self, request: calls.Write, call: Call) -> float:
         began_at = time.monotonic()
         shard = InSlot(Slot(call.fds[0]), request.shard)
+        if request.is_local and not self.node.settings.bucket:
+            self.node.unshared.add(request.shard.training)
         if request.to_folder:
-            Writer(self.node, self._bucket, request.stem, call.note_progress).write_to_folder(shard)
+            Writer(
+                self.node, self._bucket, request.stem, call.note_progress, is_local=request.is_local
+            ).write_to_folder(shard)
         else:
             self._writer(request.stem, call).write(shard)
         return time.monotonic() - began_at
@@ -152,7 +170,7 @@ class Service:
         tidy = partial(keeping.after_write, name=request.name, is_complete=request.is_complete, whole=request.whole)
         if request.stem:
             with suppress(OSError):  # the next complete snapshot removes these too
-                tidy(Disk(), os.fsdecode(request.stem), keeps_spare=not self.node.settings.bucket)
+                tidy(Disk(), os.fsdecode(request.stem), keeps_spare=request.keeps_spare)
         if request.training:
             tidy(self._asked(call), request.training)
 
@@ -215,28 +233,26 @@ class Service:
     def _promise(self, request: calls.Promise, _: Call) -> bool:
         """A node without a partner keeps its last records too, or those of an earlier round would replace them."""
         last = self.node.seat
-        for stem in last.trainings:
-            self.node.keep_records(stem, last)
-        sender = self._sender
-        if sender is None or sender.seat.round_uid != request.round_uid:
+        records = [self.node.keep_records(stem, last)[0] for stem in last.trainings]
+        senders = self._senders
+        if senders.seat.round_uid != request.round_uid:
             return False
         found = {
             (name, shard.label.ranks): shard
             for name in request.names
             for shard in self.node.in_slots()
-            if shard.label.name == name and self._is_handed_over(shard.label, sender.seat)
+            if shard.label.name == name and self._is_handed_over(shard.label, senders.seat)
         }
-        sender.pledge(list(found.values()))
-        return bool(found)
+        return senders.promise(list(found.values()), records)
 
     def _is_handed_over(self, shard: Label, seat: calls.Enter) -> bool:
         """The nodes with its replicas may leave too, and only a shared folder would then have it."""
         is_only_here = len(shard.ranks) == 1 or all(rank in seat.ranks for rank in shard.ranks)
         return is_only_here or shard.training in self.node.unshared
 
-    def _hand_over(self, _: calls.HandOver, call: Call) -> str:
-        sender = self._sender
-        return sender.partner.node_name if sender is not None and sender.hand_over(call.note_progress) else ""
+    def _hand_over(self, request: calls.HandOver, call: Call) -> str:
+        self.node.has_left |= request.is_leaving
+        return self._senders.keep_promise(call.note_progress, with_all=request.with_all)
 
     def _forget(self, request: calls.Forget, _: Call) -> None:
         keeping.set_aside(self.node.copies, request.training)

@@ -46,13 +46,14 @@ class Kind(enum.IntEnum):
     SYNCED = 4
 
 
-class Message(Struct, frozen=True, tag=True, forbid_unknown_fields=True):
-    pass
+class Message(Struct, frozen=True, tag=True, forbid_unknown_fields=True, omit_defaults=True):
+    """An earlier release can read it while its newer fields have their defaults."""
 
 
 class Push(Message, frozen=True):
     shard: Label
     keep: Name | None = None  # all other snapshots make room for this one, unless it is pledged
+    to_disk: bool = False
 
 
 class PushInParts(Push, frozen=True, kw_only=True):
@@ -121,6 +122,7 @@ class Inventory(Message, frozen=True):
     shards: list[Label]
     records: list[RecordsLabel]
     ranks: list[int] = []
+    uses_disk: bool = False
 
 
 M = TypeVar("M", bound=Message)

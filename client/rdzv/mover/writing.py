@@ -35,11 +35,13 @@ LOOKING_S = 900.0
 class Writer:
     """Writes shards of one training."""
 
-    def __init__(self, node: Node, bucket: Bucket, stem: bytes, on_progress: Callable[[], None]) -> None:
+    def __init__(
+        self, node: Node, bucket: Bucket, stem: bytes, on_progress: Callable[[], None], *, is_local: bool = False
+    ) -> None:
         self._node = node
         self._bucket = bucket
         self._stem = stem
-        self._files = Files(os.fsdecode(stem))
+        self._files = Files(os.fsdecode(stem), is_local=is_local, workers=node.copies.disk.workers)
         self._on_progress = on_progress
 
     def write(self, shard: InSlot) -> None:

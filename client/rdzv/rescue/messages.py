@@ -123,6 +123,7 @@ class Snapshots(Message):
     why: str = ""  # the latest steps are not saved; empty: they are
     interval_s: float = 0.0  # from one saved step to the next; 0: the job has no interval now
     cost_s: float = 0.0  # of a saved step; 0: unknown
+    is_local: bool = False  # the nodes share no folder
 
 
 @dataclass(frozen=True)

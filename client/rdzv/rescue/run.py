@@ -26,7 +26,7 @@ from rdzv.rescue.budget import meter
 from rdzv.rescue.budget.costly_values import CostlyValues
 from rdzv.rescue.capture.training_state import TrainingState
 from rdzv.rescue.catalogue.core.recognition import SHARDED, Identity
-from rdzv.rescue.catalogue.core.retention import SPARE_BYTES
+from rdzv.rescue.catalogue.core.retention import SPARE_BYTES, Medium
 from rdzv.rescue.catalogue.places import slots
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.folder import HIDDEN, NO_PLACE, Folder
@@ -48,9 +48,11 @@ from rdzv.rescue.replica_groups import Ballot
 from rdzv.rescue.restore import ResumedStep
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
 from rdzv.rescue.stores.gpu import Gpu
+from rdzv.rescue.stores.slots import reporter
 from rdzv.rescue.stores.slots.keeper import SlotKeeper, Start
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.store import SlotStore
+from rdzv.rescue.stores.slots.writes import Target
 from rdzv.rescue.stores.store import StepStore
 from rdzv.rescue.stores.survivor.store import SurvivorStore
 from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
@@ -579,6 +581,9 @@ class Run:
         self._copied.is_on_each_node = found.is_uniform
         self._copied.is_on_two_hosts = found.is_on_two_hosts and self.is_shared
         self._follow_difference(before, found)
+        if before is None and not self.is_copied:
+            state_bytes = sum(survey.sizes.values())
+            reporter.state_cover(reporter.setup_of(state_bytes, state_bytes, Target(Medium.DISK)))
         return found
 
     def _follow_difference(self, before: sharing.Sharing | None, found: sharing.Sharing) -> None:

@@ -9,7 +9,7 @@ from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.common.partners import BYSTANDERS_MAX, KEY_BYTES, Partners, Peer
-from rendezvousd.core.model import Job, Node
+from rendezvousd.core.model import Job, MembershipEnd, Node
 from rendezvousd.core.pairing import Pairing, opposite, quarters
 from rendezvousd.core.ranks import natural
 
@@ -61,8 +61,10 @@ def of_node(job: Job, node: Node, heirs: Sequence[Peer]) -> Partners | None:
         return None
     pairing = job.running.pairing
     found = pairing.of(node.uid)
+    if found is None and _has_mover(node):
+        found = Partners(key=pairing.key, own=_peer(node))
     if found is None:
-        return Partners(key=pairing.key, own=_peer(node)) if _has_mover(node) else None
+        return None
     more = (heir for heir in heirs if heir not in (found.own, found.partner, *found.heirs))
     return replace(found, heirs=(*found.heirs, *more))
 
@@ -96,7 +98,7 @@ def _bystanders(job: Job, members: Sequence[Node]) -> dict[str, Peer]:
         return {}
     seated = {node.uid for node in members}
     known = job.round.pairing.peers
-    heirs = _first_spares(job) if job.round.stop is not None else []
+    heirs = _first_spares(job) if MembershipEnd.LEFT in job.round.given_up.values() else []
     found: dict[str, Peer] = {node.uid: _peer(node) for node in heirs if node.uid not in seated}
     for seat in job.round.seats:
         node = job.nodes.get(seat.uid)

@@ -24,7 +24,7 @@ stock_rest, stock_fill = writes.Writes.rest, copier.Copier.copy
 
 def rest(self, label, took_s, **named):
     stock_rest(self, label, took_s, **named)
-    costs["gb_an_hour"].append(label.snapshot_bytes / 1e9 * 3600 / (took_s + self._rests_until - time.monotonic()))
+    costs["gb_an_hour"].append(label.snapshot_bytes / 1e9 * 3600 / max(took_s, self.rest_s))
 
 
 def fill(self, *more):

@@ -20,8 +20,9 @@ from rdzv.net import run_blocking
 from rdzv.node.launcher.rescue import active, delivery, leftovers, mover_process
 from rdzv.rescue import launcher_link, messages
 from rdzv.rescue.catalogue import mover_calls, posting
+from rdzv.rescue.catalogue.core.retention import Medium
 from rdzv.rescue.catalogue.errands import Errand
-from rdzv.rescue.catalogue.places import bucket, place, slots
+from rdzv.rescue.catalogue.places import bucket, media, place, slots
 from rdzv.rescue.files import patience, room, side_files
 from rdzv.rescue.stores.slots import finding, memory, sends, step_times, writes
 from rdzv.state import exchange
@@ -48,7 +49,8 @@ class Machines(ExitStack):
         self._patch_links(patch)
         for module in (patience, place, finding, writes, sends, step_times, delivery, server):
             patch.setattr(module, "time", self.storage.clock)
-        patch.setattr(writes, "is_on_network", lambda path: path.startswith(str(self.storage.shared)))
+        shared = str(self.storage.shared)
+        patch.setattr(media, "medium_of", lambda path: Medium.NETWORK if path.startswith(shared) else Medium.DISK)
         patch.setattr(memory, "free_bytes", lambda: None)
         patch.setattr(leftovers, "is_on_a_mount_point", bool)
         patch.setattr(side_files, "_needs", None)

@@ -10,8 +10,8 @@ from msgspec import Struct
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue.catalogue import keeping
-from rdzv.rescue.catalogue.places import small_files
-from rdzv.rescue.catalogue.places.disk import is_on_network
+from rdzv.rescue.catalogue.core.retention import Medium
+from rdzv.rescue.catalogue.places import media, small_files
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.folder import Damaged, Folder, parse, remove
 from rendezvousd.common.whole_files import write_whole
@@ -81,7 +81,7 @@ def run(errand: Errand) -> None:
 def _append(folder: Folder, errand: Append) -> None:
     with folder.file(errand.ending).open("ab") as file:
         file.write(errand.content)
-        if is_on_network(str(folder.stem)):  # another host may need it after the death of this one
+        if media.medium_of(str(folder.stem)) is Medium.NETWORK:  # another host may need it after this one has died
             file.flush()
             os.fsync(file.fileno())
 

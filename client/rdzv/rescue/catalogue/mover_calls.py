@@ -35,6 +35,7 @@ BEAT_S = 1.0
 SILENT_BEATS = 10  # counted, and not timed, because a scheduler may suspend the whole node
 LISTING_S = 15.0  # without progress of a small call to a bucket
 TRANSFER_S = 150.0  # the same for a shard
+NO_ROOM = "it has no memory to spare"  # ends the problem of a `Send`
 
 
 class NoMover(Unreachable):
@@ -85,6 +86,7 @@ class Holding(Struct, frozen=True, kw_only=True):
     shards: list[Label] = []
     records: list[RecordsLabel] = []
     ranks: list[int] = []  # of its seat
+    uses_disk: bool = False  # see `Copies`
 
 
 class StoredTraining(Struct, frozen=True, kw_only=True):
@@ -131,6 +133,8 @@ class Enter(Request[None], frozen=True, kw_only=True):
     workers: int = 0  # 0: the node has no seat
     world_size: int = 0
     trainings: tuple[bytes, ...] = ()  # the last two that the workers have used in this round
+    last_training: bytes = b""  # of the job, in any round. Its disk takes the copies that do not fit into memory
+    is_leaving: bool = False  # so the node takes nothing over
 
     @property
     def ranks(self) -> range:
@@ -151,6 +155,8 @@ class Send(Request[float], frozen=True, kw_only=True):
     keep: Name | None  # the partner must not replace this snapshot
     is_local: bool  # the nodes share no folder
     with_tensors: bool  # False: another rank sends them, or another host has them
+    from_file: bool = False  # no slot is attached. The shard goes from this node's disk to that of the partner
+    is_urgent: bool = False  # only a rate that the user has given limits it
 
 
 class Write(Request[float], frozen=True, kw_only=True):
@@ -159,6 +165,7 @@ class Write(Request[float], frozen=True, kw_only=True):
     stem: bytes
     shard: Label
     to_folder: bool = False  # also if the job has a bucket
+    is_local: bool = False  # see `Files`
 
 
 class Salvage(Request[int], frozen=True, kw_only=True):
@@ -174,6 +181,7 @@ class Tidy(Request[None], frozen=True, kw_only=True):
     training: str  # its key in the bucket; empty: only the folder is tidied
     name: Name
     is_complete: bool
+    keeps_spare: bool = True  # in the folder
     stem: bytes = b""  # empty: only the bucket is
     whole: list[Name] = []  # see `Place.entries`
 
@@ -223,14 +231,17 @@ class FetchStoredRecords(Request[dict[str, bytes]], frozen=True):
 
 
 class Promise(Request[bool], frozen=True):
-    """Return whether the partner will take these snapshots, if the next round goes on without this node."""
+    """Return whether another node will take these snapshots, if the next round goes on without this one."""
 
     round_uid: str  # that has ended
     names: list[Name]
 
 
 class HandOver(Request[str], frozen=True):
-    """Keep the promise, and return the name of the partner. Empty: there was nothing to send."""
+    """Keep the promise, and return the name of the node that has the shards. Empty: there was nothing to send."""
+
+    is_leaving: bool = False  # see `Enter`
+    with_all: bool = False  # a host may have died, so the job may need the partners' snapshot
 
 
 class Forget(Request[None], frozen=True):

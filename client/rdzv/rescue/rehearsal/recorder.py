@@ -28,6 +28,7 @@ from rdzv.rescue.check.steps import kernels
 from rdzv.rescue.rehearsal import loads
 from rdzv.rescue.rehearsal.census import census, variables
 from rdzv.rescue.rehearsal.records import BATCHES, COMPARED, PLAN, LoadRecord, Moment, Plan, Take
+from rdzv.rescue.stores.slots import reporter
 from rdzv.state import exchange, finite, generators, modules, tensors, updates
 from rdzv.worker import REHEARSAL
 
@@ -175,6 +176,7 @@ class StepRecorder:
             with self._aside() as now:
                 take.step, take.updates, self._records, self._called = step, made, keep(), {}
                 take.save_s, take.handles = time.monotonic() - now, list(rehearsal.handles)
+                take.setup = next(iter(reporter.stated), None)
             if not self._records:
                 self._finish("not saved")
 

@@ -8,6 +8,7 @@ from typing import Literal
 
 from rdzv.rescue.budget.spent import Spent
 from rdzv.rescue.check.sketches import Kernels, Sketches
+from rdzv.rescue.stores.slots.cover import Setup
 
 # In a temporary folder of the launcher. A worker's record has its rank as its name.
 PLAN, WRITES = "plan", "writes"
@@ -80,6 +81,7 @@ class Take:
     problem: Literal["", "not followed", "not saved", "nothing new"] = ""
     events: set[str] = field(default_factory=set)  # of rdzv.rescue.rehearsal, in its process
     passed: set[str] = field(default_factory=set)  # those before the rescue, on any rank
+    setup: Setup | None = None
     handles: list[str] = field(default_factory=list)
     followed_s: list[float] = field(default_factory=list)  # between updates, without the time to record them
     alone_s: list[float] = field(default_factory=list)  # the same after the rescue

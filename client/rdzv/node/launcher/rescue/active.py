@@ -354,7 +354,7 @@ class ActiveRescues:
 
     async def _save_memory(self, end: orders.Exit, *, is_quiet: bool) -> None:
         self._moving.salvage()
-        self._moving.departure.deliver(to_partner=not end.is_outcome)
+        self._moving.departure.deliver(to_partner=not end.is_outcome, is_leaving=True)
         await self._slots.leave(is_quiet=is_quiet)
         await self._moving.departure.wait()
 
@@ -440,7 +440,7 @@ class ActiveRescues:
             self._has_new_training.set()
             self._has_begun = True
         elif isinstance(message, sent.Snapshots):
-            self._slots.note_agreed(message.in_memory)
+            self._slots.note_agreed(message.in_memory, is_local=message.is_local)
             self._moving.note_snapshots(message)
         elif isinstance(message, sent.Checked):
             is_try = self.verdict.is_try and self.verdict.was_free

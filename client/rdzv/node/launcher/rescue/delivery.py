@@ -31,6 +31,7 @@ class Delivery:
     def __init__(
         self,
         node: str,
+        files: Files,
         held: Sequence[tuple[Slot, Label]],
         on_progress: Callable[[], None],
         *,
@@ -43,7 +44,7 @@ class Delivery:
         self._node = node
         self._held = held
         self._on_progress = on_progress
-        self._files = Files(held[0][1].training)
+        self._files = files
 
     async def run(self, agreed_step: int | None, inform: Callable[[str], None], warn: Callable[[str], None]) -> None:
         try:

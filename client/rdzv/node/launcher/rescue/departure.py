@@ -1,4 +1,4 @@
-"""Take the shards off a node that leaves or sits out: to its partner, and to the bucket."""
+"""Take the shards off a node that leaves or sits out: to another node, and to the bucket."""
 
 from __future__ import annotations
 
@@ -7,15 +7,17 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
+from rdzv.compat.swallowed import suppress
 from rdzv.node.agent import messages
 from rdzv.node.launcher.rescue.job_bucket import JobBucket
 from rdzv.node.launcher.rescue.mover_process import MoverProcess
 from rdzv.rescue.catalogue import mover_calls as calls
-from rdzv.rescue.catalogue.core.label import Label
+from rdzv.rescue.catalogue.core.label import Label, Name
 from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.state.errors import Refused
 
 PROMISE_S = 1.0  # the next round waits for this
+LAST_PROMISE_S = 10.0  # the same if this node leaves. No mover would accept the key of the round before
 POLL_S = 0.05
 
 
@@ -25,27 +27,27 @@ class Departure:
     def __init__(
         self, process: MoverProcess, bucket: JobBucket, warn: Callable[[str], None], inform: Callable[[str], None]
     ) -> None:
-        self.has_promised = False  # the partner takes this node's shards if the job goes on without it
+        self.has_promised = False  # another node takes this node's shards if the job goes on without it
+        self.may_lack_host = False  # since the last round
         self._process = process
         self._bucket = bucket
         self._warn = warn
         self._inform = inform
         self._held: Sequence[tuple[Slot, Label]] = ()  # from `promise` to `deliver`
-        self._is_only_way = False
-        self._promising: asyncio.Future[str] | None = None  # its result is why the partner has declined
+        self._is_only_way = True
+        self._was_leaving = False  # at the promise
+        self._promising: asyncio.Future[None] | None = None
         self._deliveries: set[asyncio.Future[None]] = set()
         self._is_hurried = False
 
     async def promise(self, held: Sequence[tuple[Slot, Label]], *, is_only_way: bool) -> None:
         """Offer these shards to the partner, when the workers have ended. `is_only_way`: no folder could take them."""
 
-        async def ask() -> str:
-            try:
+        async def ask() -> None:
+            with suppress(Refused):  # the hand-over tries again
                 self.has_promised = await self._process.call(request)
-            except Refused as why:
-                return str(why)
-            return ""
 
+        self._was_leaving = self._process.seat.is_leaving
         self._held = held
         self._is_only_way = is_only_way
         self.has_promised = False
@@ -53,14 +55,16 @@ class Departure:
         if self._process.is_listening:
             self._promising = asyncio.ensure_future(ask())
             if is_only_way:
-                await asyncio.wait([self._promising], timeout=PROMISE_S)
+                await asyncio.wait([self._promising], timeout=LAST_PROMISE_S if self._was_leaving else PROMISE_S)
 
-    def deliver(self, *, to_partner: bool = True) -> None:
+    def deliver(self, *, to_partner: bool = True, is_leaving: bool = False) -> None:
         """Begin to send the promised shards, because the job goes on without this node or has failed."""
         held = self._held
         self._held = ()
-        if held and to_partner and self._promising is not None:
-            self._begin(self._hand_over(self._promising, max(shard.name for _, shard in held).step))
+        if (held or (is_leaving and self._may_have_inherited())) and to_partner and self._process.is_listening:
+            has_waited = is_leaving and not self._was_leaving  # hosts may have died meanwhile
+            request = calls.HandOver(is_leaving=is_leaving, with_all=self.may_lack_host or has_waited)
+            self._begin(self._hand_over(request, max((shard.name for _, shard in held), default=None)))
         if held and self._bucket.place:
             self._begin(self._upload(held))
 
@@ -91,18 +95,24 @@ class Departure:
         self._deliveries.add(task)
         task.add_done_callback(self._deliveries.discard)
 
-    async def _hand_over(self, promising: Awaitable[str], step: int) -> None:
-        problem = await promising
-        partner = ""
+    def _may_have_inherited(self) -> bool:
+        return self._process.has_started and self._process.seat.partners is not None
+
+    async def _hand_over(self, request: calls.HandOver, newest: Name | None) -> None:
+        if self._promising is not None:
+            await self._promising
         try:
-            if self.has_promised:
-                partner = await self._process.call(calls.HandOver())
+            taker = await self._process.call(request)
         except Refused as why:
-            problem = str(why)
-        if problem and self._is_only_way and not self._bucket.place:
-            self._warn(f"cannot hand the shards of this node over to its partner: {problem}")
-        if partner and self._is_only_way:
-            self._inform(f"node {partner} has taken over this node's shards up to step {step}")
+            if (
+                self._is_only_way
+                and not self._bucket.place
+                and (newest is not None or not isinstance(why, calls.NoMover))
+            ):
+                self._warn(f"cannot hand the shards of this node over to another one, so the job may lose steps: {why}")
+            return
+        if taker and self._is_only_way and newest is not None:
+            self._inform(f"node {taker} has taken over this node's shards up to step {newest.step}")
 
     async def _write_copies(self, request: calls.Salvage) -> None:
         try:

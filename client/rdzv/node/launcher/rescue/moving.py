@@ -50,7 +50,6 @@ class Moving:
         self._port: int | None = None  # 0: there is none
         self._training = ""  # the last one of any round
         self._salvage: calls.Salvage | None = None
-        self._may_lack_host = False  # since the last round
 
     @property
     def copy_bytes(self) -> int:
@@ -91,14 +90,23 @@ class Moving:
         desired = agent.desired_state
         last = self._process.seat
         # The dead host may have had the daemon.
-        self._may_lack_host = agent.away is not None or agent.break_kind == NODE_LOST
+        self.departure.may_lack_host = agent.away is not None or agent.break_kind == NODE_LOST
+        last = replace(last, is_leaving=agent.leaving is not None or agent.drain is not None)
+        if not self._training and agent.trainings:
+            last = replace(last, last_training=os.fsencode(agent.trainings[-1]))
         if desired is None or desired.active_round_uid in ("", last.round_uid):
+            if desired is not None and desired.partners is not None:
+                partners = replace(last.partners or desired.partners, heirs=desired.partners.heirs)
+                last = replace(last, partners=partners)
+            self._process.enter(last)
             return
         seat = calls.Enter(
             round=desired.watermark.round,
             round_uid=desired.active_round_uid,
             job_uid=agent.watermark.job_uid,
             partners=desired.partners,
+            last_training=last.last_training,
+            is_leaving=last.is_leaving,
         )
         if agent.worker_group is not None and agent.is_current:
             given = agent.worker_group.assignment
@@ -112,8 +120,9 @@ class Moving:
     def note_training(self, training: str) -> None:
         self._training = training
         seat = self._process.seat
-        if os.fsencode(training) not in seat.trainings:
-            self._process.enter(replace(seat, trainings=(*seat.trainings[-1:], os.fsencode(training))))
+        stem = os.fsencode(training)
+        if stem not in seat.trainings:
+            self._process.enter(replace(seat, trainings=(*seat.trainings[-1:], stem), last_training=stem))
 
     def note_snapshots(self, saved: Snapshots) -> None:
         """Note where the workers have the snapshots of their present training."""
@@ -164,7 +173,7 @@ class Moving:
 
     def salvage(self) -> None:
         """Begin to write the partners' snapshot if this node leaves after a host has died. No newer one is complete."""
-        if self._salvage is not None and self._may_lack_host:
+        if self._salvage is not None and self.departure.may_lack_host:
             self.departure.salvage(self._salvage)
 
     async def forget(self, training: str) -> None:

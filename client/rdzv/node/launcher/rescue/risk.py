@@ -102,7 +102,7 @@ class TrainingRisk:
         is_silent = self._pace.steps_between(self._received, now) > saved.promised_steps + LATE_STEPS
         why = SILENT if is_silent and saved.promised_steps else saved.why
         return Risk(
-            worker=self._loss(saved.in_memory, now),
+            worker=self._loss(saved.in_memory or saved.in_folder, now),
             host=self._loss(saved.beyond_host, now),
             why=why,
             interval_ms=round(1e3 * saved.interval_s),

@@ -64,6 +64,7 @@ class Slots:
         self._freeing: asyncio.Future[list[None]] | None = None
         self.lacks_memory = False  # see rdzv.rescue.job
         self.is_stranded = False  # after `promise`: no other node could get these shards
+        self._is_local = False  # only the record on the disk of rank 0 says so
         self._is_dropping = False
         self._has_killed_start = False  # since the last snapshot
         self._follows_killed_start = False  # the same before the present start
@@ -93,8 +94,9 @@ class Slots:
             self._watch.cancel()
             self._watch = None
 
-    def note_agreed(self, step: int) -> None:
-        """All ranks have this step in their slots."""
+    def note_agreed(self, step: int, *, is_local: bool = False) -> None:
+        """All ranks have this step in their slots. `is_local`: see `Files`."""
+        self._is_local = is_local
         self._agreed_step = step
         self._has_killed_start = False
         self.note_started()
@@ -144,7 +146,7 @@ class Slots:
         """Raises OSError, and Refused if the promise could not be kept."""
         files = Files(training)
         files.promise(self._name, shards)
-        if Folder(Path(training)).read().get("is_local"):
+        if self._is_local or Folder(Path(training)).read().get("is_local"):
             raise Refused("the nodes share no folder")
         if not files.has(shards[-1]):
             files.require_room(shards[-1])
@@ -226,8 +228,9 @@ class Slots:
 
         inform, warn = (lambda _: None, lambda _: None) if is_quiet else (self._inform, self._warn)
         door = None if self._moving is None else self._moving.quick_door
-        for shards in held.values():
-            delivery = Delivery(self._name, shards, note_progress, door=door, with_dropped=self._is_dropping)
+        for training, shards in held.items():
+            files = Files(training, is_local=self._is_local, workers=len(self._slots))
+            delivery = Delivery(self._name, files, shards, note_progress, door=door, with_dropped=self._is_dropping)
             await delivery.run(self._agreed_step, inform, warn)
 
     def _all(self) -> list[Slot]:

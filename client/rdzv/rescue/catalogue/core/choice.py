@@ -145,11 +145,13 @@ def with_finished_step(found: Found, newest: Sources, updated: int, paused_in: i
 
 
 def at_partners(copies: Sequence[Label], resumed: Name) -> Name | None:
-    """Return the snapshot among the partners' copies that a new round keeps until its own first one has arrived."""
-    complete = newest_complete(copy for copy in copies if copy.name <= resumed)
-    if complete is not None:
-        return complete.name
-    return resumed if any(copy.name == resumed for copy in copies) else None
+    """Return the snapshot among the partners' copies that a new round keeps until its own first one has arrived.
+
+    That is the newest of those with the most ranks, because a newcomer may still be fetching the copies of its seat.
+    """
+    found = _by_name(copy for copy in copies if copy.name <= resumed)
+    shares = {name: sum(len(shard.ranks) for shard in shards) / shards[0].world_size for name, shards in found.items()}
+    return max(shares, key=lambda name: (shares[name], name), default=None)
 
 
 def different(labels: Sequence[Label]) -> list[Label]:

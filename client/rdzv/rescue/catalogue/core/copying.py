@@ -6,6 +6,9 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from rdzv.rescue.catalogue.core.label import Label, Name, Seal
+from rdzv.rescue.catalogue.core.retention import Medium
+
+PREFETCHED_MAX = 3
 
 
 class Cover(NamedTuple):
@@ -15,9 +18,9 @@ class Cover(NamedTuple):
     outlives_host: bool  # each of its shards is still there when any one host is left out
 
 
-def folder_outlives_host(*, is_local: bool, nodes: int, is_network_mount: bool) -> bool:
+def storage_outlives_host(medium: Medium, *, is_local: bool, nodes: int) -> bool:
     """A single node always shares its folder with itself, so only the kind of its file system is evidence."""
-    return not is_local and (nodes > 1 or is_network_mount)
+    return medium is Medium.BUCKET or (not is_local and (nodes > 1 or medium is Medium.NETWORK))
 
 
 def step_without_host(covers: Iterable[Cover]) -> int:
@@ -52,11 +55,13 @@ def to_salvage(copies: Iterable[Label], step: int) -> Name | None:
     return max((copy.name for copy in copies if copy.name.step == step), default=None)
 
 
-def to_prefetch(held: Iterable[Label], ranks: Collection[int], world_size: int) -> list[Label]:
-    """Return what a newcomer fetches ahead: the newest snapshot of which a peer holds all ranks of its seat."""
+def to_prefetch(held: Iterable[Label], ranks: Collection[int], world_size: int) -> list[list[Label]]:
+    """Return what a newcomer fetches ahead: the snapshots that a peer holds of its whole seat, the newest first.
+
+    These are the stopped step, and the two of which all partners have one.
+    """
     found = [shard for shard in held if shard.world_size == world_size and not set(ranks).isdisjoint(shard.ranks)]
-    for name in sorted({shard.name for shard in found}, reverse=True):
-        wanted = [shard for shard in found if shard.name == name]
-        if set(ranks) <= {rank for shard in wanted for rank in shard.ranks}:
-            return wanted
-    return []
+    names = sorted({shard.name for shard in found}, reverse=True)
+    snapshots = ([shard for shard in found if shard.name == name] for name in names)
+    whole = [shards for shards in snapshots if set(ranks) <= {rank for shard in shards for rank in shard.ranks}]
+    return whole[:PREFETCHED_MAX]

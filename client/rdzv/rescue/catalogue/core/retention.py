@@ -10,10 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from enum import Enum
 from typing import NamedTuple
 
 from rdzv.rescue.catalogue.core.entries import Entry, Life, State, Training, furthest
-from rdzv.rescue.catalogue.core.label import Name
+from rdzv.rescue.catalogue.core.label import Label, Name
 from rdzv.rescue.catalogue.core.owner import Seeker
 
 SPARED_CHECKPOINTS = 2  # of the size of a snapshot, for which a write leaves room
@@ -23,6 +24,15 @@ KEPT_DAYS = 30
 # On a full disk, a training's files go in this order, until the script has room. A spare snapshot goes before the rest.
 GIVING_WAY = (".aside", ".dropped", ".before", ".end", ".pt", ".shards")
 GAVE_WAY = "{} is removed, so that the disk has room for the script's own files"
+
+
+class Medium(Enum):
+    """What a training's snapshots are written to."""
+
+    BUCKET = "bucket"
+    NETWORK = "network"
+    DISK = "disk"
+    SCRATCH = "scratch"  # memory, or a container's own layer, whose limit no process can see
 
 
 class Changes(NamedTuple):
@@ -50,9 +60,14 @@ class Sweep(NamedTuple):
     left_bytes: int  # of other jobs
 
 
-def room_needed(snapshot_bytes: int) -> int:
-    """Return the free bytes that the folder must have before a write."""
-    return (1 + SPARED_CHECKPOINTS) * snapshot_bytes
+def part_bytes(shard: Label, workers: int, medium: Medium) -> int:
+    """Return the bytes of a snapshot for which a node's own folder must have room."""
+    return shard.snapshot_bytes if medium is Medium.SCRATCH else min(workers * shard.end, shard.snapshot_bytes)
+
+
+def room_needed(written_bytes: int) -> int:
+    """Return the free bytes that a folder must have before it gets this much of a snapshot."""
+    return (1 + SPARED_CHECKPOINTS) * written_bytes
 
 
 def after_write(entries: Collection[Entry], written: Name, *, is_complete: bool, keeps_spare: bool) -> Changes:

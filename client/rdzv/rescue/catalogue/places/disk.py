@@ -9,7 +9,6 @@ from __future__ import annotations
 import shutil
 from collections.abc import Collection
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from pathlib import Path
 
 from rdzv.compat.swallowed import suppress
@@ -22,18 +21,6 @@ from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.folder import Damaged, Folder, stems_in
 from rdzv.rescue.catalogue.places.place import names_in, status_of
 from rdzv.rescue.job import ASIDE
-from rendezvousd.common import folder_tree
-
-MORE_NETWORKS = (
-    "cifs",
-    "smb3",
-    "panfs",
-    "fuse.ceph-fuse",
-    "fuse.daos",
-    "fuse.gcsfuse",
-    "fuse.glusterfs",
-    "fuse.juicefs",
-)
 
 
 @dataclass(frozen=True, order=True)
@@ -84,11 +71,6 @@ class Disk:
 
     def path_of(self, training: str) -> str:
         return training
-
-
-@lru_cache
-def is_on_network(path: str) -> bool:
-    return folder_tree.file_system(path) in (*folder_tree.SHARED, *MORE_NETWORKS)
 
 
 def aside_of(folder: Folder) -> Folder:

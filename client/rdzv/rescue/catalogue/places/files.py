@@ -24,8 +24,8 @@ from rdzv.rescue import job
 from rdzv.rescue.catalogue.core import choice, label
 from rdzv.rescue.catalogue.core.entries import Entry, State, shards_in_use
 from rdzv.rescue.catalogue.core.label import HEAD, Label, Name
-from rdzv.rescue.catalogue.core.retention import SPARE_BYTES, for_room, room_needed
-from rdzv.rescue.catalogue.places import generations, privacy, small_files
+from rdzv.rescue.catalogue.core.retention import SPARE_BYTES, Medium, for_room, part_bytes, room_needed
+from rdzv.rescue.catalogue.places import generations, media, privacy, small_files
 from rdzv.rescue.catalogue.places.folder import forget_cached
 from rdzv.rescue.catalogue.places.place import may_pass, names_in, status_of
 from rdzv.rescue.catalogue.places.slots import Slot, chunk_buffer
@@ -41,9 +41,11 @@ class Files:
     """The snapshots of one training on disk.
 
     `training`: see `Folder.stem`. `is_local`: each node has its own shards, on its own disk.
+    `workers`: those of this node; the default is right in a worker.
     """
 
-    def __init__(self, training: str, *, is_local: bool = False) -> None:
+    def __init__(self, training: str, *, is_local: bool = False, workers: int = 0) -> None:
+        self._workers = workers or int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
         self.is_local = is_local
         self.training, self.path = training, Path(training + ENDING)
 
@@ -92,7 +94,7 @@ class Files:
         if self.has(shard):
             return
         self.require_room(shard)
-        if self.free_bytes() < room_needed(shard.snapshot_bytes) + SPARE_BYTES:
+        if self.free_bytes() < room_needed(self.bytes_of(shard)) + SPARE_BYTES:
             self.discard_spare()
         target = self.of(shard)
         privacy.make(self.path.parent)
@@ -159,12 +161,18 @@ class Files:
         if found.checksum != checksum:
             raise Refused(f"the checksum of {self.of(shard)} is wrong")
 
+    def bytes_of(self, shard: Label, medium: Medium | None = None) -> int:
+        """Return how much of this shard's snapshot the folder must have room for."""
+        if not self.is_local:
+            return shard.snapshot_bytes
+        return part_bytes(shard, self._workers, medium or media.medium_of(self.training))
+
     def require_room(self, shard: Label) -> None:
         """Raises Refused if the rest of this shard's snapshot would take the room of checkpoints, and OSError."""
-        needed = room_needed(shard.snapshot_bytes) + SPARE_BYTES
+        needed = room_needed(self.bytes_of(shard)) + SPARE_BYTES
         if self.free_bytes() >= needed:
             return
-        needed -= min(self.written_bytes(shard.name), shard.snapshot_bytes)  # other nodes may have begun
+        needed -= min(self.written_bytes(shard.name), self.bytes_of(shard))  # other nodes may have begun
         if (free := self.free_bytes() + sum(map(self.written_bytes, self._spares()))) < needed:
             raise Refused(f"it has {free / 1e9:.2f} GB left, and needs {needed / 1e9:.2f} GB with room for checkpoints")
 

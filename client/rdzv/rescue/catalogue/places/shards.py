@@ -94,15 +94,18 @@ class InSlot:
 
 
 class Copy:
-    """A shard of another node, in the memory of this process.
+    """A shard of another node, in the memory of this process or in a mapped file.
 
     It keeps the checksums of its sender. So a reader notices if the memory has changed, or is used for a later copy.
     """
 
-    def __init__(self, label: Label, memory: mmap.mmap, *, is_on_disk: bool = False) -> None:
+    def __init__(self, label: Label, memory: mmap.mmap, *, is_on_disk: bool = False, offset: int = 0) -> None:
+        """`offset`: that of the body in `memory`."""
+        self._offset = offset
+        self.is_inherited = False  # from a node that has left
         self.label = label
         self.memory = memory
-        self.is_on_disk = is_on_disk  # see rdzv.mover.spill
+        self.is_on_disk = is_on_disk  # see rdzv.mover.on_disk
         self.checksums: list[int] = []  # of the chunks that have arrived
         self.is_dropped = False
 
@@ -114,7 +117,9 @@ class Copy:
         """Raises Refused, so that a transfer does not keep the memory of a dropped copy."""
         if self.is_dropped:
             raise Refused("the copy has been freed")
-        return memoryview(self.memory)[chunk * CHUNK_BYTES :][: length_of(self.label, chunk)]
+        if self.is_on_disk and chunk % CHECKED_CHUNKS == 0:
+            self.memory.madvise(mmap.MADV_DONTNEED)  # the file keeps them. Schedulers count mapped pages as memory
+        return memoryview(self.memory)[self._offset + chunk * CHUNK_BYTES :][: length_of(self.label, chunk)]
 
     def read(self, chunks: range) -> Iterator[tuple[Chunk, int]]:
         for number in chunks:

@@ -389,6 +389,7 @@ class TrainerRun(Run):
 
         if isinstance(self.store, SlotStore):
             self.store.keeper.voter.interval_s = self._allowed_interval_s()
+            self.store.keeper.voter.has_other_store = self._can_do_without_slots()
         if self.store is None:
             return None
         with tensors.fetching(self._ranks.collectives.wait) as fetch:
@@ -417,15 +418,19 @@ class TrainerRun(Run):
         super()._copy_each_step()
         assert isinstance(self.store, SlotStore)
         self.store.falls_back = self._leave_slots
+        self.store.keeper.voter.has_other_store = self._can_do_without_slots()
         if self._first_update_at is not None:
             self.store.keeper.voter.times.first_at = self._first_update_at
+
+    def _can_do_without_slots(self) -> bool:
+        return not self._needs_slots and self.sharing is not None and self.sharing.is_uniform
 
     def _leave_slots(self, why: str) -> None:
         """Go back to the survivor's store, or give up if that cannot serve this training. All ranks call this."""
         store = self.store
         assert isinstance(store, SlotStore)
         store.falls_back = None
-        if self._needs_slots or self.sharing is None or not self.sharing.is_uniform:
+        if not self._can_do_without_slots():
             store.give_up(why)
             return
         launcher_link.log_on_rank_0(WITHOUT_SLOTS % why)

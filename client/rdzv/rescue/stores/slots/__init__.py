@@ -8,6 +8,7 @@ Without torch, so that the launcher can use them:
 
 plan.py         which steps are saved, where they go, which slots are free, and why; pure. Begin here
 pace.py         its arithmetic: the limits for memory and disk, the cost of a copy, the intervals; pure
+cover.py        what failures will cost with these limits; pure
 filing.py       lets the mover write a slot to the folder
 memory.py       the memory that is left on the node
 slowdown.py     how long transfers to the partner rest; pure
@@ -25,6 +26,7 @@ sends.py        the same for the partner
 shelf.py        the slots of a rank, by the numbers of the plan
 voter.py        fills them, votes with the times of step_times.py, and carries the decisions out
 announcements.py  the lines and the log of these decisions
+reporter.py     what the launcher learns of them
 keeper.py       gives the voter of a trainer its thread and its collective
 finding.py      finds, fetches and checks the snapshot that a round resumes from; chooser.py is the part of rank 0
 remote.py       reads the shards of other nodes and of the bucket

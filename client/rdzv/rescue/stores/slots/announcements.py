@@ -31,6 +31,7 @@ REASONS = {
     Reason.NO_MEMORY: "a node is short of memory",
     Reason.ERROR: "a copy has failed",
     Reason.INTERVAL: "the interval has not passed",
+    Reason.ONE_SLOT: "a node has memory for only one copy of its shards",
 }
 
 
@@ -53,6 +54,14 @@ class Announcer:
                 f"a node has memory for only {plan.slot_count} copies of its shards, so copies pause during a write to "
                 "the folder. A failure then also repeats the steps of that pause"
             )
+        if before.slot_count > plan.slot_count == 1:
+            self._interval = plan.lasting_interval
+            launcher_link.log_on_rank_0(
+                f"{REASONS[Reason.ONE_SLOT]}, so one step in {self._interval} is copied, and none during a write. A "
+                "kill during a copy goes back to the last write"
+            )
+        if before.slot_count < min(plan.slot_count, pace.SLOTS_WITH_PARTNER):
+            launcher_link.log_on_rank_0(f"each node now has memory for {plan.slot_count} copies of its shards")
         if plan.gap > 1 and plan.healthy.given_s is None:
             launcher_link.say_once(HEALTHY)
         if plan.stride.boundaries >= FAR_STRIDE:

@@ -11,10 +11,12 @@ from collections.abc import Callable
 from functools import partial
 
 from rdzv.compat.swallowed import suppress
+from rdzv.rescue import job
 from rdzv.rescue.catalogue import keeping, posting
 from rdzv.rescue.catalogue.core.label import Label, Name
+from rdzv.rescue.catalogue.core.retention import Medium
 from rdzv.rescue.catalogue.mover_calls import LISTING_S, TRANSFER_S, Door, NoMover, Tidy, Write, key_of, keyed
-from rdzv.rescue.catalogue.places import small_files
+from rdzv.rescue.catalogue.places import media, small_files
 from rdzv.rescue.catalogue.places.disk import Disk
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.slots import Slot
@@ -30,7 +32,7 @@ def write(
     This process writes by itself if the mover dies, or if there is none.
     """
     if door is not None:
-        request = Write(stem=os.fsencode(files.training), shard=keyed(shard), to_folder=True)
+        request = Write(stem=os.fsencode(files.training), shard=keyed(shard), to_folder=True, is_local=files.is_local)
         with suppress(NoMover):
             return door.call(
                 request, [slot.fd], stall_s=TRANSFER_S + shard.end / FLUSH_BYTES_A_S, on_progress=on_progress
@@ -43,11 +45,19 @@ def write(
 def tidy(files: Files, name: Name, *, is_complete: bool, whole: list[Name], with_bucket: bool) -> None:
     """See `keeping.after_write`. Raises Refused and OSError."""
     key = key_of(files.training) if with_bucket else ""
-    request = Tidy(training=key, stem=os.fsencode(files.training), name=name, is_complete=is_complete, whole=whole)
+    keeps_spare = not job.present().bucket and media.medium_of(files.training) is not Medium.SCRATCH
+    request = Tidy(
+        training=key,
+        stem=os.fsencode(files.training),
+        name=name,
+        is_complete=is_complete,
+        whole=whole,
+        keeps_spare=keeps_spare,
+    )
     door = posting.door() if with_bucket else posting.clerk()
     if door is not None:
         with suppress(NoMover):
             door.call(request, stall_s=LISTING_S)
             if posting.clerk() is not None:
                 return
-    keeping.after_write(Disk(), files.training, name, is_complete=is_complete, whole=whole)
+    keeping.after_write(Disk(), files.training, name, is_complete=is_complete, whole=whole, keeps_spare=keeps_spare)

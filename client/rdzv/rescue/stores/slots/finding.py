@@ -150,6 +150,7 @@ class Search:
             safe=self.newest.slot,
             filed_step=task.filed_step,
             name=self.newest.name,
+            shard=self.newest.own.label,
             at_partners=at_partners,
         )
 
@@ -353,8 +354,9 @@ class Search:
             return resumed
         labels = list(map(Slot.label, self._slots))
         same = [at for at, label in enumerate(labels) if label is not None and label.name == resumed.name]
-        empty = [at for at, label in enumerate(labels) if label is None]
-        slot = next(chain(same, empty), 0)
+        useless = [at for at, label in enumerate(labels) if label is None or label.name > resumed.name]
+        useless.sort(key=lambda at: (not self._slots[at].allocated_bytes, labels[at] is not None))
+        slot = next(chain(same, useless), 0)
         with suppress(OSError):
             resumed.own.move_to(self._slots[slot])
             return replace(resumed, own=Image(self._slots[slot].fd, resumed.own.label), slot=slot)

@@ -27,7 +27,8 @@ from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Decision, Destination, Reason, Snapshot, Ticket, Vote, first_plan
 from rdzv.rescue.stores.slots.sends import UNPAIRED, Sends
 from rdzv.rescue.stores.slots.shelf import Shelf
-from rdzv.rescue.stores.slots.voter import Outlet, Voter
+from rdzv.rescue.stores.slots.step_times import StepTimes
+from rdzv.rescue.stores.slots.voter import Voter
 from rdzv.rescue.stores.slots.writes import Writes
 from rdzv.state import exchange
 from rdzv.state.errors import NoRoom, Refused, reason
@@ -47,6 +48,7 @@ class Start:
     safe: int | None = None  # the slot in which this rank has that
     filed_step: int = 0
     name: Name | None = None  # of that snapshot. At another size, other ranks still fetch it from this one's slot
+    shard: Label | None = None  # that this rank has loaded
     at_partners: Name | None = None  # see `choice.at_partners`
 
     def kept_slots(self, slots: Sequence[Slot]) -> list[int | None]:
@@ -94,13 +96,11 @@ class SlotKeeper:
         token = secrets.token_hex(4) + (BLIND if start.is_blind else "")
         name = ranks.of_rank_0(Name(generation=generation, number=0, step=0, token=token))
         blank = Label(name=name, training=files.training, ranks=(rank,), world_size=exchange.size(), is_portable=False)
-        outlets: dict[Destination, Outlet] = {
-            Destination.STORAGE: Writes(files, rank, parts, filed_step=start.filed_step)
-        }
-        self.voter = Voter(plan, blank, Shelf(slots, parts, first=start.kept_slots(slots)), parts, outlets)
-        self._sends = Sends(rank, parts, self.voter.times, is_local=files.is_local, kept=start.at_partners)
-        if any_has_partner:
-            outlets[Destination.PARTNER] = self._sends
+        target = writes.Target() if start.is_away and not job.present().bucket else writes.target_of(files.training)
+        storage = Writes(files, rank, parts, target, filed_step=start.filed_step)
+        self._sends = Sends(rank, parts, StepTimes(), is_local=files.is_local, kept=start.at_partners)
+        shelf = Shelf(slots, parts, first=start.kept_slots(slots))
+        self.voter = Voter(plan, blank, shelf, parts, storage, self._sends if any_has_partner else None, start.shard)
         if any_has_partner and any_lacks_partner:
             self._sends.outlives_host = False
             launcher_link.say_once(UNPAIRED)

@@ -6,8 +6,11 @@ import math
 import statistics
 from dataclasses import dataclass, replace
 
+from rdzv.rescue.catalogue.core.retention import Medium
+
 SLOTS = 3  # for each rank: the newest snapshot, the one being copied, and the one being written
-SLOTS_MIN = 2  # with one, a torn copy would leave nothing
+SLOTS_MIN = 2  # with one, a torn copy leaves only what storage has
+ONE_SLOT_INTERVAL = 5  # steps from one copy to the next, so that most kills come between copies
 SLOTS_WITH_PARTNER = 4  # and the one that the partners have
 COPIES_WITH_PARTNER = 7  # on a node: those slots, one more for a write, and two copies for another node
 SLOTS_MAX = 8  # for a loop with small shards, whose steps may be quicker than a vote
@@ -24,6 +27,10 @@ WRITE_SHARE = 0.02  # of the time, at most
 WRITE_COST = 0.1  # an assumption: the share of its time that a write in the background takes from the training
 HOST_LIFE_S = 30 * 86400.0  # an assumption: the mean time until a host dies without notice
 RETRY_S = 60.0  # after a write that has failed
+RELAY_REST_S = 10.0  # at least, between two writes that go on to the partners
+REGROW_S = 30.0  # until a node that lacks slots measures again. The pause doubles each time
+REGROW_MAX_S = 3600.0
+DAY_S = 86400.0
 PROBATION_S = 600.0  # of training without a fault, in which each step is saved
 INTERVAL_MAX_S = 300.0  # of the automatic interval
 WARM_UP_SAVES = 3  # of a round, before any interval. They check its resume, and time its steps
@@ -45,12 +52,18 @@ def slots_wanted(shard_bytes: int, *, is_ahead: bool, has_partner: bool) -> int:
     return SLOTS_WITH_PARTNER + 1 if has_partner else SLOTS
 
 
-def slots_that_fit(copy_bytes: int, room_bytes: float, at_most: int, *, has_partner: bool = False) -> int:
-    """Return how many copies of its shards a node keeps. Partners are used only if all their copies fit too."""
+def slots_that_fit(
+    copy_bytes: int, room_bytes: float, at_most: int, *, has_partner: bool = False, fewest: int = 1
+) -> int:
+    """Return how many copies of its shards a node keeps. Partners use memory only if all their copies fit too."""
     if has_partner and room_bytes < COPIES_WITH_PARTNER * copy_bytes:
         at_most = min(at_most, SLOTS)
     count = int(min(at_most, room_bytes / max(1, copy_bytes)))
-    return count if count >= SLOTS_MIN else 0
+    return count if count >= fewest else 0
+
+
+def fewest_slots(medium: Medium) -> int:
+    return SLOTS_MIN if medium is Medium.SCRATCH else 1
 
 
 def reserve(slot_bytes: int) -> int:
@@ -171,6 +184,13 @@ class Interval:
         return left_s <= (self.seconds / 2 if self.steps > 1 else 0)
 
 
-def rest_s(took_s: float, nodes: int) -> float:
-    """Return the time from one write to the next: Young and Daly's interval, within the budget of the disk."""
-    return max(REST_S, took_s / WRITE_SHARE, math.sqrt(2 * WRITE_COST * took_s * HOST_LIFE_S / nodes))
+def rest_s(took_s: float, nodes: int, *, disk_share: float = 0.0, is_relayed: bool = False) -> float:
+    """Return the time from one write to the next: Young and Daly's interval, within the budget of the disk.
+
+    `disk_share`: of its node's own disk that a write takes. A disk gets at most its size in a day, because it wears.
+    A write that `is_relayed` counts twice. It is the only cover for a dead host, so only the wear spaces it.
+    """
+    if is_relayed:
+        return max(RELAY_REST_S, 2 * disk_share * DAY_S)
+    paying_s = math.sqrt(2 * WRITE_COST * took_s * HOST_LIFE_S / nodes)
+    return max(REST_S, took_s / WRITE_SHARE, paying_s, disk_share * DAY_S)

@@ -16,21 +16,22 @@ A step is saved only if its ticket has a slot and all ranks have filled that. So
 - its boundary gets no ticket, because the ranks are far apart: see `_open_tickets`
 
 `Reason` lists all causes, and `rdzvrun --log-level=debug` prints each `Decision`. tests/sim/test_plan.py checks that
-no ticket has the slot of the last whole snapshot, and that this snapshot is no older than the job has said.
+no ticket takes the last whole snapshot, and that this snapshot is no older than the job has said.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, IntEnum
 from typing import NamedTuple
 
-from rdzv.rescue.stores.slots.pace import SLOTS_MAX, SLOTS_MIN, SLOTS_WITH_PARTNER, Interval, Pace
+from rdzv.rescue.stores.slots.pace import ONE_SLOT_INTERVAL, SLOTS_MAX, SLOTS_MIN, SLOTS_WITH_PARTNER, Interval, Pace
 
 LOOP_TICKETS = 6  # that are open at once. Ranks that are fewer steps apart miss none, if they have a slot for each
 WARM_UP_TICKETS = 2  # the same while a given interval waits for the time of a step
+ON_DISK = -1  # in the place of a slot: the snapshot is sent from its files
 PUNCTUAL_VOTES = 16  # in a row, after which the stride is halved
 
 
@@ -56,6 +57,9 @@ class Reason(IntEnum):
 
     # The ticket is in a gap, and only asks whether a transfer has ended.
     INTERVAL = 12
+
+    # The ticket has no slot, because there is only one.
+    ONE_SLOT = 13
 
 
 class Destination(Enum):
@@ -98,6 +102,9 @@ class Vote(NamedTuple):
     healthy_us: int = 0  # since the first boundary of the round
     spent_us: int = 0  # the CPU time of the rescue since the last saved step, in all threads
     mean_step_us: int = 0  # since that step
+    lacks_stored: int = True  # storage has no whole step, apart from a write that this vote ends
+    lacks_whole: int = False  # it has overwritten the newest snapshot
+    lacks_own_disk: int = True  # or the job has no need to send snapshots from there to the partner's disk
 
     def sender(self, destination: Destination) -> Sender:
         return Sender(self.storage if destination is Destination.STORAGE else self.partner)
@@ -151,7 +158,9 @@ class Plan:
     tickets_max: int = 1  # one is enough for a trainer, whose ranks vote before each update
     last_ticket: int = 0  # the boundary of the newest one
     next_copy: int = 1  # no new ticket before this boundary has a slot
-    slot_count: int = SLOTS_MAX  # of each rank. It only shrinks
+    slot_count: int = SLOTS_MAX  # of each rank
+    has_stored: bool = False  # storage has a whole step
+    has_own_disks: bool = False  # see `Vote.lacks_own_disk`
     whole: Snapshot | None = None  # the newest one
     sending: Mapping[Destination, Snapshot] = field(default_factory=dict)
     delivered: Mapping[Destination, Snapshot] = field(default_factory=dict)
@@ -165,6 +174,11 @@ class Plan:
     requested: range = range(0)  # the boundaries of the last `with_request`
 
     @property
+    def relays(self) -> bool:
+        """Whether each written snapshot goes on to the partner's disk, because memory is short."""
+        return self.has_own_disks and 0 < self.slot_count < SLOTS_WITH_PARTNER
+
+    @property
     def has_gaps(self) -> bool:
         """Whether the job saves at its interval, and not each step."""
         return self.gap > 1 or any(ticket.gap > 1 for ticket in self.tickets)
@@ -172,7 +186,7 @@ class Plan:
     @property
     def lasting_interval(self) -> int:
         """The steps from one copy to the next, outside of a trial."""
-        return max(self.pace.interval, self.capture_interval)
+        return max(self.pace.interval, self.capture_interval, ONE_SLOT_INTERVAL if self.slot_count == 1 else 1)
 
     @property
     def interval(self) -> int:
@@ -200,11 +214,18 @@ class Plan:
     def pinned(self) -> set[Snapshot]:
         """Return the snapshots that are being sent, and that of the partners: all go back to it if a host dies."""
         of_partners = self.delivered.get(Destination.PARTNER)
-        return {*self.sending.values(), *([] if of_partners is None else [of_partners])}
+        found = {*self.sending.values(), *([] if of_partners is None else [of_partners])}
+        return {snapshot for snapshot in found if snapshot.slot != ON_DISK}
 
     def kept(self) -> set[Snapshot]:
-        """Return the snapshots that no copy may overwrite."""
-        return self.pinned() if self.whole is None else self.pinned() | {self.whole}
+        """Return the snapshots that no copy may overwrite.
+
+        Rule "The last slot": A rank's only slot is overwritten only while storage has a whole step.
+        Why: A kill during that copy leaves no step in memory.
+        Checked in tests/sim/test_plan.py.
+        """
+        is_expendable = self.slot_count == 1 and self.has_stored
+        return self.pinned() if self.whole is None or is_expendable else self.pinned() | {self.whole}
 
     def free_slots(self) -> list[int]:
         taken = {snapshot.slot for snapshot in self.kept()} | {ticket.slot for ticket in self.tickets}
@@ -272,6 +293,7 @@ def decide(plan: Plan, votes: Iterable[Vote]) -> Decision:
 
     ended = {place: snapshot for place, snapshot in plan.sending.items() if tally.sender(place) is not Sender.BUSY}
     plan = _fit_memory(_end_transfers(plan, tally, ended), tally)
+    plan = plan if is_fresh else _guard_whole(plan, tally)
     begun = _transfers_to_begin(plan, tally, is_fresh=is_fresh)
     plan = replace(plan, sending={**plan.sending, **begun})
 
@@ -340,54 +362,87 @@ def _ask_about_transfers(plan: Plan, reached: int) -> Plan:
 
 
 def _end_transfers(plan: Plan, tally: Vote, ended: Mapping[Destination, Snapshot]) -> Plan:
-    if not ended:
-        return plan
     sending = {place: snapshot for place, snapshot in plan.sending.items() if place not in ended}
     arrived = {place: snapshot for place, snapshot in ended.items() if tally.sender(place) is not Sender.FAILED}
-    if plan.slot_count < SLOTS_WITH_PARTNER:
-        arrived.pop(Destination.PARTNER, None)
-    return replace(plan, sending=sending, delivered={**plan.delivered, **arrived})
+    delivered = {**plan.delivered, **arrived}
+    has_stored = not tally.lacks_stored or Destination.STORAGE in arrived
+    if not has_stored:
+        delivered.pop(Destination.STORAGE, None)
+    has_own_disks = not tally.lacks_own_disk
+    return replace(plan, sending=sending, delivered=delivered, has_stored=has_stored, has_own_disks=has_own_disks)
 
 
 def _fit_memory(plan: Plan, tally: Vote) -> Plan:
-    """Use only as many slots as each rank has. If one has given way, all free theirs, and go on with fewer."""
-    count = min(plan.slot_count, SLOTS_MAX - tally.lacking_slots)
+    """Use as many slots as each rank has. If one has given way, all free theirs, and go on with fewer."""
+    count = SLOTS_MAX - tally.lacking_slots
     if tally.has_given_way:
-        count = min(count, SLOTS_WITH_PARTNER) - 1
-    if count < SLOTS_MIN:
-        count = 0
+        count = max(0, min(count, plan.slot_count, SLOTS_WITH_PARTNER) - 1)
+    elif not plan.slot_count or plan.pinned() & {*plan.sending.values()}:
+        count = min(count, plan.slot_count)
+
+    of_partners = plan.delivered.get(Destination.PARTNER)
+    if count < SLOTS_WITH_PARTNER and of_partners is not None and of_partners.slot != ON_DISK:
+        delivered = dict(plan.delivered)
+        del delivered[Destination.PARTNER]
+        if not of_partners.boundary:  # the movers may have it on their disks
+            delivered[Destination.PARTNER] = of_partners._replace(slot=ON_DISK)
+        plan = replace(plan, delivered=delivered)
     if count == plan.slot_count:
         return plan
 
     if tally.has_given_way or not count:
         plan = replace(plan, whole=None)
-    if count < SLOTS_WITH_PARTNER:
-        delivered = dict(plan.delivered)
-        delivered.pop(Destination.PARTNER, None)
-        plan = replace(plan, delivered=delivered)
-    for index, ticket in enumerate(plan.tickets):
-        if ticket.slot is not None and (tally.has_given_way or ticket.slot >= count):
-            plan = replace(plan, tickets=plan.tickets[:index], last_ticket=ticket.boundary - 1, next_copy=0)
-            break
+    if plan.slot_count == 1:
+        plan = replace(plan, planned_interval=plan.promised_steps - 1, planned_until=plan.next_copy - 1)
+    plan = _without_tickets(plan, range(0 if tally.has_given_way else count, SLOTS_MAX))
     return replace(plan, slot_count=count)
+
+
+def _without_tickets(plan: Plan, slots: Container[int]) -> Plan:
+    """Withdraw the first ticket that has one of these slots, and all after it."""
+    for index, ticket in enumerate(plan.tickets):
+        if ticket.slot is not None and ticket.slot in slots:
+            return replace(plan, tickets=plan.tickets[:index], last_ticket=ticket.boundary - 1, next_copy=0)
+    return plan
+
+
+def _guard_whole(plan: Plan, tally: Vote) -> Plan:
+    """Take the only slot from its ticket if storage has lost its step. Forget a snapshot that a copy has torn."""
+    whole = plan.whole
+    if whole is None:
+        return plan
+    if not plan.has_stored:
+        plan = _without_tickets(plan, [whole.slot])
+    is_being_replaced = any(ticket.slot == whole.slot for ticket in plan.tickets)
+    return replace(plan, whole=None) if tally.lacks_whole and not is_being_replaced else plan
 
 
 def _transfers_to_begin(plan: Plan, tally: Vote, *, is_fresh: bool) -> dict[Destination, Snapshot]:
     """Send the newest whole snapshot wherever all ranks are ready to, if two slots stay for the copies.
 
-    With two slots in all, a write begins anyway, and the copies pause. Only a snapshot that `is_fresh` is sent,
+    With fewer slots in all, a write begins anyway, and the copies pause. Only a snapshot that `is_fresh` is sent,
     because the age of an older one would add to the cost of a dead host until the next transfer.
     """
+    wanted = {}
     whole = plan.whole
-    if whole is None or not whole.boundary:
-        return {}
-    may_begin = is_fresh and len(plan.kept()) <= max(1, plan.slot_count - SLOTS_MIN)
-    is_wanted = {
-        Destination.STORAGE: tally.must_store or (may_begin and tally.storage == Sender.READY),
-        Destination.PARTNER: may_begin and plan.slot_count >= SLOTS_WITH_PARTNER and tally.partner == Sender.READY,
-    }
-    idle = (place for place in Destination if place not in plan.sending and plan.delivered.get(place) != whole)
-    return {place: whole for place in idle if is_wanted[place]}
+    if whole is not None:
+        may_begin = is_fresh and len(plan.kept()) <= max(1, plan.slot_count - SLOTS_MIN)
+        blocks_last_slot = plan.slot_count == 1 and not plan.has_stored
+        if (tally.must_store and whole.boundary) or ((may_begin or blocks_last_slot) and _is_write_due(plan, tally)):
+            wanted[Destination.STORAGE] = whole
+        if may_begin and plan.slot_count >= SLOTS_WITH_PARTNER and tally.partner == Sender.READY:
+            wanted[Destination.PARTNER] = whole
+    written = plan.delivered.get(Destination.STORAGE)
+    if plan.relays and written is not None and written.boundary and tally.partner == Sender.READY:
+        wanted[Destination.PARTNER] = written._replace(slot=ON_DISK)
+    idle = (place for place in wanted if place not in plan.sending)
+    return {place: wanted[place] for place in idle if plan.delivered.get(place) != wanted[place]}
+
+
+def _is_write_due(plan: Plan, tally: Vote) -> bool:
+    """The next write waits until the last one has gone on to the partner."""
+    waits = plan.relays and plan.has_stored and Destination.PARTNER in plan.sending
+    return tally.storage == Sender.READY and Destination.STORAGE not in plan.sending and not waits
 
 
 def _open_tickets(plan: Plan, reached: int, *, is_warming_up: bool = False) -> Plan:
@@ -422,6 +477,8 @@ def _ticket_for(plan: Plan, boundary: int) -> Ticket:
     if not plan.slot_count:
         return Ticket(boundary, None, Reason.NO_MEMORY)
     if boundary < plan.next_copy:
+        if plan.slot_count == 1 and plan.interval == ONE_SLOT_INTERVAL:
+            return Ticket(boundary, None, Reason.ONE_SLOT)
         if plan.capture_interval > plan.pace.interval:
             return Ticket(boundary, None, Reason.SLOW_CAPTURE)
         return Ticket(boundary, None, Reason.SLOW_COPY if plan.pace.interval > 1 else Reason.TRIAL)
@@ -435,7 +492,7 @@ def _set_pace(plan: Plan, tally: Vote, *, has_failed: bool) -> Plan:
     """Follow the measured costs. A copy that has failed, or that a write waits for, does not wait for the interval."""
     is_timed = tally.step_us and not plan.has_gaps
     pace = plan.pace.after_step(tally.step_us / 1e6, tally.copy_us / 1e6) if is_timed else plan.pace
-    is_awaited = tally.storage == Sender.READY and Destination.STORAGE not in plan.sending
+    is_awaited = _is_write_due(plan, tally)
     is_planned = plan.has_gaps or any(ticket.slot is not None for ticket in plan.tickets)
     next_copy = plan.last_ticket + 1 if (has_failed or is_awaited) and not is_planned else plan.next_copy
     paced = replace(plan, pace=pace, capture_interval=tally.capture_interval, next_copy=next_copy)

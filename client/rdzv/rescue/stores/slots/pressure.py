@@ -34,13 +34,14 @@ class MemoryWatch:
         self._thread.start()
         _watches.append(self)
 
-    def room(self) -> float:
+    def room(self, *, is_first: bool = True) -> float:
         """Return the bytes that the slots of this node may take."""
         if job.present().lacks_memory:
             return 0
         if (free := memory.free_bytes()) is None:
             return math.inf
-        own = self.workers * self._allocated_bytes() + job.present().copy_bytes  # those give way
+        copy_bytes = job.present().copy_bytes if is_first else 0  # those give way
+        own = self.workers * self._allocated_bytes() + copy_bytes
         return pace.room_for_slots(free + own, surge_bytes=self._level() - self._lowest)
 
     def guard(self, slot_bytes: int) -> None:

@@ -1,4 +1,4 @@
-"""Send a slot to the memory of this node's partner, so that a dead host costs only a few steps."""
+"""Send a slot to the memory of this node's partner, or a written shard to its disk, so that it outlives this host."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from rdzv.rescue.catalogue.core.label import Label, Name
 from rdzv.rescue.catalogue.mover_calls import Send, keyed
 from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots import pace, remote, slowdown
+from rdzv.rescue.stores.slots.cover import duration
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Sender
 from rdzv.rescue.stores.slots.slowdown import CoreTimes, Span
 from rdzv.rescue.stores.slots.step_times import StepTimes, core_times
-from rdzv.rescue.stores.slots.writes import duration, require_finite
+from rdzv.rescue.stores.slots.writes import require_finite
 from rdzv.state.errors import reason
 
 INTERVAL_MIN_S = 0.1  # each transfer has a fixed cost of a few milliseconds
@@ -24,6 +25,7 @@ SIDES = 2  # a node also receives a shard, which takes about the CPU time of sen
 RETRY_MIN_S = 0.5
 FAILURES_MIN = 2  # in a row, for a line. The first one may be the death of the partner, or of its mover
 LONG_S = 10.0  # a shorter lag gets no line
+LIMITED_FACTOR = 20  # a transfer within the automatic limit takes at most this many times as long as one without
 LOSS = "A host that dies costs the steps since the last write to shared storage, or since the last checkpoint"
 UNPAIRED = (
     "a node has no partner, because it has no mover or has --rescue-bandwidth=0. Its death costs the steps since the "
@@ -32,7 +34,7 @@ UNPAIRED = (
 
 
 class Sends:
-    """The `Outlet` to the partner. The mover limits the rate, and rank 0 adds a rest if the steps slow down."""
+    """Has the methods of `Writes`. The mover limits the rate, and rank 0 adds a rest if the steps slow down."""
 
     def __init__(self, rank: int, parts: ShardTensors, times: StepTimes, *, is_local: bool, kept: Name | None) -> None:
         """`kept`: a snapshot that the partners have from an earlier round."""
@@ -42,9 +44,12 @@ class Sends:
         self.outlives_host = True  # False: only for some nodes
         self.promised_s: float | None = None
         self.interval = pace.Interval()
+        self.written_lag_s = 0.0  # see `Writes.lag_s`; the voter sets it
+        self._is_from_file = False  # the present or last transfer
+        self._is_urgent = not job.present().has_fixed_bandwidth  # until the first one of the round has arrived
         self._rank = rank
         self._parts = parts
-        self._times = times
+        self.times = times
         self._is_local = is_local
         self._kept = kept
         first = rank - int(os.environ.get("LOCAL_RANK", "0"))
@@ -77,7 +82,9 @@ class Sends:
         rests = needs_quiet_step or self._parts.is_on_two_hosts or not has_rested
         return Sender.RESTING if rests else Sender.READY
 
-    def begin(self, slot: Slot, label: Label) -> None:
+    def begin(self, slot: Slot | None, label: Label) -> None:
+        """Without a slot, the mover reads the file of the shard."""
+        self._is_from_file = slot is None
         if self._compared is not None:
             during, ended = self._compared
             self._slowdown.compare(during, self._since(ended))
@@ -110,18 +117,21 @@ class Sends:
         self._kept = label.name
         self.step = label.name.step
         during = self._since(self._began)
+        written_lag_s = self.written_lag_s if self._is_from_file else 0.0
+        if self._is_urgent:  # its cost says nothing of the next ones
+            self._is_urgent = False
+            self._promise(written_lag_s + 2 * took_s, during, more_s=2 * LIMITED_FACTOR * took_s)
+            return
         rest_s = 0.0
         if self._must_compare(label):
             self._compared = during, self._now()
             rest_s = self._slowdown.rest_s(took_s, during)
             self._rests_until = max(self._rests_until, time.monotonic() + rest_s)
         self._note_delay(during)
-        self._promise(2 * took_s + rest_s, during)
-        if self.promised_s is not None:
-            self.promised_s += self._paying_rest_s()
+        self._promise(written_lag_s + 2 * took_s + rest_s, during, more_s=self._paying_rest_s())
 
     def wait(self) -> None:
-        if self._thread is not None:
+        if self._thread is not None and not self._is_from_file:
             self._thread.join()
 
     def close(self) -> None:
@@ -129,11 +139,11 @@ class Sends:
         if self._thread is not None:
             self._is_checked.wait()
 
-    def _send(self, slot: Slot, label: Label) -> None:
+    def _send(self, slot: Slot | None, label: Label) -> None:
         began_at = time.monotonic()
         with_tensors = self._must_send_tensors(label)
         try:
-            if with_tensors:
+            if with_tensors and slot is not None:
                 require_finite(slot, label)  # or it would replace a good copy
             self._is_checked.set()
             request = Send(
@@ -142,9 +152,11 @@ class Sends:
                 keep=self._kept,
                 is_local=self._is_local,
                 with_tensors=with_tensors,
+                from_file=slot is None,
+                is_urgent=self._is_urgent and self._failures < FAILURES_MIN,
             )
             if self._has_partner:
-                sending_s = remote.call(request, [slot.fd])
+                sending_s = remote.call(request, [] if slot is None else [slot.fd])
                 self._cpu_s = time.thread_time() + SIDES * sending_s
         except Exception as error:  # noqa: BLE001  the other ranks must learn of any failure
             self.problem = reason(error)
@@ -181,19 +193,19 @@ class Sends:
         if self._failures == FAILURES_MIN:
             launcher_link.log_on_rank_0(f"cannot send the snapshots to a partner: {problem}. {LOSS}")
 
-    def _promise(self, lag_s: float, during: Span) -> None:
+    def _promise(self, lag_s: float, during: Span, *, more_s: float) -> None:
         """Print a lag that has doubled. Transfers begin and end only between steps, which adds to the promise."""
         if lag_s > 2 * self._printed_s:
             self._printed_s = lag_s
             launcher_link.log_on_rank_0(
                 f"the copies at the partners lag behind, so a host that dies costs about {duration(lag_s)} "
-                "(--rescue-bandwidth)"
+                f"({'--rescue-write-interval' if self._is_from_file else '--rescue-bandwidth'})"
             )
         if self.outlives_host:
-            self.promised_s = 2 * self._printed_s + during.seconds
+            self.promised_s = 2 * self._printed_s + during.seconds + more_s
 
     def _now(self) -> Span:
-        return Span(self._times.reached, time.monotonic())
+        return Span(self.times.reached, time.monotonic())
 
     def _since(self, then: Span) -> Span:
         now = self._now()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Container, Sequence
 from dataclasses import replace
 from functools import partial
@@ -31,6 +32,10 @@ class Shelf:
         self.copier = Copier(parts)
         self.fitting: int | None = None  # the number of slots; None: it is not measured yet
         self.lack = ""  # why none fit
+        self._ceiling = min(len(slots), pace.SLOTS_MAX)  # until the next pause is over
+        self._slot_count = 0  # of the last `keep_only`
+        self._pause_s = pace.REGROW_S
+        self._measures_at: float | None = None  # again
         self._parts = parts
         self._earlier = set(range(len(slots)))  # they may have the shards of an earlier round
         self._memory = pressure.MemoryWatch(slots, partial(self.copier.slots.give_way, slots))
@@ -39,18 +44,45 @@ class Shelf:
     def has_given_way(self) -> bool:
         return self.copier.slots.have_given_way
 
-    def measure(self, wanted: int, *, has_partner: bool) -> int:
-        """Return how many of the wanted slots fit. The first call must come when a step has taken its memory."""
-        if self.fitting is None:
-            shard_bytes = self._parts.expected_bytes()
-            of_node = self._memory.workers * shard_bytes
-            room = self._memory.room()
-            self.fitting = pace.slots_that_fit(of_node, room, wanted, has_partner=has_partner)
-            self._memory.guard(self.fitting * shard_bytes)
-            spare = f"can spare {size_text(int(room))}" if 0 < room < 2 * of_node else "has run short of memory"
-            self.lack = f"two copies of a node's shards take {size_text(2 * of_node)}, and the node {spare}"
-        self.fitting = min(self.fitting, wanted)
+    @property
+    def usable(self) -> int:
+        return self._ceiling if self.fitting is None else self.fitting
+
+    def measure(self, wanted: int, *, has_partner: bool, fewest: int) -> int:
+        """Return how many of the wanted slots fit. The first call must come when a step has taken its memory.
+
+        Those that do not fit, or have given way, are tried again after growing pauses.
+        """
+        wanted = min(wanted, len(self.slots))
+        is_first = self._measures_at is None
+        if self.fitting is not None:
+            self.fitting = min(self.fitting, wanted)
+            if self.fitting == wanted or time.monotonic() < (self._measures_at or 0):
+                return self.fitting
+            self._ceiling = wanted
+            self._pause_s = min(2 * self._pause_s, pace.REGROW_MAX_S)
+        shard_bytes = self._parts.expected_bytes()
+        of_node = self._memory.workers * shard_bytes
+        room = self._memory.room(is_first=is_first)
+        count = pace.slots_that_fit(of_node, room, min(wanted, self._ceiling), has_partner=has_partner, fewest=fewest)
+        self.fitting = max(count, self.fitting or 0)
+        self._measures_at = time.monotonic() + self._pause_s
+        self._memory.guard(self.fitting * shard_bytes)
+        spare = f"can spare {size_text(int(room))}" if 0 < room < fewest * of_node else "has run short of memory"
+        copies = "one copy of a node's shards takes" if fewest == 1 else "two copies of a node's shards take"
+        self.lack = f"{copies} {size_text(fewest * of_node)}, and the node {spare}"
         return self.fitting
+
+    def limit(self, count: int) -> None:
+        """Use no more slots until the end of a pause."""
+        self._ceiling = count
+        self._measures_at = time.monotonic() + self._pause_s
+        if self.fitting is not None:
+            self.fitting = min(self.fitting, count)
+
+    def has_overwritten(self, slot: int, boundary: int) -> bool:
+        label = self.labels.get(slot)
+        return (label is None or label.name.number != boundary) if boundary else slot not in self._earlier
 
     def fill(self, slot: int, mark: Mark, small: bytes, label: Label) -> bool:
         """Copy a shard. Return False if its tensors have changed, or the slots have given way. Raises OSError and
@@ -85,6 +117,9 @@ class Shelf:
         unused = {slot for slot, label in self.labels.items() if label.name.number not in boundaries}
         if 0 not in boundaries:
             unused |= self._earlier
+        if slot_count < self._slot_count:
+            unused |= set(range(slot_count, self._slot_count)) - self._earlier - self.labels.keys()
+        self._slot_count = slot_count
         self._earlier -= unused
         for slot in unused:
             self.labels.pop(slot, None)

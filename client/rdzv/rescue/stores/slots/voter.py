@@ -4,57 +4,39 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from rdzv.compat.swallowed import log_swallowed
-from rdzv.rescue import job, launcher_link, messages
-from rdzv.rescue.catalogue.core.copying import Cover, step_without_host
+from rdzv.rescue import job, launcher_link
 from rdzv.rescue.catalogue.core.label import Label, Seal
-from rdzv.rescue.catalogue.places.slots import Slot
+from rdzv.rescue.catalogue.mover_calls import NO_ROOM
 from rdzv.rescue.files import side_files
 from rdzv.rescue.stores.slots import image, pace
-from rdzv.rescue.stores.slots.announcements import REASONS, Announcer
+from rdzv.rescue.stores.slots.announcements import Announcer
 from rdzv.rescue.stores.slots.copier import Mark
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import (
+    ON_DISK,
     Decision,
     Destination,
     Plan,
     Reason,
     Sender,
+    Snapshot,
     Ticket,
     Vote,
     decide,
     with_request,
 )
-from rdzv.rescue.stores.slots.sends import LOSS
+from rdzv.rescue.stores.slots.reporter import Reporter
+from rdzv.rescue.stores.slots.sends import Sends
 from rdzv.rescue.stores.slots.shelf import Shelf
 from rdzv.rescue.stores.slots.step_times import StepTimes
+from rdzv.rescue.stores.slots.writes import Writes
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import Exchange
-
-
-class Outlet(Protocol):
-    """Sends one rank's slots to a `Destination`, one at a time and in the background. No call but `wait` blocks."""
-
-    problem: str  # of the last transfer on this rank; empty: it has succeeded
-    took_s: float
-    step: int  # the newest one that all ranks have delivered; 0: none
-    outlives_host: bool  # False: the destination is a disk of the same host
-    promised_s: float | None  # the most that a dead host costs, as the job has said
-    interval: pace.Interval  # the voter sets that of the present plan
-
-    def state(self) -> Sender: ...
-
-    def begin(self, slot: Slot, label: Label) -> None:
-        """The slot keeps its shard until `end`, unless it gives way to the script."""
-
-    def end(self, took_s: float, problem: str) -> None:
-        """The transfer has ended on all ranks. The arguments are the longest time and the first problem of any."""
-
-    def wait(self) -> None: ...
 
 
 class _Outcome(NamedTuple):
@@ -69,13 +51,28 @@ class Voter:
     """
 
     def __init__(
-        self, plan: Plan, blank: Label, shelf: Shelf, parts: ShardTensors, outlets: Mapping[Destination, Outlet]
+        self,
+        plan: Plan,
+        blank: Label,
+        shelf: Shelf,
+        parts: ShardTensors,
+        writes: Writes,
+        sends: Sends | None,
+        resumed: Label | None,
     ) -> None:
-        """`blank` has what all labels of this round have in common."""
+        """`blank` has what all labels of this round have in common. `resumed`: see `Start.shard`."""
         self.plan = plan
         self.shelf = shelf
-        self.outlets = outlets
-        self.times = StepTimes()
+        self.outlets: dict[Destination, Writes | Sends] = {Destination.STORAGE: writes}
+        if sends is not None:
+            self.outlets[Destination.PARTNER] = sends
+        self.times = StepTimes() if sends is None else sends.times
+        self.has_other_store = False  # that is better than a single slot
+        self._writes = writes
+        self._sends = sends
+        self._resumed = resumed
+        self._labels: dict[int, Label] = {}  # by boundary: those of the plan's snapshots, also after their slots
+        self._reporter = Reporter(writes, sends, parts)
         self.is_spoiled = False  # the weights of this rank are not finite
         self.reading_s = 0.0  # see `messages.Snapshots`
         self.capture_interval = 1
@@ -132,14 +129,15 @@ class Voter:
         ticket = self.plan.tickets[0]
         outcome = self._outcomes.get(ticket, _Outcome(0, Reason.LATE_TICKET))
         step_s, copy_s = self.times.before(ticket.boundary)
-        storage = self.outlets[Destination.STORAGE]
-        partner = self.outlets.get(Destination.PARTNER)
+        storage = self._writes
+        partner = self._sends
+        whole = self.plan.whole
         return Vote(
             reached=self.times.reached,
             is_early=self.times.reached < ticket.boundary,
             failure=outcome.failure,
             step=outcome.step,
-            lacking_slots=0 if self.shelf.fitting is None else pace.SLOTS_MAX - self.shelf.fitting,
+            lacking_slots=pace.SLOTS_MAX - self.shelf.usable,
             has_given_way=self.shelf.has_given_way,
             capture_interval=self.capture_interval,
             step_us=int(1e6 * step_s),
@@ -154,6 +152,9 @@ class Voter:
             healthy_us=int(1e6 * self.times.healthy_s),
             spent_us=int(1e6 * self.times.spent_s),
             mean_step_us=int(1e6 * self.times.mean_step_s),
+            lacks_stored=not storage.has_step,
+            lacks_whole=whole is not None and self.shelf.has_overwritten(whole.slot, whole.boundary),
+            lacks_own_disk=not (storage.has_own_disk and self._needs_partner()),
         )
 
     def follow(self, tally: Vote, ranks: Exchange) -> Decision:
@@ -176,12 +177,11 @@ class Voter:
             self.times.note_save()
         for outlet in self.outlets.values():
             outlet.interval = self.plan.healthy
+        self._writes.is_relayed = self.plan.relays
         for place in decision.ended:
-            outlet = self.outlets[place]
-            problem = ranks.first(outlet.problem) if tally.sender(place) is Sender.FAILED else ""
-            outlet.end(tally.sending_s(place), problem)
+            self._end_transfer(place, tally, ranks)
         for place, snapshot in decision.begun.items():
-            self.outlets[place].begin(self.shelf.slots[snapshot.slot], self.shelf.labels[snapshot.slot])
+            self._begin_transfer(place, snapshot)
         if decision.reason is Reason.CHANGED and self.may_overlap:
             self.may_overlap = False
             launcher_link.log_on_rank_0(
@@ -189,15 +189,37 @@ class Voter:
                 "each step waits for its copy"
             )
         if self.plan.slot_count and (decision.closed is not None or decision.ended or tally.has_given_way):
-            self._report(before, decision)
+            label = None if self.plan.whole is None else self._labels.get(self.plan.whole.boundary)
+            self._reporter.report(before, decision, label, finished=self.finished, reading_s=self.reading_s)
         return decision
+
+    def _begin_transfer(self, place: Destination, snapshot: Snapshot) -> None:
+        slot = self.shelf.slots[snapshot.slot]
+        if place is Destination.PARTNER:
+            assert self._sends is not None
+            self._sends.written_lag_s = self._writes.lag_s
+            self._sends.begin(None if snapshot.slot == ON_DISK else slot, self._labels[snapshot.boundary])
+        elif snapshot.boundary:
+            self._writes.begin(slot, self._labels[snapshot.boundary])
+        else:
+            assert self._resumed is not None
+            held = slot.label()
+            label = held if held is not None and held.name == self._resumed.name else self._resumed
+            self._writes.begin(slot, label, is_resumed=True)
+
+    def _end_transfer(self, place: Destination, tally: Vote, ranks: Exchange) -> None:
+        outlet = self.outlets[place]
+        problem = ranks.first(outlet.problem) if tally.sender(place) is Sender.FAILED else ""
+        outlet.end(tally.sending_s(place), problem)
+        if problem.endswith(NO_ROOM):
+            self.shelf.limit(pace.SLOTS_WITH_PARTNER - 1)
 
     def _fill(
         self, boundary: int, slot: int, step: int, read: Callable[[], tuple[Mark, dict[str, Any]]], seal: Seal | None
     ) -> Reason:
         began_at = None if seal is None else time.monotonic()
         mark, small = read()
-        if slot >= self.shelf.measure(self._wanted_slots(mark.layout.table_at), has_partner=self._needs_partner()):
+        if slot >= self._fitting_slots(mark.layout.table_at):
             return Reason.NO_MEMORY
         if self.is_spoiled:
             return Reason.NOT_FINITE
@@ -214,56 +236,30 @@ class Voter:
     def _needs_partner(self) -> bool:
         return Destination.PARTNER in self.outlets and not self._parts.is_on_two_hosts
 
-    def _wanted_slots(self, shard_bytes: int) -> int:
-        wanted = pace.slots_wanted(shard_bytes, is_ahead=self.plan.tickets_max > 1, has_partner=self._needs_partner())
-        return min(wanted, self.plan.slot_count)
+    def _fitting_slots(self, shard_bytes: int) -> int:
+        has_partner = self._needs_partner()
+        wanted = pace.slots_wanted(shard_bytes, is_ahead=self.plan.tickets_max > 1, has_partner=has_partner)
+        fewest = pace.SLOTS_MIN if self.has_other_store else pace.fewest_slots(self._writes.target.medium)
+        return self.shelf.measure(wanted, has_partner=has_partner, fewest=fewest)
 
     def _tidy(self, before: Plan, decision: Decision) -> None:
         """The snapshot before the newest stays until its slot is needed, because a resume from it can be checked."""
         plan = decision.plan
         if decision.tally.has_given_way:
             self.shelf.free()
+            self.shelf.limit(plan.slot_count)
             self._outcomes.clear()
         self._outcomes = {ticket: outcome for ticket, outcome in self._outcomes.items() if ticket in plan.tickets}
         if decision.has_saved and before.whole is not None and before.whole.boundary:
             self._previous = before.whole.boundary
-        kept = {ticket.boundary for ticket in self._outcomes} | {snapshot.boundary for snapshot in plan.kept()}
-        if plan.whole is None:
-            kept.add(0)
-        elif self._previous is not None:
+        kept = {ticket.boundary for ticket in self._outcomes} | {snapshot.boundary for snapshot in plan.pinned()}
+        kept.add(0 if plan.whole is None else plan.whole.boundary)
+        if plan.whole is not None and self._previous is not None:
             kept.add(self._previous)
+        if plan.whole is not None and decision.has_saved:
+            self._labels[plan.whole.boundary] = self.shelf.labels[plan.whole.slot]
         self.shelf.keep_only(kept, plan.slot_count)
-        side_files.keep_only(self._blank.training, kept)
 
-    def _report(self, before: Plan, decision: Decision) -> None:
-        if decision.has_saved and (before.whole is None or not before.whole.boundary):
-            launcher_link.send(messages.Copied())
-        outlets = dict(self.outlets)
-        if self.plan.slot_count < pace.SLOTS_WITH_PARTNER and self._needs_partner():
-            launcher_link.say_once(f"a node has too little memory for the copies of partners. {LOSS}")
-            del outlets[Destination.PARTNER]
-        whole = self.plan.whole
-        in_memory = 0 if whole is None else whole.step
-        covers = [Cover(outlet.step, outlet.outlives_host) for outlet in outlets.values()]
-        covers.append(Cover(in_memory, self._parts.is_on_two_hosts))
-        interval_s = self.plan.healthy.seconds if self.plan.has_gaps else 0.0
-        why = Reason.NONE if decision.reason is Reason.INTERVAL else decision.reason
-        if self.plan.stride.boundaries > self.plan.gap:
-            why = Reason.LATE_TICKET
-        # A transfer begins only at a saved step.
-        promises = [outlet.promised_s + interval_s for outlet in outlets.values() if outlet.promised_s is not None]
-        if self._parts.is_on_two_hosts:
-            promises.append(0)
-        report = messages.Snapshots(
-            in_memory=in_memory,
-            in_folder=self.outlets[Destination.STORAGE].step,
-            beyond_host=step_without_host(covers),
-            finished=max(self.finished, in_memory),
-            promised_steps=self.plan.promised_steps,
-            promised_host_s=min(promises, default=None),
-            reading_s=self.reading_s,
-            why=REASONS[why],
-            interval_s=interval_s,
-            cost_s=self.plan.healthy.cost_s if self.plan.healthy.is_timed else 0.0,
-        )
-        launcher_link.send(report)
+        elsewhere = {snapshot.boundary for snapshot in (*plan.sending.values(), *plan.delivered.values())}
+        self._labels = {boundary: label for boundary, label in self._labels.items() if boundary in kept | elsewhere}
+        side_files.keep_only(self._blank.training, kept | elsewhere if plan.has_own_disks else kept)

@@ -9,18 +9,21 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
 from rdzv.rescue.catalogue import mover_calls, posting
 from rdzv.rescue.catalogue.core import copying
 from rdzv.rescue.catalogue.core.label import Label, Name
-from rdzv.rescue.catalogue.core.retention import room_needed
-from rdzv.rescue.catalogue.places.disk import is_on_network
+from rdzv.rescue.catalogue.core.retention import SPARED_CHECKPOINTS, Medium
+from rdzv.rescue.catalogue.places import media
 from rdzv.rescue.catalogue.places.files import Files
+from rdzv.rescue.catalogue.places.place import PROBE_S, within
 from rdzv.rescue.catalogue.places.slots import IN_USE, Slot
 from rdzv.rescue.files import room
 from rdzv.rescue.stores.slots import filing, pace, remote
+from rdzv.rescue.stores.slots.cover import duration
 from rdzv.rescue.stores.slots.image import Image
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Sender
@@ -29,82 +32,137 @@ from rdzv.state.errors import Refused, reason
 from rendezvousd.common.text import size_text
 
 
-class Writes:
-    """The `Outlet` to storage. Its threads do not keep a process alive whose folder hangs."""
+class Target(NamedTuple):
+    """What a rank writes to."""
 
-    def __init__(self, files: Files, rank: int, parts: ShardTensors, *, filed_step: int) -> None:
-        self.problem = ""
+    medium: Medium = Medium.SCRATCH  # also if it is not known
+    disk_bytes: float = math.inf  # the size of a `Medium.DISK`
+
+
+def target_of(training: str) -> Target:
+    """This waits at most a few seconds for the file system."""
+
+    def look() -> Target:
+        medium = media.medium_of(training)
+        return Target(medium, media.size_of_disk(training) or math.inf) if medium is Medium.DISK else Target(medium)
+
+    with suppress(OSError, Refused):
+        return Target(Medium.BUCKET) if job.present().bucket else within(PROBE_S, look)
+    return Target()
+
+
+class Writes:
+    """Writes one rank's slots, one at a time. No call but `wait` blocks.
+
+    Its threads do not keep a process alive whose folder hangs.
+    """
+
+    def __init__(self, files: Files, rank: int, parts: ShardTensors, target: Target, *, filed_step: int) -> None:
+        self.target = target
+        self.is_local = files.is_local
+        self.has_step = bool(filed_step)
+        self.is_relayed = False  # see `Plan.relays`; the voter sets it
+        self.problem = ""  # of the last write on this rank
         self.took_s = 0.0
-        self.step = filed_step
-        self.outlives_host = bool(job.present().bucket) or _outlives_host(files, is_network_mount=False)
-        self.promised_s: float | None = None
-        self.interval = pace.Interval()
+        self.step = filed_step  # the newest one that all ranks have delivered; 0: none
+        self.outlives_host = outlives_host(target.medium, is_local=files.is_local)
+        self.promised_s: float | None = None  # the most that a dead host costs, as the job has said
+        self.interval = pace.Interval()  # the voter sets that of the present plan
         self._delay_s = 0.0  # for which the last write has kept the training from its core; only rank 0 measures it
         self._files = files
+        self._given_s = job.present().write_interval_s
         self._rank = rank
         self._parts = parts
         self._thread: threading.Thread | None = None
         self._label: Label | None = None  # from `begin` to `end`
-        self._rests_until = -math.inf
+        self._rests_since = -math.inf
+        self._retries_at = -math.inf
+        self._slowest_s = 0.0  # the last write on any rank
+        self._disk_share = 0.0  # see `pace.rest_s`
+        self._is_resumed = False  # the present write
         self._due_at: float | None = None  # of the next or present write. The interval counts from there
         self._printed_s = math.nan
         self._has_warned = False
         self._removed: Label | None = None  # it has given way before the end of its write was known
         self._whole: list[Name] = []  # the last snapshots that this round has written
 
+    @property
+    def has_own_disk(self) -> bool:
+        return self._files.is_local and self.target.medium is Medium.DISK
+
+    @property
+    def rest_s(self) -> float:
+        """The time from one write to the next."""
+        if self._given_s is not None:
+            return self._given_s
+        rest_s = pace.rest_s(self._slowest_s, _nodes(), disk_share=self._disk_share, is_relayed=self.is_relayed)
+        return max(rest_s, self.interval.rest_s(self._delay_s))
+
+    @property
+    def lag_s(self) -> float:
+        """The greatest age of the step in storage."""
+        return max(self.rest_s, self._slowest_s) + self._slowest_s
+
     def state(self) -> Sender:
         if self._thread is not None and self._thread.is_alive():
             return Sender.BUSY
         if self._label is not None:
             return Sender.FAILED if self.problem else Sender.RESTING
-        if not self.interval.is_over(self._rests_until - time.monotonic()):
+        if not self.interval.is_over(max(self._rests_since + self.rest_s, self._retries_at) - time.monotonic()):
             return Sender.RESTING
-        if self._due_at is None and self._rests_until > -math.inf and self.interval.steps == 1:
+        if self._due_at is None and self._rests_since > -math.inf and self.interval.steps == 1:
             self._due_at = time.monotonic()
         return Sender.READY
 
-    def begin(self, slot: Slot, label: Label) -> None:
-        """Of several replicas, the first one writes, or the first one on each private disk."""
+    def begin(self, slot: Slot, label: Label, *, is_resumed: bool = False) -> None:
+        """Of several replicas, the first one writes, or the first one on each private disk.
+
+        Of the snapshot that the round `is_resumed` from, each rank writes what its slot has. The rest is elsewhere.
+        """
+        self._is_resumed = is_resumed
         self.problem = ""
         self._label = label
         self._due_at = self._due_at or time.monotonic()
         self._give_way(label)
         is_first = label.ranks[0] == self._rank
-        if is_first or (not job.present().bucket and self._files.is_written_by(self._rank, label)):
+        is_writer = is_first or (not job.present().bucket and self._files.is_written_by(self._rank, label))
+        if slot.label() == label if is_resumed else is_writer:
             self._start(threading.Thread(target=self._write, args=(slot, label)))
 
     def end(self, took_s: float, problem: str) -> None:
-        """Rest, and remove what the write has made useless."""
+        """Rest, and remove what the write has made useless. The arguments are the worst of all ranks."""
         label = self._label
         assert label is not None
         self._label = None
         self._give_way(label)
-        self.rest(label, took_s, has_failed=bool(problem))
+        if problem or not self._is_resumed:
+            self.rest(label, took_s, has_failed=bool(problem))
         if not problem:
-            self.step = 0 if label is self._removed else label.name.step
+            self.has_step = label is not self._removed
+            self.step = label.name.step if self.has_step else 0
         elif not self._has_warned:
             launcher_link.log_on_rank_0(
                 f"cannot write the shards to {place_of(self._files)}: {problem}. If a node dies or leaves, the job "
                 "repeats the steps since its last write or checkpoint"
             )
         self._has_warned = bool(problem)
-        if self._files.is_tidied_by(self._rank):
+        if self._files.is_tidied_by(self._rank) and not self._is_resumed:
             self._start(threading.Thread(target=self._tidy, args=(label.name, not problem)))
 
     def rest(self, label: Label, took_s: float, *, has_failed: bool) -> None:
         """Pause after a write that has taken this long on the slowest rank. A line names the first pause, and one that
         has doubled or halved, if the job needs these writes to survive a host."""
-        rest_s = job.present().write_interval_s
-        if rest_s is None:
-            rest_s = pace.rest_s(took_s, int(os.environ.get("GROUP_WORLD_SIZE", "1")))
-            rest_s = max(rest_s, self.interval.rest_s(self._delay_s))
-        due_at = self._due_at or time.monotonic()
+        self._slowest_s = took_s
+        if not has_failed:
+            self._disk_share = self._files.bytes_of(label, self.target.medium) / self.target.disk_bytes
+        self._rests_since = self._due_at or time.monotonic()
         self._due_at = None
-        self._rests_until = time.monotonic() + max(rest_s, pace.RETRY_S) if has_failed else due_at + rest_s
+        rest_s = self.rest_s
+        self._retries_at = time.monotonic() + max(rest_s, pace.RETRY_S) if has_failed else -math.inf
         if has_failed or not self.outlives_host:
             return
         every_s = max(rest_s, took_s)
-        self.promised_s = every_s + took_s
+        self.promised_s = self.lag_s
         if not self._parts.is_on_each_node and not self._printed_s / 2 <= rest_s <= 2 * self._printed_s:
             self._printed_s = rest_s
             lost = "together with its partner" if job.present().has_partner else "with the only copy of a shard"
@@ -129,11 +187,12 @@ class Writes:
         if not job.present().bucket:
             self._removed = self._label
             self.step = 0
+            self.has_step = False
 
     def _give_way(self, label: Label) -> None:
         """Let the folder's snapshots give way to the script's files. Launchers and earlier rounds write some too."""
         if self._files.is_tidied_by(self._rank):
-            needed = room_needed(label.snapshot_bytes) - label.snapshot_bytes
+            needed = SPARED_CHECKPOINTS * self._files.bytes_of(label, self.target.medium)
             room.keep_free_of_snapshots(Path(self._files.training), needed, self._note_removal)
 
     def _start(self, thread: threading.Thread) -> None:
@@ -153,8 +212,6 @@ class Writes:
             require_finite(slot, label)  # or it would replace the last good snapshot
             checked_s = time.monotonic() - began_at
             self.took_s = checked_s + store(self._files, slot, label)
-            if not self.outlives_host:
-                self.outlives_host = _outlives_host(self._files, is_network_mount=is_on_network(self._files.training))
         except Exception as error:  # noqa: BLE001  the other ranks must learn of any failure
             self.problem = reason(error)
             self.took_s = time.monotonic() - began_at
@@ -162,9 +219,12 @@ class Writes:
             self._delay_s = core_times().since(began_with).waited_s
 
 
-def _outlives_host(files: Files, *, is_network_mount: bool) -> bool:
-    nodes = int(os.environ.get("GROUP_WORLD_SIZE", "1"))
-    return copying.folder_outlives_host(is_local=files.is_local, nodes=nodes, is_network_mount=is_network_mount)
+def _nodes() -> int:
+    return int(os.environ.get("GROUP_WORLD_SIZE", "1"))
+
+
+def outlives_host(medium: Medium, *, is_local: bool) -> bool:
+    return copying.storage_outlives_host(medium, is_local=is_local, nodes=_nodes())
 
 
 def place_of(files: Files) -> str:
@@ -192,7 +252,3 @@ def require_finite(slot: Slot, label: Label) -> None:
     with reading():
         image = Image(slot.fd, label)
     image.require_finite(reading)
-
-
-def duration(seconds: float) -> str:
-    return f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} min"

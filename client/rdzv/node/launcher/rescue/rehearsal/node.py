@@ -231,7 +231,7 @@ class RehearsalNode(Launcher):
     async def _compare(self, seat: Assignment, takes: dict[int, Take]) -> verdict.Verdict:
         pairs = {rank: (self._before[rank], it) for rank, it in takes.items()}
         then, now = pairs[seat.first_rank]
-        self._costs = self._costs or [verdict.costs(then, now, self._killed_at)]
+        self._costs = self._costs or [*verdict.of_cover(then), verdict.costs(then, now, self._killed_at)]
         rounded = list(filter(None, (comparison.rounding(*pair) for pair in pairs.values())))
         at, gap = min(await self._gather(seat, "rounding", rounded, tuple[int, float]), default=(None, None))
         mine = [it for rank, pair in pairs.items() if (it := comparison.first_difference(rank, *pair, at))]

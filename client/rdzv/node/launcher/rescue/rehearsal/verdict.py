@@ -12,6 +12,7 @@ from rdzv.rescue.budget import spent
 from rdzv.rescue.budget.spent import Spent
 from rdzv.rescue.rehearsal import GAP, RESUME
 from rdzv.rescue.rehearsal.records import BATCHES, COMPARED, LENGTH, Take
+from rdzv.rescue.stores.slots import cover
 from rendezvousd.common.text import listed
 
 SHOWN = 4  # names in a line
@@ -171,6 +172,10 @@ def _declaration(path: str, style: str, *, is_object: bool) -> str:
         return f"add `{name}={root}` to rdzv.rescue_point(), and load it at the start"
     is_rebound = path == root and not is_object
     return f"add `state.{name} = {root}` before the loop" + f", and use state.{name} from there on" * is_rebound
+
+
+def of_cover(then: Take) -> list[str]:
+    return [] if then.setup is None else [cover.line(then.setup), cover.needs(then.setup)]
 
 
 def costs(then: Take, now: Take, killed_at: float) -> str:
