@@ -3,6 +3,8 @@
 Invariants:
 
 - Never overwritten: each rank has the last whole snapshot of each rank's plan, or all have a newer one.
+- The last slot: with one slot, a kill at any moment leaves a whole step in memory or in storage.
+- Relayed: only a step that all ranks have written goes from disk to disk.
 - Pinned: a slot keeps its shard while it is sent, and while the partners have no newer one.
 - As said: ranks that keep in step lose no more steps than the plan promises, unless it has said that memory is short.
 - Saves again: ranks that are far apart still have a recent step in common.
@@ -44,6 +46,8 @@ class Rank:
         self.taken = 0  # requests
         self.is_read = True  # its present boundary
         self.has_given_way = False
+        self.has_stored = False
+        self.has_failed = {}
 
     def holds(self, slot, step):
         return self.slots[slot] is not None and self.slots[slot].name.step == step
@@ -57,9 +61,13 @@ class Round:
         self.capture_interval = 1
         self.has_partner = chance.random() < 0.5
         self.has_lost_memory = False
+        self.is_regrown = False  # since the last saved step
         self.mode = chance.choice(MODES)
         self.requests = []  # one after each decision, as rank 0 of a loop sends them
-        fitting = [SLOTS_MAX] * (RANKS - 1) + [chance.choice((2, 3, 3, 4, 8))]
+        fitting = [SLOTS_MAX] * (RANKS - 1) + [chance.choice((1, 1, 2, 3, 3, 4, 8))]
+        self.has_own_disks = self.has_partner and chance.random() < 0.5
+        self.written = [set() for _ in range(RANKS)]
+        self.has_saved = resumed is not None
         first = first_plan(slot_count=SLOTS_MAX, tickets_max=chance.choice((1, LOOP_TICKETS)), resumed_step=resumed)
         self.ranks = [Rank(number, slots[number], first, fitting[number]) for number in range(RANKS)]
         self.votes, self.decisions, self.copied = [{}], [], set()
@@ -73,11 +81,13 @@ class Round:
                 self.mode = self.chance.choice(MODES)
             if self.chance.random() < 0.001:
                 self.give_way(self.chance.choice(self.ranks))
+            if self.chance.random() < 0.002:
+                self.regrow()
             if self.distance:
                 self.drift()
             else:
                 self.keep_in_step()
-        if self.ranks[0].plan.slot_count > 2 and not self.has_lost_memory:
+        if self.ranks[0].plan.slot_count > 2 and not (self.has_lost_memory or self.is_regrown):
             assert self.lost_steps() < 90, "Saves again"
 
     def keep_in_step(self):
@@ -107,10 +117,15 @@ class Round:
         rank.slots[:] = [None] * SLOTS_MAX
         rank.has_given_way = self.has_lost_memory = True
 
+    def regrow(self):
+        self.is_regrown = True
+        for rank in self.ranks:
+            rank.fitting = max(rank.fitting, self.chance.choice((3, 5, 8)))
+
     def step(self, rank):
         rank.reached += 1
         rank.is_read = not rank.plan.skips(rank.reached)
-        if not (self.distance or self.has_lost_memory) and rank.plan.slot_count > 2:
+        if not (self.distance or self.has_lost_memory or self.is_regrown) and rank.plan.slot_count > 2:
             assert self.lost_steps() <= rank.plan.promised_steps, "As said"
         self.answer(rank)
 
@@ -139,9 +154,12 @@ class Round:
         if self.has_lost_memory:
             return
         said = max(other.plan.whole.step if other.plan.whole else 0 for other in self.ranks)
-        assert self.whole_step() >= said, "Never overwritten"
+        if any(other.plan.slot_count == 1 for other in self.ranks) or self.is_regrown:
+            assert self.whole_step() or set.intersection(*self.written) or not self.has_saved, "The last slot"
+        else:
+            assert self.whole_step() >= said, "Never overwritten"
         for snapshot in filter(None, (*rank.sending.values(), rank.plan.delivered.get(Destination.PARTNER))):
-            assert rank.holds(snapshot.slot, snapshot.step), "Pinned"
+            assert snapshot.slot == plan.ON_DISK or rank.holds(snapshot.slot, snapshot.step), "Pinned"
 
     def talk(self, rank):
         if rank.taken < rank.followed and not self.takes_request(rank):
@@ -175,6 +193,7 @@ class Round:
 
     def vote(self, rank):
         ticket = rank.plan.tickets[0]
+        whole = rank.plan.whole
         copy_s = self.copy_s * (ticket.boundary - 1 in self.copied)
         if rank.plan.gap > 1 and not (self.distance or rank.plan.sending):
             assert ticket.reason in (Reason.NONE, Reason.NO_FREE_SLOT, Reason.NO_MEMORY), "Pays"
@@ -190,6 +209,9 @@ class Round:
             capture_interval=self.capture_interval,
             step_us=int(1e6 * (1 + copy_s)),
             copy_us=int(1e6 * copy_s),
+            lacks_stored=not rank.has_stored,
+            lacks_whole=whole is not None and not rank.holds(whole.slot, whole.step),
+            lacks_own_disk=not self.has_own_disks,
             storage=self.sender(rank, Destination.STORAGE),
             partner=self.sender(rank, Destination.PARTNER) if self.has_partner else Sender.RESTING,
         )
@@ -197,16 +219,27 @@ class Round:
     def sender(self, rank, place):
         if place in rank.sending and self.chance.random() < 0.6:
             return Sender.BUSY
-        if rank.sending.pop(place, None) and self.chance.random() < 0.1:
+        if snapshot := rank.sending.pop(place, None):
+            rank.has_failed[place] = self.chance.random() < 0.1
+            if place is Destination.STORAGE and not rank.has_failed[place]:
+                self.written[rank.number].add(snapshot.step)
+        if rank.has_failed.get(place) and place in rank.plan.sending:
             return Sender.FAILED
         return self.chance.choice((Sender.READY, Sender.RESTING))
 
     def follow(self, rank, decision):
+        if decision.has_saved and rank.plan.slot_count > 2:
+            self.is_regrown &= any(other.followed <= rank.followed for other in self.ranks if other is not rank)
+        self.has_saved |= decision.has_saved
+        rank.has_stored |= Destination.STORAGE in decision.ended and decision.tally.storage != Sender.FAILED
+        for snapshot in decision.begun.values():
+            assert snapshot.slot != plan.ON_DISK or snapshot.step in set.intersection(*self.written), "Relayed"
         rank.plan = decision.plan
         rank.followed += 1
         rank.sending |= decision.begun
         if decision.tally.has_given_way:
             rank.slots[:] = [None] * SLOTS_MAX
+            rank.fitting = decision.plan.slot_count
             rank.answers, rank.has_given_way = {}, False
         elif decision.has_saved and not any(other.has_given_way for other in self.ranks):
             self.has_lost_memory &= bool(decision.plan.sending.keys() - decision.begun.keys())
@@ -249,6 +282,12 @@ BUGS = {
     "the promise lacks the gap": ((plan._open_tickets, "ticket.gap)", "2 * ticket.gap - 1)"), "As said"),
     "ranks vote in each gap": ((plan._ask_about_transfers, "not plan.sending or ", ""), "Pays"),
     "a request waits for the gap": ((plan._end_gap, "next_copy=requested.start, ", ""), "Requested"),
+    "the last slot needs no write": ((plan.Plan.kept, " and self.has_stored", ""), "The last slot"),
+    "a failed write counts": ((plan._end_transfers, "STORAGE in arrived", "STORAGE in ended"), "The last slot"),
+    "an unwritten step is relayed": (
+        (plan._transfers_to_begin, "plan.delivered.get(Destination.STORAGE)", "whole"),
+        "Relayed",
+    ),
     "the stride never grows": ((plan.Stride.after, "factor * ", ""), "Saves again"),
 }
 

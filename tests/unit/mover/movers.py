@@ -70,8 +70,9 @@ class Mover(ExitStack):
         self.callback(os.close, fd)
         return fd
 
-    def enter(self, number, rank=0, *, workers=1, trains=False, **peers):
+    def enter(self, number, rank=0, *, workers=1, trains=False, leaves=False, has_disk=False, **peers):
         seat = {"first_rank": rank, "workers": workers, "world_size": 2, "job_uid": "job1"}
+        seat |= {"is_leaving": leaves, "last_training": bytes(self.stem) if has_disk else b""}
         trainings = (bytes(self.stem),) if trains else ()
         partners = Partners(key=key_of_round(number), own=self.peer, **peers)
         self.call(calls.Enter(round=number, round_uid=f"round{number}", partners=partners, trainings=trainings, **seat))

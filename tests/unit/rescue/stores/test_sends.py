@@ -8,16 +8,21 @@ import pytest
 import torch
 
 from rdzv import worker
+from rdzv.node.launcher.rescue.risk import Counters, TrainingRisk
+from rdzv.rescue import launcher_link
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots import remote
 from rdzv.rescue.stores.slots.copier import Copier
 from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.stores.slots.plan import Sender
+from rdzv.rescue.stores.slots.plan import Sender, Vote, decide, first_plan
+from rdzv.rescue.stores.slots.reporter import Reporter
 from rdzv.rescue.stores.slots.sends import Sends
 from rdzv.rescue.stores.slots.step_times import StepTimes
+from rdzv.rescue.stores.slots.writes import Target, Writes
 from rdzv.rescue.tensor_keys import WEIGHT
 from rendezvousd.common.memory_file import memory_file
+from tests.e2e.harness import until
 from tests.unit.mover.movers import label_of
 
 
@@ -67,3 +72,36 @@ def test_each_disk_gets_one_replica(monkeypatch, is_local, writers):
     for rank in shard.ranks:
         monkeypatch.setenv("LOCAL_RANK", str(rank % 2))
         assert Files("abc", is_local=is_local).is_written_by(rank, shard) == (rank in writers)
+
+
+def test_only_the_first_transfer_of_a_round_is_urgent(send):
+    sends, requests = send()
+    sends.end(0.1, "")
+    sends.begin(None, requests[0].shard)
+    until(lambda: sends.state() is not Sender.BUSY, "the transfer has ended")
+    assert [request.is_urgent for request in requests] == [True, False]
+
+
+@pytest.mark.parametrize("was_covered", [True, False])
+def test_a_cover_that_stays_lost_raises_the_alert(send, monkeypatch, was_covered):
+    sends, _ = send()
+    sends.end(0.1, "" if was_covered else "no route")
+    parts = ShardTensors()
+    reporter = Reporter(Writes(Files("abc", is_local=True), 2, parts, Target(), filed_step=0), sends, parts)
+    risk = TrainingRisk(Counters(at=0), workers=2, nodes=2)
+    reports = []
+    monkeypatch.setattr(launcher_link, "send", reports.append)
+    plan = first_plan(slot_count=5, tickets_max=1, resumed_step=None)
+    partner = {1: Sender.READY, 2: Sender.RESTING if was_covered else Sender.FAILED}
+    alerts = []
+    for step in range(1, 100):
+        vote = Vote(
+            reached=step, step=step, lacking_slots=3 if step < 4 else 5, partner=partner.get(step, Sender.RESTING)
+        )
+        decision = decide(plan, [vote])
+        reporter.report(plan, decision, None, finished=step, reading_s=0)
+        plan = decision.plan
+        risk.note(reports[-1], now := Counters(at=step, updates=step))
+        alerts.append(risk.alert(now))
+    assert not any(alerts[:60])
+    assert alerts[-1].startswith("a dead host would now cost")

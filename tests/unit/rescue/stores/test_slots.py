@@ -492,6 +492,9 @@ def test_each_lack_of_memory_frees_the_slots_and_costs_one(rank, monkeypatch, ca
     assert "memory for only 2 copies" in caplog.text
     assert rank.keeper.keep_now(7, dict)
     run_short()
+    rank.step(3)
+    assert "memory for only one copy" in caplog.text
+    run_short()
     with pytest.raises(NoRoom, match="has run short of memory"):
         rank.step()
     assert "a hook has changed" not in caplog.text
@@ -516,3 +519,60 @@ def test_the_free_memory_is_the_least_of_the_host_and_its_cgroups(tmp_path, cgro
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
     assert memory.free_bytes(tmp_path) == free
+
+
+def allocated_slots():
+    return sum(bool(slot.allocated_bytes) for slot in slots.of_this_worker())
+
+
+def train(rank, steps):
+    for _ in range(steps):
+        rank.step()
+        rank.writes.wait()
+
+
+@pytest.fixture
+def one_slot(monkeypatch):
+    monkeypatch.setattr(pace, "slots_that_fit", lambda *_, **__: 1)
+
+
+def test_a_kill_during_the_copy_into_the_only_slot_leaves_the_written_step(one_slot, rank):
+    train(rank, 15)
+    assert (rank.found(), allocated_slots()) == (13, 1)
+    assert rank.keeper.keep_now(15, lambda: {"ranks": {0: {}}})
+    assert rank.found() == 15
+    lose_host()
+    assert rank.found() == 1
+
+
+def test_the_only_slot_keeps_its_step_while_writes_fail(one_slot, rank, monkeypatch):
+    monkeypatch.setattr(Files, "free_bytes", lambda _: 0)
+    train(rank, 15)
+    assert rank.found() == 1
+
+
+def test_a_resumed_step_is_written_before_its_only_slot_is_overwritten(one_slot, rank):
+    train(rank, 9)
+    assert rank.found() == 8
+    shutil.rmtree(rank.files.path)
+    second = Rank(rank.files.training, finding.Search(rank.files.training, Exchange()).start(resumes=True))
+    train(second, 2)
+    assert [label.name.step for label in rank.files.labels()] == [8]
+    train(second, 8)
+    assert second.keeper.voter.plan.whole.boundary > 3
+    assert allocated_slots() == 1
+
+
+@pytest.mark.parametrize(("peak_bytes", "count"), [(0, pace.SLOTS), (10**9 - 500_000, 2)])
+def test_slots_return_after_a_pause_if_the_highest_peak_leaves_room(rank, monkeypatch, peak_bytes, count):
+    shelf = rank.keeper.voter.shelf
+    monkeypatch.setattr(memory, "free_bytes", lambda: 10**9)
+    monkeypatch.setattr(memory, "free_or_shared_bytes", lambda: 10**9)
+    train(rank, 3)
+    shelf._memory._lowest = 10**9 - peak_bytes
+    shelf.copier.slots.give_way(shelf.slots)
+    train(rank, 5)
+    assert rank.keeper.voter.plan.slot_count == 2
+    shelf._measures_at -= pace.REGROW_S
+    train(rank, 5)
+    assert rank.keeper.voter.plan.slot_count == count

@@ -93,11 +93,16 @@ def needs(setup: Setup) -> str:
     copies = setup.slots + (FOREIGN_COPIES if setup.sends else 0)
     free_bytes = int(copies * setup.node_bytes / pace.MEMORY_SHARE)
     memory = f"{size_text(free_bytes)} of free memory on each node" if copies else "no memory"
-    if setup.medium is Medium.BUCKET:
-        return f"this cover needs {memory}, and {size_text(FILES * setup.state_bytes)} in the bucket"
-    files = (FILES if setup.slots else 1) + (FOREIGN_COPIES if setup.relays else 0) + SPARED_CHECKPOINTS
     place = "on each node's disk" if setup.is_local else "in the rescue's folder"
-    return f"this cover needs {memory}, and {size_text(files * setup.folder_bytes)} {place}, with room for checkpoints"
+    place = "in the bucket" if setup.medium is Medium.BUCKET else f"{place}, with room for checkpoints"
+    return f"this cover needs {memory}, and {size_text(stored_bytes(setup))} {place}"
+
+
+def stored_bytes(setup: Setup) -> int:
+    if setup.medium is Medium.BUCKET:
+        return FILES * setup.state_bytes
+    files = (FILES if setup.slots else 1) + (FOREIGN_COPIES if setup.relays else 0) + SPARED_CHECKPOINTS
+    return files * setup.folder_bytes
 
 
 def duration(seconds: float) -> str:

@@ -1,0 +1,9 @@
+import pytest
+
+from rdzv.rescue.catalogue.places import media
+
+
+@pytest.fixture(autouse=True)
+def _tmp_is_a_disk(monkeypatch):
+    """On many machines it is memory, or the layer of a container."""
+    monkeypatch.setattr(media, "SCRATCH", ())
