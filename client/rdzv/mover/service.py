@@ -199,7 +199,12 @@ class Service:
             return []
         self.server.await_pledges(call.note_progress)
         copies = [copy.label for copy in self.node.copies.whole()]
-        own = Holding(peer=seat.partners.own, shards=copies, records=self.node.bundles.labels())
+        own = Holding(
+            peer=seat.partners.own,
+            shards=copies,
+            records=self.node.bundles.labels(),
+            uses_disk=self.node.copies.uses_disk,
+        )
         with ThreadPoolExecutor(BYSTANDERS_MAX) as pool:
             return [own, *filter(None, pool.map(ask, seat.partners.bystanders))]
 

@@ -8,7 +8,8 @@ formats/          readers of what earlier releases have stored
 run.py            what trainers and loops have in common: chooses the store, saves for a drain, and reacts to a resume
                   that differs or to a value that exceeds the budget
 restore.py        puts the saved weights, optimizer and other values into the objects of a new round
-resuming.py       lists the rescues and checkpoints of a training, lets all ranks agree on one, and prints the choice
+candidates.py     reads the rescues and checkpoints of a training
+resuming.py       lets all ranks agree on one, and prints the choice
 sharing.py        finds which tensors are the same on which ranks
 replica_groups.py decides from that which ranks stand in for each other; pure
 first_update.py   notes the first update of each optimizer

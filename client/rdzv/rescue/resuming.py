@@ -7,7 +7,6 @@ repeated while a place does not answer.
 
 from __future__ import annotations
 
-import errno
 import os
 import secrets
 import sys
@@ -18,10 +17,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rdzv.checkpoints import latest, layouts
-from rdzv.checkpoints.files import Incomplete
-from rdzv.compat.swallowed import log_swallowed, suppress
-from rdzv.rescue import earlier_jobs, job, launcher_link, messages, records_search
+from rdzv.checkpoints import latest
+from rdzv.compat.swallowed import suppress
+from rdzv.rescue import candidates, earlier_jobs, job, launcher_link, messages, records_search
 from rdzv.rescue.catalogue import recalling
 from rdzv.rescue.catalogue.core import recognition, requests, waiting
 from rdzv.rescue.catalogue.core.entries import Answer, Doubt
@@ -29,19 +27,16 @@ from rdzv.rescue.catalogue.core.owner import Kin
 from rdzv.rescue.catalogue.core.recognition import Identity, Match
 from rdzv.rescue.catalogue.core.requests import Asked, Saved
 from rdzv.rescue.catalogue.places import disk, place, privacy
-from rdzv.rescue.catalogue.places.folder import HIDDEN, Folder, stamp_of
+from rdzv.rescue.catalogue.places.folder import HIDDEN, Folder
 from rdzv.rescue.check import records
 from rdzv.rescue.check.stale_steps import take_stale_value
-from rdzv.rescue.files import places, reading
+from rdzv.rescue.files import places
 from rdzv.rescue.files.patience import Patience
 from rdzv.rescue.identity import deletion
-from rdzv.rescue.identity.record import checkpoints_in
 from rdzv.rescue.records_search import Records
-from rdzv.rescue.saved_step import SavedStep
 from rdzv.rescue.stores.slots import bringing
 from rdzv.rescue.stores.slots.finding import Resumed, Search
 from rdzv.state import exchange
-from rdzv.state.errors import reason
 from rdzv.state.exchange import Exchange
 
 _used: list[Path] = []  # the stems of this process's trainings, on rank 0
@@ -303,14 +298,14 @@ def _states(folder: Folder | None, found: _Found, snapshot: Resumed | None) -> _
     owner = old.get("owner", old.get("job", "")) if is_own else secrets.token_hex(8)
     origin = old.get("origin") if is_own else found.asked.path
     asked = replace(found.asked, is_origin=found.asked.path == origin)
-    in_file = [] if folder is None else _rescue(folder, owner)
-    in_snapshot = [] if snapshot is None else _snapshot(snapshot, owner, old, has_files=folder is not None)
+    in_file = [] if folder is None else candidates.rescue(folder, owner)
+    in_snapshot = [] if snapshot is None else candidates.snapshot(snapshot, owner, old, has_files=folder is not None)
     rescue = requests.rescue_among([*in_file, *in_snapshot])
     is_unfit = folder is not None and _take_unfit(folder, None if rescue is None else rescue.step)
-    checkpoints = _checkpoints(old, is_own=is_own)
+    checkpoints = candidates.checkpoints(old, is_own=is_own)
     saved = checkpoints if rescue is None or is_unfit else [rescue, *checkpoints]
     chosen = requests.choose(asked, saved)
-    if folder is not None and chosen is not None and chosen.is_rescue and not _is_whole(folder):
+    if folder is not None and chosen is not None and chosen.is_rescue and not candidates.is_whole(folder):
         saved = checkpoints
         chosen = requests.choose(asked, saved)
     if folder is not None and not is_own and requests.would_lose(disk.furthest_step(folder), asked, chosen):
@@ -468,96 +463,8 @@ def _asked(request: Request, *, is_needed: bool) -> Asked:
         return Asked(path=request.path, written_ns=sys.maxsize, is_newest=is_newest, place=folder)
     if path is None or not is_needed:
         return Asked(path=path, is_newest=is_newest or latest.was_searched(output), place=folder)
-    step = _step(path)
+    step = candidates.step_of(path)
     if not is_newest and Path(path).resolve().is_relative_to(output.resolve()):
         newest = latest.latest_checkpoint(output) if step >= 0 else None
-        is_newest = newest is None or step >= _step(newest)
-    return Asked(path=path, step=step, written_ns=written_ns_of(path), is_newest=is_newest, place=folder)
-
-
-def _step(path: str) -> int:
-    """Return the step of a regular checkpoint; -1: it is not complete."""
-    try:
-        found = layouts.identify(Path(path))
-        layouts.verify(found, None)
-    except (Incomplete, OSError):
-        log_swallowed()
-        return -1
-    return found.position.get("step", max(found.counters.values(), default=0))
-
-
-def written_ns_of(path: str) -> int:
-    """The time of a folder changes when it is copied, and that of its files need not."""
-    try:
-        return layouts.identify(Path(path)).written_ns
-    except (Incomplete, OSError):
-        log_swallowed()
-        return 0
-
-
-def _checkpoints(fields: dict[str, Any], *, is_own: bool) -> list[Saved]:
-    """Return the last regular checkpoints, back to the first one that is complete and finite."""
-    found = []
-    for it in reversed(checkpoints_in(fields)):
-        path = it["path"]
-        # A file that was written again, and not recorded, may not be finite.
-        if (it["stamp"] is None or it["stamp"] == stamp_of(Path(path))) and (step := _step(path)) >= 0:
-            known = {"is_of_this_job": is_own, "is_finite": it["is_finite"], "place": os.path.dirname(path)}
-            found.append(Saved(path=path, step=step, written_ns=written_ns_of(path), is_rescue=False, **known))
-            if it["is_finite"]:
-                break
-    return found
-
-
-def _rescue(folder: Folder, owner: str) -> list[Saved]:
-    path = folder.file(".pt")
-    try:
-        written_ns, saved = path.stat().st_mtime_ns, SavedStep.of(reading.load(path))
-    except (FileNotFoundError, NotADirectoryError):
-        log_swallowed()
-        return []
-    except Exception as error:
-        if _is_outage(error):
-            raise
-        launcher_link.not_resumed(f"cannot read the rescue {path}, so it is not used: {reason(error)}")
-        return []
-    known: dict[str, Any] = {"is_of_this_job": saved.job == owner, "is_final": saved.is_final, "place": saved.place}
-    return [Saved(path=str(path), step=int(saved.step), written_ns=written_ns, is_rescue=True, **known)]
-
-
-def _snapshot(found: Resumed, owner: str, fields: dict[str, Any], *, has_files: bool) -> list[Saved]:
-    saved, (loaded, written_ns) = SavedStep.of(found.saved), fields.get("loaded") or ("", 0)
-    if saved.is_final and loaded and written_ns_of(loaded) != written_ns:
-        launcher_link.not_resumed(
-            f"this training had ended with the weights in {loaded}, which have been replaced since"
-        )
-        return []
-    is_final = saved.is_final or fields.get("last_point", sys.maxsize) <= saved.step
-    known: dict[str, Any] = {"is_of_this_job": saved.job == owner, "is_final": is_final, "place": saved.place}
-    known["unsaved_steps"] = saved.unsaved_steps
-    return [
-        Saved(
-            path=str(found.files.path),
-            step=saved.step,
-            written_ns=found.written_ns() if has_files else 0,
-            is_rescue=True,
-            **known,
-        )
-    ]
-
-
-def _is_whole(folder: Folder) -> bool:
-    for path in filter(Path.exists, map(folder.file, (".pt", ".end"))):
-        try:
-            reading.verify(path)
-        except Exception as error:
-            if _is_outage(error):
-                raise
-            launcher_link.not_resumed(f"cannot read the rescue {path}, so it is not used: {reason(error)}")
-            return False
-    return True
-
-
-def _is_outage(error: Exception) -> bool:
-    """A damaged archive can also lead to a seek before its beginning."""
-    return isinstance(error, OSError) and place.may_pass(error) and error.errno not in (None, errno.EINVAL)
+        is_newest = newest is None or step >= candidates.step_of(newest)
+    return Asked(path=path, step=step, written_ns=candidates.written_ns_of(path), is_newest=is_newest, place=folder)

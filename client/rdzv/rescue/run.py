@@ -26,7 +26,7 @@ from rdzv.rescue.budget import meter
 from rdzv.rescue.budget.costly_values import CostlyValues
 from rdzv.rescue.capture.training_state import TrainingState
 from rdzv.rescue.catalogue.core.recognition import SHARDED, Identity
-from rdzv.rescue.catalogue.core.retention import SPARE_BYTES, Medium
+from rdzv.rescue.catalogue.core.retention import SPARE_BYTES
 from rdzv.rescue.catalogue.places import slots
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.folder import HIDDEN, NO_PLACE, Folder
@@ -583,7 +583,7 @@ class Run:
         self._follow_difference(before, found)
         if before is None and not self.is_copied:
             state_bytes = sum(survey.sizes.values())
-            reporter.state_cover(reporter.setup_of(state_bytes, state_bytes, Target(Medium.DISK)))
+            reporter.state_cover(reporter.setup_of(state_bytes, state_bytes, Target()))
         return found
 
     def _follow_difference(self, before: sharing.Sharing | None, found: sharing.Sharing) -> None:

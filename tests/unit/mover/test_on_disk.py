@@ -100,7 +100,7 @@ def test_a_scratch_file_system_takes_no_copy(pair, monkeypatch):
 def test_an_own_disk_needs_room_only_for_the_part_of_its_node(tmp_path, monkeypatch):
     files = Files(str(tmp_path / "abc"), is_local=True, workers=8)
     shard = replace(label_of(1), world_size=64)
-    leave_free(monkeypatch, 25 * SIZE)
+    leave_free(monkeypatch, 30 * SIZE)
     files.require_room(shard)
     monkeypatch.setattr(media, "medium_of", lambda _: Medium.SCRATCH)
     with pytest.raises(Refused, match="room for checkpoints"):

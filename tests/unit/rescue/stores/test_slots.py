@@ -228,8 +228,8 @@ def test_the_files_of_a_launcher_give_way_before_the_round_has_written_any(rank,
 
 
 def test_without_memory_no_slot_is_filled(rank, monkeypatch):
-    monkeypatch.setattr(memory, "free_bytes", lambda: 500_000)
-    with pytest.raises(Refused, match="two copies of a node"):
+    monkeypatch.setattr(memory, "free_bytes", lambda: 250_000)
+    with pytest.raises(Refused, match="one copy of a node"):
         rank.step(2)
     assert not any(it.allocated_bytes for it in slots.of_this_worker())
 
@@ -449,6 +449,7 @@ def test_a_copy_that_slows_its_step_without_a_wait_is_made_less_often(rank, monk
 def test_writes_keep_their_interval_and_one_line_names_it(rank, monkeypatch, caplog, option, is_once):
     monkeypatch.setenv("GROUP_WORLD_SIZE", "2")
     monkeypatch.setenv(worker.RESCUE_JOB, f'{{"write_interval_s": {option}}}')
+    rank = Rank(rank.files.training)
     for _ in range(8):
         rank.step()
         rank.writes.wait()
@@ -461,6 +462,7 @@ def test_a_write_begins_in_each_interval_with_a_new_copy(rank, monkeypatch, copy
     for module in (step_times, writes):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: rank.steps))
     monkeypatch.setenv(worker.RESCUE_JOB, '{"write_interval_s": 6}')
+    rank = Rank(rank.files.training)
     voter, written = rank.keeper.voter, set()
     voter.plan = replace(voter.plan, pace=pace.Pace(interval=copy_interval), next_copy=1 + copy_interval)
     for _ in range(23):
@@ -563,16 +565,28 @@ def test_a_resumed_step_is_written_before_its_only_slot_is_overwritten(one_slot,
     assert allocated_slots() == 1
 
 
-@pytest.mark.parametrize(("peak_bytes", "count"), [(0, pace.SLOTS), (10**9 - 500_000, 2)])
+@pytest.mark.parametrize(("peak_bytes", "count"), [(0, pace.SLOTS), (2 * 10**9, 2)])
 def test_slots_return_after_a_pause_if_the_highest_peak_leaves_room(rank, monkeypatch, peak_bytes, count):
     shelf = rank.keeper.voter.shelf
     monkeypatch.setattr(memory, "free_bytes", lambda: 10**9)
     monkeypatch.setattr(memory, "free_or_shared_bytes", lambda: 10**9)
     train(rank, 3)
-    shelf._memory._lowest = 10**9 - peak_bytes
     shelf.copier.slots.give_way(shelf.slots)
     train(rank, 5)
     assert rank.keeper.voter.plan.slot_count == 2
+    shelf._memory._lowest = 10**9 - peak_bytes
     shelf._measures_at -= pace.REGROW_S
     train(rank, 5)
     assert rank.keeper.voter.plan.slot_count == count
+
+
+def test_a_write_whose_thread_cannot_start_fails_in_the_vote(rank, monkeypatch, caplog):
+    def start(thread, stock=threading.Thread.start):
+        if thread.name == "rdzv-shard-write":
+            raise RuntimeError("can't start new thread")
+        stock(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start)
+    rank.step(4)
+    assert caplog.text.count("can't start new thread") == 1
+    assert rank.found() == 4

@@ -25,7 +25,7 @@ import torch
 from rdzv.checkpoints import placeholder
 from rdzv.compat import torch_private
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue import job, launcher_link, messages, resuming
+from rdzv.rescue import candidates, job, launcher_link, messages
 from rdzv.rescue.catalogue.core import waiting
 from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.files import places
@@ -151,7 +151,7 @@ def _prepare(folder: Folder, point: Mapping[str, Any]) -> bool:
         launcher_link.not_resumed(f"the snapshot is not used, because {why}")
         return False
     try:
-        if not resuming.written_ns_of(point["path"]):
+        if not candidates.written_ns_of(point["path"]):
             folder.write(**record | {"placeholder": point["path"]})
             placeholder.make(Path(point["path"]))
     except OSError as error:

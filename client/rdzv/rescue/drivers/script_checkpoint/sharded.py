@@ -15,7 +15,7 @@ from torch.nn import Module
 
 from rdzv.compat.swallowed import suppress
 from rdzv.publishing import flush
-from rdzv.rescue import job, launcher_link, messages, resuming, sharing
+from rdzv.rescue import candidates, job, launcher_link, messages, sharing
 from rdzv.rescue.catalogue.places import slots
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.folder import NO_PLACE, Folder
@@ -111,7 +111,7 @@ class ShardedCheckpoint:
 
     def begin(self, target: Path, position: PointCounters, stack: ExitStack, *, follows: bool) -> StepStore:
         self._last_step, self._first_target, self._follows = position.step, target, follows
-        self._looked = time.monotonic(), 0, str(target), resuming.written_ns_of(str(target))
+        self._looked = time.monotonic(), 0, str(target), candidates.written_ns_of(str(target))
         parts, obstacle = None, ""
         try:
             parts = self.kind.begin(stack, self._before_update)
@@ -219,7 +219,7 @@ class ShardedCheckpoint:
         """Record that the script has written its checkpoint again, so that no older snapshot stands for it."""
         at, number, path, written_ns = self._looked
         if exchange.rank() == 0 and time.monotonic() >= at + LOOK_S:
-            self._looked = time.monotonic(), self._number, str(target), resuming.written_ns_of(str(target))
+            self._looked = time.monotonic(), self._number, str(target), candidates.written_ns_of(str(target))
             if path == str(target) and self._looked[-1] not in (0, written_ns):
                 self._record(saved_after=number)
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from rdzv.publishing import flush
-from rdzv.rescue import launcher_link, resuming
+from rdzv.rescue import candidates, launcher_link
 from rdzv.rescue.catalogue import posting
 from rdzv.rescue.catalogue.errands import Delete
 from rdzv.rescue.catalogue.places.folder import Folder
@@ -50,7 +50,7 @@ class TrainerFiles:
         """The file has the loaded weights, because a later training may replace their checkpoint."""
         run = self._run
         if loaded is not None and self._was_copied:  # a repetition loads it again, if it is still the same
-            run.record.update(loaded=[os.path.abspath(loaded), resuming.written_ns_of(loaded)])
+            run.record.update(loaded=[os.path.abspath(loaded), candidates.written_ns_of(loaded)])
             return
         if loaded is not None:
             run.record_end()

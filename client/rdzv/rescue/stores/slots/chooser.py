@@ -32,6 +32,7 @@ class Holding(NamedTuple):
     peer: Any  # the mover that serves its slots; see `remote.peer_to_fields`
     copies: list[Any]  # that its node has of other nodes' shards; see `remote.offer_to_fields`
     doubt: str = ""  # why it cannot read its own disk
+    uses_disk: bool = False  # for those copies
 
 
 class Task(NamedTuple):
@@ -76,6 +77,7 @@ class Chooser:
         served = [Offered(label, peer) for peer, row in zip(peers, found.held, strict=True) if peer for label in row]
         found = replace(found, offered=[*served, *copies], is_local=self._files.is_local)
         self._generations = recorded
+        self._uses_disks = any(holding.uses_disk for holding in holdings)
         self._copies = recorded.kept(offer.shard for offer in copies)
         self._seen = max(recorded.last, choice.last_generation(found.all()))
         self._found = found.without_dropped(recorded)
@@ -161,7 +163,7 @@ class Chooser:
         filed = choice.newest_complete(stored if job.present().bucket else self._found.filed)
         offers = {ranks: remote.offer_to_fields(offer) for ranks, offer in sources.fetched.items()}
         at_partners = choice.at_partners(self._copies, sources.name)
-        elsewhere = _elsewhere(sources)
+        elsewhere = _elsewhere(sources, "at the partners" if self._uses_disks else "in the memory of other nodes")
         return [
             Task(
                 seen=self._seen,
@@ -186,11 +188,11 @@ class Chooser:
         return generations.read(self._files.training), promised, shards_in_use(entries)
 
 
-def _elsewhere(sources: Sources) -> str:
+def _elsewhere(sources: Sources, at_peers: str) -> str:
     places = set()
     for shard in sources.shards:
         if shard.ranks in sources.fetched:
-            places.add("in the bucket" if sources.fetched[shard.ranks].peer is None else "in the memory of other nodes")
+            places.add("in the bucket" if sources.fetched[shard.ranks].peer is None else at_peers)
         elif not sources.in_memory.issuperset(shard.ranks):
             places.add(IN_FOLDER)
     return " and ".join(sorted(places))

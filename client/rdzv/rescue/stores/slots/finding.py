@@ -198,6 +198,7 @@ class Search:
         in_slots = shards_in_use(Memory(self._slots).entries(training))
         on_disk = self._away.ask(Path(training), self._files.labels) if self._files.is_local else Answer[list[Label]]()
         steps = records.read(training)
+        surveyed = remote.survey()
         return Holding(
             in_slots=_fields(in_slots),
             on_own_disk=_fields([label for label in on_disk.value or () if exchange.rank() in label.ranks]),
@@ -205,9 +206,10 @@ class Search:
             updated=max((record.step for record in steps if record.has_updated), default=0),
             paused_in=max((record.paused_in for record in steps), default=0),
             peer=remote.peer_to_fields(job.present().peer),
+            uses_disk=any(holding.uses_disk for holding in surveyed),
             copies=[
                 remote.offer_to_fields(Offered(replace(shard, training=training), holding.peer))
-                for holding in remote.survey()
+                for holding in surveyed
                 for shard in holding.shards
                 if shard.training == key_of(training)
             ],

@@ -159,6 +159,7 @@ class Plan:
     last_ticket: int = 0  # the boundary of the newest one
     next_copy: int = 1  # no new ticket before this boundary has a slot
     slot_count: int = SLOTS_MAX  # of each rank
+    slots_max: int = SLOTS_MAX  # that each launcher has
     has_stored: bool = False  # storage has a whole step
     has_own_disks: bool = False  # see `Vote.lacks_own_disk`
     whole: Snapshot | None = None  # the newest one
@@ -261,7 +262,7 @@ def first_plan(
     `at_partners`: one of an earlier round, which stays pinned until the partners have one of this round.
     """
     whole = None if resumed_step is None or not slot_count else Snapshot(boundary=0, step=resumed_step, slot=0)
-    plan = Plan(slot_count=slot_count, tickets_max=tickets_max, whole=whole)
+    plan = Plan(slot_count=slot_count, slots_max=slot_count, tickets_max=tickets_max, whole=whole)
     if at_partners is not None and slot_count >= SLOTS_WITH_PARTNER:
         plan = replace(plan, delivered={Destination.PARTNER: at_partners})
     return _open_tickets(plan, reached=0, is_warming_up=has_given_interval)
@@ -374,7 +375,7 @@ def _end_transfers(plan: Plan, tally: Vote, ended: Mapping[Destination, Snapshot
 
 def _fit_memory(plan: Plan, tally: Vote) -> Plan:
     """Use as many slots as each rank has. If one has given way, all free theirs, and go on with fewer."""
-    count = SLOTS_MAX - tally.lacking_slots
+    count = min(plan.slots_max, SLOTS_MAX - tally.lacking_slots)
     if tally.has_given_way:
         count = max(0, min(count, plan.slot_count, SLOTS_WITH_PARTNER) - 1)
     elif not plan.slot_count or plan.pinned() & {*plan.sending.values()}:

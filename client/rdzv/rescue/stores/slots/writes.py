@@ -33,9 +33,9 @@ from rendezvousd.common.text import size_text
 
 
 class Target(NamedTuple):
-    """What a rank writes to."""
+    """What a rank writes to. The default stands for a folder that has not answered yet."""
 
-    medium: Medium = Medium.SCRATCH  # also if it is not known
+    medium: Medium = Medium.DISK
     disk_bytes: float = math.inf  # the size of a `Medium.DISK`
 
 
@@ -65,7 +65,6 @@ class Writes:
         self.problem = ""  # of the last write on this rank
         self.took_s = 0.0
         self.step = filed_step  # the newest one that all ranks have delivered; 0: none
-        self.outlives_host = outlives_host(target.medium, is_local=files.is_local)
         self.promised_s: float | None = None  # the most that a dead host costs, as the job has said
         self.interval = pace.Interval()  # the voter sets that of the present plan
         self._delay_s = 0.0  # for which the last write has kept the training from its core; only rank 0 measures it
@@ -85,6 +84,10 @@ class Writes:
         self._has_warned = False
         self._removed: Label | None = None  # it has given way before the end of its write was known
         self._whole: list[Name] = []  # the last snapshots that this round has written
+
+    @property
+    def outlives_host(self) -> bool:
+        return copying.storage_outlives_host(self.target.medium, is_local=self.is_local, nodes=_nodes())
 
     @property
     def has_own_disk(self) -> bool:
@@ -212,6 +215,8 @@ class Writes:
             require_finite(slot, label)  # or it would replace the last good snapshot
             checked_s = time.monotonic() - began_at
             self.took_s = checked_s + store(self._files, slot, label)
+            if self.target == Target():
+                self.target = target_of(self._files.training)
         except Exception as error:  # noqa: BLE001  the other ranks must learn of any failure
             self.problem = reason(error)
             self.took_s = time.monotonic() - began_at
@@ -221,10 +226,6 @@ class Writes:
 
 def _nodes() -> int:
     return int(os.environ.get("GROUP_WORLD_SIZE", "1"))
-
-
-def outlives_host(medium: Medium, *, is_local: bool) -> bool:
-    return copying.storage_outlives_host(medium, is_local=is_local, nodes=_nodes())
 
 
 def place_of(files: Files) -> str:

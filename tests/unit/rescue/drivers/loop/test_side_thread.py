@@ -3,14 +3,17 @@
 import itertools
 import threading
 import time
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 import torch
+from torch.distributed import HashStore
 
 import rdzv
 from rdzv.compat import torch_private
 from rdzv.rescue.budget.costly_values import CostlyValues, Decision
+from rdzv.rescue.drivers.loop import channel
 from rdzv.rescue.drivers.loop.agreement import Agreement
 from rdzv.rescue.drivers.loop.run import LoopRun
 from rdzv.rescue.run import Run
@@ -102,3 +105,14 @@ def test_rows_that_cannot_be_attached_end_the_rescue_through_a_vote(job, caplog,
     monkeypatch.setattr(Agreement, "_confirm", Mock(side_effect=OSError("no memory")))
     train(Script())
     assert "cannot save this training: its shards cannot be copied" in caplog.text
+
+
+def test_no_rank_waits_for_one_that_has_abandoned_the_channel(monkeypatch):
+    monkeypatch.setattr(channel, "ASK_MIN_S", 0)
+    failed = channel.SideChannel()
+    waiting = channel.SideChannel()
+    failed._round_store = waiting._round_store = HashStore()
+    vote = waiting.thread.submit(lambda: waiting._wait(SimpleNamespace(is_completed=bool, wait=bool)))
+    failed.thread.submit(lambda: failed.abandon("no memory"))
+    with pytest.raises(ConnectionError, match="on rank 0, no memory"):
+        vote.result(60)
