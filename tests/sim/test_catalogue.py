@@ -20,9 +20,10 @@ from rdzv.rescue import resuming
 from rdzv.rescue.catalogue import errands, posting
 from rdzv.rescue.catalogue.core import choice, copying, owner, recognition, retention, waiting
 from rdzv.rescue.catalogue.places import files, folder, lineages, place
-from rdzv.rescue.stores.slots import writes
+from rdzv.rescue.stores.slots import pace, writes
 from tests.mutations import mutated
-from tests.sim.catalogue.histories import HISTORIES, PLACES, History, all_calls, drawn
+from tests.sim.catalogue.histories import HISTORIES, PLACES, History, all_calls, drawn, job
+from tests.sim.catalogue.jobs import CRASH, DEATH, FIRST_DEATH, KILL, LEAVE, Round
 from tests.sim.catalogue.storage import KINDS, Fault
 from tests.slow import HUNT, SEED, deep, slow
 
@@ -48,6 +49,15 @@ def test_unknown_is_not_absent_so_a_later_job_gets_the_unread_step(name, kind):
     assert history.resumed == [0, 0, 9]
     (alert,) = history.machines.alerts
     assert "Transport endpoint is not connected" in alert
+
+
+@pytest.mark.parametrize("slots", [1, deep(2)])
+@pytest.mark.parametrize("kind", ["own disks", *map(deep, PLACES)])
+def test_few_slots_survive_each_kind_of_fault(monkeypatch, kind, slots):
+    monkeypatch.setattr(pace, "slots_that_fit", lambda *_, **__: slots)
+    rounds = [Round(12, end) for end in (KILL, FIRST_DEATH, LEAVE, DEATH, CRASH)]
+    resumed = History([job(*rounds)], kind).play().resumed[: len(rounds)]
+    assert resumed == sorted(set(resumed))
 
 
 @pytest.mark.timeout(3600)

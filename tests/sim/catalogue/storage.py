@@ -128,7 +128,7 @@ class Storage:
             return file
 
         def usage(path):
-            return SimpleNamespace(free=0 if self.is_full and self._is_shared(path) else 1 << 40)
+            return SimpleNamespace(total=1 << 40, free=0 if self.is_full and self._is_shared(path) else 1 << 40)
 
         for name in _CALLS:
             patch.setattr(os, name, self._faulty(getattr(os, name)))

@@ -55,6 +55,8 @@ def test_writes_are_rarer_if_they_are_slow_and_if_the_job_is_small(took_s, nodes
     assert round(pace.rest_s(took_s, nodes) / 60) == minutes
 
 
-@pytest.mark.parametrize(("free", "surge", "count"), [(60, 0, 3), (59, 0, 2), (39, 0, 0), (100, 60, 2), (100, 80, 0)])
+@pytest.mark.parametrize(
+    ("free", "surge", "count"), [(60, 0, 3), (59, 0, 2), (39, 0, 1), (19, 0, 0), (100, 60, 2), (100, 90, 0)]
+)
 def test_slots_take_half_of_the_free_memory_and_leave_room_for_the_peak(free, surge, count):
     assert pace.slots_that_fit(10, pace.room_for_slots(free, surge_bytes=surge), pace.SLOTS) == count
