@@ -140,7 +140,7 @@ class Service:
     def _write(self, request: calls.Write, call: Call) -> float:
         began_at = time.monotonic()
         shard = InSlot(Slot(call.fds[0]), request.shard)
-        if request.is_local and not self.node.settings.bucket:
+        if request.is_local:
             self.node.unshared.add(request.shard.training)
         if request.to_folder:
             Writer(

@@ -236,7 +236,9 @@ def store(files: Files, slot: Slot, label: Label) -> float:
     """Write a shard to the bucket, or else to the folder. Return the seconds. Raises Refused and OSError."""
     if not job.present().bucket:
         return filing.write(posting.door(), files, slot, label)
-    request = mover_calls.Write(stem=os.fsencode(files.training), shard=mover_calls.keyed(label))
+    request = mover_calls.Write(
+        stem=os.fsencode(files.training), shard=mover_calls.keyed(label), is_local=files.is_local
+    )
     return remote.call(request, [slot.fd], stall_s=mover_calls.TRANSFER_S)
 
 
