@@ -1,10 +1,5 @@
 """Hand a worker's errands to its mover.
 
-Rule "No step waits": Once it trains, a worker's training thread touches no file of the rescue. The mover makes the
-changes, and the thread waits for it only before a save of the script, for a few seconds at most.
-Why: The script may not use that file server, so under torchrun its outage would cost nothing.
-Checked in tests/unit/mover/test_clerk.py.
-
 An errand is in the door when `post` returns, so it outlives a worker that is killed. Without a mover, or under a
 launcher before release 0.9, the worker runs its errands by itself.
 """
@@ -57,7 +52,13 @@ def clerk() -> Door | None:
 
 
 def post(*new: Errand) -> None:
-    """Let errands run in their order. One that fails makes the job go back further, and raises nothing."""
+    """Let errands run in their order. One that fails makes the job go back further, and raises nothing.
+
+    Rule "No step waits": Once it trains, a worker's training thread touches no file of the rescue. The mover makes the
+    changes, and the thread waits for it only before a save of the script, for a few seconds at most.
+    Why: The script may not use that file server, so under torchrun its outage would cost nothing.
+    Checked in tests/unit/mover/test_clerk.py.
+    """
     with _posting:
         _unsent.extend(new)
         mover = clerk()

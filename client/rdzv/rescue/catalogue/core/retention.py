@@ -1,10 +1,4 @@
-"""Which saved steps are deleted or marked. Pure.
-
-Rule "Saved steps stay": A job deletes only the steps that it has written, continued, or passed as the same run, and
-never those of a live job. Only a success or a later step does so, apart from the limits on age and disk.
-Why: Neither another run of a sweep nor a command that is repeated by mistake may cost a run its steps.
-Checked in tests/sim/test_catalogue.py.
-"""
+"""Which saved steps are deleted or marked. Pure."""
 
 from __future__ import annotations
 
@@ -127,7 +121,13 @@ def life_of(*, has_left: bool, idle_s: float) -> Life:
 
 
 def at_end(end: JobEnd, trainings: Sequence[Training]) -> Sweep:
-    """Return which trainings of a folder or a bucket a job removes when it ends."""
+    """Return which trainings of a folder or a bucket a job removes when it ends.
+
+    Rule "Saved steps stay": A job deletes only the steps that it has written, continued, or passed as the same run, and
+    never those of a live job. Only a success or a later step does so, apart from the limits on age and disk.
+    Why: Neither another run of a sweep nor a command that is repeated by mistake may cost a run its steps.
+    Checked in tests/sim/test_catalogue.py.
+    """
     own = [training for training in trainings if _is_own(end, training)]
     others = [training for training in trainings if training not in own and training.key not in end.spared]
     reasons = [(training, _why_useless(end, training, own)) for training in others]
