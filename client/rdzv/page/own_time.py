@@ -25,6 +25,7 @@ T = TypeVar("T")
 SAMPLE_S = 0.04
 GOLDEN = 0.618034  # varies the pauses, so that they never follow the rhythm of the steps
 FRAMES = 64
+REUSED_MAX = 16  # samples with one reading of the stack
 _WAITS = ("/torch/distributed/", "/torch/nn/parallel/", "/torch/autograd/", "/torch/_ops.py")
 _OURS = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _LOADS = ("/utils/data/dataloader.py", "/stateful_dataloader.py", "/data/resumable_iterable.py")
@@ -42,10 +43,14 @@ def start(words: memoryview[int]) -> bool:
 
 def _sample(words: memoryview[int], thread: int, clock: int) -> None:
     last: tuple[int, int] | None = None
+    files: list[str] = []
     for count in itertools.count():
         time.sleep(SAMPLE_S * (0.5 + count * GOLDEN % 1))
         try:
-            files, now = read_stack(thread, frames.file_of), (time.monotonic_ns(), time.clock_gettime_ns(clock))
+            now = time.monotonic_ns(), time.clock_gettime_ns(clock)
+            # A thread that has not run has the same stack. A coarse clock may hide a short run, so that has a limit.
+            if last is None or now[1] != last[1] or count % REUSED_MAX == 0:
+                files = read_stack(thread, frames.file_of)
         except (KeyError, OSError):
             return
         if last is not None and words[Word.TALLY_AT]:

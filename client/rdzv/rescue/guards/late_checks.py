@@ -25,6 +25,7 @@ from rdzv.state import finite
 
 _USING = ((Module, "state_dict"), (Module, "eval"), (torch, "save"))
 _DESTROYING = frozenset(("os.remove", "os.rename", "os.truncate", "shutil.rmtree"))  # audit events
+_OF_FILES = _DESTROYING | {"open"}
 
 
 def destroys(event: str, args: tuple[Any, ...]) -> bool:
@@ -75,7 +76,7 @@ class LateChecks:
         return self._thread == (os.getpid(), threading.get_ident())
 
     def _before_event(self, event: str, args: tuple[Any, ...]) -> None:
-        if destroys(event, args):
+        if event in _OF_FILES and destroys(event, args):  # each hash of a tensor comes here, by its `id()`
             self._before_write()
 
     def _settle_here(self) -> None:
