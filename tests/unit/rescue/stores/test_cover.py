@@ -22,7 +22,7 @@ class Host(NamedTuple):
 
 HOSTS = {
     "4 A100": Host(4, 512 * GIB, 2e12),
-    "4 A100, --mem=256G": Host(4, 256 * GIB, 2e12),
+    "4 A100 with 256 GB": Host(4, 256 * GIB, 2e12),
     "g6e.12xlarge": Host(4, 384 * GIB, 3.8e12),
     "p4d": Host(8, 1152 * GIB, 8e12),
     "p5": Host(8, 2048 * GIB, 30e12),
@@ -32,7 +32,7 @@ JOBS = [
     (0.3, "4 A100", 4),
     (8, "p5", 1),
     (8, "g6e.12xlarge", 1),
-    (8, "4 A100, --mem=256G", 1),
+    (8, "4 A100 with 256 GB", 1),
     (8, "p5", 2),
     (8, "g6e.12xlarge", 2),
     (8, "4 A100", 2),
