@@ -52,9 +52,10 @@ def cgroup():
     ("states", "line", "resumes"),
     [
         (5.0, "memory for only 2 copies .* also repeats the steps of that pause", True),
-        (1.5, "cannot save this training: two copies .* repeats the steps since the script's last checkpoint", False),
+        (3.0, "memory for only one copy .* goes back to the last write", True),
+        (1.5, "cannot save this training: one copy .* repeats the steps since the script's last checkpoint", False),
     ],
-    ids=["two slots", "none"],
+    ids=["two slots", "one slot", "none"],
 )
 def test_a_job_in_a_small_cgroup_trains_on(jobs, cgroup, states, line, resumes):
     enter = ("sh", "-c", 'echo $$ > "$0" && exec "$@"', str(cgroup / "cgroup.procs"))
