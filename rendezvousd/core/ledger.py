@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from rendezvousd.common.hosts import BadHost
 from rendezvousd.core.streak import Count, Digest, Seconds
 
-BYTES_MAX = 10240  # each node gets the ledger in its memo. This is enough for about 100 faults
+BYTES_MAX = 10240  # each node gets the ledger in its memo. This is enough for 40 to 100 faults, by their texts
 HOST_FAULTS_MAX = 20  # a host that fails in a loop must not displace the others
 
 
