@@ -44,6 +44,20 @@ SEQ_TAG = bytes([31 << 3 & 0x7F | 0x80 | 1, 31 >> 4])
 _NEIGHBOUR = b"\xd2\x01%c%c%b"
 # How long the common part of a job's answers, which has a countdown, is used again (s).
 COMMON_FRESH_S = 0.5
+# How long a memo is repeated if it has changed without a new revision, so that no node can confirm it (s).
+MEMO_REPEATED_S = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Memo:
+    """The memo of a large job. It may have many KiB, so a node receives it only until it has confirmed a revision."""
+
+    data: bytes  # a DesiredState without other fields
+    revision: int  # the first one that was sent with it
+    repeated_until_at: float
+
+    def confirmed_by(self, now: float) -> int:
+        return self.revision + 1 if now < self.repeated_until_at else self.revision
 
 
 @dataclass(slots=True)
@@ -62,6 +76,7 @@ class _Common:
     failure: bytes  # empty: it has no text
     failure_since: int
     heirs: tuple[Peer, ...]
+    memo: _Memo | None  # None: `whole` and `brief` have it, if there is one
     waiting: bytes = b""  # the status of all nodes that wait alike; empty: not made yet
     assigned: pb.DesiredState | None = None  # the status of the last member, in which only the seat differs
 
@@ -91,6 +106,9 @@ class Renderer:
         common = self._common_of(job_entry)
         is_brief = common.failure and self.engine.has_applied(run_id, uid, common.failure_since)
         own = self._own_bytes(job_entry, common, uid)
+        memo = common.memo
+        if memo is not None and not self.engine.has_applied(run_id, uid, memo.confirmed_by(self.engine.now())):
+            own += memo.data
         return b"".join((common.brief if is_brief else common.whole, own, SEQ_TAG, seq))
 
     def _outside(self, job_entry: JobEntry, waiter: Waiter) -> bytes:
@@ -154,6 +172,7 @@ class Renderer:
             message.successors.extend(self.engine.successors.of(job))
         add_work(message, job)
         add_verdict(message, job)
+        memo = _take_memo(message, last, now) if job_entry.is_large else None
         add_hosts(message, job, now)
         add_alerts(message, job)
         message.watermark.CopyFrom(watermark_pb(job.watermark, job.uid))
@@ -173,7 +192,7 @@ class Renderer:
         if failure:
             last_failure.text = ""
             brief = message.SerializeToString()
-        return _Common(job, job_entry.revision, now + COMMON_FRESH_S, whole, brief, failure, since, staying(job))
+        return _Common(job, job_entry.revision, now + COMMON_FRESH_S, whole, brief, failure, since, staying(job), memo)
 
     def _own_bytes(self, job_entry: JobEntry, common: _Common, uid: NodeUid) -> bytes:
         job, engine = job_entry.job, self.engine
@@ -208,6 +227,20 @@ class Renderer:
         elif is_alike:
             common.waiting = data
         return data
+
+
+def _take_memo(message: pb.DesiredState, last: _Common | None, now: float) -> _Memo | None:
+    """Remove the memo from the common part of the answers, and return it."""
+    if not message.work.verdict.memo:
+        return None
+    apart = pb.DesiredState()
+    apart.work.verdict.memo = message.work.verdict.memo
+    message.work.verdict.memo = b""
+    data = apart.SerializeToString()
+    if last is not None and last.memo is not None and last.memo.data == data:
+        return last.memo
+    is_new_revision = last is None or last.revision != message.revision
+    return _Memo(data, message.revision, now if is_new_revision else now + MEMO_REPEATED_S)
 
 
 def _partners_bytes(job: Job, uid: NodeUid, heirs: tuple[Peer, ...]) -> bytes:

@@ -3044,7 +3044,7 @@ class Verdict(google.protobuf.message.Message):
     has_aside: builtins.bool
     """a rescue that was set aside is further than the training"""
     memo: builtins.bytes
-    """the daemon's own state, at most 32 KiB. Keep the newest one, and return it in `Work.memo`"""
+    """the daemon's own state, at most 32 KiB. Return the last nonempty one in `Work.memo`"""
     def __init__(
         self,
         *,

@@ -5,14 +5,22 @@ from __future__ import annotations
 import asyncio
 import gc
 
+from msgspec.structs import replace
+
+from rdzv.node.agent import verdicts
 from rendezvousd.common.model import WorkerGroupPhase
+from rendezvousd.common.verdicts import Verdict
 from rendezvousd.core.events import CloseRequested
+from rendezvousd.core.memo import from_memo
 from rendezvousd.core.model import Failure, JobSpec, WorkerGroupStatus
+from rendezvousd.core.streak import Streak
+from rendezvousd.engine import delivery
 from rendezvousd.engine.actor import Engine
-from rendezvousd.rpc.render import Renderer
+from rendezvousd.rpc.render import MEMO_REPEATED_S, Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.sim.engine_sim import TIMING, SimNode, beating, engine_running, pair
 from tests.simloop import simulate
+from tests.unit.node.agent.agent_node import AgentSim
 
 
 def sent_cause(renderer: Renderer, node: SimNode) -> pb.BreakCause:
@@ -85,6 +93,46 @@ def test_a_node_that_joins_later_receives_the_text_too() -> None:
             assert sent_cause(renderer, late).failure.text == "b divides by zero"
 
     simulate(story())
+
+
+def test_a_large_job_repeats_its_memo_only_until_a_node_has_it(monkeypatch) -> None:
+    async def story() -> None:
+        async with engine_running() as (engine, _):
+            nodes = await three(engine)
+            monkeypatch.setattr(delivery, "SMALL_MAX", 2)
+            renderer = Renderer(engine)
+            entry = engine.job_entry("job")
+
+            def sent_with(node: SimNode, streak: Streak) -> Streak | None:
+                entry.job = replace(entry.job, work=replace(entry.job.work, streak=streak))
+                verdict = pb.DesiredState.FromString(renderer.desired_state("job", node.uid, bytes(8))).work.verdict
+                assert verdict.round == streak.round
+                return from_memo(verdict.memo).streak if verdict.memo else None
+
+            late = SimNode(engine, "late", spec=nodes[0].spec)
+            late.report(seen=0)
+            await beating(nodes, 0.05)
+            first = Streak(round=1)
+            assert sent_with(late, first) == first
+            late.report()
+            await beating(nodes, 0.05)
+            assert sent_with(late, first) is None
+
+            changed = Streak(round=1, age_s=5.0)
+            assert sent_with(late, changed) == changed
+            for node in nodes:
+                node.report()
+            await beating([*nodes, late], MEMO_REPEATED_S + 1)
+            assert late.uid in entry.job.nodes
+            assert sent_with(late, changed) is None
+
+    simulate(story())
+
+
+def test_a_node_keeps_a_memo_that_a_reply_omits() -> None:
+    agent = replace(AgentSim().running().agent, verdict=Verdict(round=1, memo=b"kept"))
+    desired = replace(agent.desired_state, work=replace(agent.desired_state.work, verdict=Verdict(round=1)))
+    assert verdicts.received(agent, desired).verdict.memo == b"kept"
 
 
 def test_nothing_is_cached_for_removed_jobs() -> None:

@@ -20,8 +20,9 @@ def received(agent: Agent, desired: DesiredState) -> Agent:
     is_other_job = bool(desired.job_uid) and desired.job_uid != agent.watermark.job_uid
     if is_other_job or desired.work.verdict.round > agent.verdict.round:
         return replace(agent, verdict=desired.work.verdict)
-    if desired.work.verdict.round == agent.verdict.round and desired.work.verdict.memo != agent.verdict.memo:
-        return replace(agent, verdict=replace(agent.verdict, memo=desired.work.verdict.memo))  # a host's standing
+    memo = desired.work.verdict.memo  # the daemon of a large job omits one that the node has
+    if desired.work.verdict.round == agent.verdict.round and memo and memo != agent.verdict.memo:
+        return replace(agent, verdict=replace(agent.verdict, memo=memo))  # a host's standing
     return agent
 
 
