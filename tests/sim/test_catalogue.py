@@ -157,7 +157,7 @@ BUGS = {
         "an old snapshot",
         "folder",
         "Whole step",
-        (files.Files.write, "self.add_small(shard, small())", "pass"),
+        (files.Files._write, "self.add_small(shard, small())", "pass"),
     ),
     "a side file is not flushed": (
         "a blip of the partner",

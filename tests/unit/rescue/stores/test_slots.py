@@ -401,6 +401,18 @@ def test_the_step_before_takes_no_room_from_the_next_write(rank, monkeypatch, sn
     assert [shard.name.step for shard in rank.files.labels()] == kept
 
 
+def test_the_step_before_gives_way_to_a_write_that_exceeds_a_quota(rank, monkeypatch):
+    def fsync(_):
+        if len(list(rank.files.path.glob("*/*.shard"))) >= 2 and any(rank.files.path.glob("*/*.tmp")):
+            raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    for _ in range(5):
+        rank.step()
+        rank.keeper.file_now()
+    assert [shard.name.step for shard in rank.files.labels()] == [4, 5]
+
+
 def test_a_frozen_host_removes_no_snapshot_of_a_later_round(rank):
     rank.step(2)
     rank.keeper.file_now()

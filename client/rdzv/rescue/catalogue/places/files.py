@@ -10,6 +10,7 @@ NAME.shards/*.promise              the heads of the slots that a launcher will w
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 import shutil
@@ -96,6 +97,21 @@ class Files:
         self.require_room(shard)
         if self.free_bytes() < room_needed(self.bytes_of(shard)) + SPARE_BYTES:
             self.discard_spare()
+        try:
+            self._write(slot, shard, on_progress, small)
+        except OSError as error:
+            if error.errno != errno.EDQUOT:  # the free bytes do not show a user's quota
+                raise
+            self.discard_spare()
+            self._write(slot, shard, on_progress, small)
+
+    def _write(
+        self,
+        slot: Slot,
+        shard: Label,
+        on_progress: Callable[[], object],
+        small: Callable[[], Mapping[str, Path | bytes]],
+    ) -> None:
         target = self.of(shard)
         privacy.make(self.path.parent)
         target.parent.mkdir(parents=True, exist_ok=True)
