@@ -1,5 +1,6 @@
 """Our files stay out of the script's folder, and give way to the script's own."""
 
+import errno
 import json
 import os
 import shutil
@@ -8,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from rdzv import worker
+from rdzv.rescue.catalogue.places.disk import step_of
 from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.files import places, room
 from rdzv.state.exchange import Exchange
@@ -112,3 +114,14 @@ def test_a_known_training_keeps_its_folder_when_the_disk_is_full(tmp_path, monke
     monkeypatch.setattr(os, "posix_fallocate", os.posix_fallocate if can_overwrite else full)
     folder = places.agree(Exchange(), [stem], takes_rank_0s=True)
     assert (folder.stem, folder.is_of_this_round()) == (stem, can_overwrite)
+
+
+def test_a_rescue_whose_record_cannot_be_read_does_not_count_as_none(tmp_path, monkeypatch):
+    def load(_, ending=".json"):
+        if ending == ".wrote":
+            raise OSError(errno.EIO, "Input/output error")
+        return {}
+
+    monkeypatch.setattr(Folder, "load", load)
+    with pytest.raises(OSError, match="Input/output"):
+        step_of(Folder(tmp_path / "training"))

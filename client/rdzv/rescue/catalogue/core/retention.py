@@ -144,7 +144,8 @@ def _is_own(end: JobEnd, training: Training) -> bool:
         return True
     if training.key not in end.listed:
         return False
-    is_interrupted = training.course is not None and not training.has_ended and training.size > 0
+    has_state = training.furthest is not None or training.size > 0
+    is_interrupted = training.course is not None and not training.has_ended and has_state
     return training.owner.job == end.seeker.owner.job or not (is_interrupted or training.life is Life.ALIVE)
 
 

@@ -80,7 +80,7 @@ def aside_of(folder: Folder) -> Folder:
 def step_in(folder: Folder) -> KeptStep | None:
     """Return the step that a later job would get from these files. None: there is none. Raises OSError."""
     found = []
-    wrote = folder.last_rescue()
+    wrote = folder.load_last_rescue()
     if isinstance(wrote.get("step"), int):
         found.append(KeptStep(wrote["step"], wrote["written_ns"]))
     best = entries.best(Disk().entries(str(folder.stem)))

@@ -165,8 +165,14 @@ class Folder:
 
     def last_rescue(self) -> dict[str, Any]:
         """Return the record of the last rescue. Empty: there is none, or the script has written its own file there."""
-        wrote = self.read(".wrote")
-        with suppress(OSError, KeyError):
+        with suppress(OSError):
+            return self.load_last_rescue()
+        return {}
+
+    def load_last_rescue(self) -> dict[str, Any]:
+        """The same for a caller that must not take an error for absence. Raises OSError."""
+        with suppress(*ABSENT, Damaged, KeyError):
+            wrote = self.load(".wrote")
             path = Path(wrote["path"])
             if wrote["written_ns"] == (path.stat().st_mtime_ns if wrote["version"] == 1 else _written_ns(path)):
                 return wrote

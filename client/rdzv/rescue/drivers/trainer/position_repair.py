@@ -6,6 +6,7 @@ from typing import Any
 
 from rdzv import reporting
 from rdzv.compat import torch_private
+from rdzv.compat.swallowed import log_swallowed
 from rdzv.rescue import launcher_link
 from rdzv.rescue.check.differences import Part
 from rdzv.rescue.check.steps import checksum_of
@@ -66,4 +67,5 @@ class PositionRepair:
             source.arrive()
             return source.take()
         except StopIteration:
+            log_swallowed()
             return None
