@@ -6,13 +6,14 @@
 # a host is lost, or the exit code says that this helps. The disks of the hosts are gone then, so the snapshots of
 # --rescue are in a bucket. SkyPilot creates it, and its name must be unique in the cloud. The task id stays the same
 # after a recovery, so the new hosts continue from there. Let your script save its own files below /checkpoints, which
-# is the same bucket. For Google Cloud, write `store: gcs` and gs://.
+# is the same bucket. For Google Cloud, write `infra: gcp`, `store: gcs`, gs:// and --drain-notices=gcp.
 
 name: train
 num_nodes: 2
 workdir: .
 
 resources:
+  infra: aws
   accelerators: H100:8
   use_spot: true
   job_recovery:
@@ -30,11 +31,11 @@ file_mounts:
 secrets:
   RENDEZVOUSD_TOKEN: null
 
-setup: pip install '.[torch,demo,bucket]' boto3  # boto3 reads the credentials in ~/.aws
+setup: pip install '.[torch,demo,bucket]'
 
 run: |
   export RENDEZVOUSD_LINEAGE=$SKYPILOT_TASK_ID
   rdzvrun --rescue --nnodes=$SKYPILOT_NUM_NODES --nproc-per-node=$SKYPILOT_NUM_GPUS_PER_NODE --max-restarts=3 \
     --node-rank=$SKYPILOT_NODE_RANK --master-addr="$(echo "$SKYPILOT_NODE_IPS" | head -n 1)" \
-    --rescue-dir="s3://$BUCKET/rescues" \
+    --rescue-dir="s3://$BUCKET/rescues" --drain-notices=aws --drain-grace=110 \
     examples/digits.py

@@ -11,6 +11,7 @@
 #SBATCH --ntasks-per-node=1
 #SBATCH --gpus-per-node=8
 #SBATCH --cpus-per-task=64
+#SBATCH --mem=0
 #SBATCH --no-kill
 #SBATCH --time=24:00:00
 #SBATCH --signal=B:USR1@300

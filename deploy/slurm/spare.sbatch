@@ -9,6 +9,7 @@
 #SBATCH --ntasks-per-node=1
 #SBATCH --gpus-per-node=8
 #SBATCH --cpus-per-task=64
+#SBATCH --mem=0
 #SBATCH --no-kill
 #SBATCH --no-requeue
 #SBATCH --time=24:00:00
@@ -29,7 +30,9 @@ ask_for_spare='
     echo "$host" >>"slurm-$FIRST_JOB.replaced"
     avoid=$({ squeue --noheader --jobs="$FIRST_JOB" --format=%N,%x; cat "slurm-$FIRST_JOB.replaced"; } | paste -sd,)
     env -u SLURM_NTASKS -u SLURM_NPROCS -u SLURM_CPU_BIND \
-      sbatch --job-name="spare-$FIRST_JOB" --nodes=1 --exclude="$avoid" "slurm-$FIRST_JOB.sbatch" "$FIRST_JOB" "$NODES"
+      sbatch --job-name="spare-$FIRST_JOB" --nodes=1 --exclude="$avoid" --partition="$SLURM_JOB_PARTITION" \
+      ${SLURM_JOB_ACCOUNT:+"--account=$SLURM_JOB_ACCOUNT"} ${SLURM_JOB_QOS:+"--qos=$SLURM_JOB_QOS"} \
+      "slurm-$FIRST_JOB.sbatch" "$FIRST_JOB" "$NODES"
   done'
 
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" --output=slurm-%j-%N.out \

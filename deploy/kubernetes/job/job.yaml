@@ -51,7 +51,8 @@ spec:
             # If the Job is deleted and created again, its new pods do not join the old ones.
             - name: JOB_UID
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
-            - {name: PET_RDZV_CONF, value: submission=$(JOB_UID)}
+            # A new host with GPUs may take long, and the pods that wait for it have the only snapshots.
+            - {name: PET_RDZV_CONF, value: "submission=$(JOB_UID),join_timeout=3600"}
             - {name: RENDEZVOUSD_LINEAGE, value: $(JOB_UID)}  # new pods of this Job resume from its rescue
             - {name: RENDEZVOUSD_TOKEN_FILE, value: /etc/rendezvousd/tokens}
             - {name: TORCHELASTIC_HEALTH_CHECK_PORT, value: "8080"}
@@ -63,6 +64,7 @@ spec:
             failureThreshold: 6
           # resources:
           #   limits: {nvidia.com/gpu: 8}
+          #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # also for snapshots: docs/kubernetes.md
           volumeMounts:
             - {name: shared-memory, mountPath: /dev/shm}
             # - {name: output, mountPath: /output}

@@ -55,6 +55,8 @@ spec:
                         fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}
                     - name: RENDEZVOUSD_TOKEN  # the same on all nodes, and other jobs do not have it
                       valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
+                    # A new host with GPUs may take long, and the pods that wait for it have the only snapshots.
+                    - {name: PET_RDZV_CONF, value: join_timeout=3600}
                     - name: RENDEZVOUSD_LINEAGE  # new pods of this JobSet resume from its rescue
                       valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
                     - {name: TORCHELASTIC_HEALTH_CHECK_PORT, value: "8080"}
@@ -66,6 +68,7 @@ spec:
                     failureThreshold: 6
                   # resources:
                   #   limits: {nvidia.com/gpu: 8}
+                  #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # also for snapshots: docs/kubernetes.md
                   volumeMounts:
                     - {name: shared-memory, mountPath: /dev/shm}
                     # - {name: output, mountPath: /output}

@@ -51,6 +51,8 @@ spec:
                           valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
                         - name: RENDEZVOUSD_TOKEN  # the same on all nodes, and other jobs do not have it
                           valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
+                        # A new host with GPUs may take long, and the pods that wait for it have the only snapshots.
+                        - {name: PET_RDZV_CONF, value: join_timeout=3600}
                         - name: RENDEZVOUSD_LINEAGE  # new pods of this JobSet resume from its rescue
                           valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
                         - {name: TORCHELASTIC_HEALTH_CHECK_PORT, value: "8080"}

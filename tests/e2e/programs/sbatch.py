@@ -24,7 +24,7 @@ def wants(script: Path) -> argparse.Namespace:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(allow_abbrev=False)
-    for name in ("job-name", "time", "open-mode", "signal"):
+    for name in ("job-name", "time", "open-mode", "signal", "mem"):
         parser.add_argument(f"--{name}")
     for name in ("nodes", "ntasks-per-node", "gpus-per-node", "cpus-per-task"):
         parser.add_argument(f"--{name}", type=int)

@@ -126,6 +126,7 @@ def test_the_task_for_skypilot(jobs: JobHarness, hosts: Sequence[NamedHost]) -> 
     env = {**PLATFORMS["SkyPilot"].env, "SKYPILOT_NUM_GPUS_PER_NODE": "1", "RENDEZVOUSD_TOKEN": "0123456789abcdef"}
     env |= {"BUCKET": "bucket", "SKYPILOT_TASK_ID": "task-1", "AWS_ENDPOINT_URL": "http://127.0.0.1:9"}  # it is away
     env |= {"AWS_ACCESS_KEY_ID": "dummy", "AWS_SECRET_ACCESS_KEY": "dummy"}
+    env["AWS_EC2_METADATA_SERVICE_ENDPOINT"] = env["AWS_ENDPOINT_URL"]
     nodes = [
         start(jobs, host, run.replace("examples/digits.py", "train.py"), {**env, "SKYPILOT_NODE_RANK": str(rank)})
         for rank, host in enumerate(hosts)

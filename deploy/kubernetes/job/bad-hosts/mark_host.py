@@ -29,7 +29,8 @@ def marker(host: str, line: str) -> dict[str, object]:
         "metadata": {
             "generateName": "bad-host-",
             "labels": {"rendezvousd/bad-host": "true"},
-            "annotations": {"rendezvousd/reason": line},
+            # A pod without a controller would keep the autoscaler from removing the host.
+            "annotations": {"rendezvousd/reason": line, "cluster-autoscaler.kubernetes.io/safe-to-evict": "true"},
         },
         "spec": {
             "nodeName": host,
