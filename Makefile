@@ -60,6 +60,10 @@ WEED = build/seaweedfs/bin/weed
 $(WEED):
 	micromamba create --quiet --yes --prefix '$(abspath build/seaweedfs)' --channel conda-forge seaweedfs
 
+.PHONY: azurite
+azurite:  ## install the emulator of Azure's storage in build/; needs npm
+	npm install --silent --no-audit --no-fund --ignore-scripts --prefix build/azurite azurite
+
 # Chaos has limits for pauses of the training, so it does not share the machine with other tests.
 test-system: $(VENV)/.installed $(WEED)  ## run the tests that need root or the programs that .ci/run installs
 	$(PYTEST) -n 4 -m 'system and not slow' --no-skips $(FOLDERS)

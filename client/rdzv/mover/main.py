@@ -17,6 +17,7 @@ from rdzv.mover import door
 from rdzv.mover.node import Node
 from rdzv.mover.service import Service
 from rdzv.mover.settings import DOOR_FD, READY, VARIABLE, Settings
+from rdzv.rescue.stores.slots import memory
 
 DISK_POLL_S = 0.5
 
@@ -24,8 +25,9 @@ DISK_POLL_S = 0.5
 def main() -> None:
     for number in signal_state.IGNORED:  # a scheduler may signal all processes, and the hand-over comes after that
         signal.signal(number, signal.SIG_IGN)
-    with suppress(OSError):  # if memory runs out too quickly for the watch, the copies still go first
-        Path("/proc/self/oom_score_adj").write_text("1000")
+    if not memory.is_killed_as_group():
+        with suppress(OSError):  # if memory runs out too quickly for the watch, the copies still go first
+            Path("/proc/self/oom_score_adj").write_text("1000")
     settings = Settings(**json.loads(os.environ[VARIABLE]))
     logging.basicConfig(format="%(message)s")
     if settings.is_verbose:  # not for other libraries, which would log credentials

@@ -156,7 +156,7 @@ class Service:
         return Writer(self.node, self._bucket, stem, call.note_progress)
 
     def _asked(self, call: Call) -> Bucket:
-        """Return the bucket for a call that makes many small requests."""
+        """Return the bucket for a call that makes many requests."""
         call.progress = lambda: self._bucket.answered
         return self._bucket
 
@@ -210,7 +210,7 @@ class Service:
 
     def _fetch(self, request: calls.Fetch, call: Call) -> Label:
         if request.source is None:
-            return _deliver(self._bucket.open(request.shard), request, call)
+            return _deliver(self._asked(call).open(request.shard), request, call)
         if self._prefetch is not None:
             self._prefetch.wait(call.note_progress)
         # This node's replica may have other offsets, so it serves a range only if it has also given the label.

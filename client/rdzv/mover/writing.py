@@ -24,6 +24,7 @@ from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.shards import Copy, InSlot, Shard
 from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.catalogue.places.small_files import files_of
+from rdzv.rescue.catalogue.places.transfers import retried
 from rdzv.state.errors import Refused
 from rendezvousd.common.memory_file import memory_file
 
@@ -101,13 +102,13 @@ class Writer:
         ranks = shard.label.ranks
         if 0 in ranks:
             owner = Owner(job=self._node.seat.job_uid, lineage=settings.lineage, chain=settings.chain, run=settings.run)
-            self._bucket.index().announce(self._stem, owner)
+            retried(lambda: self._bucket.index().announce(self._stem, owner))
         records = of_node.part(ranks)
         for ending, path in files_of(self._files.training, ranks).items():
             if ending not in records.index:
                 with suppress(FileNotFoundError):  # no saved step needs it any longer
                     records.add(ending, path.read_bytes())
-        self._bucket.write(shard, records, self._on_progress)
+        retried(lambda: self._bucket.write(shard, records, self._on_progress))
 
     @contextmanager
     def _adding_later_steps(self, shard: Label, add: Callable[[Mapping[str, bytes]], None]) -> Iterator[None]:

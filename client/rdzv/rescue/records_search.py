@@ -24,7 +24,7 @@ from rdzv.rescue.files.places import Away
 from rdzv.rescue.identity.record import checkpoints_in
 from rdzv.rescue.stores.slots import remote
 from rdzv.rescue.stores.slots.bringing import bring_records
-from rdzv.state import exchange
+from rdzv.state import exchange, meanwhile
 from rdzv.state.exchange import Exchange
 
 
@@ -90,8 +90,9 @@ def search(ranks: Exchange, outputs: Iterable[Path], used: Collection[Path], say
     """
     found = Records(present=job.present(), away=places.probe())
     posting.settle()
-    if exchange.rank() == 0 and found.present.unread_index:
-        _recall_again(found, say)
+    with meanwhile.voting(ranks.any):
+        if exchange.rank() == 0 and found.present.unread_index:
+            _recall_again(found, say)
     found.unfetched = bring_records(ranks, found.present.trainings)
     found.doubts += found.unfetched
     answers = {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,7 @@ from rdzv.rescue.saved_step import RankRow, SavedStep, Stored, rows_in
 from rdzv.rescue.stores.slots import image
 from rdzv.rescue.stores.slots.finding import Resumed
 from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
-from rdzv.state import exchange, generators, tensors, values
+from rdzv.state import exchange, generators, meanwhile, tensors, values
 from rdzv.state.declared_values import per_rank_of
 from rdzv.state.errors import Refused
 from rendezvousd.common.text import listed
@@ -175,7 +176,8 @@ class Restore:
         if self._saved.placing != self._placing:
             raise Refused("it has another mesh, or other placements")
         copiers = copiers if self._saved.size == exchange.size() else {}  # otherwise each rank reads all shards
-        image.fill({key: it for key, it in targets.items() if key not in copiers}, snapshot.images())
+        with meanwhile.voting(_is_any_busy) if snapshot.is_fetched_on_demand else nullcontext():
+            image.fill({key: it for key, it in targets.items() if key not in copiers}, snapshot.images())
         for key, (copier, count) in sorted(copiers.items()):
             sent = torch.empty(count, dtype=torch.uint8, device=exchange.group_device())
             if copier == exchange.rank() and count:
@@ -202,6 +204,10 @@ class Restore:
         for name, resize in wanted.items():
             content = resize([attached(it[name]) for it in found], exchange.rank(), exchange.size())
             vars(declared)[name] = values.fill_content(vars(declared)[name], content)
+
+
+def _is_any_busy(is_busy: bool) -> bool:
+    return bool(exchange.Exchange().greatest([is_busy])[0])
 
 
 def _overwrite(target: Tensor | None, content: Tensor, key: Key) -> None:

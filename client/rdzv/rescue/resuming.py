@@ -36,7 +36,7 @@ from rdzv.rescue.identity import deletion
 from rdzv.rescue.records_search import Records
 from rdzv.rescue.stores.slots import bringing
 from rdzv.rescue.stores.slots.finding import Resumed, Search
-from rdzv.state import exchange
+from rdzv.state import exchange, meanwhile
 from rdzv.state.exchange import Exchange
 
 _used: list[Path] = []  # the stems of this process's trainings, on rank 0
@@ -142,7 +142,8 @@ class _Attempt:
         self._places = places.places_of(request.home, self._records.away)
 
     def run(self, identity: Identity | None) -> Chosen:
-        found = None if identity is None else _recognise(self._request, identity, self._records, self._launchers)
+        with meanwhile.voting(self._ranks.any):
+            found = None if identity is None else _recognise(self._request, identity, self._records, self._launchers)
         told = doubt = None
         if found is not None:
             doubt = waiting.about_records(self._records.doubts, found.match, has_trained=bool(_trained))

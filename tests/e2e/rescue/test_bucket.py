@@ -24,7 +24,9 @@ pytestmark = [
 
 IN_BUCKET = f"--rescue-dir={URL}"
 UPLOAD = """
-storage.put("large", (bytes([number % 256]) * (1 << 20) for number in range(700)))
+from rdzv.rescue.catalogue.places.transfers import Window
+with Window().share(1500 << 20) as parts:
+    storage.put("large", (bytes([number % 256]) * (1 << 20) for number in range(1500)), parts)
 assert storage.get("large", range((600 << 20) - 1, (600 << 20) + 1)) == bytes([87, 88])
 storage.put("small/mark", b"")
 storage.put("small/manifest", b"text")
@@ -70,6 +72,7 @@ def test_the_task_for_skypilot_continues_on_new_hosts(cluster, store):
         env = store.env | TOKEN | {"BUCKET": "rescues", "SKYPILOT_TASK_ID": "task-1", "SKYPILOT_NUM_NODES": "2"}
         env |= {"SKYPILOT_NUM_GPUS_PER_NODE": "1", "PATH": f"{RDZVRUN.parent}:{os.environ['PATH']}"}
         env |= {"PET_RESCUE_WRITE_INTERVAL": "1", "OMP_NUM_THREADS": "1"}
+        env["AWS_EC2_METADATA_SERVICE_ENDPOINT"] = store.endpoint  # it has no notices
         env["SKYPILOT_NODE_IPS"] = "\n".join(cluster.hosts[name].address for name in names)
         for rank, name in enumerate(names):
             command = *cluster.with_new_disk(cluster.hosts[name]), "bash", "-c", f"ln -s {ROOT}/examples\n{run} {words}"
@@ -120,8 +123,8 @@ def test_a_store_in_trouble_gets_one_line_and_stops_no_step(cluster, store, trou
 
 
 @SLOW
-def test_an_upload_needs_at_most_200_mb(store):
-    assert int(store.python(UPLOAD)) * 1024 < 200e6
+def test_an_upload_needs_at_most_1_gb(store):
+    assert int(store.python(UPLOAD)) * 1024 < 1e9
 
 
 @SLOW

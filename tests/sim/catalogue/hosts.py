@@ -25,7 +25,7 @@ from rdzv.rescue.catalogue.errands import Errand
 from rdzv.rescue.catalogue.places import bucket, media, place, slots
 from rdzv.rescue.files import patience, room, side_files
 from rdzv.rescue.stores.slots import finding, memory, sends, step_times, writes
-from rdzv.state import exchange
+from rdzv.state import exchange, meanwhile
 from rendezvousd.common.memory_file import memory_file
 from rendezvousd.common.partners import Partners, Peer
 from tests.sim.catalogue.storage import Storage
@@ -53,6 +53,7 @@ class Machines(ExitStack):
         patch.setattr(media, "medium_of", lambda path: Medium.NETWORK if path.startswith(shared) else Medium.DISK)
         patch.setattr(memory, "free_bytes", lambda: None)
         patch.setattr(leftovers, "is_on_a_mount_point", bool)
+        patch.setattr(meanwhile, "time", self.storage.clock)
         patch.setattr(side_files, "_needs", None)
         patch.setattr(room, "_files", room._Files())
 

@@ -1,5 +1,6 @@
 """Snapshots in a mount without rename. tests/e2e/rescue/test_bucket.py has a real store."""
 
+import errno
 import json
 import os
 import threading
@@ -7,10 +8,11 @@ from dataclasses import replace
 
 import pytest
 
+from rdzv.node.launcher.rescue.job_bucket import is_mounted_bucket
 from rdzv.rescue.catalogue import mover_calls as calls
 from rdzv.rescue.catalogue.core.owner import Owner, Seeker
 from rdzv.rescue.catalogue.core.retention import JobEnd
-from rdzv.rescue.catalogue.places import storage, stored
+from rdzv.rescue.catalogue.places import storage, store_errors, stored
 from rdzv.rescue.catalogue.places.bucket import Bucket
 from rdzv.state.errors import Refused
 from tests.unit.mover.movers import body_of, label_of
@@ -179,9 +181,22 @@ def test_a_store_that_hangs_is_given_up_and_blocks_no_other_call(mover, monkeypa
     assert stored_steps(mover) == []
 
 
+def test_a_mount_that_cannot_seek_is_a_bucket_unless_it_has_a_rescue_of_release_0_8(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.ESPIPE, "Illegal seek")
+
+    assert not is_mounted_bucket(str(tmp_path))
+    monkeypatch.setattr(os, "pwrite", refuse)
+    assert is_mounted_bucket(str(tmp_path / "new"))
+    assert not list(tmp_path.iterdir())
+    (tmp_path / "out-0123abcd").mkdir()
+    (tmp_path / "out-0123abcd/abc.pt").touch()
+    assert not is_mounted_bucket(str(tmp_path))
+
+
 def test_an_error_of_a_store_has_no_secret():
     text = (
         "PUT https://me:word@store/a?sig=signed failed for hunter2hunter2: 403: <Code>Denied</Code><T>token</T>\nmore"
     )
-    line = storage.redacted(text, {"AWS_SECRET_ACCESS_KEY": "hunter2hunter2"})
+    line = store_errors.redacted(text, {"AWS_SECRET_ACCESS_KEY": "hunter2hunter2"})
     assert line == "PUT https://store/a failed for ***: 403 (Denied)"

@@ -98,6 +98,7 @@ class Options(NodeOptions):
     rescue_command: str = ""  # see Owner in rdzv.rescue.catalogue.core.owner
     rescue_run: str = ""  # the same
     rehearse: bool = False
+    rehearsed_bucket: str = ""  # that of the real job; a rehearsal only tries its keys
     rehearse_after: int = 7  # a prime, so that the rescue is inside the cycles of a script
     lineage: str = ""  # with --rescue; see Work in rendezvous.proto
     continues: bool = False  # the same

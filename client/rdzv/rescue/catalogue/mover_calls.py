@@ -22,6 +22,7 @@ from msgspec import Raw, Struct, msgpack
 from rdzv.rescue.catalogue.core.label import HEAD, Label, Name
 from rdzv.rescue.catalogue.core.retention import JobEnd
 from rdzv.rescue.job import ASIDE
+from rdzv.state import meanwhile
 from rdzv.state.errors import Refused, Unreachable
 from rendezvousd.common.memory_file import memory_file
 from rendezvousd.common.partners import Partners, Peer
@@ -405,6 +406,7 @@ def _read(line: socket.socket, size: int, silent_beats: int) -> bytearray:
     rest = memoryview(data)
     silent = 0
     while rest:
+        meanwhile.beat()
         try:
             count = line.recv_into(rest)
         except TimeoutError:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from rdzv.node.launcher.oom import moved, oom_kills
+from rdzv.rescue.stores.slots.memory import is_killed_as_group
 
 
 def tree(root: Path, files: dict[str, str]) -> str:
@@ -54,3 +55,13 @@ def test_a_kernel_without_a_count_has_killed_no_process(tmp_path: Path) -> None:
     assert not moved((0,), (0,))
     now = oom_kills()
     assert not moved(now, now)
+
+
+def test_a_mover_knows_whether_its_death_would_end_its_container(tmp_path):
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (tmp_path / "proc/self/cgroup").write_text("0::/step/task\n")
+    (step := tmp_path / "sys/fs/cgroup/step").mkdir(parents=True)
+    assert not is_killed_as_group(tmp_path)
+    for value in (0, 1):
+        (step / "memory.oom.group").write_text(f"{value}\n")
+        assert is_killed_as_group(tmp_path) == value

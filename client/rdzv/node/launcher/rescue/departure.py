@@ -6,6 +6,7 @@ import asyncio
 import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
 
 from rdzv.compat.swallowed import suppress
 from rdzv.node.agent import messages
@@ -14,11 +15,14 @@ from rdzv.node.launcher.rescue.mover_process import MoverProcess
 from rdzv.rescue.catalogue import mover_calls as calls
 from rdzv.rescue.catalogue.core.label import Label, Name
 from rdzv.rescue.catalogue.places.slots import Slot
-from rdzv.state.errors import Refused
+from rdzv.state.errors import Refused, Unreachable
+
+T = TypeVar("T")
 
 PROMISE_S = 1.0  # the next round waits for this
 LAST_PROMISE_S = 10.0  # the same if this node leaves. No mover would accept the key of the round before
 POLL_S = 0.05
+RETRY_S = 1.0
 
 
 class Departure:
@@ -30,6 +34,7 @@ class Departure:
         self.has_promised = False  # another node takes this node's shards if the job goes on without it
         self.may_lack_host = False  # since the last round
         self._process = process
+        self.grace_until = 0.0  # of the node's notice, by the clock of the event loop
         self._bucket = bucket
         self._warn = warn
         self._inform = inform
@@ -39,6 +44,7 @@ class Departure:
         self._promising: asyncio.Future[None] | None = None
         self._deliveries: set[asyncio.Future[None]] = set()
         self._is_hurried = False
+        self._has_retried = False
 
     async def promise(self, held: Sequence[tuple[Slot, Label]], *, is_only_way: bool) -> None:
         """Offer these shards to the partner, when the workers have ended. `is_only_way`: no folder could take them."""
@@ -116,7 +122,7 @@ class Departure:
 
     async def _write_copies(self, request: calls.Salvage) -> None:
         try:
-            size = await self._process.call(request, stall_s=calls.TRANSFER_S)
+            size = await self._store(request)
         except Refused as why:
             self._warn(f"cannot write the copies of another node's shards: {why}")
             return
@@ -128,13 +134,32 @@ class Departure:
         for name in dict.fromkeys(shard.name for _, shard in held):
             began_at = time.monotonic()
             shards = {shard.ranks: (slot, shard) for slot, shard in held if shard.name == name}
-            try:
-                for slot, shard in shards.values():
-                    request = calls.Write(stem=os.fsencode(shard.training), shard=calls.keyed(shard))
-                    await self._process.call(request, [slot.fd], stall_s=calls.TRANSFER_S)
-                    self._bucket.stored = shard.training
-            except Refused as why:
+            uploads = (self._upload_shard(slot, shard) for slot, shard in shards.values())
+            if why := max(await asyncio.gather(*uploads)):
                 self._warn(f"cannot write the shards of this node to {self._bucket.place}: {why}")
                 return
             size = sum(shard.end for _, shard in shards.values())
             self._inform(messages.shards_written(name.step, size, time.monotonic() - began_at, self._bucket.place))
+
+    async def _upload_shard(self, slot: Slot, shard: Label) -> str:
+        """Return why it has failed, or an empty text."""
+        try:
+            await self._store(calls.Write(stem=os.fsencode(shard.training), shard=calls.keyed(shard)), [slot.fd])
+        except Refused as why:
+            return str(why)
+        self._bucket.stored = shard.training
+        return ""
+
+    async def _store(self, request: calls.Request[T], fds: Sequence[int] = ()) -> T:
+        """Repeat a write that gets no definite answer, until the grace ends. Raises Refused."""
+        while True:
+            try:
+                return await self._process.call(request, fds, stall_s=calls.TRANSFER_S)
+            except Unreachable as why:
+                left_s = self.grace_until - asyncio.get_running_loop().time()
+                if left_s <= RETRY_S or not self._bucket.place or not self._process.is_running:
+                    raise
+                if not self._has_retried:
+                    self._has_retried = True
+                    self._warn(f"{self._bucket.place} does not answer, so this node retries for {left_s:.0f} s: {why}")
+            await asyncio.sleep(RETRY_S)

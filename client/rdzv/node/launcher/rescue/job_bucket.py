@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import secrets
 import shlex
 from collections.abc import Callable, Iterable
@@ -32,18 +33,18 @@ class JobBucket:
     """All calls belong to the event loop of the launcher. They do nothing in a job without a bucket."""
 
     def __init__(self, options: Options, process: MoverProcess, warn: Callable[[str], None]) -> None:
-        self.place = options.rescue_bucket  # a URL, or a mount without rename; empty: there is none
+        self.place = options.rescue_bucket  # a URL, or a mount without rename or seek; empty: there is none
         self.stored = ""  # the last training of which it has a snapshot
         self._options = options
         self._process = process
         self._warn = warn
 
     async def probe(self) -> None:
-        """Take the folder of `--rescue-dir` for a bucket if it cannot rename files."""
+        """Take the folder of `--rescue-dir` for a bucket if it cannot rename files, or writes them only in order."""
         folder = self._options.rescue_dir
         if folder and not self.place and not self._options.rehearse:
             with suppress(OSError, TimeoutError):
-                if await run_blocking(partial(_lacks_rename, folder), within_s=PROBE_S):
+                if await run_blocking(partial(is_mounted_bucket, folder), within_s=PROBE_S):
                     self.place = folder
 
     async def of_earlier_jobs(self) -> Answer[list[Listed]]:
@@ -102,12 +103,14 @@ class JobBucket:
                 self._warn(f"cannot {verb} the job's snapshots in {self.place}: {why}")
 
 
-def _lacks_rename(folder: str) -> bool:
-    """Return whether files in this folder can be written, but not renamed. Raises OSError."""
+def is_mounted_bucket(folder: str) -> bool:
+    """Return whether files in this folder can be written, but only in order or not renamed. Raises OSError."""
     existing = next(path for path in (Path(folder), *Path(folder).parents) if path.exists())
     probe = existing / f".rdzv-{secrets.token_hex(8)}"
     try:
-        probe.write_bytes(b"")
+        if not _can_seek(probe):
+            # Release 0.8 took this mount for a folder, and could write a survivor's rescue there.
+            return not any(Path(folder).glob("*-????????/*.pt"))
         try:
             probe = probe.rename(f"{probe}.renamed")
         except OSError as error:
@@ -116,3 +119,16 @@ def _lacks_rename(folder: str) -> bool:
     finally:
         with suppress(OSError):
             probe.unlink()
+
+
+def _can_seek(new: Path) -> bool:
+    """Write a file as a shard is written, with its head last. Raises OSError."""
+    try:
+        with new.open("wb", buffering=0) as file:
+            file.write(b"..")
+            os.pwrite(file.fileno(), b"!", 0)
+    except OSError as error:
+        if error.errno not in (errno.ESPIPE, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL):
+            raise
+        return False
+    return True

@@ -87,6 +87,7 @@ class Moving:
 
     def follow(self, agent: Agent) -> None:
         """Give the mover each new round. A later leader does not know its partners, so the first message counts."""
+        self.departure.grace_until = agent.drain_until
         desired = agent.desired_state
         last = self._process.seat
         # The dead host may have had the daemon.

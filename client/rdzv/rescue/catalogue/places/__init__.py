@@ -19,4 +19,6 @@ bucket_index.py   its trainings and their jobs
 stored.py         one shard, and its manifest
 marks.py          which snapshots are out of use
 storage.py        put, get, list and delete, also for a mount without rename
+objects.py        the same through obstore; aws.py has its settings, and store_errors.py its errors
+transfers.py      the connections, the memory and the retries of transfers
 """

@@ -16,12 +16,12 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from itertools import chain
 from typing import Any
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.catalogue.core.entries import Entry, Life, State, Training, best, entries_of, furthest
 from rdzv.rescue.catalogue.core.label import Label, Name
 from rdzv.rescue.catalogue.core.owner import Owner, course_of
@@ -33,6 +33,7 @@ from rdzv.rescue.catalogue.places.place import may_pass
 from rdzv.rescue.catalogue.places.shards import Shard
 from rdzv.rescue.catalogue.places.storage import Storage, open_storage
 from rdzv.rescue.catalogue.places.stored import Manifest, Stored, folder_of
+from rdzv.rescue.catalogue.places.transfers import Window, retried
 from rdzv.state.errors import Refused, reason
 
 READERS = 16  # of manifests
@@ -44,15 +45,19 @@ class Bucket:
 
     def __init__(self, place: str) -> None:
         self._place = place
-        self._uploading = threading.Lock()  # one at a time bounds the memory
+        self._window = Window()
+        self._uploading: dict[int, threading.Lock] = {}  # by rank, so that two callers do not upload the same shard
         self._opened: dict[str, Stored] = {}  # of the last snapshot that was read
         self.job = ""  # the uid in its marks
         self.uploaded = 0  # chunks
-        self.answered = 0  # small requests
+        self.answered = 0  # replies
 
     @cached_property
     def _storage(self) -> Storage:
-        return open_storage(self._place)
+        return open_storage(self._place, self._note_reply)
+
+    def _note_reply(self) -> None:
+        self.answered += 1
 
     def index(self) -> Index:
         return Index(self._storage)
@@ -68,16 +73,17 @@ class Bucket:
                 checksums.append(checksum)
                 yield bytes(chunk)
 
-        with self._uploading:
+        with self._uploading.setdefault(shard.label.ranks[0], threading.Lock()):
             on_progress()
             if self._look_up(shard.label) is not None:
                 return
             name = f"{folder_of(shard.label)}/{secrets.token_hex(4)}"
-            self._storage.put(f"{name}.shard", chain(body(), records.chunks.values()))
             lengths = list(map(len, records.chunks.values()))
+            with self._window.share(shard.label.end + sum(lengths)) as parts:
+                self._storage.put(f"{name}.shard", chain(body(), records.chunks.values()), parts)
             manifest = Manifest(shard=shard.label, checksums=checksums, records=records.index, record_chunks=lengths)
             on_progress()
-            self._storage.put(f"{name}.json", stored.encode(manifest))
+            retried(lambda: self._storage.put(f"{name}.json", stored.encode(manifest)))
 
     def add_steps(self, shard: Label, steps: Mapping[str, bytes]) -> None:
         """Add the records of later steps to a shard, unless it has been removed."""
@@ -189,7 +195,7 @@ class Bucket:
     def _stored(self, manifest: str) -> Stored | str:
         """Return a line for a manifest that is damaged or has gone. It costs only its own shard."""
         try:
-            return Stored(self._storage, manifest)
+            return Stored(self._storage, manifest, self._window)
         except (Refused, OSError) as error:
             if may_pass(error):
                 raise

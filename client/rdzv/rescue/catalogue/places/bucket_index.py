@@ -10,9 +10,9 @@ from __future__ import annotations
 import os
 import re
 import time
-from contextlib import suppress
 from typing import NamedTuple
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.catalogue.core.owner import Owner
 from rdzv.rescue.catalogue.core.retention import KEPT_DAYS
 from rdzv.rescue.catalogue.mover_calls import StoredTraining, key_of

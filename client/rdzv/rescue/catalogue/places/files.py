@@ -30,6 +30,7 @@ from rdzv.rescue.catalogue.places import generations, media, privacy, small_file
 from rdzv.rescue.catalogue.places.folder import forget_cached
 from rdzv.rescue.catalogue.places.place import may_pass, names_in, status_of
 from rdzv.rescue.catalogue.places.slots import Slot, chunk_buffer
+from rdzv.state import meanwhile
 from rdzv.state.errors import Refused
 from rendezvousd.common.whole_files import write_whole
 
@@ -323,6 +324,7 @@ def _body(fd: int, shard: Label) -> Iterator[memoryview]:
     buffer = chunk_buffer(min(CHUNK_BYTES, shard.end))
     at = HEAD
     while at < shard.end:
+        meanwhile.beat()
         if not (count := os.preadv(fd, [buffer[: shard.end - at]], at)):
             raise Refused(f"the shard of rank {shard.ranks[0]} is cut short")
         at += count

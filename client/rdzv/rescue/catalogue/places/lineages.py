@@ -18,7 +18,7 @@ from pathlib import Path
 from stat import S_IWOTH
 from typing import TypeVar
 
-from rdzv.compat.swallowed import suppress
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.rescue.catalogue.core.entries import Answer
 from rdzv.rescue.catalogue.core.owner import Listed, Owner
 from rdzv.rescue.catalogue.core.retention import KEPT_DAYS
@@ -150,6 +150,7 @@ class Lineage:
                 if _is_trusted(path, os.fstat(file.fileno())) and record["version"] == VERSION:
                     return remember((), (stem for stem in record["trainings"] if isinstance(stem, str)))
         except (ValueError, KeyError, TypeError, RecursionError):
+            log_swallowed()
             self.damaged.append(path)
         return ()
 

@@ -59,7 +59,7 @@ def close(place: Path) -> None:
 
 
 def _owner_of_new_files(place: Path) -> int | None:
-    """A file server may map this user to another one, as NFS does with root."""
-    with suppress(OSError), tempfile.TemporaryFile(dir=place) as file:
+    """A file server may map this user to another one, as NFS does with root. Some mounts delete no open file."""
+    with suppress(OSError), tempfile.NamedTemporaryFile(dir=place) as file:
         return os.fstat(file.fileno()).st_uid
     return None

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 from msgspec import DecodeError, Raw, Struct, json
 
@@ -11,11 +13,13 @@ from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES
 from rdzv.rescue.catalogue.places import shards
 from rdzv.rescue.catalogue.places.bundle import ALL_BYTES_MAX, Bundle
 from rdzv.rescue.catalogue.places.shards import Chunk, Count, checksum_of
-from rdzv.rescue.catalogue.places.storage import PART_BYTES, Storage
+from rdzv.rescue.catalogue.places.storage import Storage
+from rdzv.rescue.catalogue.places.transfers import Window, retried
 from rdzv.state.errors import Refused
 
 VERSION = 1
 MANIFEST_BYTES_MAX = 16 << 20  # enough for a shard of 800 GB
+PART_BYTES = 4 << 20  # of a read; half that of an upload, because obstore's buffer is copied
 DAMAGED = "it is damaged"
 
 
@@ -61,9 +65,10 @@ def folder_of(shard: Label) -> str:
 class Stored:
     """A `Shard` in a bucket."""
 
-    def __init__(self, storage: Storage, manifest_name: str) -> None:
+    def __init__(self, storage: Storage, manifest_name: str, window: Window) -> None:
         """Raises Refused and OSError."""
         self._storage = storage
+        self._window = window
         self._name = manifest_name.removesuffix(".json") + ".shard"
         self._manifest = decode(storage.get(manifest_name, range(MANIFEST_BYTES_MAX)))
         self.label = self._manifest.shard
@@ -71,12 +76,28 @@ class Stored:
             raise Refused("it is the manifest of another shard")
 
     def read(self, chunks: range) -> Iterator[tuple[Chunk, int]]:
-        at_once = PART_BYTES // CHUNK_BYTES
-        for first in chunks[::at_once]:
-            end = min(min(first + at_once, chunks.stop) * CHUNK_BYTES, self.label.end - HEAD)
-            data = memoryview(self._storage.get(self._name, range(first * CHUNK_BYTES, end)))
-            for number in range(first, min(first + at_once, chunks.stop)):
-                yield data[(number - first) * CHUNK_BYTES :][:CHUNK_BYTES], self._manifest.checksums[number]
+        length = PART_BYTES // CHUNK_BYTES
+        parts = [chunks[first : first + length] for first in range(0, len(chunks), length)]
+        for part, data in zip(parts, self._get_ahead(parts), strict=True):
+            for at, number in enumerate(part):
+                yield memoryview(data)[at * CHUNK_BYTES :][:CHUNK_BYTES], self._manifest.checksums[number]
+
+    def _get_ahead(self, parts: list[range]) -> Iterator[bytes]:
+        """Yield the content of each part, while the next ones are under way."""
+        if len(parts) <= 1:
+            yield from map(self._get, parts)
+            return
+        with self._window.share(2 * PART_BYTES * len(parts)) as share, ThreadPoolExecutor(share.at_once) as pool:
+            under_way = deque(pool.submit(self._get, part) for part in parts[: share.at_once])
+            for part in parts[share.at_once :]:
+                yield under_way.popleft().result()
+                under_way.append(pool.submit(self._get, part))
+            while under_way:
+                yield under_way.popleft().result()
+
+    def _get(self, chunks: range) -> bytes:
+        span = range(chunks.start * CHUNK_BYTES, min(chunks.stop * CHUNK_BYTES, self.label.end - HEAD))
+        return retried(lambda: self._storage.get(self._name, span))
 
     def records(self) -> Bundle:
         """Raises Refused and OSError."""

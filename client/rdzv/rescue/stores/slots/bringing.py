@@ -29,7 +29,7 @@ from rdzv.rescue.catalogue.places.place import ask
 from rdzv.rescue.check import records
 from rdzv.rescue.files import places
 from rdzv.rescue.stores.slots import remote
-from rdzv.state import exchange
+from rdzv.state import exchange, meanwhile
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange
 from rendezvousd.common.partners import Peer
@@ -47,18 +47,21 @@ def bring_records(ranks: Exchange, trainings: Sequence[Path]) -> list[Doubt]:
     stems = {key_of(str(stem)): stem for stem in trainings}
     if not is_due:
         return []
-    held = [
-        [to_builtins(label), remote.peer_to_fields(found.peer)] for found in remote.survey() for label in found.records
-    ]
-    doubts = []
+    with meanwhile.voting(ranks.any):
+        holdings = remote.survey()
+    held = [[to_builtins(label), remote.peer_to_fields(found.peer)] for found in holdings for label in found.records]
+    best = []
     with suppress(Refused):
-        for fields, sources in ranks.judged(held, _best_records):
+        best = ranks.judged(held, _best_records)
+    doubts = []
+    with meanwhile.voting(ranks.any):
+        for fields, sources in best:
             label = convert(fields, RecordsLabel)
             if label.training in stems:
                 doubts += _from_peers(stems[label.training], label, sources)
-    if job.present().bucket and exchange.rank() == 0:
-        for stem in trainings:
-            doubts += _record_from_bucket(stem)
+        if job.present().bucket and exchange.rank() == 0:
+            for stem in trainings:
+                doubts += _record_from_bucket(stem)
     if not ranks.any(doubts) and exchange.rank() == 0:
         _brought.update(trainings)
     return doubts

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -30,15 +30,15 @@ from rdzv.rescue.saved_step import with_all_rows
 from rdzv.rescue.stores.slots import bringing, filing, pressure, remote
 from rdzv.rescue.stores.slots.chooser import Chooser, Holding, Task
 from rdzv.rescue.stores.slots.image import Image
-from rdzv.rescue.stores.slots.keeper import Start
+from rdzv.rescue.stores.slots.keeper import Start, result_of
 from rdzv.rescue.stores.slots.remote import FetchedImage
-from rdzv.state import exchange
+from rdzv.state import exchange, meanwhile
 from rdzv.state.errors import Refused, Unreachable, reason
 from rdzv.state.exchange import Exchange
 
 STALL_S = 15.0  # without progress of a launcher that has promised a shard
 QUIET_S = 2.0  # after this, a lack of room is taken for the reason
-AWAIT_S = 300.0  # in all; the other ranks wait in a collective
+AWAIT_S = 300.0  # in all
 POLL_S = 0.05
 
 
@@ -65,6 +65,11 @@ class Resumed:
         if held == exchange.size():
             return "in memory"
         return f"in memory on {held} of {exchange.size()} ranks, and {self.elsewhere}" if held else self.elsewhere
+
+    @property
+    def is_fetched_on_demand(self) -> bool:
+        """Whether `images` reads from other nodes or a bucket. It is the same on all ranks."""
+        return any(isinstance(shard, Offered) for shard in self.shards)
 
     def is_still_there(self) -> bool:
         """Return False if this process has copied another training into the slot."""
@@ -158,11 +163,14 @@ class Search:
         """Move all snapshots of this training aside. All ranks call this."""
         newest = self.newest
         rank = exchange.rank()
-        if newest is not None and newest.slot is not None and self._files.is_written_by(rank, newest.own.label):
-            with suppress(OSError, Refused):
+        with meanwhile.voting(self._ranks.any), suppress(OSError, Refused):
+            if newest is not None and newest.slot is not None and self._files.is_written_by(rank, newest.own.label):
                 filing.write(posting.door(), self._files, self._slots[newest.slot], newest.own.label)
-        self._ranks.barrier()
         keeping.set_aside(Memory(self._slots), self._files.training, is_final=True)
+        with meanwhile.voting(self._ranks.any):
+            self._void_in_storage(rank)
+
+    def _void_in_storage(self, rank: int) -> None:
         try:
             if self._files.is_tidied_by(rank) and (
                 aside := keeping.set_aside_on_disk(self._files.training, self._task.seen)
@@ -175,14 +183,29 @@ class Search:
 
     def _search(self) -> None:
         """Raises Refused on all ranks."""
-        self._task = Task(*self._ranks.judged(self._holding(), self._chooser.first_tasks))
+        with meanwhile.voting(self._ranks.any):
+            holding = self._holding()
+        self._task = self._next_task(holding, self._chooser.first_tasks)
         while (shard := self._next_shard()) is not None:
             self.newest = self._fetch(shard)
             if self.newest is not None:
                 self.newest = self._in_slot(self.newest)
                 return
             failed = self._failed and remote.offer_to_fields(self._failed)
-            self._task = Task(*self._ranks.judged(failed, self._chooser.next_tasks))
+            self._task = self._next_task(failed, self._chooser.next_tasks)
+
+    def _next_task(self, mine: Any, choose: Callable[[list[Any]], list[Task]]) -> Task:
+        """Do what `Exchange.judged` does, but let rank 0 choose between two exchanges, because it may list a bucket."""
+        rows: list[Any] = []
+
+        def collect(of_ranks: list[Any]) -> list[None]:
+            rows.extend(of_ranks)
+            return [None] * len(rows)
+
+        self._ranks.judged(mine, collect)
+        with meanwhile.voting(self._ranks.any):
+            tasks = result_of(lambda: choose(rows) if rows else [])
+        return Task(*self._ranks.judged(None, lambda _: tasks.result()))
 
     def _next_shard(self) -> Label | None:
         """Return the shard to try, unless the round first waits for a place that may have a further step."""
@@ -229,11 +252,12 @@ class Search:
         ]
         self._failed = None
         for stage in (self._deliver, self._load):
-            try:
-                resumed = stage(shard)
-            except Exception as error:  # noqa: BLE001  a damaged file raises many kinds
-                problem = reason(error)
-                is_unknown = may_pass(error)
+            with meanwhile.voting(self._ranks.any):
+                try:
+                    resumed = stage(shard)
+                except Exception as error:  # noqa: BLE001  a damaged file raises many kinds
+                    problem = reason(error)
+                    is_unknown = may_pass(error)
             problem = self._ranks.first(problem)
             if problem and self._ranks.any(is_unknown):
                 if exchange.rank() == 0:
@@ -269,6 +293,7 @@ class Search:
                 self._require_room(missing[0])
             if time.monotonic() > min(grown_at + STALL_S, began_at + AWAIT_S):
                 raise Refused(f"the node that has left with the shard of rank {missing[0].ranks[0]} has not written it")
+            meanwhile.beat()
             time.sleep(POLL_S)
 
     def _require_room(self, shard: Label) -> None:

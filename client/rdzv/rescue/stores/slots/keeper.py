@@ -30,7 +30,7 @@ from rdzv.rescue.stores.slots.shelf import Shelf
 from rdzv.rescue.stores.slots.step_times import StepTimes
 from rdzv.rescue.stores.slots.voter import Voter
 from rdzv.rescue.stores.slots.writes import Writes
-from rdzv.state import exchange
+from rdzv.state import exchange, meanwhile
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import Exchange
 
@@ -117,7 +117,7 @@ class SlotKeeper:
 
     def mark(self) -> None:
         """Take the tensors as they are now for those of a finished step. A copy is void if they have changed since."""
-        self._mark = _result_of(self.voter.shelf.copier.mark)
+        self._mark = result_of(self.voter.shelf.copier.mark)
 
     def end_step(self, step: int, read: Callable[[], dict[str, Any]]) -> None:
         """Begin a copy of the last `mark`, if the plan has a slot for it. `read` returns the small state.
@@ -135,7 +135,7 @@ class SlotKeeper:
             return
         mark = self._mark
         assert mark is not None
-        small = _result_of(read)
+        small = result_of(read)
         fill = partial(self.voter.fill, ticket, step, lambda: (mark.result(), small.result()))
         try:
             self._copy = self._thread.submit(meter.present.beside()(fill))
@@ -170,7 +170,7 @@ class SlotKeeper:
     def keep_now(self, step: int, read: Callable[[], dict[str, Any]]) -> bool:
         """Copy this step whatever the pace is. Return whether all ranks have it in their slots."""
         if self._vote(must_copy=True).plan.tickets[0].slot is None:
-            self._wait_for_outlets()
+            self._wait_for(*self.voter.outlets.values())
             self._vote(must_copy=True)
         self.end_step(step, read)
         return self._vote().has_saved
@@ -232,17 +232,18 @@ class SlotKeeper:
         plan = self.voter.plan
         return plan.whole is not None and plan.delivered.get(Destination.STORAGE) == plan.whole
 
-    def _wait_for_outlets(self) -> None:
-        for outlet in self.voter.outlets.values():
-            outlet.wait()
+    def _wait_for(self, *outlets: Writes | Sends) -> None:
+        with meanwhile.voting(self._ranks.any):
+            for outlet in outlets:
+                outlet.wait()
 
     def _finish_write(self) -> None:
         """Return when no write is in progress on any rank. The vote on a last copy may begin one."""
         storage = self.voter.outlets[Destination.STORAGE]
-        storage.wait()
+        self._wait_for(storage)
         while Destination.STORAGE in self._vote().plan.sending:
-            storage.wait()
-        storage.wait()
+            self._wait_for(storage)
+        self._wait_for(storage)
 
     def _file_resumed(self) -> bool:
         """Write the snapshot that this round has resumed from. The folder has the shards that no slot has."""
@@ -252,19 +253,20 @@ class SlotKeeper:
         if label is not None and self._files.is_local and not job.present().bucket:
             is_writer = self._files.is_written_by(exchange.rank(), label)
         why = ""
-        if slot is not None and label is not None and is_writer:
-            try:
-                writes.store(self._files, slot, label)
-            except (OSError, Refused) as error:
-                why = reason(error)
+        with meanwhile.voting(self._ranks.any):
+            if slot is not None and label is not None and is_writer:
+                try:
+                    writes.store(self._files, slot, label)
+                except (OSError, Refused) as error:
+                    why = reason(error)
         why = self._ranks.first(why)
         if why:
             launcher_link.log_on_rank_0(f"cannot write the shards to {writes.place_of(self._files)}: {why}")
         return self._ranks.any(label is not None) and not why
 
 
-def _result_of(call: Callable[[], T]) -> Future[T]:
-    """Keep an exception for the copy, whose vote reports it to all ranks."""
+def result_of(call: Callable[[], T]) -> Future[T]:
+    """Keep an exception for the exchange that reports it to all ranks."""
     result = Future[T]()
     try:
         result.set_result(call())

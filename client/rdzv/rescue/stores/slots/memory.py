@@ -28,6 +28,12 @@ def free_or_shared_bytes(root: Path = Path("/")) -> int | None:
     return min(map(sum, _limits(root)), default=None)
 
 
+def is_killed_as_group(root: Path = Path("/")) -> bool:
+    """Return whether the kernel kills this whole container or job step if it chooses one of its processes."""
+    cgroups = _cgroups(root, read_kernel_file(f"{root}/proc/self/cgroup"))
+    return any(read_kernel_file(Path(cgroup.limit).with_name("memory.oom.group")).strip() == "1" for cgroup in cgroups)
+
+
 def _limits(root: Path) -> Iterator[tuple[int, int]]:
     """Yield the free and the shared memory of the host and of each cgroup with a limit."""
     host = _meminfo(f"{root}/proc/meminfo")

@@ -18,6 +18,7 @@ from rdzv.rescue.stores.slots.plan import Sender
 from rdzv.rescue.stores.slots.slowdown import CoreTimes, Span
 from rdzv.rescue.stores.slots.step_times import StepTimes, core_times
 from rdzv.rescue.stores.slots.writes import require_finite
+from rdzv.state import meanwhile
 from rdzv.state.errors import reason
 
 INTERVAL_MIN_S = 0.1  # each transfer has a fixed cost of a few milliseconds
@@ -132,7 +133,7 @@ class Sends:
 
     def wait(self) -> None:
         if self._thread is not None and not self._is_from_file:
-            self._thread.join()
+            meanwhile.join(self._thread)
 
     def close(self) -> None:
         """Return when the thread no longer uses torch, which would abort an interpreter that exits."""

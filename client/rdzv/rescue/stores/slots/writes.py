@@ -19,7 +19,7 @@ from rdzv.rescue.catalogue.core.label import Label, Name
 from rdzv.rescue.catalogue.core.retention import SPARED_CHECKPOINTS, Medium
 from rdzv.rescue.catalogue.places import media
 from rdzv.rescue.catalogue.places.files import Files
-from rdzv.rescue.catalogue.places.place import PROBE_S, within
+from rdzv.rescue.catalogue.places.place import PROBE_S, may_pass, within
 from rdzv.rescue.catalogue.places.slots import IN_USE, Slot
 from rdzv.rescue.files import room
 from rdzv.rescue.stores.slots import filing, pace, remote
@@ -28,6 +28,7 @@ from rdzv.rescue.stores.slots.image import Image
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Sender
 from rdzv.rescue.stores.slots.step_times import core_times
+from rdzv.state import meanwhile
 from rdzv.state.errors import Refused, reason
 from rendezvousd.common.text import size_text
 
@@ -82,6 +83,7 @@ class Writes:
         self._due_at: float | None = None  # of the next or present write. The interval counts from there
         self._printed_s = math.nan
         self._has_warned = False
+        self._has_named_leftovers = False
         self._removed: Label | None = None  # it has given way before the end of its write was known
         self._whole: list[Name] = []  # the last snapshots that this round has written
 
@@ -177,12 +179,18 @@ class Writes:
 
     def wait(self) -> None:
         if self._thread is not None:
-            self._thread.join()
+            meanwhile.join(self._thread)
 
     def _tidy(self, name: Name, is_complete: bool) -> None:
         with_bucket = bool(job.present().bucket) and self._rank == 0
-        with suppress(Refused, OSError):  # the next complete snapshot removes these too
+        try:
             filing.tidy(self._files, name, is_complete=is_complete, whole=self._whole, with_bucket=with_bucket)
+        except (Refused, OSError) as error:  # the next complete snapshot tries these again
+            if with_bucket and is_complete and not may_pass(error) and not self._has_named_leftovers:
+                self._has_named_leftovers = True
+                launcher_link.log_on_rank_0(
+                    f"cannot remove old snapshots in {place_of(self._files)}, so they pile up there: {reason(error)}"
+                )
         if is_complete:
             self._whole = [*self._whole[-1:], name]
 

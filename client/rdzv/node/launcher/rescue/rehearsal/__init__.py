@@ -7,5 +7,6 @@
 
 node.py        the launcher, which kills and releases its workers, and exchanges findings with the other nodes
 comparison.py  the first difference between the two records of a rank. Pure
+bucket_trial.py  tries the keys of the real job's bucket
 verdict.py     the texts, with a cure for each difference. Pure
 """

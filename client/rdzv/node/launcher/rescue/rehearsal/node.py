@@ -24,7 +24,7 @@ from rdzv.node.agent.model import Assignment, Cause
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.launcher import Launcher
 from rdzv.node.launcher.rescue.active import ActiveRescues
-from rdzv.node.launcher.rescue.rehearsal import comparison, verdict
+from rdzv.node.launcher.rescue.rehearsal import bucket_trial, comparison, verdict
 from rdzv.node.launcher.rescue.rehearsal.comparison import Difference
 from rdzv.node.processes.scratch import PREFIX, Scratch, location
 from rdzv.node.processes.spawner_process import SpawnError
@@ -56,6 +56,7 @@ def for_rehearsal(options: Options) -> Options:
         rescue_dir=options.rescue_dir and os.path.join(options.rescue_dir, "rehearsal"),
         rescue_from="",
         rescue_bucket="",
+        rehearsed_bucket=options.rescue_bucket,
         rescue_from_bucket="",
         takes_latest=False,
         chain="",
@@ -98,12 +99,16 @@ class RehearsalNode(Launcher):
         super().__init__(options, {**environ, REHEARSAL: self._scratch.path}, *more)
 
     async def run(self) -> orders.Exit:
+        bucket = self._options.rehearsed_bucket
+        trial = asyncio.ensure_future(bucket_trial.run(bucket)) if bucket else None
         try:
             end = await super().run()
             written = verdict.written(self._written())
         finally:
             self._scratch.remove()
         found = self._verdict or self._without_comparison(end)
+        if trial is not None and (trial.done() or found.is_same):
+            found = verdict.with_bucket(found, bucket, await trial)
         self._console.close()
         text = "\n  ".join(map(one_line, (*found.lines, *self._costs, *self._budget(), written)))
         os.write(1, f"{text}\n".encode(errors="replace"))
@@ -231,7 +236,8 @@ class RehearsalNode(Launcher):
     async def _compare(self, seat: Assignment, takes: dict[int, Take]) -> verdict.Verdict:
         pairs = {rank: (self._before[rank], it) for rank, it in takes.items()}
         then, now = pairs[seat.first_rank]
-        self._costs = self._costs or [*verdict.of_cover(then), verdict.costs(then, now, self._killed_at)]
+        covered = verdict.of_cover(then, has_bucket=bool(self._options.rehearsed_bucket))
+        self._costs = self._costs or [*covered, verdict.costs(then, now, self._killed_at)]
         rounded = list(filter(None, (comparison.rounding(*pair) for pair in pairs.values())))
         at, gap = min(await self._gather(seat, "rounding", rounded, tuple[int, float]), default=(None, None))
         mine = [it for rank, pair in pairs.items() if (it := comparison.first_difference(rank, *pair, at))]

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 
 from rdzv.node.launcher.rescue.rehearsal.comparison import Difference
 from rdzv.rescue.budget import spent
 from rdzv.rescue.budget.spent import Spent
+from rdzv.rescue.catalogue.core.retention import Medium
 from rdzv.rescue.rehearsal import GAP, RESUME
 from rdzv.rescue.rehearsal.records import BATCHES, COMPARED, LENGTH, Take
 from rdzv.rescue.stores.slots import cover
@@ -34,6 +36,8 @@ _DATA = (
     "use `functools.cache`"
 )
 
+SLOTS_WITH_BUCKET = 3
+
 
 @dataclass(frozen=True)
 class Verdict:
@@ -44,6 +48,14 @@ class Verdict:
 
 def _failed(headline: str, *more: str) -> Verdict:
     return Verdict(False, (f"rehearsal failed: {headline}", *more))
+
+
+def with_bucket(found: Verdict, bucket: str, problem: str) -> Verdict:
+    """Add the result of the bucket's trial. A problem fails a rehearsal that has passed."""
+    if problem and found.is_same:
+        return _failed(problem, "the training itself is the same after a rescue", *found.lines[1:])
+    line = problem or f"this node can list, write, read and delete in {bucket}"
+    return Verdict(found.is_same, (*found.lines, line), found.is_open)
 
 
 def unfinished(why: str) -> Verdict:
@@ -174,8 +186,14 @@ def _declaration(path: str, style: str, *, is_object: bool) -> str:
     return f"add `state.{name} = {root}` before the loop" + f", and use state.{name} from there on" * is_rebound
 
 
-def of_cover(then: Take) -> list[str]:
-    return [] if then.setup is None else [cover.line(then.setup), cover.needs(then.setup)]
+def of_cover(then: Take, *, has_bucket: bool) -> list[str]:
+    """`has_bucket`: the real job has one, and then always makes snapshots."""
+    setup = then.setup
+    if setup is None:
+        return []
+    if has_bucket:
+        setup = replace(setup, medium=Medium.BUCKET, disk_bytes=math.inf, slots=setup.slots or SLOTS_WITH_BUCKET)
+    return [cover.line(setup), cover.needs(setup)]
 
 
 def costs(then: Take, now: Take, killed_at: float) -> str:
