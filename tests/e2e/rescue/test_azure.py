@@ -28,7 +28,7 @@ storage = open_storage({URL!r})
 storage.put("a/large", (bytes([number]) * (1 << 20) for number in range(20)))
 assert storage.get("a/large", range((16 << 20) - 1, (16 << 20) + 1)) == bytes([15, 16])
 storage.delete([*(f"a/missing-{{number}}" for number in range(30)), "a/large"])
-assert storage.names("") == []
+assert [name.partition(".")[0] for name in storage.names("")] == ["trainings/none"]  # the mark of the success
 """
 
 

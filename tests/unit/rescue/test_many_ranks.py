@@ -141,6 +141,7 @@ def most_work(size, kind):
         patch.setattr(slots, "of_this_worker", lambda: [mine.slot])
         patch.setattr("rdzv.rescue.stores.slots.copier.SPARE_BYTES", 0)
         patch.setattr(os, "fsync", id)
+        patch.setattr("rdzv.state.meanwhile.BEAT_S", 3600)  # or the number of votes would depend on the machine
         for module, name in ((io, "open"), (os, "open"), (os, "stat"), (os, "listdir"), (os, "scandir")):
             patch.setattr(module, name, counted(getattr(module, name)))
         patch.setattr(image, "mmap", SimpleNamespace(mmap=read_whole, ACCESS_COPY=None))
