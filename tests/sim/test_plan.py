@@ -345,6 +345,24 @@ def test_a_failed_copy_does_not_wait_for_another_interval():
     assert (ticket.boundary, ticket.reason) == (boundary + 2, Reason.NONE)
 
 
+@pytest.mark.parametrize("slot_count", [1, 2])
+def test_writes_that_take_the_last_free_slot_do_not_lengthen_the_gaps(slot_count):
+    """A loop skips a boundary whose ticket has no slot, so its vote looks like that of a late rank."""
+    present = first_plan(slot_count=slot_count, tickets_max=LOOP_TICKETS, resumed_step=None)
+    usual = Vote(needs_each_step=False, interval_us=10**7, mean_step_us=10**6, lacks_stored=False)
+    written_at = 0
+    for _ in range(300):
+        boundary = present.tickets[0].boundary
+        failure = Reason.LATE_TICKET if present.skips(boundary) else Reason.NONE
+        idle = Sender.READY if boundary > written_at + 30 else Sender.RESTING
+        storage = Sender.BUSY if boundary < written_at else idle
+        decision = decide(present, [usual._replace(reached=boundary, failure=failure, storage=storage)])
+        present = decision.plan
+        if decision.begun:
+            written_at = boundary + 25
+    assert (present.gap, present.stride.boundaries) == (10, 1)
+
+
 def test_a_transfer_rests_longer_only_if_it_costs_the_steps_something():
     interval = healthy_plan(86_400)[0].healthy
     assert (interval.rest_s(0.0), interval.rest_s(0.12), interval.rest_s(9)) == (0, 144, 300)

@@ -317,7 +317,8 @@ def _close_ticket(plan: Plan, tally: Vote, reason: Reason) -> Plan:
     if reason is Reason.NONE and ticket.slot is not None:
         plan = replace(plan, whole=Snapshot(ticket.boundary, tally.step, ticket.slot), gap=ticket.gap)
     stride = plan.stride
-    if ticket.reason is not Reason.INTERVAL and ticket.boundary not in plan.requested:  # those come at short notice
+    is_skipped = ticket.slot is None and plan.has_gaps  # no rank of a loop answers it, so all seem to be late
+    if not is_skipped and ticket.boundary not in plan.requested:  # those come at short notice
         stride = stride.after(ticket, is_late=tally.failure == Reason.LATE_TICKET, last_ticket=plan.last_ticket)
     return replace(plan, tickets=plan.tickets[1:], stride=stride)
 
