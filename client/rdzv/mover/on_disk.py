@@ -11,6 +11,7 @@ import shutil
 import tempfile
 import zlib
 from collections.abc import Callable
+from dataclasses import replace
 
 from rdzv.rescue.catalogue.core.label import HEAD, Label
 from rdzv.rescue.catalogue.core.retention import SPARE_BYTES, SPARED_CHECKPOINTS, Medium, part_bytes
@@ -49,6 +50,8 @@ def of_own_file(files: Files, shard: Label, on_progress: Callable[[], None]) -> 
     """Return a shard that this node has written. It stays readable when a later snapshot replaces its file."""
     with files.of(shard).open("rb") as file:
         written = label_at(file.fileno(), shard)
+        # Another replica may have written it, with other offsets.
+        shard = replace(written, training=shard.training, checksum=shard.checksum)
         copy = Copy(shard, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ), is_on_disk=True, offset=HEAD)
     checksum = 0
     for number in shards.chunks_in(shard):

@@ -2,6 +2,7 @@
 
 import shutil
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -66,6 +67,18 @@ def test_a_newcomer_keeps_its_memory_for_workers_that_have_yet_to_start(pair, st
     spare.enter(2, holder=partner.peer, has_disk=True)
     wait_until(lambda: spare.copied_steps() == [1])
     assert (spare.node.copies.size, spare.stem.parent.exists()) == (0, False)
+
+
+@pytest.mark.parametrize("more_bytes", [-7, 7])
+def test_a_replica_with_another_small_state_keeps_the_file_that_the_first_has_written(pair, more_bytes):
+    sender, partner = pair
+    written = replace(label_of(1), ranks=(0, 1))
+    Files(str(sender.stem)).write(sender.fill(written), written)
+    of_replica = replace(written, end=written.end + more_bytes)
+    send = partial(calls.Send, stem=bytes(sender.stem), keep=None, is_local=True, from_file=True, is_urgent=True)
+    sender.call(send(shard=of_replica, with_tensors=False))
+    sender.call(send(shard=written, with_tensors=True))
+    assert partner.fetch(partner.peer, written) == body_of(written)
 
 
 def test_a_damaged_file_is_not_sent(pair):
