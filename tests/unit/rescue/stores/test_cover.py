@@ -100,3 +100,16 @@ def test_the_line_names_each_loss_and_a_cure():
         "up to 2 steps; a dead host an estimated 42 min; the loss of all hosts an estimated 42 min. "
         "A shorter --rescue-write-interval would lower that"
     )
+
+
+@pytest.mark.parametrize("job", [(0.3, "4 A100", 4), (8, "4 A100", 2), (70, "4 GH200", 8)], ids=str)
+def test_a_dead_host_also_costs_the_given_interval(job):
+    setup = setup_of(*job)
+    assert cover.host_s(replace(setup, interval_s=600)) == pytest.approx(cover.host_s(setup) + 600)
+
+
+def test_the_line_names_the_pause_of_a_write():
+    assert "up to 2 steps (4 min more during a write);" in cover.line(setup_of(70, "p5", 2))
+    assert "up to 6 steps (48 s more during a write, 84 min during a copy);" in cover.line(
+        setup_of(8, "g6e.12xlarge", 1)
+    )

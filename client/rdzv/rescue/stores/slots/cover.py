@@ -43,6 +43,15 @@ class Setup:
         return min(self.node_bytes, self.state_bytes) if self.is_local else self.state_bytes
 
     @property
+    def write_s(self) -> float:
+        return (self.node_bytes if self.medium is Medium.BUCKET else self.folder_bytes) / WRITE_BYTES_A_S
+
+    @property
+    def gap_s(self) -> float:
+        """The longest wait of a write or a transfer for a saved step, apart from the automatic interval."""
+        return self.interval_s or 0.0
+
+    @property
     def sends(self) -> bool:
         """Whether the partners keep their copies in memory."""
         return self.has_partner and not self.is_on_two_hosts and self.slots >= pace.SLOTS_WITH_PARTNER
@@ -55,12 +64,12 @@ class Setup:
 
 def written_lag_s(setup: Setup) -> float:
     """Return the greatest age of the step in storage."""
-    took_s = (setup.node_bytes if setup.medium is Medium.BUCKET else setup.folder_bytes) / WRITE_BYTES_A_S
+    took_s = setup.write_s
     rest_s = setup.write_interval_s
     if rest_s is None:
         share = setup.folder_bytes / setup.disk_bytes
         rest_s = pace.rest_s(took_s, setup.nodes, disk_share=share, is_relayed=setup.relays)
-    return max(rest_s, took_s) + took_s
+    return max(rest_s, took_s) + took_s + setup.gap_s
 
 
 def all_hosts_s(setup: Setup) -> float | None:
@@ -75,9 +84,9 @@ def host_s(setup: Setup) -> float | None:
     if setup.is_on_two_hosts:
         return 0.0
     if setup.sends:
-        return min(2 * send_s, all_hosts_s(setup) or math.inf)
+        return min(2 * send_s + setup.gap_s, all_hosts_s(setup) or math.inf)
     if setup.relays:
-        return max(written_lag_s(setup), send_s) + send_s
+        return max(written_lag_s(setup), send_s + setup.gap_s) + send_s
     return all_hosts_s(setup)
 
 
@@ -85,6 +94,7 @@ def line(setup: Setup) -> str:
     return (
         f"with {size_text(setup.state_bytes)} of state, a dead worker will cost {_of_worker(setup)}; a dead host "
         f"{_loss(host_s(setup))}; the loss of all hosts {_loss(all_hosts_s(setup))}. {_advice(setup)}"
+        f"{_when_healthy(setup)}"
     )
 
 
@@ -112,11 +122,20 @@ def duration(seconds: float) -> str:
 def _of_worker(setup: Setup) -> str:
     if not setup.slots and setup.nodes * setup.workers == 1:
         return CHECKPOINT
-    more = [f"{duration(written_lag_s(setup))} during a copy"] if setup.slots == 1 else []
-    if setup.interval_s is None:
-        more.append(f"{duration(pace.INTERVAL_MAX_S)} after healthy days")
+    more = []
+    if 0 < setup.slots < pace.SLOTS:
+        more.append(f"{duration(max(1, setup.write_s))} more during a write")
+    if setup.slots == 1:
+        more.append(f"{duration(written_lag_s(setup))} during a copy")
     usual = duration(setup.interval_s) if setup.interval_s else f"{setup.steps} steps"
     return f"up to {usual} ({', '.join(more)})" if more else f"up to {usual}"
+
+
+def _when_healthy(setup: Setup) -> str:
+    if setup.interval_s is not None or _of_worker(setup) == CHECKPOINT:
+        return ""
+    longest_s = min(pace.INTERVAL_MAX_S, setup.write_interval_s or math.inf)
+    return f". After healthy days, a failure costs up to {duration(max(1, longest_s))} more"
 
 
 def _loss(seconds: float | None) -> str:
