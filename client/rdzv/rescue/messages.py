@@ -124,6 +124,7 @@ class Snapshots(Message):
     interval_s: float = 0.0  # from one saved step to the next; 0: the job has no interval now
     cost_s: float = 0.0  # of a saved step; 0: unknown
     is_local: bool = False  # the nodes share no folder
+    pause_s: float = 0.0  # for which the present write may keep the job from saving steps, as it has said
 
 
 @dataclass(frozen=True)

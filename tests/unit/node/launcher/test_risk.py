@@ -173,3 +173,12 @@ def test_the_status_shows_the_interval_and_its_cost_without_an_alert():
     text = shown.progress(pb.JobView(nodes=[pb.NodeView(progress=message)]))["A step is saved"]
     assert text == "every 72 s, which takes 30 ms"
     assert node_table._risk(records._progress(message).risk)[-1] == f"a step is saved {text}"
+
+
+def test_a_write_that_holds_the_copies_up_raises_the_alert_only_when_it_is_overdue():
+    training = Training()
+    training.train(10)
+    training.train(300, in_memory=1010, pause_s=300)
+    assert not training.alerts
+    training.train(100, in_memory=1010, pause_s=300)
+    assert training.alerts

@@ -128,7 +128,8 @@ class TrainingRisk:
             return _costs("worker", self._loss(0, now))
         if saved is None or not saved.promised_steps:
             return ""
-        if self._excess(saved.in_memory, saved.promised_steps, now) > 0:
+        excess = self._excess(saved.in_memory, saved.promised_steps, now)
+        if excess > 0 and self._pace.time_of(excess) >= saved.pause_s:
             return f"{_costs('worker', self._loss(saved.in_memory, now))}, instead of {saved.promised_steps} steps"
         excess_s = self._pace.time_of(self._excess(saved.beyond_host, saved.promised_steps, now))
         if saved.promised_host_s is None or excess_s <= saved.promised_host_s:

@@ -23,7 +23,7 @@ from rdzv.rescue.catalogue.places.place import PROBE_S, may_pass, within
 from rdzv.rescue.catalogue.places.slots import IN_USE, Slot
 from rdzv.rescue.files import room
 from rdzv.rescue.stores.slots import filing, pace, remote
-from rdzv.rescue.stores.slots.cover import duration
+from rdzv.rescue.stores.slots.cover import WRITE_BYTES_A_S, duration
 from rdzv.rescue.stores.slots.image import Image
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Sender
@@ -31,6 +31,8 @@ from rdzv.rescue.stores.slots.step_times import core_times
 from rdzv.state import meanwhile
 from rdzv.state.errors import Refused, reason
 from rendezvousd.common.text import size_text
+
+OVERDUE_FACTOR = 3
 
 
 class Target(NamedTuple):
@@ -107,6 +109,14 @@ class Writes:
     def lag_s(self) -> float:
         """The greatest age of the step in storage."""
         return max(self.rest_s, self._slowest_s) + self._slowest_s
+
+    @property
+    def overdue_s(self) -> float:
+        """The time after which the present write is unusually slow. 0: there is none."""
+        if self._label is None:
+            return 0.0
+        assumed_s = self._files.bytes_of(self._label, self.target.medium) / WRITE_BYTES_A_S
+        return OVERDUE_FACTOR * (self._slowest_s or assumed_s)
 
     def state(self) -> Sender:
         if self._thread is not None and self._thread.is_alive():
