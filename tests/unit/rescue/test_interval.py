@@ -17,7 +17,7 @@ from rdzv.rescue.guards.unchecked import JOINED, UncheckedUpdates
 from rdzv.rescue.stores.slots import pace
 from rdzv.rescue.stores.slots.plan import Sender
 from rdzv.rescue.stores.slots.writes import Writes
-from tests.unit.rescue.loop_job import Broken, Script
+from tests.unit.rescue.loop_job import Broken, Notes, Script
 
 pytestmark = [pytest.mark.xdist_group("optimizers"), pytest.mark.filterwarnings("ignore")]
 
@@ -198,6 +198,37 @@ def test_a_validation_of_lightning_has_a_saved_step_on_each_side(job, caplog, br
 def test_the_first_and_the_last_boundary_of_a_pass_are_saved(job, caplog, breaks_at, step):
     job.resume(Script.by_epochs, breaks_at)
     assert resumed_steps(caplog) == [step]
+
+
+@pytest.mark.parametrize("saves", [False, True])
+def test_a_break_before_the_forward_pass_counts_alike_on_a_rank_that_saves_alone(job, caplog, monkeypatch, saves):
+    calls = Notes()
+    monkeypatch.setattr(stopping.StopCaller, "should_stop", lambda _: calls.append(None))
+
+    def train(script):
+        for _ in rdzv.epochs(script.state, range(2)):
+            for index, _ in rdzv.batches(script.state, range(STEPS)):
+                if index == 9:
+                    break
+                script.learn(torch.rand(2, 4))
+                if saves and index == 8:
+                    script.optimizer.state_dict()
+
+    job.fail(train, Script(("backward", 12)))
+    assert len(calls) == 13, "one for each step, and one for the boundary that the second pass takes again"
+    train(Script())
+    assert resumed_steps(caplog) == [9]
+
+
+def test_an_evaluation_before_the_forward_pass_brings_a_saved_step(job, caplog):
+    def train(script):
+        for index, _ in rdzv.batches(script.state, range(20)):
+            if index == 9:
+                script.model.eval().train()
+            script.learn(torch.rand(2, 4))
+
+    job.resume(train, ("begin", 13))
+    assert resumed_steps(caplog) == [10]
 
 
 def test_a_stop_that_reaches_no_boundary_names_the_snapshot_that_stays(job, caplog, monkeypatch):

@@ -115,9 +115,12 @@ class Agreement:
         if self._voter.is_vote_due or self._is_request_due():
             self._call()
 
-    def request(self, count: int) -> None:
-        """Ask that this many boundaries are saved from the next one on, although they are in a gap."""
-        first = self._voter.times.reached + 1
+    def request(self, count: int, *, passed: int) -> None:
+        """Ask that this many boundaries are saved from the next one on, although they are in a gap.
+
+        `passed`: the boundaries that this rank has left unread, but has not counted yet.
+        """
+        first = self._voter.times.reached + passed + 1
         if first + count > self.wanted.stop:
             self.wanted = range(first, first + count)
             if self._channel.expects_request:

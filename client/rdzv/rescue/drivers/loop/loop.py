@@ -332,8 +332,11 @@ class ResumableLoop:
         steps.begin_body()
         run.check.note_batch(batch)
         if is_boundary:
-            steps.has_updated = False
-            run.count_skipped(steps.count)
+            waits = steps.has_seen_forward and run.is_copied
+            steps.has_updated = steps.has_seen_forward = False
+            run.confirm_skipped(steps.count)
+            if not waits:
+                run.submit()
         return present.index - 1, batch
 
     @meter.metered
@@ -382,8 +385,8 @@ class ResumableLoop:
         if present is None or present is not self.present:
             return
         self._end_body(present)
-        if self.run.taken is not None:  # the next pass takes it again
-            self.run.taken = None
+        if self.run.taken is not None or self.run.skipped_step is not None:  # the next pass takes it again
+            self.run.taken = self.run.skipped_step = None
             self.steps.has_updated = True
         self.present = None
         has_trained = self._steps_before != self.steps.count

@@ -82,6 +82,7 @@ class LoopRun(run.Run):
     def __init__(self, adapter: Adapter) -> None:
         super().__init__(adapter)
         self.taken: Boundary | None = None  # until it is submitted
+        self.skipped_step: int | None = None  # the same for a boundary in a gap
         self._agreement: Agreement | None = None  # from `begin` on, if the loop can be followed
         self._began: tuple[object, bytes] = None, b""  # the last `Boundary.began`, and its bytes
         self._common: _CommonProbe | None = None
@@ -111,16 +112,19 @@ class LoopRun(run.Run):
             self.check.skip_step()
         self.store.guard.skip_step()
 
-    def count_skipped(self, step: int) -> None:
-        """The boundary of `skip` has a batch. Raises SystemExit in a drain."""
-        assert self._agreement is not None
-        self._agreement.skip(step)
+    def confirm_skipped(self, step: int) -> None:
+        """The boundary of `skip` has a batch. Raises SystemExit in a drain.
+
+        It counts only at `submit`, like a taken one. Another rank may have taken it, and a `break` may drop it.
+        """
+        self.skipped_step = step
         self.after_step(step)
 
     def save_soon(self, *, is_on_all_ranks: bool) -> None:
         """Save the next boundary, whatever the interval is. Other ranks may learn of it only for the one after."""
         if self._agreement is not None and self.is_armed:
-            self._agreement.request(1 if is_on_all_ranks or self._size == 1 else 2)
+            count = 1 if is_on_all_ranks or self._size == 1 else 2
+            self._agreement.request(count, passed=int(self.skipped_step is not None))
 
     @meter.metered
     def _end_record(self, step: int) -> None:
@@ -204,7 +208,10 @@ class LoopRun(run.Run):
                 self.taken.drawn = self._processes.position()
 
     def submit(self) -> None:
-        """Begin to save the boundary that was taken, if there is one."""
+        """Begin to save the boundary that was taken, or count the one that was skipped, if there is one."""
+        if self.skipped_step is not None and self._agreement is not None:
+            self._agreement.skip(self.skipped_step)
+            self.skipped_step = None
         boundary = self.taken
         if boundary is None or self.store is None or self._agreement is None:
             return
@@ -221,6 +228,8 @@ class LoopRun(run.Run):
 
     def before_update(self) -> None:
         """Return when an optimizer may begin. This never returns while a survivor writes the boundary."""
+        if self.skipped_step is not None:
+            self.submit()
         if self._agreement is not None and self.is_armed and self._loss is None:
             self._agreement.look_for_request()
         if not self._gap:

@@ -174,7 +174,9 @@ class StepWatch:
             return
         self.has_used_model = True
         if meter.present.is_resting:
-            self._is_forward_last |= self.is_in_body and module.training and torch.is_grad_enabled()
+            if self.is_in_body and module.training and torch.is_grad_enabled():
+                self._run.submit()
+                self.has_seen_forward = self._is_forward_last = True
             return
         if finite.is_capturing():  # the update submits the boundary instead
             return
