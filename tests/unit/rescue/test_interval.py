@@ -231,6 +231,24 @@ def test_an_evaluation_before_the_forward_pass_brings_a_saved_step(job, caplog):
     assert resumed_steps(caplog) == [10]
 
 
+@pytest.mark.parametrize("tracer", ["fake", "jit"])
+@pytest.mark.usefixtures("job", "gradients")
+def test_a_tracer_that_writes_a_file_does_not_see_the_check_of_the_weights(tmp_path, tracer):
+    def write(tensor):
+        (tmp_path / "cache").write_text("code")
+        return 2 * tensor
+
+    def trace(script):
+        if script.state.step == 9 and tracer == "jit":
+            torch.jit.trace(write, torch.ones(2))
+        elif script.state.step == 9:
+            with torch._subclasses.FakeTensorMode():
+                write(torch.ones(2))
+
+    loop(Script(), trace)
+    assert (tmp_path / "cache").read_text() == "code"
+
+
 def test_a_stop_that_reaches_no_boundary_names_the_snapshot_that_stays(job, caplog, monkeypatch):
     def stall(script):
         if script.state.step == 20:

@@ -63,12 +63,14 @@ class LateChecks:
             self._hooks.before(safetensors, "serialize_file", self.settle)
 
     def settle(self, /, *_: object, **__: object) -> None:
-        """Return only if all updates so far had finite gradients."""
-        if self._open and not finite.is_capturing():
+        """Return only if all updates so far had finite gradients. A compiler may write a file while it traces."""
+        if self._open and not (finite.is_capturing() or torch.jit.is_tracing()):
             if self._is_here():  # another thread could undo the next `add`
                 audit.audit_with()
             for check, refuse in self._open.copy().items():
-                if not check.is_finite():
+                with torch_private.without_dispatch_modes():
+                    is_finite = check.is_finite()
+                if not is_finite:
                     refuse()
                 self._open.pop(check, None)
 
