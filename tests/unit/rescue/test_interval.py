@@ -1,6 +1,7 @@
 """A healthy job saves only some steps. The others cost almost nothing, and nothing gets less safe."""
 
 import math
+import pickle
 import re
 import sys
 from collections import Counter
@@ -247,6 +248,21 @@ def test_a_tracer_that_writes_a_file_does_not_see_the_check_of_the_weights(tmp_p
 
     loop(Script(), trace)
     assert (tmp_path / "cache").read_text() == "code"
+
+
+def test_a_loop_is_exact_after_weights_and_a_step_that_torch_has_not_saved(job, caplog, tmp_path):
+    path = tmp_path / "weights"
+
+    def train(script):
+        if path.exists():
+            script.model.load_state_dict(pickle.loads(path.read_bytes()))
+        for _, index in rdzv.batches(script.state, range(9 if path.exists() else 0, 20)):
+            script.learn(torch.rand(2, 4))
+            if index == 8 and launcher_link.is_open():
+                path.write_bytes(pickle.dumps(script.model.state_dict()))
+
+    job.resume(train, ("begin", 12))
+    assert resumed_steps(caplog) == [4]
 
 
 def test_a_stop_that_reaches_no_boundary_names_the_snapshot_that_stays(job, caplog, monkeypatch):

@@ -217,7 +217,7 @@ class ResumableLoop:
             self.resumer = resumer
             resumer.place.reads_model = ranks.any(resumer.place.reads_model)
             resumer.loaded_step = loaded.step or loaded.updates
-            resumer.has_later_values = may_be_later(loaded, resumer.place, resumer.step)
+            resumer.has_later_values = may_be_later(loaded, resumer.place, resumer.step, has_epochs=has_epochs)
             self.steps.numbers_steps = not ranks.any(run.record.fields.get("has_ended"))
         return loaded
 

@@ -65,9 +65,18 @@ def is_later(loaded: Loaded, place: LoopPlace, step: int, *, has_epochs: bool, u
         return loaded.step > step + unsaved_steps + REPEATED_MAX
     if loaded.step is not None:
         return loaded.step > step + REPEATED_MAX * starts_later
+    if starts_later and unsaved_steps and not has_epochs and loaded.updates < place.updates:  # not by `torch.save`
+        return _batches_ahead(loaded, place) > (unsaved_steps + REPEATED_MAX) * place.span
     return starts_later or loaded.updates > place.updates
 
 
-def may_be_later(loaded: Loaded, place: LoopPlace, step: int) -> bool:
+def _batches_ahead(loaded: Loaded, place: LoopPlace) -> int:
+    """Return how far after the boundary the range of a loop without epochs now begins. 0: it is no range."""
+    return 0 if loaded.start is None or place.start is None else loaded.start - place.start - place.index
+
+
+def may_be_later(loaded: Loaded, place: LoopPlace, step: int, *, has_epochs: bool) -> bool:
     """Return whether the script's own state may have changes that the boundary of this step has not had yet."""
-    return loaded.step >= step if loaded.step is not None else loaded.updates >= max(1, place.updates)
+    if loaded.step is not None:
+        return loaded.step >= step
+    return loaded.updates >= max(1, place.updates) or (not has_epochs and _batches_ahead(loaded, place) > 0)
