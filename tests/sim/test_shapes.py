@@ -61,7 +61,8 @@ def history(seed):
 def check(seed):
     sim = history(seed)
     sim.exchange()
-    while (at := wakes_at(sim.job)) is not None and at < sim.now + JOIN_S / 2:
+    ends_at = sim.now + JOIN_S / 2  # the verdict on a host that stays unfit is renewed each day
+    while (at := wakes_at(sim.job)) is not None and at < ends_at:
         sim.wait_for_wake()
         sim.exchange()
     fit = [node for node in sim.connected() if not sim.checker._is_unfit(node.uid)]
