@@ -31,6 +31,7 @@ from rendezvousd.core.rules import (
     report,
     rescue,
     root_cause,
+    ruling,
     sealing,
 )
 from rendezvousd.engine.actor import Engine
@@ -97,9 +98,9 @@ BUGS: dict[str, Bug] = {
     ),
     "the loss of a node is charged": _bug(
         18,
-        root_cause._after_root_cause,
-        "round_.cause.kind.is_failure and not is_excused",
-        "(round_.cause.kind.is_failure or round_.cause.kind is CauseKind.NODE_LOST) and not is_excused",
+        ruling._why,
+        "not cause.kind.is_failure",
+        "not cause.kind.is_failure and cause.kind is not CauseKind.NODE_LOST",
     ),
     "a pause of the daemon is taken for silence": _bug(
         146, Clock.now, "min(self._time() - self._ticked_at, CREDIT_MAX_S)", "self._time() - self._ticked_at"
