@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import re
 import zlib
 from dataclasses import dataclass, replace
@@ -223,5 +224,5 @@ class Job:
     def _has_draws(self, folder, step, state):
         try:
             return not self._history.has_draws or SideFile(folder, "", step).read_bytes() == b"%d" % state
-        except OSError:
-            return False
+        except OSError as error:  # a fault that comes after the choice fails the round, which is no wrong resume
+            return error.errno in (errno.ENOTCONN, errno.ETIMEDOUT) and not folder.is_away

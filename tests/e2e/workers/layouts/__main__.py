@@ -16,7 +16,7 @@ from rdzv.rescue.stores.slots import pace
 from tests.e2e.workers.layouts.common import DEVICE, RANK, Faults
 
 KINDS = {kind: importlib.import_module(f"{__package__}.{kind}") for kind in (it.split(":")[0] for it in sys.argv[3:])}
-pace.FREE_S, pace.rest_s = 60.0, lambda *_: 0  # each step is copied and written
+pace.FREE_S, pace.rest_s = 60.0, lambda *_, **__: 0  # each step is copied and written
 if DEVICE.type == "cuda":
     importlib.import_module("tests.cuda.kernels").install()
     torch.cuda.set_device(DEVICE)

@@ -8,7 +8,7 @@ from unittest.mock import patch
 from rdzv.rescue.stores.slots import copier, filing, image, pace
 
 pace.FREE_S = 60.0  # each step is copied, also on a busy machine
-pace.rest_s = lambda *_: 0
+pace.rest_s = lambda *_, **__: 0
 
 
 def faults_in_shards(case) -> ExitStack:
