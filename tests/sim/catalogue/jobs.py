@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import re
 import zlib
 from dataclasses import dataclass, replace
@@ -224,5 +223,5 @@ class Job:
     def _has_draws(self, folder, step, state):
         try:
             return not self._history.has_draws or SideFile(folder, "", step).read_bytes() == b"%d" % state
-        except OSError as error:  # a fault that comes after the choice fails the round, which is no wrong resume
-            return error.errno in (errno.ENOTCONN, errno.ETIMEDOUT) and not folder.is_away
+        except OSError:
+            return self._machines.present.name in self._storage.crashed  # it has died since the choice
