@@ -228,7 +228,8 @@ class TrainerRun(Run):
             if self.state.objects.masters is None and self._guard is not None:  # otherwise the update is over
                 self._guard.look_ahead()
             self.state.large.before_update()
-        self._rows, self._own = None, self.loaders.read(is_audit=is_audit(self._steps) or self._gap > 0)
+        self._own = self.loaders.read(is_audit=is_audit(self._steps) or self._gap > 0)
+        self._rows = None
         if self._restore is not None and self.resumed is not None and self.is_replaying:
             with self.restoring():
                 self._adapter.seek(self.resumed.position)
