@@ -58,7 +58,7 @@ def _call_of(frame: FrameType, candidates: list[Any]) -> partial[Any] | None:
     if (function := next(functions, None)) is None:
         return None
     variables = frames.locals_of(frame)
-    kept = variables.keys() - bytecode.variables_assigned_in(code)
+    kept = set(variables).difference(bytecode.variables_assigned_in(code))
     arguments = {name: variables[name] for name in frames.arguments_of(frame) if name in kept}
     frames.release_locals(variables)
     parameters = inspect.signature(function).parameters.values()
