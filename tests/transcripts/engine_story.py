@@ -201,7 +201,8 @@ class EngineStory:
     def _accepts(self, node: FakeNode, daemon: EngineDaemon) -> bool:
         engine = daemon.engine
         up_s = engine.up_s()
-        why = self.identities[node.name].check(Endpoint(daemon.name, 29400), engine.daemon_id, up_s, self._now)
+        endpoint = Endpoint(daemon.name, 29400)
+        why = self.identities[node.name].check(endpoint, engine.daemon_id, up_s, self._now, self._now)
         if why:
             self._transcript.reported(self._time, node.name, f"no connection: {why}", daemon.name)
         return not why

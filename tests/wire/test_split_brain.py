@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 import pytest
 
+from rdzv.net.endpoints import Endpoint
+from rdzv.node.connection.split_brain import LeaderIdentity
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.wire.scripted_daemon import ScriptedDaemon, attending, run, until, waiting
 
@@ -51,3 +53,11 @@ def test_one_leader_a_younger_daemon_or_one_of_the_same_backend_is_accepted(daem
             assert received.places[-1].daemon_id == daemon_id
 
     run(story)
+
+
+@pytest.mark.parametrize(("sent_at", "is_refused"), [(10.0, False), (40.0, True)])
+def test_a_reply_that_is_read_late_does_not_show_that_its_daemon_was_up(sent_at, is_refused):
+    leader = LeaderIdentity()
+    endpoint = Endpoint("head", 29400)
+    assert not leader.check(endpoint, "old", up_s=10.0, now=40.0, sent_at=sent_at)
+    assert bool(leader.check(endpoint, "new", up_s=6.0, now=41.0, sent_at=41.0)) is is_refused

@@ -163,7 +163,7 @@ class Session:
         self._answered = False  # the daemon has replied on this stream
         self._reconnects = False  # the next message announces the end of the stream
         self._seq = 0
-        self._sent_heartbeats: SentHeartbeats | None = None  # only if the worker lease is counted from them
+        self._sent_heartbeats = SentHeartbeats()
         self._body: tuple[int, bytes] | None = None  # a version and its bytes
         self._ages: dict[tuple[int, int, float], int] = {}  # ages of failures, as they were first sent
         self._tracebacks = SentTracebacks()
@@ -267,8 +267,7 @@ class Session:
         self._stream_no += 1
         self._tracebacks = SentTracebacks()
         self._open, self._seq, self._body, self._ages, self._sent = True, 0, None, {}, (-1, 0)
-        if self._has_worker_lease:
-            self._sent_heartbeats = SentHeartbeats()
+        self._sent_heartbeats = SentHeartbeats()
         # Not a task group: if a task fails during a cancellation, the group loses the cancellation.
         writing = asyncio.create_task(self._write(call))
         try:
@@ -390,7 +389,8 @@ class Session:
     async def _receive(self, raw: bytes, endpoint: Endpoint) -> None:
         message = pb.DesiredState.FromString(raw)
         self._follow_run_id(message)
-        if problem := self._leader.check(endpoint, message.daemon_id, message.up_ms / 1000, time.monotonic()):
+        sent_at = self._sent_heartbeats.answered(message.ack_seq)
+        if problem := self._leader.check(endpoint, message.daemon_id, message.up_ms / 1000, boottime(), sent_at):
             raise _Left(problem)
         first, self._answered = not self._answered, True
         if message.run_id and not self._identity.run_id:
@@ -410,8 +410,7 @@ class Session:
         if message.ack_seq >= seq and version > self._acknowledged:
             self._acknowledged = version
             await self._notify_progress()
-        sent_at = None if self._sent_heartbeats is None else self._sent_heartbeats.answered(message.ack_seq)
-        desired_state = convert.desired_state(message, time.monotonic(), sent_at)
+        desired_state = convert.desired_state(message, time.monotonic(), sent_at if self._has_worker_lease else None)
         if desired_state is not None:
             self._serve(desired_state)
 
@@ -458,8 +457,7 @@ class Session:
 
     def _message(self) -> bytes:
         self._seq += 1
-        if self._sent_heartbeats is not None:
-            self._sent_heartbeats.sent(self._seq, boottime())
+        self._sent_heartbeats.sent(self._seq, boottime())
         if self._sent[0] != self._version:
             self._sent = (self._version, self._seq)
         if self._seq == 1:

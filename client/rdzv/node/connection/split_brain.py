@@ -7,6 +7,7 @@ two endpoints lead under different names.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Sequence
 
 import grpc
@@ -32,11 +33,14 @@ class LeaderIdentity:
 
     def __init__(self) -> None:
         self.daemon_id = ""
-        self._answered_at = 0.0
+        self._answered_at = -math.inf
         self.endpoint: Endpoint | None = None
 
-    def check(self, endpoint: Endpoint, daemon_id: str, up_s: float, now: float) -> str:
+    def check(self, endpoint: Endpoint, daemon_id: str, up_s: float, now: float, sent_at: float | None) -> str:
         """Return why this node must not use the daemon; empty: it may. `up_s`: how long the daemon has been leading.
+
+        `sent_at` is the time of the report that the daemon has answered, if known. The arrival of the reply proves
+        nothing, because a node that was frozen may read it long after that daemon has died.
 
         Rule "One leader": A node never switches to a daemon with another backend if that daemon was already up while
         the node's own daemon still answered.
@@ -48,7 +52,10 @@ class LeaderIdentity:
                 f"it does not know the daemon at {self.endpoint}, which served this node while this one was up; "
                 + REMEDY
             )
-        self.daemon_id, self._answered_at, self.endpoint = daemon_id, now, endpoint
+        self.daemon_id = daemon_id
+        self.endpoint = endpoint
+        if sent_at is not None:
+            self._answered_at = sent_at
         return ""
 
 
