@@ -27,7 +27,7 @@ from rdzv.rescue.files import room
 from rdzv.rescue.stores.slots import copier, finding, image, memory, pace, pressure, step_times, writes
 from rdzv.rescue.stores.slots.keeper import SlotKeeper, Start
 from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.stores.slots.plan import Destination
+from rdzv.rescue.stores.slots.plan import SLOTLESS_S, Destination
 from rdzv.state.errors import NoRoom, Refused
 from rdzv.state.exchange import Exchange
 from tests.e2e.harness import until
@@ -494,12 +494,14 @@ def test_a_shard_that_is_lost_before_the_first_write_is_named(rank, caplog):
     assert "no snapshot has all its shards" in caplog.text
 
 
-def test_each_lack_of_memory_frees_the_slots_and_costs_one(rank, monkeypatch, caplog):
-    def run_short():
-        with monkeypatch.context() as patches:
-            patches.setattr(memory, "free_bytes", lambda: 0)
-            until(lambda: not any(it.allocated_bytes for it in slots.of_this_worker()), "the slots are free")
+def run_short():
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(memory, "free_bytes", lambda: 0)
+        until(lambda: not allocated_slots(), "the slots are free")
 
+
+def test_each_lack_of_memory_frees_the_slots_and_costs_one(rank, caplog):
+    rank.keeper.voter.has_fallback = True
     rank.step(3)
     run_short()
     rank.step(4)
@@ -590,6 +592,30 @@ def test_slots_return_after_a_pause_if_the_highest_peak_leaves_room(rank, monkey
     shelf._measures_at -= pace.REGROW_S
     train(rank, 5)
     assert rank.keeper.voter.plan.slot_count == count
+
+
+def test_a_last_slot_that_has_given_way_keeps_the_stored_step_and_returns(rank, monkeypatch, caplog):
+    monkeypatch.setattr(pace, "slots_wanted", lambda *_, **__: 1)
+    voter = rank.keeper.voter
+    train(rank, 9)
+    run_short()
+    train(rank, 9)
+    assert (rank.found(), allocated_slots()) == (1, 0)
+    assert not rank.keeper.keep_now(rank.steps, dict)
+    assert caplog.text.count("no step is copied until") == 1
+    voter.shelf._measures_at -= pace.REGROW_S
+    train(rank, 3)
+    assert rank.found() > 18
+
+
+def test_a_job_does_not_wait_for_its_last_slot_for_ever(rank, monkeypatch):
+    monkeypatch.setattr(pace, "slots_wanted", lambda *_, **__: 1)
+    train(rank, 3)
+    run_short()
+    train(rank, 3)
+    rank.keeper.voter.times.first_at -= SLOTLESS_S
+    with pytest.raises(NoRoom, match="has run short of memory"):
+        train(rank, 2)
 
 
 def test_a_write_whose_thread_cannot_start_fails_in_the_vote(rank, monkeypatch, caplog):

@@ -363,8 +363,11 @@ class LoopRun(run.Run):
             self.store.wait_for_copy = partial(self._channel.thread.wait, for_others=False)
         self._agreement = Agreement(self, self._channel, self._keeper.voter)
 
+    def _can_do_without_copies(self) -> bool:
+        return self.is_shared and not self._ranks.is_large and (self.sharing is None or self.sharing.is_uniform)
+
     def _do_without_copies(self, why: NoRoom) -> None:
-        if not self.is_shared or self._ranks.is_large or (self.sharing is not None and not self.sharing.is_uniform):
+        if not self._can_do_without_copies():
             raise why
         launcher_link.log_on_rank_0(
             f"{why}. So a survivor writes the state at a failure, and one after the update of a step goes back to the "
@@ -436,6 +439,7 @@ class LoopRun(run.Run):
         """A small state is not divided, so that no copy of it depends on what the other ranks have."""
         assert reading.survey is not None
         self._adopt(reading.survey, reading.step, ballots, 0 if self._ranks.is_large else pace.SMALL_BYTES)
+        self._keeper.voter.has_fallback = self._can_do_without_copies()
 
     def note_rows(self, rows: RankStates) -> None:
         self.left_out.print_new(rows)

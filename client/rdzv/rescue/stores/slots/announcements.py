@@ -17,6 +17,7 @@ HEALTHY = (
     "the job has trained for ten minutes without a fault, so it saves fewer steps from now on. A failure repeats "
     "seconds at first, and up to five minutes after some days (--rescue-interval)"
 )
+NO_SLOT = "no step is copied until each node has the memory again. A failure goes back to the last write or checkpoint"
 REASONS = {
     Reason.NONE: "",
     Reason.SLOW_COPY: "a copy holds its step up",
@@ -54,13 +55,15 @@ class Announcer:
                 f"a node has memory for only {plan.slot_count} copies of its shards, so copies pause during a write to "
                 "the folder. A failure then also repeats the steps of that pause"
             )
-        if before.slot_count > plan.slot_count == 1:
+        if before.slot_count and plan.slots_max and not plan.slot_count:
+            launcher_link.log_on_rank_0(NO_SLOT)
+        if before.slot_count != plan.slot_count == 1:
             self._interval = plan.lasting_interval
             launcher_link.log_on_rank_0(
                 f"{REASONS[Reason.ONE_SLOT]}, so one step in {self._interval} is copied, and none during a write. A "
                 "kill during a copy goes back to the last write"
             )
-        if before.slot_count < min(plan.slot_count, pace.SLOTS_WITH_PARTNER):
+        elif before.slot_count < min(plan.slot_count, pace.SLOTS_WITH_PARTNER):
             launcher_link.log_on_rank_0(f"each node now has memory for {plan.slot_count} copies of its shards")
         if plan.gap > 1 and plan.healthy.given_s is None:
             launcher_link.say_once(HEALTHY)

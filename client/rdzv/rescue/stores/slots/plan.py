@@ -27,11 +27,20 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, IntEnum
 from typing import NamedTuple
 
-from rdzv.rescue.stores.slots.pace import ONE_SLOT_INTERVAL, SLOTS_MAX, SLOTS_MIN, SLOTS_WITH_PARTNER, Interval, Pace
+from rdzv.rescue.stores.slots.pace import (
+    ONE_SLOT_INTERVAL,
+    REGROW_MAX_S,
+    SLOTS_MAX,
+    SLOTS_MIN,
+    SLOTS_WITH_PARTNER,
+    Interval,
+    Pace,
+)
 
 LOOP_TICKETS = 6  # that are open at once. Ranks that are fewer steps apart miss none, if they have a slot for each
 WARM_UP_TICKETS = 2  # the same while a given interval waits for the time of a step
 ON_DISK = -1  # in the place of a slot: the snapshot is sent from its files
+SLOTLESS_S = 2 * REGROW_MAX_S  # a job without slots waits this long for memory, and pays for a vote in each step
 PUNCTUAL_VOTES = 16  # in a row, after which the stride is halved
 
 
@@ -105,6 +114,7 @@ class Vote(NamedTuple):
     lacks_stored: int = True  # storage has no whole step, apart from a write that this vote ends
     lacks_whole: int = False  # it has overwritten the newest snapshot
     lacks_own_disk: int = True  # or the job has no need to send snapshots from there to the partner's disk
+    has_fallback: int = False  # without slots, a survivor could write the state
 
     def sender(self, destination: Destination) -> Sender:
         return Sender(self.storage if destination is Destination.STORAGE else self.partner)
@@ -159,7 +169,8 @@ class Plan:
     last_ticket: int = 0  # the boundary of the newest one
     next_copy: int = 1  # no new ticket before this boundary has a slot
     slot_count: int = SLOTS_MAX  # of each rank
-    slots_max: int = SLOTS_MAX  # that each launcher has
+    slots_max: int = SLOTS_MAX  # that each launcher has. 0: the job does without them for the rest of the round
+    gave_way_s: float = -math.inf  # the `Interval.healthy_s` at which the slots were last freed for the script
     has_stored: bool = False  # storage has a whole step
     has_own_disks: bool = False  # see `Vote.lacks_own_disk`
     whole: Snapshot | None = None  # the newest one
@@ -294,6 +305,7 @@ def decide(plan: Plan, votes: Iterable[Vote]) -> Decision:
 
     ended = {place: snapshot for place, snapshot in plan.sending.items() if tally.sender(place) is not Sender.BUSY}
     plan = _fit_memory(_end_transfers(plan, tally, ended), tally)
+    plan = _give_up_slots(plan, tally)
     plan = plan if is_fresh else _guard_whole(plan, tally)
     begun = _transfers_to_begin(plan, tally, is_fresh=is_fresh)
     plan = replace(plan, sending={**plan.sending, **begun})
@@ -379,7 +391,7 @@ def _fit_memory(plan: Plan, tally: Vote) -> Plan:
     count = min(plan.slots_max, SLOTS_MAX - tally.lacking_slots)
     if tally.has_given_way:
         count = max(0, min(count, plan.slot_count, SLOTS_WITH_PARTNER) - 1)
-    elif not plan.slot_count or plan.pinned() & {*plan.sending.values()}:
+    elif plan.pinned() & {*plan.sending.values()}:
         count = min(count, plan.slot_count)
 
     of_partners = plan.delivered.get(Destination.PARTNER)
@@ -398,6 +410,14 @@ def _fit_memory(plan: Plan, tally: Vote) -> Plan:
         plan = replace(plan, planned_interval=plan.promised_steps - 1, planned_until=plan.next_copy - 1)
     plan = _without_tickets(plan, range(0 if tally.has_given_way else count, SLOTS_MAX))
     return replace(plan, slot_count=count)
+
+
+def _give_up_slots(plan: Plan, tally: Vote) -> Plan:
+    """A last slot that has given way may fit again, and the step in storage serves meanwhile."""
+    if tally.has_given_way:
+        plan = replace(plan, gave_way_s=plan.healthy.healthy_s)
+    waits = not tally.has_fallback and plan.healthy.healthy_s < plan.gave_way_s + SLOTLESS_S
+    return plan if plan.slot_count or waits else replace(plan, slots_max=0)
 
 
 def _without_tickets(plan: Plan, slots: Container[int]) -> Plan:

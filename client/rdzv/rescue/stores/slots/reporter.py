@@ -61,7 +61,7 @@ class Reporter:
             interval_s=interval_s,
             cost_s=plan.healthy.cost_s if plan.healthy.is_timed else 0.0,
             is_local=self._writes.is_local,
-            pause_s=self._writes.overdue_s if plan.slot_count < pace.SLOTS else 0.0,
+            pause_s=self._writes.overdue_s if 0 < plan.slot_count < pace.SLOTS else 0.0,
         )
         launcher_link.send(report)
 

@@ -68,6 +68,8 @@ class Voter:
             self.outlets[Destination.PARTNER] = sends
         self.times = StepTimes() if sends is None else sends.times
         self.has_other_store = False  # that is better than a single slot
+        self.has_fallback = False  # that is better than none
+        self._shard_bytes = 0  # of the last copy
         self._writes = writes
         self._sends = sends
         self._resumed = resumed
@@ -132,6 +134,8 @@ class Voter:
         storage = self._writes
         partner = self._sends
         whole = self.plan.whole
+        if self.plan.slots_max and not self.plan.slot_count:  # no copy comes that would measure
+            self._measure_slots()
         return Vote(
             reached=self.times.reached,
             is_early=self.times.reached < ticket.boundary,
@@ -155,6 +159,7 @@ class Voter:
             lacks_stored=not storage.has_step,
             lacks_whole=whole is not None and self.shelf.has_overwritten(whole.slot, whole.boundary),
             lacks_own_disk=not (storage.has_own_disk and self._needs_partner()),
+            has_fallback=self.has_fallback or self.has_other_store,
         )
 
     def follow(self, tally: Vote, ranks: Exchange) -> Decision:
@@ -168,7 +173,7 @@ class Voter:
         self._announcer.announce(before, decision)
         if decision.reason is Reason.ERROR:
             raise Refused(f"its shards cannot be copied ({ranks.first(self._error)})")
-        if before.slot_count and not self.plan.slot_count:
+        if before.slots_max and not self.plan.slots_max:
             lack = self.shelf.lack if self.shelf.has_given_way or self.shelf.fitting == 0 else ""
             self.shelf.free()
             raise NoRoom(ranks.first(lack))
@@ -188,7 +193,7 @@ class Voter:
                 "a hook has changed the weights during their copy, so that snapshot is not used. From now on, "
                 "each step waits for its copy"
             )
-        if self.plan.slot_count and (decision.closed is not None or decision.ended or tally.has_given_way):
+        if self.plan.slots_max and (decision.closed is not None or decision.ended or tally.has_given_way):
             label = None if self.plan.whole is None else self._labels.get(self.plan.whole.boundary)
             self._reporter.report(before, decision, label, finished=self.finished, reading_s=self.reading_s)
         return decision
@@ -219,7 +224,8 @@ class Voter:
     ) -> Reason:
         began_at = None if seal is None else time.monotonic()
         mark, small = read()
-        if slot >= self._fitting_slots(mark.layout.table_at):
+        self._shard_bytes = mark.layout.table_at
+        if slot >= self._measure_slots():
             return Reason.NO_MEMORY
         if self.is_spoiled:
             return Reason.NOT_FINITE
@@ -236,9 +242,9 @@ class Voter:
     def _needs_partner(self) -> bool:
         return Destination.PARTNER in self.outlets and not self._parts.is_on_two_hosts
 
-    def _fitting_slots(self, shard_bytes: int) -> int:
+    def _measure_slots(self) -> int:
         has_partner = self._needs_partner()
-        wanted = pace.slots_wanted(shard_bytes, is_ahead=self.plan.tickets_max > 1, has_partner=has_partner)
+        wanted = pace.slots_wanted(self._shard_bytes, is_ahead=self.plan.tickets_max > 1, has_partner=has_partner)
         fewest = pace.SLOTS_MIN if self.has_other_store else pace.fewest_slots(self._writes.target.medium)
         return self.shelf.measure(wanted, has_partner=has_partner, fewest=fewest)
 
