@@ -13,6 +13,7 @@ Invariants:
 """
 
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -22,8 +23,8 @@ from rdzv.rescue.catalogue.core import choice, copying, owner, recognition, rete
 from rdzv.rescue.catalogue.places import files, folder, lineages, place
 from rdzv.rescue.stores.slots import pace, writes
 from tests.mutations import mutated
-from tests.sim.catalogue.histories import HISTORIES, PLACES, History, all_calls, drawn, job
-from tests.sim.catalogue.jobs import CRASH, DEATH, FIRST_DEATH, KILL, LEAVE, Round
+from tests.sim.catalogue.histories import HISTORIES, PLACES, History, all_calls, down, drawn, job
+from tests.sim.catalogue.jobs import CRASH, DEATH, FIRST_DEATH, GOES_ON, KILL, LEAVE, NOTICE, SUCCESS, Round
 from tests.sim.catalogue.storage import KINDS, Fault
 from tests.slow import HUNT, SEED, deep, slow
 
@@ -49,6 +50,23 @@ def test_unknown_is_not_absent_so_a_later_job_gets_the_unread_step(name, kind):
     assert history.resumed == [0, 0, 9]
     (alert,) = history.machines.alerts
     assert "Transport endpoint is not connected" in alert
+
+
+@pytest.mark.parametrize("kind", PLACES)
+def test_requeues_with_random_ids_get_the_unread_step_too(kind):
+    first, second = HISTORIES["an outage at a requeue"]
+    third = job(Round(1, NOTICE), nodes=1, disk="same", run_id="third")
+    assert History([first, replace(second, run_id="second"), third], kind).play().resumed == [0, 0, 9, 10]
+
+
+@pytest.mark.parametrize("kind", PLACES)
+def test_a_new_run_id_neither_takes_nor_deletes_the_steps_of_a_live_job(kind):
+    side_by_side = [job(Round(4, GOES_ON)), down(Round(2, SUCCESS))]
+    _, of_other, of_requeue = History(side_by_side, kind).play().resumed
+    assert of_other == 0
+    assert of_requeue > 0
+    with mutated(owner.living_runs, "row.renewed_at >", "0 >"), pytest.raises(AssertionError, match="Own run"):
+        History(side_by_side, kind).play()
 
 
 @pytest.mark.parametrize("slots", [1, deep(2)])

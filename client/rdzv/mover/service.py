@@ -73,6 +73,7 @@ class Service:
             calls.Drop: self._drop,
             calls.TakeBack: lambda request, call: keeping.take_back(self._asked(call), request.training),
             calls.Recall: lambda *_: self._bucket.index().of(settings.continued),
+            calls.ShowLife: lambda request, call: self._asked(call).show_life(request.training),
             calls.Sweep: self._sweep,
             calls.Settle: lambda request, _: self.node.clerk.settle(request.seconds),
             calls.Remembered: lambda request, _: self.node.clerk.remembered(request.stem),

@@ -34,6 +34,7 @@ class Job:
     budget: float = 1.0  # of `--rescue-budget`
     lacks_memory: bool = False  # the kernel has killed a worker of this node while its slots were full
     is_known_run: bool = False
+    living: tuple[str, ...] = ()
     unread_index: tuple[str, ...] = ()  # the folders of the lineage's index, if the launcher could not read all of it
     patience_s: float = 0.0  # see rdzv.rescue.catalogue.core.waiting
     must_resume: bool = False  # it fails rather than go on without a step that it cannot read
@@ -72,6 +73,7 @@ def present() -> Job:
         budget=given.get("budget", 1.0),
         lacks_memory=given.get("lacks_memory", False),
         is_known_run=given.get("is_known_run", False),
+        living=tuple(given.get("living", ())),
         unread_index=tuple(given.get("unread_index", ())),
         patience_s=given.get("patience_s", 0.0),
         must_resume=given.get("must_resume", False),

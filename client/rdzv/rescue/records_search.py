@@ -121,7 +121,7 @@ def _recall_again(found: Records, say: Callable[[str], None]) -> None:
     if present.bucket:
         read = partial(remote.call, mover_calls.Recall(), stall_s=mover_calls.LISTING_S)
         stored = recalling.in_bucket(present.bucket, read)
-    earlier = recalling.of_lineage(recalling.seeker_of(present).owner, present.unread_index, stored)
+    earlier = recalling.of_lineage(recalling.seeker_of(present), present.unread_index, stored)
     trainings = job.in_use(dict.fromkeys([*map(Path, earlier.trainings), *present.trainings]))
     found.present = replace(present, trainings=trainings, is_known_run=earlier.is_known_run)
     found.doubts += earlier.doubts

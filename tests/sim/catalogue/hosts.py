@@ -30,6 +30,8 @@ from rendezvousd.common.memory_file import memory_file
 from rendezvousd.common.partners import Partners, Peer
 from tests.sim.catalogue.storage import Storage
 
+FILE_CLOCK_TICK_S = 0.02
+
 
 class Machines(ExitStack):
     """Connects the product's modules to the present host."""
@@ -38,6 +40,7 @@ class Machines(ExitStack):
         super().__init__()
         self.storage = Storage(top, patch, faults)
         self.hosts = {}
+        self.living = []  # the hosts of jobs that run beside the present one
         self.present = None
         self.lines = []
         self.alerts = []
@@ -49,6 +52,7 @@ class Machines(ExitStack):
         self._patch_links(patch)
         for module in (patience, place, finding, writes, sends, step_times, delivery, server):
             patch.setattr(module, "time", self.storage.clock)
+        patch.setattr(active, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": self._let_others_run}))
         shared = str(self.storage.shared)
         patch.setattr(media, "medium_of", lambda path: Medium.NETWORK if path.startswith(shared) else Medium.DISK)
         patch.setattr(memory, "free_bytes", lambda: None)
@@ -56,6 +60,15 @@ class Machines(ExitStack):
         patch.setattr(meanwhile, "time", self.storage.clock)
         patch.setattr(side_files, "_needs", None)
         patch.setattr(room, "_files", room._Files())
+
+    async def _let_others_run(self, seconds):
+        self.storage.now += seconds
+        waiting = self.present
+        for host in self.living:
+            await asyncio.sleep(FILE_CLOCK_TICK_S)
+            host.enter()
+            await host.launcher._show_life()
+        waiting.enter()
 
     @contextmanager
     def beside_step(self):

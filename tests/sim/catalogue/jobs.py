@@ -40,6 +40,7 @@ LEAVE = "the last host leaves"
 NOTICE = "all hosts get notice"
 CRASH = "all hosts crash"
 SUCCESS = "the job succeeds"
+GOES_ON = "nothing, while the next job runs"
 
 
 @dataclass(frozen=True)
@@ -124,6 +125,9 @@ class Job:
         return replace(options, **{field: str(self._storage.shared / given.folder)}) if field else options
 
     def _end(self, end):
+        if end == GOES_ON:
+            self._machines.living = self._hosts
+            return
         stated = self._hosts[0].stated
         dying = {DEATH: self._hosts[-1:], FIRST_DEATH: self._hosts[:1], CRASH: self._hosts}.get(end, [])
         leaving = {LEAVE: self._hosts[-1:], NOTICE: self._hosts, SUCCESS: self._hosts}.get(end, [])

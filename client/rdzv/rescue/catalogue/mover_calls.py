@@ -96,6 +96,7 @@ class StoredTraining(Struct, frozen=True, kw_only=True):
     stem: bytes  # empty: the job has succeeded
     job: str
     run: str
+    renewed_at: float = 0.0  # see `Listed`
 
 
 class Listing(Struct, frozen=True, kw_only=True):
@@ -268,6 +269,12 @@ class Recall(Request[list[StoredTraining]], frozen=True):
     """Return the trainings in the bucket that this job continues."""
 
 
+class ShowLife(Request[None], frozen=True):
+    """Show the other runs of the lineage in the bucket that this job still has its training."""
+
+    training: str
+
+
 class Sweep(Request[list[str]], frozen=True, kw_only=True):
     """Remove from the bucket what the end of the job has made useless, and return the lines about that."""
 
@@ -297,6 +304,7 @@ AnyRequest: TypeAlias = (
     | Drop
     | TakeBack
     | Recall
+    | ShowLife
     | Sweep
     | Settle
     | Remembered

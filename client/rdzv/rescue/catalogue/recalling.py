@@ -25,6 +25,7 @@ class Earlier(NamedTuple):
     is_known_run: bool
     doubts: list[Doubt]
     lines: list[str]
+    rows: list[Listed]  # of all run ids
 
 
 def seeker_of(present: job.Job) -> Seeker:
@@ -35,6 +36,7 @@ def seeker_of(present: job.Job) -> Seeker:
         takes_latest=present.takes_latest,
         is_known_run=present.is_known_run,
         adopted=present.adopted,
+        living=present.living,
     )
 
 
@@ -46,19 +48,34 @@ def kin_of(present: job.Job, stem: Path, record: Mapping[str, Any]) -> Kin:
 
 def in_bucket(bucket: str, read: Callable[[], list[StoredTraining]]) -> Answer[list[Listed]]:
     def rows() -> list[Listed]:
-        return [Listed(os.fsdecode(training.stem), training.job, training.run) for training in read()]
+        return [Listed(os.fsdecode(row.stem), row.job, row.run, row.renewed_at) for row in read()]
 
     return place.ask(f"look for the rescues of earlier jobs in {bucket}", rows)
 
 
-def of_lineage(own: Owner, folders: Sequence[str], bucket: Answer[list[Listed]]) -> Earlier:
+def of_lineage(seeker: Seeker, folders: Sequence[str], bucket: Answer[list[Listed]]) -> Earlier:
     """Return the trainings of a job's lineage."""
-    lineage = Lineage(own, folders)
+    lineage = Lineage(seeker.owner, folders)
     answers = [*lineage.read(), bucket]
     doubts = [answer.doubt for answer in answers if answer.doubt is not None]
-    found = owner.recall(own.run, [row for answer in answers for row in answer.value or ()], is_partial=bool(doubts))
+    index = [row for answer in answers for row in answer.value or ()]
+    found = owner.recall(seeker.owner.run, index, is_partial=bool(doubts), living=seeker.living)
     lines = [f"{path} is damaged, so the rescues that it lists may not be found" for path in lineage.damaged]
-    return Earlier(found.trainings, found.is_known_run, doubts, lines)
+    return Earlier(found.trainings, found.is_known_run, doubts, lines, index)
+
+
+def with_claims(index: Sequence[Listed]) -> list[Listed]:
+    """Return the rows with the signs of life in their folders. A folder that does not answer shows none."""
+    claimed: dict[str, float] = {}
+
+    def read() -> None:
+        for training in sorted({row.training for row in index} - {""}):
+            with suppress(OSError):
+                claimed[training] = claims.renewed_at(Folder(Path(training)))
+
+    with suppress(OSError):
+        place.within(place.PROBE_S, read)
+    return [row._replace(renewed_at=max(row.renewed_at, claimed.get(row.training, 0.0))) for row in index]
 
 
 def of_named(training: str, say: Callable[[str], None]) -> dict[str, str]:

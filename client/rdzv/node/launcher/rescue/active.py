@@ -30,7 +30,8 @@ from rdzv.node.launcher.rescue.status import RoundStatus
 from rdzv.node.launcher.worker_links import WorkerLinks
 from rdzv.rescue import messages as sent
 from rdzv.rescue.catalogue.core import waiting
-from rdzv.rescue.catalogue.places import claims, disk
+from rdzv.rescue.catalogue.core.owner import RENEW_S
+from rdzv.rescue.catalogue.places import disk
 from rdzv.rescue.catalogue.places.folder import HIDDEN, OF_REHEARSAL, PROBED, Folder
 from rdzv.rescue.files import torn_saves
 from rdzv.rescue.job import POINTS
@@ -169,7 +170,12 @@ class ActiveRescues:
         except (OSError, TimeoutError) as error:
             raise Refused(f"cannot read the rescue {self._options.rescue_from}: {_problem(error)}") from None
         found = await run_blocking(partial(self._trainings.recall, stored, lines.append), within_s=None)
-        for line in lines:
+        if watch_s := self._trainings.watch_s:
+            self._warn(f"waiting {watch_s:.0f} s to see whether a run of this command with another --rdzv-id is alive")
+            await asyncio.sleep(watch_s)
+            stored = await self._moving.bucket.of_earlier_jobs()
+            found = await run_blocking(partial(self._trainings.spare_living, stored, lines.append), within_s=None)
+        for line in dict.fromkeys(lines):
             self._warn(line)
         return found
 
@@ -178,14 +184,19 @@ class ActiveRescues:
         replaces_finished = not self._options.takes_latest
         while True:
             with contextlib.suppress(TimeoutError):
-                async with aio.timeout(claims.RENEW_S):
+                async with aio.timeout(RENEW_S):
                     await self._has_new_training.wait()
             self._has_new_training.clear()
-            if self._group_rank < RECORDERS and not self._has_ended:
-                await run_blocking(self._trainings.renew_claims, within_s=None)
+            await self._show_life()
             if replaces_finished and self._has_begun:
                 replaces_finished = False
                 await run_blocking(chain.marks_of(self._options).remove_finished, within_s=None)
+
+    async def _show_life(self) -> None:
+        if self._group_rank < RECORDERS and not self._has_ended:
+            await run_blocking(self._trainings.renew_claims, within_s=None)
+        if self._group_rank == 0 and not self._has_ended:
+            await self._moving.bucket.show_life()
 
     def follow(self, agent: Agent) -> None:
         self._trainings.follow(agent.watermark.job_uid, agent.trainings)

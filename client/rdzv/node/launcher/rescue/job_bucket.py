@@ -65,6 +65,12 @@ class JobBucket:
             raise Hopeless(f"{self.place} has no rescue {named}; a job removes it when it succeeds")
         return answer
 
+    async def show_life(self) -> None:
+        """Only a run of the same lineage with another id looks for this."""
+        if self.place and self.stored and self._options.lineage and self._options.rescue_run:
+            with suppress(Refused):  # the next upload reports the error
+                await self._process.call(calls.ShowLife(calls.key_of(self.stored)), stall_s=calls.LISTING_S)
+
     async def drop(self, training: str) -> None:
         await self._call_for_each(calls.Drop, [training], "set aside")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -13,6 +14,7 @@ from rdzv.net import arbiters
 from rdzv.node.cli.command import working_directory
 from rdzv.rescue import job
 from rdzv.rescue.catalogue import keeping, recalling
+from rdzv.rescue.catalogue.core import owner
 from rdzv.rescue.catalogue.core.entries import Answer
 from rdzv.rescue.catalogue.core.owner import Listed, Owner, Seeker
 from rdzv.rescue.catalogue.core.retention import JobEnd
@@ -58,6 +60,7 @@ class JobTrainings:
         self._options = options
         self._named: tuple[str, ...] = ()  # those of `--rescue-from`
         self._has_doubt = False
+        self._rows: list[Listed] = []  # of the lineage, if the run id is new
 
     @property
     def lineage(self) -> Lineage:
@@ -100,12 +103,26 @@ class JobTrainings:
         """Return the trainings that the job continues. If a place does not answer, rank 0 will ask it again."""
         if not self.seeker.continues:
             return remember((), self._named)
-        found = recalling.of_lineage(self.seeker.owner, self.folders, in_bucket)
+        found = recalling.of_lineage(self.seeker, self.folders, in_bucket)
         self.seeker = replace(self.seeker, is_known_run=found.is_known_run)
         self._has_doubt = bool(found.doubts)
+        self._rows = [] if found.is_known_run else recalling.with_claims(found.rows)
         for line in (*found.lines, *(doubt.line for doubt in found.doubts)):
             say(line)
         return remember((), [*found.trainings, *self._named])
+
+    @property
+    def watch_s(self) -> float:
+        """The time from `recall` to `spare_living`. 0: that is not needed."""
+        return owner.watch_s(self.seeker.owner.run, self._rows, time.time())
+
+    def spare_living(self, in_bucket: Answer[list[Listed]], say: Callable[[str], None]) -> tuple[str, ...]:
+        """Repeat `recall` without the runs that have shown life since."""
+        rows = recalling.with_claims(recalling.of_lineage(self.seeker, self.folders, in_bucket).rows)
+        self.seeker = replace(self.seeker, living=owner.living_runs(self.seeker.owner.run, self._rows, rows))
+        if self.seeker.living:
+            say("a run of this command with another --rdzv-id is still alive, so this job does not continue it")
+        return self.recall(in_bucket, say)
 
     def renew_claims(self, *, has_left: bool = False) -> None:
         """Show other jobs that this one lives. A training that it has only been given keeps the claim of its job."""

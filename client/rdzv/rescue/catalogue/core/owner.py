@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, NamedTuple
+
+RENEW_S = 30.0  # between two signs of a job's life
+WATCH_S = RENEW_S + 10.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,6 +43,7 @@ class Seeker:
     takes_latest: bool = False
     is_known_run: bool = False  # its lineage has seen its run id, or may have
     adopted: tuple[str, ...] = ()  # the jobs of the trainings that `adopted` has returned
+    living: tuple[str, ...] = ()  # see `living_runs`
 
 
 class Kin(enum.Enum):
@@ -49,7 +53,7 @@ class Kin(enum.Enum):
     NAMED = enum.auto()  # by `--rescue-from`
     CONTINUED = enum.auto()  # by a requeue or in a chain
     OTHER = enum.auto()  # it counts only if the script asks for the newest checkpoint of its output folder
-    ELSEWHERE = enum.auto()  # it belongs to another `--rescue-dir`, and never counts
+    ELSEWHERE = enum.auto()  # it belongs to another `--rescue-dir` or to a live job, and never counts
 
     @property
     def goes_on(self) -> bool:
@@ -62,6 +66,7 @@ class Listed(NamedTuple):
     training: str
     job: str
     run: str
+    renewed_at: float = 0.0  # the Unix time of the training's last sign of life; 0: its job has left
 
 
 class Recalled(NamedTuple):
@@ -73,7 +78,8 @@ def kin_of(seeker: Seeker, other: Owner, *, is_listed: bool, is_inside: bool) ->
     """Return what a training is to a job. `is_listed`: by `recall`. `is_inside`: it is in the job's `--rescue-dir`.
 
     Rule "One owner": A job continues its own steps, those that `--rescue-from` names, and those of its lineage within
-    its `--rescue-dir`. If the lineage has seen its run id, it continues only the steps of that id.
+    its `--rescue-dir`. If the lineage has seen its run id, it continues only the steps of that id. A new id
+    continues no run that is still alive.
     Why: The runs of a sweep may differ in nothing that a fingerprint shows, and would succeed with wrong weights.
     Checked in tests/sim/test_catalogue.py.
     """
@@ -82,7 +88,7 @@ def kin_of(seeker: Seeker, other: Owner, *, is_listed: bool, is_inside: bool) ->
         return Kin.OWN
     if other.job in seeker.adopted:
         return Kin.NAMED
-    if not (is_listed or is_inside or other.rescue_dir in (None, own.rescue_dir)):
+    if other.run in seeker.living or not (is_listed or is_inside or other.rescue_dir in (None, own.rescue_dir)):
         return Kin.ELSEWHERE
     is_requeued = seeker.continues and bool(own.lineage) and other.lineage == own.lineage
     is_chained = seeker.takes_latest and other.chain == own.chain
@@ -91,12 +97,33 @@ def kin_of(seeker: Seeker, other: Owner, *, is_listed: bool, is_inside: bool) ->
     return Kin.CONTINUED if (is_requeued or is_chained) and is_same_run and has_same_origin else Kin.OTHER
 
 
-def recall(run: str, index: Sequence[Listed], *, is_partial: bool = False) -> Recalled:
+def watch_s(run: str, index: Sequence[Listed], now: float) -> float:
+    """Return the time until each run that this one could disturb has shown life again, unless it has crashed."""
+    last = max((row.renewed_at for row in _of_other_ids(run, index)), default=0.0)
+    return max(0.0, min(WATCH_S, last + WATCH_S - now))
+
+
+def living_runs(run: str, before: Sequence[Listed], after: Sequence[Listed]) -> tuple[str, ...]:
+    """Return the run ids that have shown life between two readings of the index. They run beside this one."""
+    seen = {row.training: row.renewed_at for row in sorted(before, key=lambda row: row.renewed_at) if row.renewed_at}
+    renewed = (row for row in _of_other_ids(run, after) if row.renewed_at > seen.get(row.training, row.renewed_at))
+    return tuple(sorted({row.run for row in renewed}))
+
+
+def _of_other_ids(run: str, index: Sequence[Listed]) -> list[Listed]:
+    """Only a new id continues the training of another id."""
+    is_new = bool(run) and all(row.run != run for row in index)
+    return [row for row in index if is_new and row.run and row.training]
+
+
+def recall(run: str, index: Sequence[Listed], *, is_partial: bool = False, living: Collection[str] = ()) -> Recalled:
     """Return the trainings of a lineage that a job with this run id continues, in their order.
 
     A new id gets all, because many requeues draw a random one. A known id gets what it has trained or continued.
     `is_partial`: a part of the index cannot be read, so no id is surely new.
     """
+    in_use = {row.training for row in index if row.run in living} - {""}
+    index = [row for row in index if row.training not in in_use]
     own = [row for row in index if run and row.run == run]
     is_known = bool(own) or (bool(run) and is_partial)
     if is_known:

@@ -27,7 +27,7 @@ from rdzv.rescue.catalogue.core.label import Label, Name
 from rdzv.rescue.catalogue.core.owner import Owner, course_of
 from rdzv.rescue.catalogue.core.retention import JobEnd
 from rdzv.rescue.catalogue.places import marks, shards, stored
-from rdzv.rescue.catalogue.places.bucket_index import NONE, Index, Row
+from rdzv.rescue.catalogue.places.bucket_index import NONE, Index, Row, sign_of_life
 from rdzv.rescue.catalogue.places.bundle import Bundle
 from rdzv.rescue.catalogue.places.place import may_pass
 from rdzv.rescue.catalogue.places.shards import Shard
@@ -48,6 +48,7 @@ class Bucket:
         self._window = Window()
         self._uploading: dict[int, threading.Lock] = {}  # by rank, so that two callers do not upload the same shard
         self._opened: dict[str, Stored] = {}  # of the last snapshot that was read
+        self._signs: list[str] = []  # of life, that this process has written
         self.job = ""  # the uid in its marks
         self.uploaded = 0  # chunks
         self.answered = 0  # replies
@@ -61,6 +62,14 @@ class Bucket:
 
     def index(self) -> Index:
         return Index(self._storage)
+
+    def show_life(self, training: str) -> None:
+        """One sign is there at all times, and a bucket that refuses deletes gets only two."""
+        if stale := self._signs[:-1]:
+            self._storage.delete(stale)
+        sign = sign_of_life(training, self.job)
+        self._signs = [*self._signs[-1:], sign]
+        self._storage.put(sign, b"")
 
     def write(self, shard: Shard, records: Bundle, on_progress: Callable[[], None]) -> None:
         """Upload a shard, unless the bucket has it."""

@@ -3,6 +3,7 @@
 trainings/KEY.JOB.LINEAGE.CHAIN.TIME[.RUN]  has the path of a training, so that a later job finds it
 trainings/none.JOB.LINEAGE.none.TIME.RUN    a job with this run id has succeeded
 trainings/KEY.JOB.over                      this job has ended without a success
+trainings/KEY.JOB.TIME.alive                its last sign of life, if it has a lineage and a run id
 """
 
 from __future__ import annotations
@@ -76,16 +77,26 @@ class Index:
             with suppress(FileNotFoundError):  # its job has just succeeded
                 stem = b"" if row.key == NONE else self._storage.get(str(row), range(PATH_BYTES_MAX))
                 if not stem or (_STEM.fullmatch(os.fsdecode(stem)) and key_of(os.fsdecode(stem)) == row.key):
-                    found.append(StoredTraining(stem=stem, job=row.job, run=row.run))
+                    found.append(StoredTraining(stem=stem, job=row.job, run=row.run, renewed_at=self._renewed_at(row)))
         return found
 
     def remove(self, key: str) -> None:
         self._storage.delete([name for name in self._names if name.startswith(f"{FOLDER}/{key}.")])
 
+    def _renewed_at(self, row: Row) -> float:
+        of_job = (name for name in self._names if name.startswith(f"{FOLDER}/{row.key}.{row.job}."))
+        signs = (name.split(".")[2] for name in of_job if name.endswith(".alive"))
+        times = [int(text) for text in (row.time, *signs) if text.isdecimal()]
+        return 0.0 if self.is_over(row) else max(times, default=0) / 1e9
+
     def _add(self, key: str, owner: Owner, chain: str, content: bytes) -> None:
         new = Row(key, owner.job, owner.lineage or NONE, chain, str(time.time_ns()), owner.run)
         if not any(row._replace(time=new.time) == new for row in self.rows):
             self._storage.put(str(new), content)
+
+
+def sign_of_life(key: str, job: str) -> str:
+    return f"{FOLDER}/{key}.{job}.{time.time_ns()}.alive"
 
 
 def _end_of(row: Row) -> str:

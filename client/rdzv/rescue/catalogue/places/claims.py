@@ -11,8 +11,6 @@ from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.catalogue.places.place import ABSENT
 from rendezvousd.common.whole_files import write_whole
 
-RENEW_S = 30.0
-
 
 @dataclass(frozen=True, kw_only=True)
 class JobClaim:
@@ -38,3 +36,9 @@ def claim_of(folder: Folder) -> JobClaim | None:
         claim = JobClaim(**json.loads(folder.file(".job").read_bytes()))
         return claim if claim.version == 1 else None
     return None
+
+
+def renewed_at(folder: Folder) -> float:
+    """See `Listed.renewed_at`. Raises OSError."""
+    claim = claim_of(folder)
+    return 0.0 if claim is None or claim.has_left else folder.file(".job").stat().st_mtime
