@@ -123,10 +123,10 @@ class Shelf:
         self._earlier -= unused
         for slot in unused:
             self.labels.pop(slot, None)
-            if slot >= slot_count and self.slots[slot].allocated_bytes:
-                self.copier.slots.release([self.slots[slot]])
-            else:
+            if slot < slot_count:
                 self.slots[slot].erase()
+            elif self.slots[slot].allocated_bytes:
+                self.copier.slots.release([self.slots[slot]])
 
     def free(self) -> None:
         """Give the memory of all slots back. The next copy measures again."""
