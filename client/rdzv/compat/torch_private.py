@@ -390,6 +390,12 @@ def load_scaler_state(scaler: Any, state: dict[str, Any]) -> None:
     scaler.load_state_dict(state | {name: state[name].item() for name in lazy})
 
 
+def drop_empty_hooks(weight: torch.Tensor) -> None:
+    """Call this after removing a weight's hook. Each backward pass would still take the GIL for the empty table."""
+    if not weight._backward_hooks:
+        weight._backward_hooks = None
+
+
 def never_compile(function: Any) -> None:
     """Keep torch.compile out of a function's frames. The wrapper of `torch.compiler.disable` is slower."""
     from torch._dynamo import eval_frame

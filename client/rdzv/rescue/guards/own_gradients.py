@@ -15,7 +15,7 @@ from contextlib import ExitStack
 import torch
 from torch import Tensor
 from torch.nn import Module
-from torch.utils.hooks import unserializable_hook
+from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from rdzv.compat import fsdp, torch_private
 from rdzv.compat.swallowed import suppress
@@ -56,7 +56,7 @@ class OwnGradients:
         self.close()
         with suppress(Exception):  # a script may have any kind of tensor; the origin is then unknown
             if not all_weights and (kept := self._kept()) is not None:
-                self._hooks.enter_context(kept.register_hook(unserializable_hook(note)))
+                self._add_hook(kept, note)
                 return
             model = torch_private.sharded_layers() if self._model is None else self._model
             gathered = torch_private.gathered_weights(model) | fsdp.lenders(model.modules())
@@ -67,7 +67,7 @@ class OwnGradients:
             weights = [it for it in dict.fromkeys(weights) if not shards.is_distributed(it)]
             self._kept = weakref.ref(kept := min(weights[:FIRST_WEIGHTS], key=Tensor.numel))
             for it in weights if all_weights else [kept]:
-                self._hooks.enter_context(it.register_hook(unserializable_hook(note)))
+                self._add_hook(it, note)
 
     def sums(self) -> list[Tensor]:
         """Return the sums of this worker's own gradients in the last step that had any."""
@@ -75,3 +75,13 @@ class OwnGradients:
 
     def close(self) -> None:
         self._hooks.close()
+
+    def _add_hook(self, weight: Tensor, hook: Callable[[Tensor | None], None]) -> None:
+        handle = weight.register_hook(unserializable_hook(hook))
+        self._hooks.callback(_remove_hook, handle, weakref.ref(weight))
+
+
+def _remove_hook(handle: RemovableHandle, owner: weakref.ref[Tensor]) -> None:
+    handle.remove()
+    if (weight := owner()) is not None:
+        torch_private.drop_empty_hooks(weight)

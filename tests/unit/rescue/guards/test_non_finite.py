@@ -24,6 +24,7 @@ from rdzv.rescue import launcher_link, messages
 from rdzv.rescue.guards import divergence, last_weights, non_finite, replicas, speed_probe
 from rdzv.rescue.guards.late_checks import LateChecks
 from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard
+from rdzv.rescue.guards.own_gradients import OwnGradients
 from rdzv.state import finite, tensors
 from rdzv.state.changes import checksums
 from rdzv.state.guard import StepGuard
@@ -311,3 +312,16 @@ def test_a_late_check_is_read_before_a_checkpoint_is_touched(tmp_path, save):
         assert pickle.loads(pickle.dumps([stock, torch.save])) == [open, torch.save]
         assert os.unlink in os.supports_dir_fd
     assert (open, check.is_finite.call_count) == (stock, 2)
+
+
+def test_a_backward_pass_visits_only_one_weight_and_those_with_hooks_of_the_script():
+    model = torch.nn.ParameterList(torch.ones(2) for _ in range(5))
+    own = OwnGradients(model, lambda: 1)
+    own.watch(all_weights=True)
+    model[3].register_hook(lambda gradient: 3 * gradient)
+    own.watch(all_weights=False)
+    model[4].register_hook(lambda gradient: 4 * gradient)
+    sum(model).sum().backward()
+    assert [weight._backward_hooks is None for weight in model] == [False, True, True, False, False]
+    assert [weight.grad[0].item() for weight in model] == [1, 1, 1, 3, 4]
+    assert len(own.sums()) == 1
