@@ -23,6 +23,9 @@ from rdzv.page.layout import Word
 T = TypeVar("T")
 
 SAMPLE_S = 0.04
+SAMPLE_MAX_S = 0.15  # a window of the launcher then has at least SAMPLES_MIN
+SAMPLES_MIN = 100
+SAMPLES_IN_STEP = 3  # without a GPU. A sample in a wait gets all CPU time since the last one, which blurs short steps
 GOLDEN = 0.618034  # varies the pauses, so that they never follow the rhythm of the steps
 FRAMES = 64
 REUSED_MAX = 16  # samples with one reading of the stack
@@ -44,8 +47,10 @@ def start(words: memoryview[int]) -> bool:
 def _sample(words: memoryview[int], thread: int, clock: int) -> None:
     last: tuple[int, int] | None = None
     files: list[str] = []
+    pause = SAMPLE_S
+    on_gpu = False
     for count in itertools.count():
-        time.sleep(SAMPLE_S * (0.5 + count * GOLDEN % 1))
+        time.sleep(pause * (0.5 + count * GOLDEN % 1))
         try:
             now = time.monotonic_ns(), time.clock_gettime_ns(clock)
             # A thread that has not run has the same stack. A coarse clock may hide a short run, so that has a limit.
@@ -53,14 +58,26 @@ def _sample(words: memoryview[int], thread: int, clock: int) -> None:
                 files = read_stack(thread, frames.file_of)
         except (KeyError, OSError):
             return
+        if count % REUSED_MAX == 0:
+            on_gpu = _has_gpu()
+            trained_s = (now[0] - (words[Word.TALLY_AT] or now[0])) / 1e9
+            pause = pause_s(trained_s, words[Word.USUAL] / 1e9, on_gpu=on_gpu)
         if last is not None and words[Word.TALLY_AT]:
             passed = now[0] - last[0]
             words[Word.SAMPLED] += passed
             if not words[Word.PHASE] & 1 and not words[Word.DONE]:
-                own, data = split(files, passed, now[1] - last[1], on_gpu=_has_gpu())
+                own, data = split(files, passed, now[1] - last[1], on_gpu=on_gpu)
                 words[Word.OWN] += own
                 words[Word.DATA] += data
         last = now
+
+
+def pause_s(trained_s: float, step_s: float, *, on_gpu: bool) -> float:
+    """Return the mean time between two samples. Each one takes the GIL, so they get rarer as a round goes on."""
+    pause = min(SAMPLE_MAX_S, trained_s / SAMPLES_MIN)
+    if not on_gpu:
+        pause = min(pause, step_s / SAMPLES_IN_STEP)
+    return max(SAMPLE_S, pause)
 
 
 def split(files: list[str], passed: int, computed: int, *, on_gpu: bool) -> tuple[int, int]:

@@ -8,6 +8,7 @@ or `--rescue`.
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]  # `signal.getsignal` raises and catches an error in each call
 import _thread  # `threading` may forget a thread that is started during a fork
 import contextlib
 import os
@@ -39,7 +40,7 @@ def protect_worker(page: mine.Page) -> None:
 
 def has_handler() -> bool:
     """Return whether a SIGTERM would run code of the script."""
-    handler = signal.getsignal(signal.SIGTERM)
+    handler = _signal.getsignal(signal.SIGTERM)
     return handler is not _ask_launcher and getattr(handler, "rdzv_has_own", callable(handler))
 
 
@@ -121,7 +122,7 @@ def _repeat_at_end(page: mine.Page) -> None:
 def _follow(page: mine.Page) -> None:
     """End this worker when its launcher stops it. Python runs no handler while the main thread is in a collective."""
     while page.words[Word.SIGTERM] != Sigterm.END:
-        is_deferred = hasattr(signal.getsignal(signal.SIGTERM), "rdzv_has_own")
+        is_deferred = hasattr(_signal.getsignal(signal.SIGTERM), "rdzv_has_own")
         page.words[Word.HAS_HANDLER] = has_handler() and not is_deferred
         time.sleep(LOOK_S)
     if _is_protected():

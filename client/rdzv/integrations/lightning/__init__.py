@@ -108,9 +108,11 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
         self._phase.end()  # a checkpoint has no callback at its end
 
     def on_train_batch_end(self, trainer: Any, *_: Any, **__: Any) -> None:
-        has_stepped, self._step = trainer.global_step != self._step, trainer.global_step
+        step = trainer.global_step
+        has_stepped = step != self._step
+        self._step = step
         # A batch that only accumulates would report the step before, as if a resumed job had gone back.
-        progress(step=trainer.global_step if has_stepped and self.numbers_steps else None, **self._total)
+        progress(step=step if has_stepped and self.numbers_steps else None, **self._total)
         # A checkpoint has no gradients, so the loop stops only after an optimizer step.
         if self.checkpoint is not None and should_stop() and has_stepped and self._parts is not None:
             self._parts[1].must_stop = not self.puts_off_stop()

@@ -213,9 +213,9 @@ class Pass:
         if self._inner is not None and not self._is_in_step_with(self._inner):
             self._inner = None
         self._note_batch(batch)
-        if self._inner is not None:
+        if self._inner is not None and self._is_wrapper:
             self._recent.append(list(map(weakref.ref, itertools.islice(_tensors(batch), LEAVES))))
-        if self._inner is not None and self._is_one_iteration():
+        if self._draws is not None and self._inner is not None and self._is_one_iteration():
             self._draws = None  # its sampler has drawn its order at the beginning
         return batch
 

@@ -188,13 +188,15 @@ class Iterators:
         self._named = weakref.WeakValueDictionary[str, FollowedIterator]()
 
     def taken(self) -> dict[str, int]:
+        if not (self.passes or self._named):  # an iteration is slow even over an empty weak collection
+            return {}
         own = [(ITERABLE, it.left_out + it.index) for it in self.passes if hasattr(it.iterable, "__next__")]
         return dict(own) | {name: it._taken for name, it in self._named.items()}
 
     def at_boundary(self) -> None:
         """Begin to collect the marks of the next items."""
         self.next_marks = {}
-        for iterator in self._all:
+        for iterator in self._all or ():
             iterator._boundary = iterator._taken
             if "draws" in iterator._pass.began:
                 name, _ = iterator._pass.began["draws"]

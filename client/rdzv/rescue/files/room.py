@@ -20,6 +20,8 @@ from rdzv.rescue.catalogue.places.folder import Folder, Stamp, stamp_of
 from rdzv.rescue.catalogue.places.place import may_pass, names_in
 
 POLL_S = 0.2
+ROOMY_POLL_S = 1.0
+ROOMY_BYTES = 16 << 30  # beyond the need. A node cannot write this much between two such looks
 
 
 @dataclass(frozen=True)
@@ -35,6 +37,7 @@ class _Files:
         self.looking = threading.Lock()
         self.looks_since: float | None = None
         self.is_watched = False
+        self.is_roomy = False  # each disk was, at the last look
 
 
 _files = _Files()
@@ -91,13 +94,14 @@ def _keep(stem: Path, ending: str, kept: _Kept) -> None:
 
 def _watch() -> None:
     while True:
-        time.sleep(POLL_S)
+        time.sleep(ROOMY_POLL_S if _files.is_roomy else POLL_S)
         _look()
 
 
 def _look() -> None:
     with _files.looking:
         _files.looks_since = time.monotonic()
+        _files.is_roomy = bool(_files.kept)
         for file, kept in sorted(_files.kept.copy().items(), key=lambda item: item[0][1] == ENDING):
             try:
                 is_settled = _remove_if_short(*file, kept)
@@ -112,7 +116,9 @@ def _remove_if_short(stem: Path, ending: str, kept: _Kept) -> bool:
     """Return whether the file needs no further look. Raises OSError."""
 
     def has_room() -> bool:
-        return shutil.disk_usage(stem.parent).free >= kept.needed
+        spare = shutil.disk_usage(stem.parent).free - kept.needed
+        _files.is_roomy &= spare >= ROOMY_BYTES
+        return spare >= 0
 
     if has_room():
         return False

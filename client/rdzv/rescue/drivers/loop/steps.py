@@ -6,6 +6,8 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from functools import partial
+from itertools import chain
+from operator import itemgetter
 from typing import Any, TypeVar
 
 import torch
@@ -26,6 +28,8 @@ from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import finite, modules
 
 T = TypeVar("T")
+
+_PARAMETERS = itemgetter("params")
 
 
 def _ignore(_: object) -> None:
@@ -158,7 +162,7 @@ class StepWatch:
         return not self._weights.isdisjoint(map(id, weights))
 
     def _updates_model(self, optimizer: Any) -> bool:
-        return any(self._trains(it["params"]) for it in optimizer.param_groups)
+        return self._trains(chain.from_iterable(map(_PARAMETERS, optimizer.param_groups)))
 
     def _note_use(self, module: Module, /, *_: object, **__: object) -> None:
         self.has_used_model |= id(module) in self._models

@@ -15,6 +15,8 @@ from rdzv.rescue import job
 from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots import memory, pace
 
+STEADY_BYTES = 16 << 20  # a smaller change of the free memory is no new peak
+
 _watches: list[MemoryWatch] = []
 os.register_at_fork(after_in_child=_watches.clear)
 
@@ -67,6 +69,7 @@ class MemoryWatch:
         return level
 
     def _follow(self) -> None:
+        free_at_level = math.inf
         while (free := memory.free_bytes()) is not None and self._inodes() == self._first_inodes:
             try:
                 reserve = self._expected and pace.reserve(self.workers * max(self._expected, self._allocated_bytes()))
@@ -76,7 +79,9 @@ class MemoryWatch:
             if free < reserve:
                 self._expected = 0
                 self._free_slots()
-            self._level()
+            if abs(free - free_at_level) >= STEADY_BYTES:
+                free_at_level = free
+                self._level()
             if self._has_ended.wait(pace.look_again_s(free - reserve, self.workers)):
                 return
 
