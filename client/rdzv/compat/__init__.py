@@ -22,6 +22,7 @@ heap.py             the garbage collector, reference counts and C structures
 dict_versions.py    whether any of many dictionaries has changed
 native.py           raw memory, and functions of C libraries
 audit.py            an audit hook that can be switched off
+signals.py          a quick look at the handler of a signal
 patching.py         replaces a method, and takes that back
 debug_log.py        the loggers that --log-level=debug turns on
 swallowed.py        logs the errors that a process ignores, with their places

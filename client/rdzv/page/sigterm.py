@@ -8,7 +8,6 @@ or `--rescue`.
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal.getsignal` raises and catches an error in each call
 import _thread  # `threading` may forget a thread that is started during a fork
 import contextlib
 import os
@@ -18,7 +17,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from rdzv.compat import loaded_torch
+from rdzv.compat import loaded_torch, signals
 from rdzv.page import mine
 from rdzv.page.layout import PATH, Sigterm, Word
 
@@ -40,7 +39,7 @@ def protect_worker(page: mine.Page) -> None:
 
 def has_handler() -> bool:
     """Return whether a SIGTERM would run code of the script."""
-    handler = _signal.getsignal(signal.SIGTERM)
+    handler = signals.handler_of(signal.SIGTERM)
     return handler is not _ask_launcher and getattr(handler, "rdzv_has_own", callable(handler))
 
 
@@ -122,7 +121,7 @@ def _repeat_at_end(page: mine.Page) -> None:
 def _follow(page: mine.Page) -> None:
     """End this worker when its launcher stops it. Python runs no handler while the main thread is in a collective."""
     while page.words[Word.SIGTERM] != Sigterm.END:
-        is_deferred = hasattr(_signal.getsignal(signal.SIGTERM), "rdzv_has_own")
+        is_deferred = hasattr(signals.handler_of(signal.SIGTERM), "rdzv_has_own")
         page.words[Word.HAS_HANDLER] = has_handler() and not is_deferred
         time.sleep(LOOK_S)
     if _is_protected():
