@@ -27,6 +27,7 @@ CAUSES = {
 _MAY_BE_SAT_OUT = {Kind.CUT}  # if a restart would take longer
 REPEATED_MAX = 15  # an older snapshot is no better than a checkpoint
 SAMPLES_MIN = 40  # a shorter run is still warming up at its end
+GRADUAL_SHARE = 0.2  # of a growth, on each side of the third quarter
 NOISE_SHARE = 0.05
 NOISE = 2  # MB, descriptors, threads or files
 
@@ -97,6 +98,14 @@ def levels(samples):
     return statistics.median(samples[quarter : 2 * quarter]), statistics.median(samples[-quarter:])
 
 
+def _is_gradual(samples):
+    """A single rise is no leak. After a cut link, the veteran may return with a rescue on its disk, and as rank 0."""
+    early, late = levels(samples)
+    quarter = len(samples) // 4
+    middle = statistics.median_low(samples[2 * quarter : -quarter])
+    return min(middle - early, late - middle) > (late - early) * GRADUAL_SHARE
+
+
 def _growth(record):
     count = max(map(len, record.usage.values()), default=0)
     if count < SAMPLES_MIN and record.schedule.steps >= STEPS and not record.error:
@@ -104,5 +113,5 @@ def _growth(record):
     for name, samples in record.usage.items():
         if len(samples) >= SAMPLES_MIN:
             early, late = levels(samples)
-            if late > early * (1 + NOISE_SHARE) + NOISE:
+            if late > early * (1 + NOISE_SHARE) + NOISE and _is_gradual(samples):
                 yield f"{name} has grown from {early:g} to {late:g}"

@@ -82,6 +82,12 @@ def test_wrong_results_are_noticed(name, value, violation):
     assert violation in next(checks.violations(record))
 
 
+def test_a_node_that_begins_to_serve_the_store_has_no_leak():
+    record = one_kill()
+    record.usage = {"store_server: descriptors": [6] * 63 + [17] * 39}
+    assert not list(checks.violations(record))
+
+
 def test_a_cut_link_need_not_end_a_round():
     record = one_kill()
     record.blows.append(Blow(15.5, 7, Kind.CUT, "b"))
