@@ -37,7 +37,8 @@ class Model(torch.nn.Linear):
         elif has("kill", step):
             os.kill(os.getpid(), signal.SIGKILL)
         if has("age", step):
-            pace.PROBATION_S = 0
+            if KIND == "trainer":  # a loop decides in another thread, so its ranks would plan with different constants
+                pace.PROBATION_S = 0
             step_times.StepTimes.healthy_s = 864_000.0
         factor = torch.nan if dist.get_rank() == 1 and has("nan", step) else 1
         return {"loss": factor * (super().forward(rows + torch.rand(4)) - rows.sin()).square().mean()}
