@@ -68,4 +68,4 @@ def age_text(seconds: float) -> str:
 def snapshots(in_memory: int, in_folder: int) -> str:
     """Return the steps to which the death of a worker, and of a host, would take a sharded model back."""
     memory, folder = (f"step {it}" if it else "none" for it in (in_memory, in_folder))
-    return f"{memory} in memory, {folder} in the folder"
+    return f"{memory} in memory, {folder} in storage"

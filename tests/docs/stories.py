@@ -43,7 +43,7 @@ def timed(play: Story) -> Story:
 
 def _start(jobs: JobHarness, *arguments: str | Path, name: str = "node-a") -> LauncherProcess:
     """Start a node with the default options, on a wide terminal."""
-    jobs.real_torch, jobs.columns = True, 1000
+    jobs.real_torch = True
     (directory := jobs.directory / "run").mkdir(exist_ok=True)
     env = {"PET_START_METHOD": "zygote", "PET_NODE_NAME": name}
     return jobs.start(name, str(RDZVRUN), *map(str, arguments), env=env, directory=directory)
@@ -85,7 +85,6 @@ def a_kill_costs_one_step(jobs: JobHarness) -> str:
     (jobs.directory / "examples").symlink_to(ROOT / "examples")
     arguments = shlex.split(blocks("README.md", "sh")[0].commands()[-1])[1:]
     env = {"PET_START_METHOD": "zygote", "PET_NODE_NAME": "node-a"}
-    jobs.columns = 1000  # one line has the path of this directory
     node = jobs.start("node-a", str(RDZVRUN), *arguments, env=env, directory=jobs.directory)
     assert node.ends() == 0
     assert re.findall(r":0\] step (\d)", node.text()) == list("123445")

@@ -92,7 +92,6 @@ def test_the_commands_of_a_page_run(page: str) -> None:
 @pytest.mark.parametrize("block", EXCERPTS, ids=str)
 def test_a_console_excerpt_is_printed(jobs: JobHarness, block: Block) -> None:
     assert block.printed_by in stories.STORIES, f"{block}: name its story, one of {sorted(stories.STORIES)}"
-    jobs.columns = 80
     console = stories.STORIES[block.printed_by](jobs)
     print(console)
     shown = block.text

@@ -111,7 +111,7 @@ class LauncherProcess:
 class JobHarness:
     """The scope of one test: a directory, processes, and the progress of the workers."""
 
-    columns = 1000  # the launchers' lines are not wrapped
+    columns = 1000  # lines are not wrapped on a terminal either
     real_torch = True  # False: see no_torch/ and forked_launcher.py
 
     def __init__(self, directory: Path) -> None:

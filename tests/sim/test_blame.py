@@ -86,6 +86,9 @@ def test_more_faults_than_chance_explains_confirm_a_verdict(error, needs_control
     job.pass_time(400)
     (text,) = events(job, "bad-host")
     assert "is bad: it alone has broken" in text
+    job.restart_daemon()
+    job.pass_time(1)
+    assert standings(job) == {"b": True}
     job.pass_time(DAY_S)
     assert standings(job) == {"b": False}
 

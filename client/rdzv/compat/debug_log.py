@@ -35,6 +35,11 @@ def get_logger(name: str) -> logging.Logger:
     return logger
 
 
+def detail(text: str) -> None:
+    """Log a line of the launcher that only `--log-level=debug` prints."""
+    get_logger("rdzv.node").debug("rdzv: %s", text)
+
+
 def turn_on(write: Callable[[str], None]) -> None:
     """Pass each debug line of this process to `write`, in the thread that logs it."""
     global _write

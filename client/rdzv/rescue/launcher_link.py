@@ -57,6 +57,7 @@ class _Worker:
         self.steps = 0
         self.obstacle = ""  # the last one that was named
         self.said: set[str] = set()
+        self.alerted: set[str] = set()  # kinds
 
 
 _worker = _Worker()
@@ -106,6 +107,7 @@ def _is_wanted(message: messages.Message) -> bool:
 
 def alert(kind: str, text: str) -> None:
     """Raise an alert of the job. The kinds are in rendezvousd.common.vitals."""
+    _worker.alerted.add(kind)
     send(messages.Alert(kind, text))
 
 
@@ -116,9 +118,15 @@ def log_on_rank_0(text: str) -> None:
         log.warning("rdzv: %s", one_line(text))
 
 
-def not_resumed(why: str) -> None:
-    """Say why this round does not continue from the last state. Rank 0 calls this."""
-    log_on_rank_0(why)
+def not_resumed(why: str, *, alert_kind: str = "") -> None:
+    """Say why this round does not continue from the last state. Rank 0 calls this.
+
+    With `alert_kind`, an alert replaces the worker's line. A launcher prints only a round's first alert of each kind.
+    """
+    if not alert_kind or alert_kind in _worker.alerted:
+        log_on_rank_0(why)
+    if alert_kind:
+        alert(alert_kind, why)
     send(messages.NotResumed(why))
 
 

@@ -390,7 +390,7 @@ class Run:
             if not earlier and not saved.is_final:
                 is_resized = saved.size != self._size
                 launcher_link.not_checked(
-                    "the job has another size" if is_resized else "no later step has left a record"
+                    "the job has another size" if is_resized else "the next step has no record to compare with"
                 )
         self.check.begin(training, earlier, origin, is_retry=is_retry())
 

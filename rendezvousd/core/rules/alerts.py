@@ -36,8 +36,8 @@ def add(job: Job, kind: str, text: str) -> Job:
 def adopt(job: Job, reported: Iterable[Alert]) -> Job:
     """Return the job with the alerts that a node has raised.
 
-    Rule "Alert": Each alert of a node or of the daemon becomes one event, and all nodes print it once. Of the nodes'
-    alerts, three of each kind count in a round.
+    Rule "Alert": Each alert of a node or of the daemon becomes one event, and all nodes but planned spares print it
+    once. Of the nodes' alerts, three of each kind count in a round.
     Why: Users read the console of one node, and a thousand nodes may have the same trouble.
     Checked in tests/unit/daemon/core/rules/test_vitals.py.
     """

@@ -18,7 +18,7 @@ from rendezvousd.core.model import Job, Round
 from rendezvousd.core.rules import bad_hosts, outages, resumes
 from rendezvousd.core.streak import WHY_MAX, Position, RoundEnd, Streak
 
-EXCUSED = "this error has come only after a resume, so it uses no restart"
+EXCUSED = "this uses no restart, in case the resume has caused the error"
 
 
 class Trying(Struct, frozen=True, kw_only=True):

@@ -179,7 +179,6 @@ def test_a_traceback_is_shown_once_though_earlier_rounds_had_one_too(jobs: JobHa
     for node in nodes.values():
         own = [line for line in node.text().splitlines() if line.startswith(f"[{node.name}] ")]
         quoted = [line for line in own if "ArithmeticError: the loss is not a number" in line]
-        quoted = [line for line in quoted if "may be bad" not in line]
         if node.name == culprit:  # where its workers have printed them
             assert [line.rpartition(", ")[2] for line in quoted] == [
                 "output above: ArithmeticError: the loss is not a number!!"

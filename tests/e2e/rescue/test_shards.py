@@ -214,7 +214,7 @@ def test_a_node_that_sits_out_gives_its_shard_to_a_spare_and_the_survivor_keeps_
     c.prints("spare")
     jobs.until(lambda: any(it.progress.snapshots.in_memory == 6 for it in jobs.job().nodes), "the status has the step")
     ctl = [Path(sys.executable).with_name("rdzvctl"), "status", "job", f"--endpoint={jobs.daemons[-1].endpoint}"]
-    assert "step 6 in memory, step 1 in the folder" in subprocess.check_output(ctl, text=True)
+    assert "step 6 in memory, step 1 in storage" in subprocess.check_output(ctl, text=True)
     (jobs.directory / "broken-a").touch()
     workers(jobs, "a", SCRIPT)[0].kill()
     jobs.order("go")

@@ -136,7 +136,8 @@ def drain(agent: Agent, fact: DrainRequested, now: float) -> tuple[Agent, list[O
     if agent.desired_state is None:
         return replace(agent, leaving=LeaveRequested(signal=0, reason=fact.reason, drained=True)), []
     agent = replace(agent, drain=fact, drain_until=now + fact.grace_s)
-    return agent, [] if agent.no_processes else [LogLine(Topic.NEWS, messages.draining(fact))]
+    text = messages.draining(fact, has_step=agent.rescue.has_advanced)
+    return agent, [] if agent.no_processes else [LogLine(Topic.NEWS, text)]
 
 
 def promised(worker_group: WorkerGroup, fact: StopPromised) -> WorkerGroup:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import signal as signals
 from collections.abc import Mapping
 
@@ -19,14 +20,26 @@ from rendezvousd.common.verdicts import Resume, Verdict
 DAEMON = "rendezvousd"  # `Removed.by` if the daemon itself removed the node
 
 _BROKE = re.compile(r"; round \d+ broke because .*", re.DOTALL)
+_NOT_FINAL = "(not final yet)"
+_LAST_FAULT = re.compile(r"; in the last one, .*|(?<=its workers no longer start): .*", re.DOTALL)
 
 
 def waiting(status: Waiting, explain: str, *, cause_known: bool) -> str:
-    """`cause_known`: this node has printed why the last round broke, so that part of `explain` is left out."""
-    text = _BROKE.sub("", explain) if cause_known else explain
+    """`cause_known`: this node has printed why the last round broke, so that part of `explain` is left out. So is a
+    cause that is not final, which may name a victim."""
+    text = _BROKE.sub("", explain) if cause_known or explain.endswith(_NOT_FINAL) else explain
     if not text:
         return f"waiting ({status.reason.value})"
     return text if text.startswith("waiting") else f"waiting: {text}"
+
+
+def passed_over(*, is_confirmed: bool) -> str:
+    return f"waiting: this node is a spare, because its host {'is' if is_confirmed else 'may be'} bad"
+
+
+def without_last_fault(alert: str) -> str:
+    """Return an alert about a host for a node that prints the cause of that round."""
+    return _LAST_FAULT.sub("", alert)
 
 
 def stopping(left_s: float) -> str:
@@ -116,7 +129,9 @@ def leaving(asked: LeaveRequested, kill_s: float) -> str:
     return f"{asked.reason}: stopping, SIGKILL in {kill_s:g} s"
 
 
-def draining(asked: DrainRequested) -> str:
+def draining(asked: DrainRequested, *, has_step: bool = True) -> str:
+    if asked.signal and not has_step:
+        return f"{asked.reason}: the workers save a step first if they can; a second signal stops them"
     if asked.signal:
         return f"{asked.reason}: the workers save their step first; a second signal stops them"
     return f"{asked.reason}: the workers save their state, SIGTERM in {asked.grace_s:g} s"
@@ -157,7 +172,9 @@ def unsaved(text: str, rank: int) -> str:
     return f"{text}; rank {rank} failed before it had saved its state"
 
 
-def unasked(rank: int) -> str:
+def unasked(rank: int, *, has_rescue: bool = False) -> str:
+    if has_rescue:
+        return f"rank {rank} has finished no step that --rescue can save"
     return f"rank {rank} has not called rdzv.should_stop()"
 
 
@@ -495,6 +512,13 @@ def mixed_rescue(own: str, oldest_node: str) -> str:
 
 def shards_written(step: int, size: int, took_s: float, path: str) -> str:
     return f"this node has rescued step {step}: {size_text(size)} in {took_s:.1f} s, to {one_line(path)}"
+
+
+def how_to_continue(place: str, *, is_job_over: bool, is_local: bool = False) -> str:
+    """`is_local`: each host has only its own shards at this path."""
+    when = "to go on from there" if is_job_over else "if the whole job ends"
+    where = " on the same hosts" if is_local else ""
+    return f"{when}, run the command again{where} with --rescue-from={shlex.quote(place)}"
 
 
 def slots_in_the_way(size: int) -> str:

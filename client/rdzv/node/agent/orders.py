@@ -178,7 +178,7 @@ class SendReport(Struct, frozen=True, kw_only=True):
 
 class Topic(enum.Enum):
     NEWS = "news"  # printed each time
-    WAIT = "wait"  # why the node waits; the console repeats it rarely
+    WAIT = "wait"  # why the node waits; a log gets each reason once
     CAUSE = "cause"  # why a round broke; may arrive in two parts
     WARN = "warn"
 
@@ -191,7 +191,8 @@ class LogLine(Struct, frozen=True):
     text: str
     cause: Cause | None = None
     after_s: float = 0.0
-    is_repeated: bool = False  # an earlier try of the outage has shown this news, or the output of this cause
+    is_repeated: bool = False  # other lines have shown this news or wait, or the output of this cause
+    key: str = ""  # waits with the same key count as one, whatever their texts and the news between them
 
 
 class Exit(Struct, frozen=True, kw_only=True):

@@ -108,6 +108,7 @@ class Agent(Struct, frozen=True, kw_only=True):
     earlier_term: bool = False  # the node has followed a daemon of an earlier term
     cause_printed: tuple[str, str] = ("", "")  # the round, and the cause of its end that was printed last
     spare_since: float | None = None  # None: not a spare
+    stands_by: bool = False  # it has been a spare since its last seat. This lasts between the rounds of the others
     warned: frozenset[str] = frozenset()  # warnings that came with the last round, not repeated for the next one
     worker_group: WorkerGroup | None = None
     # of `worker_group`, until it has terminated; only with --on-daemon-loss=stop

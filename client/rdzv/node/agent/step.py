@@ -38,6 +38,7 @@ from rdzv.node.agent import (
     urgency,
     verdicts,
     vitals,
+    waits,
 )
 from rdzv.node.agent.facts import (
     Alerted,
@@ -81,7 +82,6 @@ from rdzv.node.agent.rules import (
 from rdzv.node.agent.state import Agent, Away, Config, StoreTrouble, report
 from rendezvousd.common.backports import assert_never
 from rendezvousd.common.model import HOPELESS, NOT_FINITE, SPAWN, JobWatermark, WaitReason, WorkerGroupPhase
-from rendezvousd.common.verdicts import OUTAGE
 
 __all__ = [
     "Agent",
@@ -219,6 +219,7 @@ def _desired_state_received(agent: Agent, desired_state: DesiredState, now: floa
         desired_state=desired_state,
         watermark=_greatest(agent.watermark, desired_state.watermark),
         earlier_term=earlier_term,
+        stands_by=waits.stands_by(agent, desired_state),
     )
     if agent.worker_lease is not None and desired_state.sent_at is not None:
         rescues = rescue.keeps_lease(agent, desired_state)
@@ -236,32 +237,15 @@ def _desired_state_received(agent: Agent, desired_state: DesiredState, now: floa
             final_status=desired_state.status,
             final_status_at=agent.final_status_at if agent.final_status is not None else now,
         )
-        if text := _stopping(agent, now):
-            logged.append(LogLine(Topic.WAIT, text))
+        if stopping := waits.for_workers(agent, now):
+            logged.append(stopping)
     elif isinstance(desired_state.status, Waiting):
         agent, causes = _report_cause(agent, desired_state, old)
-        why = _why_it_waits(agent, desired_state.status, desired_state.explain, now)
-        is_paused = agent.worker_group is not None and desired_state.explain.startswith(OUTAGE)
-        logged += [*causes, LogLine(Topic.WAIT, why, is_repeated=is_paused)]
+        logged += [*causes, waits.for_seat(agent, desired_state.status, desired_state.explain, now)]
     else:
         agent, causes = _report_missed_cause(agent, desired_state)
         logged += causes
     return agent, logged
-
-
-def _stopping(agent: Agent, now: float) -> str:
-    """Return that the workers are being stopped; empty: they are not."""
-    worker_group = agent.worker_group
-    if worker_group is None or worker_group.stop_at is None or worker_group.terminated:
-        return ""
-    return messages.stopping(worker_group.stop_at + agent.config.stop_grace_s - now)
-
-
-def _why_it_waits(agent: Agent, status: Waiting, explain: str, now: float) -> str:
-    worker_group = agent.worker_group
-    return _stopping(agent, now) or messages.waiting(
-        status, explain, cause_known=worker_group is not None and agent.cause_printed[0] == worker_group.round_uid
-    )
 
 
 def _report_cause(agent: Agent, desired_state: DesiredState, old: DesiredState | None) -> Step:
@@ -328,7 +312,7 @@ def _apply_daemon_away(agent: Agent, fact: DaemonAway, now: float) -> Step:
         return replace(agent, away=away), []
     if agent.no_processes and not agent.succeeded:
         left_s = agent.config.join_timeout_s - (now - max(away.since, agent.idle_at))
-        logged = LogLine(Topic.WAIT, messages.no_daemon(fact.text, left_s, agent.config.host_hint))
+        logged = waits.for_daemon(agent, fact.text, left_s)
         return replace(agent, away=away), [logged]
     if agent.succeeded:
         text = messages.away_after_success(fact.text, success_wait_s(agent))

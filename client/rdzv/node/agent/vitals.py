@@ -6,6 +6,7 @@ import re
 
 from msgspec.structs import replace
 
+from rdzv.node.agent import messages, waits
 from rdzv.node.agent.facts import Alerted, AtRisk, Measured
 from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.agent.orders import LogLine, Order, Topic
@@ -44,7 +45,7 @@ def follow(agent: Agent, _: float) -> tuple[Agent, list[Order]]:
     new = [it for it in dict.fromkeys((*of_job, *agent.alerts)) if it not in agent.alerts_printed]
     own, printed = tuple(it for it in agent.alerts if it not in of_job), (*agent.alerts_printed, *new)[-PRINTED_MAX:]
     lines: list[Order] = [
-        LogLine(Topic.NEWS if it.kind in (HEALED, SILENCE_OVER) else Topic.WARN, it.text)
+        LogLine(Topic.NEWS if it.kind in (HEALED, SILENCE_OVER) else Topic.WARN, _text_of(agent, it))
         for it in new
         if _concerns(agent, it)
     ]
@@ -53,8 +54,16 @@ def follow(agent: Agent, _: float) -> tuple[Agent, list[Order]]:
 
 def _concerns(agent: Agent, alert: Alert) -> bool:
     """Return whether this node prints the alert. Only the members of a round print that it goes on after a silence."""
-    if alert.kind != SILENCE_OVER:
-        return True
+    if alert.kind == SILENCE_OVER:
+        return _was_member(agent, alert)
+    return alert in agent.alerts or not waits.is_planned_spare(agent)
+
+
+def _text_of(agent: Agent, alert: Alert) -> str:
+    return messages.without_last_fault(alert.text) if _was_member(agent, alert) else alert.text
+
+
+def _was_member(agent: Agent, alert: Alert) -> bool:
     return agent.worker_group is not None and agent.worker_group.assignment.round == alert.round
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rdzv.node.agent import waits
 from rdzv.node.agent.facts import WorkersBegan, WorkersSeen
 from rdzv.node.agent.model import CHOSEN, WORKER_HUNG, Assignment, LoopPhase, Watch, WorkerGroup
 from rdzv.node.agent.orders import LogLine, Order, Topic
@@ -69,7 +70,7 @@ def follow(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
     text = agent.desired_state.work.went_back if agent.desired_state is not None else ""
     if not text or text == agent.went_back_printed:
         return agent, []
-    return replace(agent, went_back_printed=text), [LogLine(Topic.WARN, text)]
+    return replace(agent, went_back_printed=text), [] if waits.is_planned_spare(agent) else [LogLine(Topic.WARN, text)]
 
 
 def phases_due_at(agent: Agent) -> float | None:

@@ -21,13 +21,13 @@ LOOK_S = 1.0  # between two looks at --drain-file
 
 
 async def execute(
-    order: StopOrder, pages: Pages, seat: model.Assignment
+    order: StopOrder, pages: Pages, seat: model.Assignment, *, has_rescue: bool = False
 ) -> facts.StopPromised | facts.StopMissed | facts.StopSaved | None:
     """Execute an order for the workers of this seat, and return what they answer. None: nothing."""
     match order:
         case orders.PrepareStop():
             call, silent = await pages.promise()
-            refusal = "" if silent is None else messages.unasked(seat.first_rank + silent)
+            refusal = "" if silent is None else messages.unasked(seat.first_rank + silent, has_rescue=has_rescue)
             return facts.StopPromised(round_uid=seat.round_uid, call=call, refusal=refusal)
         case orders.StopAt():
             pages.stop_at(order.call)

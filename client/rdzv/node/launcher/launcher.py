@@ -545,7 +545,9 @@ class Launcher(NodeDriver):
         group = self._agent.worker_group
         if self._workers is None or group is None or group.round_uid != order.round_uid:
             return
-        if (reply := await draining.execute(order, self._workers.pages, group.assignment)) is not None:
+        has_rescue = self._agent.config.rescue
+        reply = await draining.execute(order, self._workers.pages, group.assignment, has_rescue=has_rescue)
+        if reply is not None:
             self._apply(reply)
 
     def _log(self, line: orders.LogLine) -> None:

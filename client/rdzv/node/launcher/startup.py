@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from rdzv.compat import debug_log
 from rdzv.node.agent import facts, messages
 from rdzv.node.agent.model import Startup, Waiting, WorkerGroup
 from rdzv.node.processes.facts import Learning, NotPreloaded, SlowImport, WorkerImports, ZygoteEnded
@@ -53,6 +54,8 @@ class StartupWatch:
         if isinstance(fact, ZygoteEnded):
             if not fact.missing:
                 self._warn(messages.no_zygote(fact.text))
+        elif isinstance(fact, SlowImport) and self._round is None:  # no worker waits on a node without a seat
+            debug_log.detail(f"import {fact.name} is slow")
         elif isinstance(fact, NotPreloaded | SlowImport):
             self._warn(messages.preload(fact))
         elif isinstance(fact, Learning):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import math
 import re
 import textwrap
 import time
@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Protocol
 
 from msgspec.structs import replace
 
+from rdzv.compat import debug_log
 from rdzv.node.agent.model import WORKER_HUNG, Cause, Failure
 from rdzv.node.agent.orders import Exit, LogLine, Topic
-from rdzv.node.output.wait import AGAIN_S, CLOCK_S, Wait
+from rdzv.node.output.wait import CLOCK_S, Wait, substance
 from rdzv.node.output.writer import Writer
 from rendezvousd.common.backports import assert_never
 from rendezvousd.common.text import exception_at, headline, one_line
@@ -28,7 +29,6 @@ NEAR_LINES = 20
 
 STOPPED_BY = (9, 15)  # signals that other processes send
 
-COLUMNS = 80  # of a line that is not written to a terminal, unless the variable COLUMNS has another number
 NARROW = 40  # in less room than this, lines are not wrapped
 
 _TIME = "%Y-%m-%d %H:%M:%S"
@@ -76,6 +76,7 @@ class Console:
         self._make_terminal = terminal
         self._terminal: Terminal | None = None
         self._wait: Wait | None = None
+        self._key_printed = ""  # of the wait that was printed last
         self._cause: _Due | None = None  # why the last round broke, not printed yet
         self._cause_printed = ""
         self._last: Cause | None = None  # the cause that was printed last
@@ -89,12 +90,12 @@ class Console:
             case Topic.WAIT | Topic.NEWS if line.is_repeated:
                 self.end_wait()
             case Topic.WAIT:
+                if line.after_s and (self._wait is None or substance(line.text) != self._wait.reason):
+                    debug_log.detail(line.text)
                 if self._wait is None:
-                    self._wait = Wait.begin(line.text, now)
+                    self._wait = Wait.begin(line, now, self._key_printed)
                 else:
-                    self._wait.change(line.text, now)
-                    if self._wait.printed and self._can_pin():  # it may have come from the background
-                        self._wait.show_at = min(self._wait.show_at, now + CLOCK_S)
+                    self._wait.change(line, now)
                 self.tick(now)
             case Topic.CAUSE:
                 at = now + line.after_s if self._cause is None else min(self._cause.at, now + line.after_s)
@@ -117,8 +118,10 @@ class Console:
     def wakes_at(self) -> float | None:
         """Return when `tick` has something to print."""
         instants = [self._cause.at] if self._cause is not None else []
-        if self._wait is not None and (self._cause is None or self._can_pin()):
-            instants.append(self._wait.show_at)
+        if self._wait is not None and self._can_pin():
+            instants.append(self._wait.pin_at)
+        elif self._wait is not None and self._cause is None and self._wait.due_at < math.inf:
+            instants.append(max(self._wait.due_at, self._wait.pin_at))
         return min(instants, default=None)
 
     def tick(self, now: float) -> None:
@@ -126,13 +129,12 @@ class Console:
         if self._cause is not None and now >= self._cause.at:
             self._print_cause()
         wait = self._wait
-        if wait is None or now < wait.show_at:
+        if wait is None or now < wait.pin_at:
             return
         if self._can_pin():
             self._pin(wait, now)
-        elif self._cause is None:
-            wait.printed, wait.show_at = wait.reason, now + AGAIN_S
-            self._put(wait.text)
+        else:
+            self._print_wait(wait, now)
 
     def end_wait(self) -> None:
         """The node no longer waits, or its clock stops."""
@@ -168,6 +170,12 @@ class Console:
     def close(self) -> None:
         """Return when all lines are written, or no process reads them."""
         self.writer.close()
+
+    def _print_wait(self, wait: Wait, now: float) -> None:
+        if self._cause is None and now >= wait.due_at:
+            wait.printed = wait.reason
+            self._key_printed = wait.line.key
+            self._put(wait.text)
 
     def _print_cause(self) -> None:
         """Print why the last round broke, if this is due. If the cause has grown since the last time, print only the
@@ -240,10 +248,9 @@ class Console:
         terminal = self._screen()
         assert terminal is not None
         room = terminal.columns - len(self._prefix)
-        if self._cause is None and wait.reason != wait.printed and ("\n" in wait.text or len(wait.text) > room):
-            wait.printed = wait.reason
-            self._put(wait.text)
-        wait.show_at = now + CLOCK_S
+        if "\n" in wait.text or len(wait.text) > room:
+            self._print_wait(wait, now)
+        wait.pin_at = now + CLOCK_S
         self.writer.pin(terminal.cut(self._prefix, wait.clocked(now)).encode("utf-8", "backslashreplace"))
 
     def _put(self, text: str, style: str = "", *, quoted: bool = False) -> None:
@@ -252,7 +259,7 @@ class Console:
         lines = text.splitlines() or [""]
         if not quoted:  # paths and exceptions must not control the terminal
             lines = [one_line(it.expandtabs()) for it in lines]
-        width = (_columns() if terminal is None else terminal.width) - len(prefix)
+        width = 0 if terminal is None else terminal.width - len(prefix)  # in a file, grep must find the whole line
         if not quoted and width >= NARROW:
             lines = [part for line in lines for part in wrapped(line, width)]
         if terminal is not None:
@@ -272,11 +279,6 @@ def _with_text(line: LogLine, before: _Due | None) -> LogLine:
     if old.failure.rank != new.failure.rank:
         return line
     return replace(line, cause=replace(new, failure=old.failure))
-
-
-def _columns() -> int:
-    given = os.environ.get("COLUMNS", "")
-    return int(given) if given.isdecimal() and int(given) else COLUMNS
 
 
 def wrapped(line: str, width: int) -> list[str]:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import math
 import re
 from dataclasses import dataclass
 
+from rdzv.node.agent.orders import LogLine
+
 QUIET_S = 1.0  # a shorter wait is not shown
-AGAIN_S = 30.0  # repeat an unchanged reason after this time
 CLOCK_S = 1.0  # between two updates of the line that a terminal has instead
 
-_SECONDS = re.compile(r"\d+(?:\.\d+)? s\b")
+_SECONDS = re.compile(r"\d+(?:\.\d+)? (?:s|min|h)\b")
 _LEFT = re.compile(r"(?<=\bin )\d+(?= s\b)|(?<![\d.])\d+(?= s (?:left|more)\b)")
 
 
@@ -17,27 +19,40 @@ _LEFT = re.compile(r"(?<=\bin )\d+(?= s\b)|(?<![\d.])\d+(?= s (?:left|more)\b)")
 class Wait:
     """One wait. Its reason may change. All instants are from one monotonic clock."""
 
-    text: str
-    read_at: float  # when the countdown in `text` was right
+    line: LogLine
+    read_at: float  # when the countdown in the text was right
     since: float  # when this reason began
-    show_at: float
-    printed: str = ""  # the reason that was printed last, without its countdown
+    pin_at: float  # when the status line of a terminal is due. Nothing is printed before that either
+    print_at: float  # a wait that ends before this leaves no line
+    printed: str = ""  # the reason that was printed last
 
     @classmethod
-    def begin(cls, text: str, now: float) -> Wait:
-        return cls(text, read_at=now, since=now, show_at=now + QUIET_S)
+    def begin(cls, line: LogLine, now: float, printed: str = "") -> Wait:
+        print_at = now + line.after_s
+        return cls(line, read_at=now, since=now, pin_at=now + QUIET_S, print_at=print_at, printed=printed)
+
+    @property
+    def text(self) -> str:
+        return self.line.text
 
     @property
     def reason(self) -> str:
-        return substance(self.text)
+        return self.line.key or substance(self.text)
 
-    def change(self, text: str, now: float) -> None:
-        """Replace the text. If the reason has changed after it was printed, it is due at once."""
-        before, self.text, self.read_at = self.reason, text, now
+    @property
+    def due_at(self) -> float:
+        """Return when the reason must be printed. It is infinite once that has been done."""
+        return math.inf if self.reason == self.printed else self.print_at
+
+    def change(self, line: LogLine, now: float) -> None:
+        """Replace the line. Consecutive reasons with the same `after_s` share that time."""
+        before = self.reason
+        if line.after_s != self.line.after_s:
+            self.print_at = now + line.after_s
+        self.line = line
+        self.read_at = now
         if self.reason != before:
             self.since = now
-        if self.printed and self.reason != self.printed:
-            self.show_at = now
 
     def clocked(self, now: float) -> str:
         """Return the first line of the text with its countdown as it is now. Without a countdown, the line has the time

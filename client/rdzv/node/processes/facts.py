@@ -44,7 +44,7 @@ class ZygotePlan:
     reserves: int = 0  # processes to fork in advance, for new workers of later rounds, ...
     reserves_s: float = 1.0  # ... this long after a worker has started, because its round needs the processors first
     learned_reserves: int = 0  # their number for a zygote with learned modules, whose forks take longer
-    slow_s: float = 10.0  # report a module whose import delays workers for this many seconds
+    slow_s: float = 30.0  # report a module whose import delays workers for this many seconds
     too_slow_s: float = 120.0  # skip it after this many seconds, except for torch, which workers need in any case
 
 

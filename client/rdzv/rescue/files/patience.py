@@ -64,11 +64,11 @@ class Patience:
         self.is_blind = True
         return True
 
-    def say(self, line: str) -> None:
+    def say(self, line: str, *, alert_kind: str = "") -> None:
         """Print on rank 0 why something is not used, once in all tries."""
         if exchange.rank() == 0 and line not in self._said:
             self._said.add(line)
-            launcher_link.not_resumed(line)
+            launcher_link.not_resumed(line, alert_kind=alert_kind)
 
     def _rule(self, rows: list[Any]) -> list[Ruling]:
         doubt = waiting.that_matters(Doubt(*row) for row in rows if row)
@@ -83,8 +83,7 @@ class Patience:
             may_lose_steps=not present.must_resume,
         )
         if ruling.action is Action.GO_ON and not self.is_blind:
-            self.say(ruling.line)
-            launcher_link.alert(CHECKPOINT, ruling.line)
+            self.say(ruling.line, alert_kind=CHECKPOINT)
         elif ruling.action is Action.WAIT and not self._has_announced:
             self._has_announced = True
             launcher_link.log_on_rank_0(ruling.line)

@@ -121,7 +121,8 @@ def _number_of(file: Any) -> int:
 
 def _written_descriptors() -> Iterator[_Descriptor]:
     """Yield those of regular files, apart from ours and the standard streams. Slots have no links."""
-    for number in map(int, os.listdir("/proc/self/fd")):
+    for entry in os.scandir("/proc/self/fd"):  # `listdir` would return its own descriptor, already closed
+        number = int(entry.name)
         with suppress(OSError):  # it has been closed
             status = os.fstat(number)
             if number > 2 and stat.S_ISREG(status.st_mode) and status.st_nlink:

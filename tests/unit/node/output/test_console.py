@@ -12,16 +12,19 @@ import pytest
 from rdzv.node.agent.model import WORKER_FAILED, Cause, Failure
 from rdzv.node.agent.orders import Exit, LogLine, Topic
 from rdzv.node.output.console import NEAR_LINES, Console
-from rdzv.node.output.wait import AGAIN_S
+from rdzv.node.output.terminal import Terminal
 from rdzv.node.output.writer import OWN_MAX, Writer
 
 
-@pytest.fixture(autouse=True)
-def no_columns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("COLUMNS", raising=False)
+class PlainTerminal(Terminal):
+    width = 80
+    can_pin = False
+
+    def styled(self, text: str, style: str) -> str:
+        return text
 
 
-def read(story: Callable[[Console], None]) -> list[str]:
+def read(story: Callable[[Console], None], terminal: Callable[[], Terminal] | None = None) -> list[str]:
     """Return the lines that these messages print."""
     ours, theirs = os.pipe()
     chunks: list[bytes] = []
@@ -32,7 +35,7 @@ def read(story: Callable[[Console], None]) -> list[str]:
 
     reader = threading.Thread(target=drain)
     reader.start()
-    console = Console("node", Writer(theirs, "node"))
+    console = Console("node", Writer(theirs, "node"), terminal=terminal)
     story(console)
     console.close()
     os.close(theirs)
@@ -45,7 +48,7 @@ def wait(text: str) -> LogLine:
     return LogLine(Topic.WAIT, text)
 
 
-def test_a_reason_to_wait_is_printed_when_it_lasts_and_again_when_it_changes_or_after_a_while() -> None:
+def test_a_reason_to_wait_is_printed_when_it_lasts_and_again_when_it_changes() -> None:
     def story(console: Console) -> None:
         console.log(wait("1 of 2 nodes, 600 s left"), 0)
         console.log(wait("1 of 2 nodes, 599.5 s left"), 0.5)
@@ -53,9 +56,10 @@ def test_a_reason_to_wait_is_printed_when_it_lasts_and_again_when_it_changes_or_
         for second in range(2, 29):
             console.log(wait(f"1 of 2 nodes, {600 - second} s left"), second)
         console.log(wait("2 of 3 nodes, 9 s left"), 29)
-        console.tick(29 + AGAIN_S)
+        console.tick(600)
+        assert console.wakes_at() is None
 
-    expected = ["1 of 2 nodes, 599.5 s left", "2 of 3 nodes, 9 s left", "2 of 3 nodes, 9 s left"]
+    expected = ["1 of 2 nodes, 599.5 s left", "2 of 3 nodes, 9 s left"]
     assert read(story) == [f"[node] {text}" for text in expected]
 
 
@@ -165,14 +169,15 @@ def test_a_stopped_terminal_blocks_no_process_and_lost_lines_are_counted() -> No
     os.close(theirs)
 
 
-def test_a_long_line_is_wrapped_between_facts_if_possible_and_each_part_has_the_prefix() -> None:
+def test_a_long_line_is_wrapped_only_on_a_terminal_and_between_facts_if_possible() -> None:
     sits_out = "gpu-1 sits out for 5 s: its workers keep failing while others do not"
 
     def story(console: Console) -> None:
         console.log(LogLine(Topic.NEWS, f"round 3 runs: 1 node, 2 ranks; {sits_out}; 1 spare"), 0)
         console.log(LogLine(Topic.NEWS, "word " * 20 + "x" * 80), 0)
 
-    assert read(story) == [
+    assert len(read(story)) == 2
+    assert read(story, PlainTerminal) == [
         "[node] round 3 runs: 1 node, 2 ranks; gpu-1 sits out for 5 s:",
         "[node]   its workers keep failing while others do not; 1 spare",
         "[node] " + " ".join(["word"] * 14),
@@ -184,7 +189,7 @@ def test_a_long_line_is_wrapped_between_facts_if_possible_and_each_part_has_the_
 def test_a_line_of_a_worker_is_not_wrapped() -> None:
     failure = Failure(rank=0, local_rank=0, exit_code=1, signal=0, text="x; " * 40, ended_at=0)
     cause = Cause(kind=WORKER_FAILED, text="rank 0 failed", failure=failure)
-    lines = read(lambda console: console.log(LogLine(Topic.CAUSE, cause.text, cause), 0))
+    lines = read(lambda console: console.log(LogLine(Topic.CAUSE, cause.text, cause), 0), PlainTerminal)
     assert lines[1] == "[node]   " + ("x; " * 40).strip()
 
 

@@ -12,7 +12,7 @@ from rdzv.node.agent.model import Cause
 from rdzv.node.agent.orders import Exit, LogLine, Topic
 from rdzv.node.output.console import Console
 from rdzv.node.output.terminal import Terminal
-from rdzv.node.output.wait import AGAIN_S, QUIET_S, Wait
+from rdzv.node.output.wait import QUIET_S, Wait
 from rdzv.node.output.writer import Writer
 from tests.screen import Screen
 
@@ -107,7 +107,7 @@ def test_a_reason_that_does_not_fit_is_printed_once_and_cut_in_the_line(node: No
     text = f"waiting for a daemon, 590 s left: {'x' * 30}\n  start rendezvousd on head"
     node.waits(text, 0)
     node.console.tick(QUIET_S)
-    node.console.tick(QUIET_S + AGAIN_S)
+    node.console.tick(QUIET_S + 30)
     whole = (f"[node] waiting for a daemon, 590 s left: {'x' * 30}", "[node]   start rendezvousd on head")
     node.sees(*whole, f"[node] waiting for a daemon, 559 s left: {'x' * 30}")
     other = "1 other job with the same --nnodes waits here with 1 of 2 nodes: job-tpyo"
@@ -151,4 +151,4 @@ def test_in_the_background_the_reason_is_an_ordinary_line(node: Node) -> None:
     ],
 )
 def test_only_the_time_that_is_left_counts_down(text: str, after_10_s: str) -> None:
-    assert Wait.begin(text, 100).clocked(110) == after_10_s
+    assert Wait.begin(LogLine(Topic.WAIT, text), 100).clocked(110) == after_10_s

@@ -193,7 +193,7 @@ def test_a_step_without_a_record_is_said_to_be_unchecked(job):
     job.fail(Script.by_epochs, Script(("backward", 3)))
     os.ftruncate(job.records, 0)
     Script().by_epochs()
-    assert job.said("checked") == ["the resume is not checked, because no later step has left a record"]
+    assert job.said("checked") == ["the resume is not checked, because the next step has no record to compare with"]
 
 
 @pytest.mark.parametrize(
@@ -209,6 +209,12 @@ def test_a_node_prints_one_line_for_all_its_workers(verdicts, lines):
         checks.note(at, *verdict)
     checks.close()
     assert printed == lines
+
+
+def test_one_of_several_nodes_speaks_only_of_its_own_missing_check():
+    printed = []
+    Checks(printed.append, is_alone=False).note(0, 0, "the resume is not checked")
+    assert printed == ["on this node, the resume is not checked"]
 
 
 def test_the_check_reads_no_tensor_that_it_cannot(job):

@@ -83,6 +83,14 @@ def test_only_a_rescue_that_is_in_use_is_offered_to_a_new_job(left_by, ending):
     assert ("--rescue-from" in line) is (ending == ".pt")
 
 
+def test_the_hint_says_when_and_where_it_works(left_by):
+    folder, claim = left_by("own")
+    assert "--rescue-from" not in leftovers.describe(claim.trainings, has_hint=False)[0]
+    assert "if the whole job ends" in leftovers.describe(claim.trainings, is_job_over=False)[0]
+    folder.file(".json").write_text(json.dumps({**folder.read(), "is_local": True}))
+    assert "on the same hosts" in leftovers.describe(claim.trainings)[0]
+
+
 def test_a_job_that_has_saved_nothing_replaces_nothing(left_by):
     (folder, _), (_, claim) = left_by("other"), left_by("own", ending=".batch")
     sweep(claim, has_succeeded=False)

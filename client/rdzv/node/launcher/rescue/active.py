@@ -18,6 +18,7 @@ from rdzv.bare.wire import RESCUE_SOCKET
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages, orders
+from rdzv.node.agent.model import Ended
 from rdzv.node.agent.rescue import is_fault_of_script, sits_out
 from rdzv.node.launcher.rescue import chain, leftovers
 from rdzv.node.launcher.rescue.checks import Checks
@@ -81,7 +82,7 @@ class ActiveRescues:
         self._seat: Assignment | None = None  # in the round that runs
         self._moving = Moving(self._options, warn, inform)
         self._slots = Slots(warn, inform, self._moving)
-        self._checks = Checks(id if options.rehearse else inform)
+        self._checks = Checks(id if options.rehearse else inform, is_alone=options.max_nodes == 1)
         self._round_uid = ""  # of this node's last workers
         self._trainings = JobTrainings(self._options)
         self._recorded: tuple[str, ...] = ()
@@ -89,6 +90,7 @@ class ActiveRescues:
         self._has_old_daemon = False
         self._is_on_volume = False
         self._has_ended = False
+        self._is_job_over = True  # once this node has left
         self._trains_since: float | None = None
         self._group_rank = RECORDERS
         self._has_new_training = asyncio.Event()
@@ -206,6 +208,7 @@ class ActiveRescues:
         self._has_aside = agent.verdict.has_aside or (
             agent.verdict != self.verdict and agent.verdict.resume is Resume.TAKE_BACK
         )
+        self._is_job_over = isinstance(agent.final_status, Ended) or self._options.max_nodes == 1
         self._moving.follow(agent)
         if sits_out(agent):
             self._slots.deliver()
@@ -360,7 +363,7 @@ class ActiveRescues:
             except (OSError, TimeoutError) as error:
                 self._warn(f"cannot {'remove' if has_succeeded else 'check'} the job's rescues: {_problem(error)}")
             if not is_removed:
-                lines += self._moving.bucket.leftovers()
+                lines += self._moving.bucket.leftovers(is_job_over=self._is_job_over)
             return list(dict.fromkeys(filter(None, lines)))
 
     async def _save_memory(self, end: orders.Exit, *, is_quiet: bool) -> None:
@@ -391,7 +394,9 @@ class ActiveRescues:
                     self._checks.leave_beside(folder)
         if has_succeeded or self._group_rank < RECORDERS:
             self._trainings.sweep(has_succeeded=has_succeeded, say=say)
-            for line in () if has_succeeded else leftovers.describe(self._trainings.known()):
+        if not has_succeeded and self._group_rank < RECORDERS:
+            has_hint = not self._moving.bucket.leftovers()
+            for line in leftovers.describe(self._trainings.known(), is_job_over=self._is_job_over, has_hint=has_hint):
                 say(line)
 
     async def discard(self) -> set[str]:

@@ -19,7 +19,9 @@ from rendezvousd.common.whole_files import write_whole
 class Checks:
     """rdzv.rescue.check is the other end."""
 
-    def __init__(self, inform: Callable[[str], object]) -> None:
+    def __init__(self, inform: Callable[[str], object], *, is_alone: bool = True) -> None:
+        """`is_alone`: the job has no other node, which might compare a step that this one cannot."""
+        self._is_alone = is_alone
         self._inform = inform
         self._files: dict[int, int] = {}  # by local rank
         self._verdicts: dict[int, tuple[int, str] | None] = {}  # of the present workers
@@ -40,7 +42,9 @@ class Checks:
         self._verdicts[local_rank] = extent, text
         if len(found := list(filter(None, self._verdicts.values()))) == len(self._verdicts):
             self._verdicts = dict.fromkeys(self._verdicts)
-            _, line = max(found)
+            most, line = max(found)
+            if not most and not self._is_alone:
+                line = f"on this node, {line}"
             if min(found)[0] >= 0 and not (is_try and line == self._printed):
                 self._printed = line
                 self._inform(line)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from rdzv.compat import debug_log
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.rescue.catalogue.core import copying
@@ -50,6 +51,7 @@ class Delivery:
         try:
             for name in await run_blocking(partial(self._choose, agreed_step), within_s=None):
                 inform(await self._write_all(name))
+                inform = debug_log.detail  # only the first snapshot is sure to be whole
         except (OSError, Refused) as error:
             warn(messages.shards_not_written(reason(error)))
         await run_blocking(partial(self._files.withdraw, self._node), within_s=None)

@@ -8,6 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
+from rdzv.compat import debug_log
 from rdzv.compat.swallowed import suppress
 from rdzv.node.agent import messages
 from rdzv.node.launcher.rescue.job_bucket import JobBucket
@@ -131,6 +132,7 @@ class Departure:
             self._inform(f"this node has written step {request.step}, with its copies of another node's shards")
 
     async def _upload(self, held: Sequence[tuple[Slot, Label]]) -> None:
+        inform = self._inform
         for name in dict.fromkeys(shard.name for _, shard in held):
             began_at = time.monotonic()
             shards = {shard.ranks: (slot, shard) for slot, shard in held if shard.name == name}
@@ -139,7 +141,8 @@ class Departure:
                 self._warn(f"cannot write the shards of this node to {self._bucket.place}: {why}")
                 return
             size = sum(shard.end for _, shard in shards.values())
-            self._inform(messages.shards_written(name.step, size, time.monotonic() - began_at, self._bucket.place))
+            inform(messages.shards_written(name.step, size, time.monotonic() - began_at, self._bucket.place))
+            inform = debug_log.detail  # only the first snapshot is sure to be whole
 
     async def _upload_shard(self, slot: Slot, shard: Label) -> str:
         """Return why it has failed, or an empty text."""

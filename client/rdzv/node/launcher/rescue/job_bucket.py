@@ -6,7 +6,6 @@ import asyncio
 import errno
 import os
 import secrets
-import shlex
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
+from rdzv.node.agent import messages
 from rdzv.node.launcher.rescue.mover_process import MoverProcess
 from rdzv.rescue.catalogue import mover_calls as calls
 from rdzv.rescue.catalogue import recalling
@@ -90,12 +90,12 @@ class JobBucket:
                 self._warn(f"cannot remove the job's snapshots in {self.place}: {why}")
             return []
 
-    def leftovers(self) -> list[str]:
+    def leftovers(self, *, is_job_over: bool = True) -> list[str]:
         """Return the line about what stays in the bucket, if anything."""
         if not self.place or not self.stored:
             return []
-        place = shlex.quote(f"{self.place}/{calls.key_of(self.stored)}")
-        return [f"snapshots stay in the bucket; to go on from there, run the command again with --rescue-from={place}"]
+        hint = messages.how_to_continue(f"{self.place}/{calls.key_of(self.stored)}", is_job_over=is_job_over)
+        return [f"snapshots stay in the bucket; {hint}"]
 
     async def _call_for_each(
         self, request: Callable[[str], calls.Request[None]], trainings: Iterable[str], verb: str

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
+from rdzv.node.agent import messages
 from rdzv.rescue import job
 from rdzv.rescue.catalogue.places import disk
 from rdzv.rescue.catalogue.places.folder import HIDDEN, Folder
@@ -23,22 +24,22 @@ def is_on_a_mount_point() -> bool:
     return any(os.path.isdir(os.path.join(os.fsdecode(it), HIDDEN)) for it in paths)
 
 
-def describe(trainings: Sequence[str]) -> list[str]:
-    """Return the lines about what a job leaves, if anything. The last one has its furthest rescue."""
+def describe(trainings: Sequence[str], *, is_job_over: bool = True, has_hint: bool = True) -> list[str]:
+    """Return the lines about what a job leaves, if anything. The last one has its furthest rescue.
+
+    `has_hint` is False if the bucket's line names the place to continue from, which new hosts can read too.
+    """
     used = [Folder(stem) for stem in job.in_use(map(Path, trainings))]
     if not (sizes := {it: size for it in used if it.read() and (size := it.state_bytes())}):
         return []
     last = list(sizes)[-1]
     lines = [f"{size_text(sum(sizes.values()))} stay in {', '.join({str(it.stem.parent): 0 for it in sizes})}"]
-    if last.has_own_state():
-        lines[0] += f"; {_how_to_continue(last)}"
-    if disk.has_further_aside(last):
-        lines.append(f"step {disk.furthest_step(last)} is set aside; {_how_to_continue(disk.aside_of(last))}")
+    hint = partial(messages.how_to_continue, is_job_over=is_job_over, is_local=bool(last.read().get("is_local")))
+    if has_hint and last.has_own_state():
+        lines[0] += f"; {hint(str(last.stem))}"
+    if has_hint and disk.has_further_aside(last):
+        lines.append(f"step {disk.furthest_step(last)} is set aside; {hint(str(disk.aside_of(last).stem))}")
     return list(map(one_line, lines))
-
-
-def _how_to_continue(folder: Folder) -> str:
-    return f"to go on from there, run the command again with --rescue-from={shlex.quote(str(folder.stem))}"
 
 
 def end_launches(path: str, warn: Callable[[str], None], *, has_succeeded: bool) -> None:

@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 
 from rdzv.bare.wire import RESCUE_SLOTS
+from rdzv.compat import debug_log
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
@@ -227,6 +228,8 @@ class Slots:
             self._progressed_at = time.monotonic()
 
         inform, warn = (lambda _: None, lambda _: None) if is_quiet else (self._inform, self._warn)
+        if self._moving is not None and self._moving.bucket.place:
+            inform = debug_log.detail  # the upload has the line
         door = None if self._moving is None else self._moving.quick_door
         for training, shards in held.items():
             files = Files(training, is_local=self._is_local, workers=len(self._slots))

@@ -200,6 +200,7 @@ class Sends:
             self._printed_s = lag_s
             launcher_link.log_on_rank_0(
                 f"the copies at the partners lag behind, so a host that dies costs about {duration(lag_s)} "
+                "plus the interval between copies "
                 f"({'--rescue-write-interval' if self._is_from_file else '--rescue-bandwidth'})"
             )
         if self.outlives_host:

@@ -1,0 +1,88 @@
+"""The line about why a node waits, and how long that must last to be worth a line in a log. Pure.
+
+Each fault has its short waits, and a spare sees those of all faults. A terminal shows them in its status line.
+"""
+
+from __future__ import annotations
+
+from rdzv.node.agent import bad_host, messages
+from rdzv.node.agent.model import Assignment, DesiredState, Waiting
+from rdzv.node.agent.orders import LogLine, Topic
+from rdzv.node.agent.state import Agent
+from rendezvousd.common.model import WaitReason
+from rendezvousd.common.verdicts import OUTAGE
+
+ROUTINE_S = 10.0  # for workers to stop or to save, and for nodes to get ready
+BYSTANDER_S = 60.0  # for what a spare sees of the job's faults
+
+# The beginnings of the daemon's explanations.
+_ROUTINE = "waiting for "
+_NO_ROOM = "job "
+_RUNS = "round "
+
+
+def stands_by(agent: Agent, desired: DesiredState) -> bool:
+    """Return the value of `Agent.stands_by` after this desired state."""
+    if isinstance(desired.status, Waiting) and _has_no_room(desired.status, desired.explain):
+        return True
+    return agent.stands_by and not isinstance(desired.status, Assignment)
+
+
+def is_planned_spare(agent: Agent) -> bool:
+    """Return whether this node has only ever stood by, on a sound host. It leaves the job's news to the members."""
+    return agent.stands_by and agent.worker_group is None and bad_host.own_verdict(agent) is None
+
+
+def for_workers(agent: Agent, now: float) -> LogLine | None:
+    """Return the line of a node whose workers are being stopped. None: they are not."""
+    group = agent.worker_group
+    if group is None or group.stop_at is None or group.terminated:
+        return None
+    return LogLine(Topic.WAIT, messages.stopping(group.stop_at + agent.config.stop_grace_s - now), after_s=ROUTINE_S)
+
+
+def for_daemon(agent: Agent, error: str, left_s: float) -> LogLine:
+    """Return the line of an idle node without a daemon. A node that has had one needs no advice on the set-up."""
+    hint = agent.config.host_hint if agent.desired_state is None else ""
+    return LogLine(Topic.WAIT, messages.no_daemon(error, left_s, hint), after_s=BYSTANDER_S if agent.stands_by else 0.0)
+
+
+def for_seat(agent: Agent, status: Waiting, explain: str, now: float) -> LogLine:
+    """Return the line of a node that has received this status and explanation from the daemon."""
+    stopping = for_workers(agent, now)
+    if stopping is not None:
+        return stopping
+    group = agent.worker_group
+    cause_known = group is not None and agent.cause_printed[0] == group.round_uid
+    text = messages.waiting(status, explain, cause_known=cause_known)
+    if _has_no_room(status, explain):
+        return _of_spare(agent, text)
+    if explain.startswith(_RUNS) and f"; {agent.config.node_name} is unfit" in explain:
+        return LogLine(Topic.WAIT, text, key=f"unfit after round {_last_round(agent)}")
+    trains_on = status.reason is WaitReason.RECOVERING and not agent.no_processes
+    is_paused = group is not None and explain.startswith(OUTAGE)
+    return LogLine(Topic.WAIT, text, after_s=_quiet_s(agent, status, explain), is_repeated=is_paused or trains_on)
+
+
+def _has_no_room(status: Waiting, explain: str) -> bool:
+    return status.reason is WaitReason.SPARE and explain.startswith(_NO_ROOM)
+
+
+def _of_spare(agent: Agent, text: str) -> LogLine:
+    """The daemon's text changes with the job's age and members, which is no news."""
+    last_round = _last_round(agent)
+    verdict = bad_host.own_verdict(agent)
+    if verdict is None:
+        return LogLine(Topic.WAIT, text, key=f"spare after round {last_round}")
+    text = messages.passed_over(is_confirmed=verdict.is_confirmed)
+    return LogLine(Topic.WAIT, text, key=f"suspect after round {last_round}")
+
+
+def _last_round(agent: Agent) -> int:
+    return 0 if agent.worker_group is None else agent.worker_group.assignment.round
+
+
+def _quiet_s(agent: Agent, status: Waiting, explain: str) -> float:
+    if agent.stands_by and status.reason not in (WaitReason.GROWING, WaitReason.COOLDOWN):
+        return BYSTANDER_S
+    return ROUTINE_S if status.reason is WaitReason.RECOVERING or explain.startswith(_ROUTINE) else 0.0
