@@ -19,6 +19,7 @@ BYSTANDER_S = 60.0  # for what a spare sees of the job's faults
 _ROUTINE = "waiting for "
 _NO_ROOM = "job "
 _RUNS = "round "
+_ALL_LOST = "this job's nodes were lost"
 
 
 def stands_by(agent: Agent, desired: DesiredState) -> bool:
@@ -83,6 +84,8 @@ def _last_round(agent: Agent) -> int:
 
 
 def _quiet_s(agent: Agent, status: Waiting, explain: str) -> float:
+    if explain.startswith(_ALL_LOST):  # no member is left to print it
+        return 0.0
     if agent.stands_by and status.reason not in (WaitReason.GROWING, WaitReason.COOLDOWN):
         return BYSTANDER_S
     return ROUTINE_S if status.reason is WaitReason.RECOVERING or explain.startswith(_ROUTINE) else 0.0
