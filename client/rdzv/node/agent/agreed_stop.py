@@ -156,6 +156,9 @@ def take_part(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
     if not group.stop_prepared:
         group = replace(group, stop_prepared=True)
         if group.phase is WorkerGroupPhase.RUNNING:
+            if agent.drain is not None and agent.drain.signal and not agent.rescue.has_advanced:
+                # The first step may not get to its end, and the signal has had its line.
+                return replace(agent, worker_group=group), [PrepareStop(group.round_uid)]
             told = LogLine(Topic.NEWS, messages.stop_wanted(wanted.reason))
             return replace(agent, worker_group=group), [told, PrepareStop(group.round_uid)]
         starts = group.phase is WorkerGroupPhase.STARTING

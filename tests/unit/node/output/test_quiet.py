@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import waits
 from rdzv.node.agent.facts import DaemonAway, Signalled
-from rdzv.node.agent.model import Waiting
+from rdzv.node.agent.model import AgreedStop, Waiting
 from rdzv.node.agent.orders import LogLine
 from rendezvousd.common.hosts import BREAKS, BadHost, Hosts
 from rendezvousd.common.model import WaitReason
@@ -108,4 +108,6 @@ def test_a_node_that_trains_does_not_wait_for_a_restarted_daemon():
 def test_sigterm_before_the_first_step_promises_no_saved_step():
     node = LoggedNode(rescue=True).running()
     node.receive(Signalled(signal=signal.SIGTERM))
+    node.seat(1, agreed_stop=AgreedStop(call=0, reason="node b is drained"))
+    assert node.worker_group.stop_prepared
     assert "save a step first if they can" in node.log()[-1]
