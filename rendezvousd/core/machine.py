@@ -103,6 +103,7 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = silence.settle(job, limits, now)
     job = _recover(job, limits, now)
     job = silence.review_hang(job, hangs.settle(job, now), limits, now)  # a hang also ends an agreed stop
+    job = notifier.settle(job)  # its loss may end a job that is being drained
     job = agreed_stop.advance(rescue.settle(job), limits, now)
     job = lost.release(lost.note_lost(job, now), now)  # the last node may just have left
     job = node_loss.give_up_overdue(job, now)

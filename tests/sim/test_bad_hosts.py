@@ -264,3 +264,15 @@ def test_a_flaky_and_a_broken_host_cost_one_restart_each(seed):
     crash = on(flaky, lambda round_: round_.step > round_.first and rng.random() < 0.01, rng.choice([CRASH, KILL]))
     assert job.run(any_of(crash, on(broken, from_step(2500), NO_GPU)))
     assert (verdicts(job), replaced(job)) == ({f"gpu-{flaky}": False, f"gpu-{broken}": True}, {broken: 91})
+
+
+def test_notifier_is_replaced_if_its_loss_ends_a_drained_job():
+    job = cluster("ab")
+    job.pass_time(1)
+    for node in job.nodes:
+        job._tell(node, facts.DrainRequested(reason="got SIGTERM", grace_s=60.0))
+    job.pass_time(1)
+    job.lose(job.job.work.notifier)
+    job.pass_time(10)
+    assert job.job.ending.exit_code == 93
+    assert len(notified(job, "end")) == 1

@@ -10,7 +10,7 @@ from collections.abc import Hashable, Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
-from rdzv.node.agent.model import Cause
+from rdzv.node.agent.model import Cause, Ended
 from rdzv.node.agent.orders import Exit
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.hosts import IS_BAD
@@ -86,7 +86,8 @@ def of_exit(agent: Agent, end: Exit) -> Event | None:
     """
     is_notifier = agent.hosts.notifier_uid in ("", agent.config.node_uid)
     has_no_daemon = agent.away is not None or agent.unstored is not None
-    if is_notifier and (end.is_outcome or has_no_daemon or not agent.hosts.has_others):
+    has_ended = isinstance(agent.final_status, Ended)
+    if is_notifier and (has_ended or has_no_daemon or not agent.hosts.has_others):
         return Event(END, (end.text + _exception(agent, end.cause),), exit_code=end.code)
     return None
 

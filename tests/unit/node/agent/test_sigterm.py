@@ -5,13 +5,16 @@ from __future__ import annotations
 import signal
 
 import pytest
+from msgspec.structs import replace
 
+from rdzv.node.agent import events
 from rdzv.node.agent.agreed_stop import STEP_S
 from rdzv.node.agent.facts import DaemonAway, RescueNews, RescueWord, Signalled, StopMissed, StopSaved, WorkerEnded
-from rdzv.node.agent.model import Ended
+from rdzv.node.agent.model import Ended, JobWork
 from rdzv.node.agent.orders import AskHolders, CheckStop, Exit, SignalWorkers, SpareWorkers, Stop
 from rdzv.node.agent.step import report, wakes_at
 from rendezvousd.common.exit_codes import DRAINED
+from rendezvousd.common.hosts import Hosts
 from rendezvousd.common.model import Outcome, RescueState, WorkerGroupPhase
 from rendezvousd.core.model import Drain
 from tests.unit.daemon.core.rules import rescuing_job as daemon
@@ -88,3 +91,15 @@ def test_save_first_the_daemon_names_a_writer_for_a_drained_node_that_holds():
     daemon.reports(sim, a, RescueState.HOLDS, 8)
     daemon.reports(sim, b, RescueState.NONE)
     assert (sim.round.cause.text, daemon.writer(sim)) == ("node a is drained: got SIGTERM", a.uid)
+
+
+@pytest.mark.parametrize("is_notifier", [True, False])
+def test_notifier_alone_reports_the_end_of_a_preempted_job(is_notifier):
+    sim = armed(rescue=True)
+    sim.receive(TERM)
+    sim.desired_state(Ended(outcome=Outcome.DRAINED, exit_code=DRAINED, cause=None, may_exit=True), watermark=1)
+    end = only(sim.gone(), Exit)
+    hosts = Hosts(notifier_uid=sim.agent.config.node_uid if is_notifier else "other", has_others=True)
+    agent = replace(sim.agent, desired_state=replace(sim.agent.desired_state, work=JobWork(hosts=hosts)))
+    wanted = events.Event(events.END, (end.text,), exit_code=143) if is_notifier else None
+    assert events.of_exit(agent, end) == wanted
