@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from rendezvousd.common.redaction import without_secrets
 from rendezvousd.config.load import ConfigError
 from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import LeaderGate
@@ -109,7 +110,7 @@ def line(recorded: Recorded) -> bytes:
         "seq": recorded.seq,
         "unix_s": round(recorded.unix_s, 3),
         "kind": event.kind.value.replace(" ", "-"),
-        "text": event.text,
+        "text": without_secrets(event.text),
         "round": event.round,
         "node": event.node,
         "by": event.by,

@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING
 
 import rendezvousd
+from rendezvousd.common.redaction import without_secrets
 from rendezvousd.core.history import JobEventKind
 from rendezvousd.engine.history import Recovery
 from rendezvousd.engine.leader_gate import LeaderGate
@@ -80,13 +81,13 @@ def trace(tracer: Tracer, recovery: Recovery) -> None:
     if broke:
         first = broke[0]
         cause = "" if first.cause is None else first.cause.value
-        attributes |= {"cause": cause, "node": first.node, "text": first.text}
+        attributes |= {"cause": cause, "node": first.node, "text": without_secrets(first.text)}
     begin = min([recovery.broke_at, *(begin for _, begin, _ in steps)])
     root = tracer.start_span("recovery", start_time=_ns(begin), attributes=attributes)
     for name, begin, end in steps:
         tracer.start_span(name, set_span_in_context(root), start_time=_ns(begin)).end(_ns(end))
     for it in recovery.events:
-        root.add_event(it.event.text, timestamp=_ns(it.unix_s))
+        root.add_event(without_secrets(it.event.text), timestamp=_ns(it.unix_s))
     root.end(_ns(recovery.trains_at))
 
 

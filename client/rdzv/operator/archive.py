@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import io
+import os
 import platform
 import re
 import tarfile
 import time
 from argparse import Namespace
-from typing import Any
 
 import grpc
 import msgspec
@@ -19,17 +19,7 @@ from rdzv.operator.diagnosis import why_job
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer
 from rdzv.operator.show import daemon_record, facts, get_job, visible_jobs
-
-HIDDEN = "[removed]"
-# What people put into exceptions and reasons by mistake. Each pattern keeps its first group.
-SECRETS = (
-    re.compile(
-        r"""(?i)((?:token|secret|password|passwd|credential|api_?key|access_?key)\w*["']?\s*[=:]\s*["']?)[^\s"',;]+"""
-    ),
-    re.compile(r"(://)[^/\s@]+(?=@)"),  # user and password of an address
-    re.compile(r"(?i)(\b(?:bearer|basic) )[\w.~+/=-]{8,}"),
-    re.compile(r"()\b(?:hf_|gh[a-z]_|github_pat_|glpat-|sk-|AKIA)[\w-]{12,}"),
-)
+from rendezvousd.common.redaction import secret_values, without_secrets
 
 
 def diagnose(client: Client, options: Namespace, printer: Printer) -> None:
@@ -52,7 +42,8 @@ def diagnose(client: Client, options: Namespace, printer: Printer) -> None:
     try:
         with tarfile.open(path, "x:gz") as archive:
             for name, content in files.items():
-                data = msgspec.json.format(msgspec.json.encode(without_secrets(msgspec.to_builtins(content))))
+                cleaned = without_secrets(msgspec.to_builtins(content), secret_values(os.environ))
+                data = msgspec.json.format(msgspec.json.encode(cleaned))
                 entry = tarfile.TarInfo(name)
                 entry.size, entry.mtime = len(data), int(time.time())
                 archive.addfile(entry, io.BytesIO(data))
@@ -61,16 +52,3 @@ def diagnose(client: Client, options: Namespace, printer: Printer) -> None:
     except OSError as error:
         raise Failure(ExitCode.FAILED, f"cannot write {path}: {error.strerror}") from None
     printer.text(f"{path} has the state and the events of {job.id}. Add the consoles of its launchers to a report.")
-
-
-def without_secrets(value: Any) -> Any:
-    """Return the value without passwords and tokens in its texts."""
-    if isinstance(value, str):
-        for pattern in SECRETS:
-            value = pattern.sub(rf"\g<1>{HIDDEN}", value)
-        return value
-    if isinstance(value, list):
-        return [without_secrets(item) for item in value]
-    if isinstance(value, dict):
-        return {key: without_secrets(item) for key, item in value.items()}
-    return value

@@ -47,6 +47,7 @@ from rendezvousd.common.model import (
 from rendezvousd.common.partners import BYSTANDERS_MAX, HEIRS_MAX, Partners, Peer
 from rendezvousd.common.paths import Path, Paths
 from rendezvousd.common.pauses import NO_PAUSES
+from rendezvousd.common.redaction import secret_values, without_values
 from rendezvousd.common.releases import RESCUE_WIRE
 from rendezvousd.common.text import cut, one_line
 from rendezvousd.common.trainings import remember
@@ -433,8 +434,12 @@ def _failure(failure: pb.Failure, now: float) -> Failure:
 
 
 def _failure_pb(failure: Failure, age_ms: int) -> pb.Failure:
+    fields = _failure_fields(failure)
+    secrets = secret_values(os.environ)  # only this node knows them
+    for name in ("text", "preceding"):
+        fields[name] = without_values(fields[name], secrets)
     return pb.Failure(
-        **_failure_fields(failure),
+        **fields,
         age_ms=age_ms,
         likely_secondary=failure.victim,
         ended_unix_ms=round(failure.ended_unix_s * 1000),

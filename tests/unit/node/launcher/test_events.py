@@ -106,6 +106,13 @@ def test_a_storm_is_summed_up_and_delays_no_bad_host():
     assert [second for second, event in sent if event.kind == BAD_HOST] == [100]
 
 
+def test_an_event_has_no_secret():
+    event = Event(ALERT, ("made-up-0: 403 for https://me:made-up-1@data.invalid/rows?token=made-up-2",))
+    variables, stdin = message(event, "next-token", ["made-up-0"])
+    wanted = "next-token: [removed]: 403 for https://[removed]@data.invalid/rows?token=[removed]"
+    assert variables["RENDEZVOUSD_EVENT_TEXT"] == json.loads(stdin)["text"] == wanted
+
+
 def test_the_output_of_a_script_stays_text():
     variables, stdin = message(Event(ALERT, ('"$(id)" <!channel> in <module>\0\udcff',)), "run")
     assert variables["RENDEZVOUSD_EVENT_TEXT"] == r'run: "$(id)" <!channel> in <module>\x00\udcff'

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from rdzv.compat.swallowed import suppress
 from rdzv.node.agent.events import END, Event, Queue
 from rdzv.node.launcher.shell_command import ShellCommand
 from rdzv.node.processes.supervisor import Supervisor
 from rendezvousd.common import aio
+from rendezvousd.common.redaction import secret_values, without_secrets
 from rendezvousd.common.text import cut, one_line
 
 LIMIT_S = 30.0
@@ -29,6 +30,7 @@ class EventCommand:
     ) -> None:
         self.shell = ShellCommand("--on-event", command, LIMIT_S, environ, supervisor)
         self.run_id = ""
+        self._secrets = secret_values(environ)
         self._warn = warn
         self._queue = Queue()
         self._changed = asyncio.Event()
@@ -58,13 +60,14 @@ class EventCommand:
     async def _send(self, event: Event) -> None:
         if event.kind != END and self._ends_at is not None and self._now() >= self._ends_at:
             self._warn(f"--on-event is too slow, so the event {event.kind} is dropped")
-        elif failure := await self.shell.run(*message(event, self.run_id)):
+        elif failure := await self.shell.run(*message(event, self.run_id, self._secrets)):
             self._warn(f"{failure} (event {event.kind})")
 
 
-def message(event: Event, run_id: str) -> tuple[dict[str, str], bytes]:
+def message(event: Event, run_id: str, secrets: Sequence[str] = ()) -> tuple[dict[str, str], bytes]:
     """Return the variables and the standard input of the command."""
-    text = cut(one_line(f"{run_id}: {event.text}".replace("\n", " ")), TEXT_BYTES).replace("\n", " ")
+    text = f"{run_id}: {without_secrets(event.text, secrets)}"
+    text = cut(one_line(text.replace("\n", " ")), TEXT_BYTES).replace("\n", " ")
     fields = {
         "kind": event.kind,
         "job": one_line(run_id),

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from rdzv.state.errors import Refused, Unreachable
+from rendezvousd.common.redaction import secret_values
 from rendezvousd.common.text import one_line
 
 _PASSING = re.compile(
@@ -16,7 +17,6 @@ _PASSING = re.compile(
 )
 _CERTIFICATE = re.compile(r"InvalidCertificate\(\s*(?:Other\w*\(\s*)*(\w+)")
 _CAUSE = re.compile(r'(?:message|error): "([\w :]{1,100})"|\b(TimedOut)\b')  # in the details after the first line
-_SECRET_NAME = re.compile("KEY|SECRET|TOKEN|PASSWORD|SAS|CREDENTIAL|CONNECTION_STRING", re.IGNORECASE)
 
 
 class NoSuchFile(Refused):
@@ -61,7 +61,6 @@ def redacted(text: str, environ: Mapping[str, str]) -> str:
     code = re.search(r"<Code>(\w{1,60})</Code>", text)
     line = re.split(r"[\n<{]", text, maxsplit=1)[0]
     line = re.sub(r"\?\S*|(?<=://)[^/\s]*@", "", line)
-    for name, value in environ.items():
-        if _SECRET_NAME.search(name) and len(value) >= 8:
-            line = line.replace(value, "***")
+    for secret in secret_values(environ):
+        line = line.replace(secret, "***")
     return one_line(line.rstrip(": ")[:400] + (f" ({code[1]})" if code else ""))
