@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 import rendezvousd
+from rendezvousd.app.ended_jobs import EndedJobs
 from rendezvousd.app.event_log import logging_events
 from rendezvousd.app.garbage import keep_collector_away
 from rendezvousd.app.hosted import bootstrap_store, no_longer_needed, starts
@@ -29,6 +30,7 @@ from rendezvousd.common.addresses import is_ours
 from rendezvousd.config.load import Address, CannotListen, Config, ConfigError
 from rendezvousd.core.kv import KvLimits
 from rendezvousd.core.settings import Limits
+from rendezvousd.engine.accounts import Accounts
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.leader.leadership import Services, advertised, serve_terms
 from rendezvousd.rpc import shared_port
@@ -96,7 +98,9 @@ async def running(
 ) -> AsyncIterator[list[Address]]:
     """Run a daemon in this scope. Yields the addresses that it listens on. `tokens`: None: calls need none.
     `connections`: the most at a time. `not_needed` is called when a daemon with --control-fd can end."""
-    leader_gate, health = LeaderGate(), Health()
+    leader_gate = LeaderGate(Accounts(config.account_s))
+    ended_jobs = EndedJobs(leader_gate)
+    health = Health()
     hosting = config.hosting
     shares = Shares(config.limits, () if tokens is None else tokens)
     streams = RendezvousStreams(leader_gate, hosting, shares)
@@ -113,7 +117,10 @@ async def running(
         interceptors.append(LocalOperators())
     server = grpc.aio.server(interceptors=interceptors, options=server_options(config.limits, connections))
     server.add_generic_rpc_handlers(
-        (*handlers(streams, OperatorService(leader_gate), about, EventStreams(leader_gate)), store.handler())
+        (
+            *handlers(streams, OperatorService(leader_gate), about, EventStreams(leader_gate), ended_jobs.claim_report),
+            store.handler(),
+        )
     )
     health.add_to(server)
     add_reflection(server)

@@ -96,6 +96,8 @@ def load(argv: Sequence[str], environ: Mapping[str, str]) -> Config:
         etcd=EtcdOptions(**values["etcd"]),
         warnings=tuple(warnings),
     )
+    if "ended-job-ttl" in given:
+        config = replace(config, account_s=config.timing.ended_job_ttl_s)
     _check(config, given)
     return _secured(config, environ) if config.secure else config
 

@@ -15,7 +15,7 @@ import msgspec
 from rendezvousd.common.values import COUNT_MAX, HEARTBEAT_MIN_S, LEASE_INTERVALS_MIN, boolean, choice, seconds, whole
 from rendezvousd.core.command import Command
 from rendezvousd.core.hosting import Hosting
-from rendezvousd.core.settings import Limits, Timing
+from rendezvousd.core.settings import ACCOUNT_S, Limits, Timing
 
 PREFIX = "RENDEZVOUSD_"
 DEFAULT_PORT = 29400  # known to users of torchrun
@@ -103,6 +103,7 @@ class Config:
     host_command: Command | None = None  # of that node
     share_port: bool = False  # with the bootstrap store of the running round
     control_fd: int | None = None  # a pipe: the first byte starts the daemon, and its end ends it
+    account_s: float = ACCOUNT_S  # a given --ended-job-ttl sets this too
     timing: Timing = field(default_factory=Timing)
     limits: Limits = field(default_factory=Limits)
     warnings: tuple[str, ...] = field(default=(), compare=False)  # about the options, for the log
@@ -397,7 +398,11 @@ OPTIONS: tuple[Option, ...] = (
     _timing("recovery", "recovery_s", "after a restart, wait this long for the nodes of a running round"),
     _timing("recovery-max", "recovery_max_s", "upper limit of the wait after a restart"),
     _timing("kill-allowance", "kill_s", "time from SIGKILL to the end of a worker, with --on-daemon-loss=stop"),
-    _timing("ended-job-ttl", "ended_job_ttl_s", "how long the outcome of an ended job is kept"),
+    _timing(
+        "ended-job-ttl",
+        "ended_job_ttl_s",
+        "how long an ended job is kept; unless this is given, rdzvctl and the page still explain it for a week",
+    ),
     _timing(
         "growth-backoff-window",
         "growth_backoff_window_s",

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+# How long the account of an ended job is kept, unless --ended-job-ttl is given.
+ACCOUNT_S = 7 * 86400.0
+
 
 class Timing(Struct, frozen=True, kw_only=True):
     """Durations in seconds, and counts that belong to them."""
@@ -41,7 +44,7 @@ class Timing(Struct, frozen=True, kw_only=True):
     recovery_s: float = 10.0
     # The longest such wait.
     recovery_max_s: float = 60.0
-    # Time that an ended job can be read: late nodes receive its outcome, and people read its cause.
+    # Time that an ended job is served, so that late nodes receive its outcome. Then only its account is left.
     ended_job_ttl_s: float = 300.0
     # Growth back-off: nodes that arrive within this time after others were let in wait twice as long as those did. If a
     # round broke within this time after nodes were let in, the next one runs at least twice as long before it is broken

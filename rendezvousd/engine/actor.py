@@ -96,6 +96,7 @@ class Engine:
         self.successors = Successors()
         self.host_uid = NodeUid("")  # the node whose launcher hosts this daemon, once it has reported
         self.before_losses: Callable[[list[NodeLease]], None] = lambda _: None  # may end the term with NotLeader
+        self.on_forget: list[Callable[[Job], None]] = []  # called while the job's history is still there
         self._waiting_at = 0.0  # when the waiting nodes are checked next
 
     def take_over(self, job: Job, stored: int, now: float) -> None:
@@ -626,6 +627,8 @@ class Engine:
         while len(self._finished) > FINISHED_MAX:
             self._finished.popitem(last=False)
         self._lifetimes.job_gone(job.uid)
+        for listener in self.on_forget:
+            listener(job)
         self.history.forget(job)
 
 

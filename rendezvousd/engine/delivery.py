@@ -45,6 +45,7 @@ class JobEntry:
     paced: tuple[Job, int, Pace] | None = None  # pace for this job and this number of nodes in all
     trouble: str = ""  # a bug that this job has met, for people
     logged: str = ""  # the last explanation in the log, without its countdown
+    reported_round: tuple[str, int] | None = None  # the job's uid and round when a node has claimed its report
     _explained: tuple[Job, int, float, str] | None = None
 
     @property

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 
 from rendezvousd.common.text import first_few
 from rendezvousd.core.errors import NotLeader
+from rendezvousd.engine.accounts import Accounts
 from rendezvousd.engine.actor import Engine
 
 # jobs that are not served and whose reasons are shown
@@ -17,7 +18,8 @@ STOPPED = "this daemon has stopped serving"  # why a stream ends with the engine
 class LeaderGate:
     """Gives the RPC layer the engine. Without leadership there is none."""
 
-    def __init__(self) -> None:
+    def __init__(self, accounts: Accounts | None = None) -> None:
+        self.accounts = accounts or Accounts()  # they outlive an engine
         self._began_at = time.monotonic()
         self._engine: Engine | None = None
         self._why = "this daemon is starting"

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import zlib
 from typing import Any
+
+import msgspec
 
 from rendezvousd.core.errors import NoSuchJob
 from rendezvousd.core.model import CauseKind
+from rendezvousd.engine.accounts import Account
 from rendezvousd.engine.timeline import RoundRecord, Timeline
+
+NO_RECORD = "this daemon has no record of this round"
 
 
 def overview(timeline: Timeline) -> dict[str, Any]:
@@ -22,7 +28,7 @@ def details(timeline: Timeline, number: str, *, with_stacks: bool) -> dict[str, 
     NoSuchJob."""
     record = next((it for key, it in timeline.rounds.items() if str(key) == number), None)
     if record is None:
-        raise NoSuchJob("this daemon has no record of this round")
+        raise NoSuchJob(NO_RECORD)
     failure = None if record.cause is None else record.cause.failure
     is_hang = record.cause is not None and record.cause.kind is CauseKind.WORKER_HUNG
     places = record.places if with_stacks else ()
@@ -33,6 +39,23 @@ def details(timeline: Timeline, number: str, *, with_stacks: bool) -> dict[str, 
         "places": [{"stack": it.stack, "count": it.count, "workers": it.workers} for it in places],
         "hidden": bool(record.places) and not with_stacks,
     }
+
+
+def details_for_nodes(timeline: Timeline) -> dict[int, dict[str, Any]]:
+    """Return the same for all rounds that have failed, as far as the nodes have received it with each root cause."""
+    found = {}
+    for number, record in timeline.rounds.items():
+        if record.cause is not None and (failure := record.cause.failure) is not None:
+            found[number] = {"output": failure.text, "pid": failure.pid}
+    return found
+
+
+def kept_details(account: Account, number: str, *, with_stacks: bool) -> dict[str, Any]:
+    """Return the same for one round of an account. Raises NoSuchJob."""
+    found: dict[str, Any] | None = msgspec.json.decode(zlib.decompress(account.causes)).get(number)
+    if found is None:
+        raise NoSuchJob(NO_RECORD)
+    return found if with_stacks else found | {"places": [], "hidden": bool(found["places"])}
 
 
 def _round(number: int, record: RoundRecord) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from rendezvousd.common import aio
 from rendezvousd.config.load import Address, CannotListen
 from rendezvousd.core.errors import NoSuchJob, NotLeader, Refusal
 from rendezvousd.core.model import Job
+from rendezvousd.engine.accounts import Account
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.http import rounds, shown
@@ -172,8 +173,13 @@ class Pages:
     async def round(self, request: web.Request) -> web.StreamResponse:
         """Reply with the traceback or the stacks of round `number` of the job `id`."""
         engine, query = self._leader_gate.engine, request.query
-        timeline = engine.history.timeline(engine.job_entry(query.get("id", "")).job)
-        found = rounds.details(timeline, query.get("number", ""), with_stacks=request.get(IS_OPERATOR, True))
+        number = query.get("number", "")
+        with_stacks = request.get(IS_OPERATOR, True)
+        if (account := self._account(request)) is not None:
+            found = rounds.kept_details(account, number, with_stacks=with_stacks)
+        else:
+            timeline = engine.history.timeline(engine.job_entry(query.get("id", "")).job)
+            found = rounds.details(timeline, number, with_stacks=with_stacks)
         return web.Response(body=shown.encode(found), content_type="application/json")
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
@@ -202,9 +208,31 @@ class Pages:
             self._streams -= 1
         return reply
 
+    def _account(self, request: web.Request) -> Account | None:
+        """Return the account of the job `id` with this `uid`, or else its newest one. None: the request is for the
+        engine. Raises NotLeader, NoSuchJob."""
+        run_id = request.query.get("id", "")
+        uid = request.query.get("uid", "")
+        engine = self._leader_gate.engine
+        served = engine.job_entries.get(run_id)
+        if (
+            not run_id
+            or (served is not None and uid in ("", served.job.uid))
+            or (not uid and run_id in engine.unserved)
+        ):
+            return None
+        found = next(
+            (account for account in self._leader_gate.accounts.of(run_id) if uid in ("", account.job_uid)), None
+        )
+        if found is None and uid:
+            raise NoSuchJob("this daemon no longer has the account of this job")
+        return found
+
     async def _state(self, request: web.Request) -> bytes:
         """Return one job with its nodes and events, or all jobs of the token. Raises NotLeader, NoSuchJob."""
         run_id = request.query.get("id", "")
+        if (account := self._account(request)) is not None:
+            return await asyncio.to_thread(shown.kept_job, account, self._leader_gate.accounts.of(run_id))
         pattern = "" if run_id else request.get(JOBS, "*")
         engine, now = self._leader_gate.engine, asyncio.get_running_loop().time
         async with self._making:  # one page makes it, and the others use it
@@ -223,11 +251,15 @@ class Pages:
             self._views = Views(engine)
         if not run_id:
             jobs = pb.ListJobsReply.FromString(await self._views.jobs(lambda it: fnmatchcase(it, pattern))).jobs
-            return shown.encode({"jobs": [shown.job(view) for view in jobs], "daemon": self._leader_gate.explain()})
+            ended = shown.summaries(self._leader_gate.accounts.latest(lambda name: fnmatchcase(name, pattern)))
+            return shown.encode(
+                {"jobs": [shown.job(view) for view in jobs], "ended": ended, "daemon": self._leader_gate.explain()}
+            )
         job_entry = engine.job_entry(run_id)
         view = await self._views.job(job_entry)
         spent, events = engine.history.time_spent(job_entry.job), engine.history.of(job_entry.job)
-        more = {"timeline": rounds.overview(engine.history.timeline(job_entry.job)), "now": engine.history.unix()}
+        more = shown.beyond_view(job_entry.job, engine.history)
+        more["earlier"] = shown.summaries(self._leader_gate.accounts.of(run_id))
         # in a thread, because nodes must not wait while thousands of rows are made
         return await asyncio.to_thread(shown.job_with_nodes, view, spent, events, more)
 

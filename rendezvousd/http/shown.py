@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterable
 from typing import Any
 
@@ -10,7 +11,10 @@ import msgspec
 from rendezvousd.common.risk import interval_text, loss_text
 from rendezvousd.common.text import listed, snapshots
 from rendezvousd.core.goodput import Spent
-from rendezvousd.engine.history import Recorded
+from rendezvousd.core.model import Job
+from rendezvousd.engine.accounts import Account
+from rendezvousd.engine.history import History, Recorded
+from rendezvousd.http import rounds
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import OUTCOME_NAMES
 
@@ -60,6 +64,36 @@ def job_with_nodes(data: bytes, time_spent: Spent, recorded: Iterable[Recorded],
             **more,
         }
     )
+
+
+def beyond_view(shown_job: Job, history: History) -> dict[str, Any]:
+    """Return the parts of a job's page that its JobView lacks."""
+    return {
+        "timeline": rounds.overview(history.timeline(shown_job)),
+        "now": history.unix(),
+        "partners": _partners(shown_job),
+        "blamed": [[case.verdict.node_name, case.verdict.is_confirmed] for case in shown_job.hosts.cases],
+    }
+
+
+def _partners(shown_job: Job) -> list[tuple[str, str]]:
+    """Return the name of each member with that of the node that gets its snapshots."""
+    round_ = shown_job.running
+    if round_ is None or not round_.pairing.partners:
+        return []
+    names: dict[str, str] = {seat.uid: seat.name for seat in round_.seats}
+    return [(names.get(uid, ""), names.get(partner, "")) for uid, partner in round_.pairing.partners.items()]
+
+
+def summaries(accounts: Iterable[Account]) -> list[dict[str, Any]]:
+    """Return the jobs of these accounts without their nodes, each with the Unix time of its end."""
+    return [job(pb.JobView.FromString(account.summary)) | {"endedAt": account.ended_unix_s} for account in accounts]
+
+
+def kept_job(account: Account, same_id: Iterable[Account]) -> bytes:
+    """Return the page of an account."""
+    earlier = (other for other in same_id if other.ended_unix_s < account.ended_unix_s)
+    return encode(msgspec.json.decode(zlib.decompress(account.page)) | {"earlier": summaries(earlier)})
 
 
 def nodes(view: pb.JobView) -> list[list[Any]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
+import zlib
 from collections.abc import AsyncIterator
 from typing import TypeAlias
 
@@ -161,6 +162,18 @@ class OperatorService:
         """Return a ListJobsReply, serialised."""
         async with refusals(context):
             return await self._current_views().jobs(may_see)
+
+    async def get_accounts(self, request: pb.GetAccountsRequest, _context: Context) -> pb.GetAccountsReply:
+        accounts = self._leader_gate.accounts
+        reply = pb.GetAccountsReply()
+        if request.run_id:
+            for account in accounts.of(request.run_id):
+                reply.accounts.add().ParseFromString(zlib.decompress(account.message))
+                await asyncio.sleep(0)
+        else:
+            for account in accounts.latest(may_see):
+                reply.accounts.add(ended_unix_ms=int(account.ended_unix_s * 1000)).job.ParseFromString(account.summary)
+        return reply
 
     async def watch_job(self, request: pb.GetJobRequest, context: Context) -> AsyncIterator[bytes]:
         """Yield JobViews, serialised."""

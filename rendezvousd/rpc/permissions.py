@@ -25,7 +25,7 @@ from rendezvousd.rpc.tokens import LOOK_S, Grant, Tokens
 Refusal: TypeAlias = tuple[grpc.StatusCode, str]
 
 OPEN = ("grpc.health.v1.Health",)  # probes, and gRPC's own health checks, have no token
-READING = ("GetJob", "GetStartups", "ListJobs", "WatchJob", "WatchEvents")
+READING = ("GetAccounts", "GetJob", "GetStartups", "ListJobs", "WatchJob", "WatchEvents")
 NO_TOKEN = "this daemon requires a token: set RENDEZVOUSD_TOKEN_FILE or RENDEZVOUSD_TOKEN"
 NOT_LOCAL = "a launcher hosts this daemon without a token: only its own host may see and control the job"
 BAD_TOKEN = "the token is not valid on this daemon"
@@ -268,7 +268,7 @@ def _run_id(request: Any) -> str | None:
     fields = request.DESCRIPTOR.fields_by_name
     if "scope" in fields:
         return str(request.scope.run_id)
-    if request.DESCRIPTOR.name == "WatchEventsRequest":
+    if request.DESCRIPTOR.name in ("WatchEventsRequest", "GetAccountsRequest"):
         return str(request.run_id) or None  # the reply is filtered, as that of ListJobs
     if "run_id" in fields or request.DESCRIPTOR.name == "CordonRequest":
         return str(getattr(request, "run_id", ""))

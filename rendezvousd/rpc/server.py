@@ -55,7 +55,11 @@ def server_options(limits: Limits, connections: int) -> list[tuple[str, int]]:
 
 
 def handlers(
-    streams: RendezvousStreams, operator: OperatorService, about: About, events: EventStreams
+    streams: RendezvousStreams,
+    operator: OperatorService,
+    about: About,
+    events: EventStreams,
+    claim_report: Callable[..., Awaitable[pb.ClaimReportReply]],
 ) -> tuple[grpc.GenericRpcHandler, ...]:
     """Return the Rendezvous and Operator services. Join moves raw bytes, and views are sent as bytes."""
 
@@ -67,6 +71,7 @@ def handlers(
         "Join": grpc.stream_stream_rpc_method_handler(streams.join),
         "Leave": unary(operator.leave, pb.LeaveRequest, pb.LeaveReply),
         "GetDaemon": unary(about.get_daemon, pb.GetDaemonRequest, pb.DaemonView),
+        "ClaimReport": unary(claim_report, pb.ClaimReportRequest, pb.ClaimReportReply),
     }
     operators = {
         "RemoveNode": unary(operator.remove_node, pb.RemoveNodeRequest, pb.RemoveNodeReply),
@@ -78,6 +83,7 @@ def handlers(
         "GetStacks": unary(operator.get_stacks, pb.GetStacksRequest, pb.GetStacksReply),
         "GetJob": unary(operator.get_job, pb.GetJobRequest),
         "ListJobs": unary(operator.list_jobs, pb.ListJobsRequest),
+        "GetAccounts": unary(operator.get_accounts, pb.GetAccountsRequest, pb.GetAccountsReply),
         "WatchJob": grpc.unary_stream_rpc_method_handler(operator.watch_job, pb.GetJobRequest.FromString),
         "WatchEvents": grpc.unary_stream_rpc_method_handler(
             events.watch_events, pb.WatchEventsRequest.FromString, pb.JobEvent.SerializeToString

@@ -7,6 +7,7 @@ of the explanation) are up to FRESH_S old. It consists of pieces, because concat
 from __future__ import annotations
 
 import asyncio
+import heapq
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -42,6 +43,8 @@ SLICE = 128
 # Pause between two views of a job, as a multiple of the CPU time of the last one. So watchers of a large job that
 # changes all the time take at most a fifth of the daemon's time.
 REST = 4.0
+# Nodes in the view of a job that is over, which is made without a pause.
+LAST_NODES_MAX = 256
 
 # An rdzvctl before 0.8 fails on a new value of JobWait, so an outage has its own field.
 WAIT_NUMBERS = {
@@ -161,6 +164,22 @@ class Views:
             )
         finally:
             del self._making[job_entry]
+
+
+def last_view(engine: Engine, job: Job) -> pb.JobView:
+    """Return the view of a job that is over, as it is kept. Of a large job it has the nodes with trouble first."""
+    job_entry = JobEntry(job=job, stored=0, revision=0)
+    view = _head_view(engine, job_entry)
+    view.explain = job_entry.explain(engine.now())
+    view.age_ms = sum(spent.ms for spent in view.time_spent) or view.age_ms
+    del view.kept_out[:]
+    odd = oddities(job)
+    nodes = heapq.nsmallest(
+        LAST_NODES_MAX, job.nodes.values(), key=lambda node: (node.uid not in odd, not node.unfit, node.arrival)
+    )
+    view.MergeFrom(_nodes_view(engine, job, {}, nodes, {}))
+    _describe(view, nodes, odd, {})
+    return view
 
 
 def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:

@@ -3806,6 +3806,105 @@ class GetJobRequest(google.protobuf.message.Message):
 global___GetJobRequest = GetJobRequest
 
 @typing.final
+class GetAccountsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RUN_ID_FIELD_NUMBER: builtins.int
+    run_id: builtins.str
+    def __init__(
+        self,
+        *,
+        run_id: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["run_id", b"run_id"]) -> None: ...
+
+global___GetAccountsRequest = GetAccountsRequest
+
+@typing.final
+class GetAccountsReply(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ACCOUNTS_FIELD_NUMBER: builtins.int
+    @property
+    def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Account]:
+        """the newest first"""
+
+    def __init__(
+        self,
+        *,
+        accounts: collections.abc.Iterable[global___Account] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts"]) -> None: ...
+
+global___GetAccountsReply = GetAccountsReply
+
+@typing.final
+class Account(google.protobuf.message.Message):
+    """What the daemon keeps of an ended job."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    JOB_FIELD_NUMBER: builtins.int
+    EVENTS_FIELD_NUMBER: builtins.int
+    ENDED_UNIX_MS_FIELD_NUMBER: builtins.int
+    ended_unix_ms: builtins.int
+    @property
+    def job(self) -> global___JobView:
+        """with at most 256 nodes"""
+
+    @property
+    def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___JobEvent]: ...
+    def __init__(
+        self,
+        *,
+        job: global___JobView | None = ...,
+        events: collections.abc.Iterable[global___JobEvent] | None = ...,
+        ended_unix_ms: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["job", b"job"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["ended_unix_ms", b"ended_unix_ms", "events", b"events", "job", b"job"]) -> None: ...
+
+global___Account = Account
+
+@typing.final
+class ClaimReportRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RUN_ID_FIELD_NUMBER: builtins.int
+    NODE_UID_FIELD_NUMBER: builtins.int
+    UPTIME_MS_FIELD_NUMBER: builtins.int
+    run_id: builtins.str
+    node_uid: builtins.str
+    uptime_ms: builtins.int
+    """how long this node has been in the job, which may be older than the daemon"""
+    def __init__(
+        self,
+        *,
+        run_id: builtins.str = ...,
+        node_uid: builtins.str = ...,
+        uptime_ms: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["node_uid", b"node_uid", "run_id", b"run_id", "uptime_ms", b"uptime_ms"]) -> None: ...
+
+global___ClaimReportRequest = ClaimReportRequest
+
+@typing.final
+class ClaimReportReply(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAGE_FIELD_NUMBER: builtins.int
+    page: builtins.bytes
+    """JSON, as /api/job has it, with the tracebacks; empty: this node writes no report"""
+    def __init__(
+        self,
+        *,
+        page: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["page", b"page"]) -> None: ...
+
+global___ClaimReportReply = ClaimReportReply
+
+@typing.final
 class ListJobsRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

@@ -5,6 +5,7 @@ client.py        finds the leading daemon, and calls it
 failures.py      exit codes
 records.py       what is shown, as values with a JSON schema
 show.py          commands that show jobs, nodes and daemons
+accounts.py      reads what a daemon keeps of ended jobs
 follow.py        commands that wait for changes
 steer.py         commands that change something
 tokens.py        edits the token file of a daemon

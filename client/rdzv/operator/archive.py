@@ -14,16 +14,17 @@ import grpc
 import msgspec
 
 import rdzv
+from rdzv.operator.accounts import read_accounts
 from rdzv.operator.client import Client
 from rdzv.operator.diagnosis import why_job
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer
-from rdzv.operator.show import daemon_record, facts, get_job, visible_jobs
+from rdzv.operator.show import daemon_record, facts, last_job, visible_jobs
 from rendezvousd.common.redaction import secret_values, without_secrets
 
 
 def diagnose(client: Client, options: Namespace, printer: Printer) -> None:
-    job = get_job(client, options.job)
+    job = last_job(client, options.job)
     known = facts(client, job)
     files = {
         "why.json": why_job(known),
@@ -38,6 +39,8 @@ def diagnose(client: Client, options: Namespace, printer: Printer) -> None:
             "system": platform.platform(),
         },
     }
+    if earlier := [account for account in read_accounts(client, job.id) if account.job.uid != job.uid]:
+        files["earlier.json"] = earlier
     path = options.file or re.sub(r"[^\w.-]", "_", job.id) + ".tar.gz"
     try:
         with tarfile.open(path, "x:gz") as archive:

@@ -20,7 +20,7 @@ from rdzv.net.channels import OPTIONS
 from rdzv.net.endpoints import Endpoint, grpc_target, is_loopback, parse_endpoint
 from rdzv.net.resolver import Resolver
 from rdzv.net.tls_problem import tls_problem
-from rdzv.operator.failures import Denied, ExitCode, Failure
+from rdzv.operator.failures import Denied, ExitCode, Failure, TooOld
 from rendezvousd.common import presence
 from rendezvousd.common.calls import GET_DAEMON, OPERATOR, REFUSAL_KEY, plain, serialize, trailing
 from rendezvousd.common.hints import Hint
@@ -189,6 +189,8 @@ class Client:
             raise Failure(ExitCode.UNREACHABLE, f"the daemon at {endpoint} does not serve: {plain(error)}")
         if code in DENIED:
             raise Denied(plain(error))
+        if code is grpc.StatusCode.UNIMPLEMENTED:
+            raise TooOld(plain(error))
         raise Failure(CODES.get(code, ExitCode.FAILED), plain(error))
 
     def _ask(self, endpoints: Sequence[Endpoint], *, everywhere: bool) -> list[Answer]:

@@ -31,3 +31,10 @@ class Denied(Failure):
 
     def __init__(self, text: str) -> None:
         super().__init__(ExitCode.FAILED, text)
+
+
+class TooOld(Failure):
+    """The daemon does not have this call."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(ExitCode.FAILED, text)

@@ -12,6 +12,7 @@ from datetime import datetime
 from typing import Any
 
 from rdzv.operator import records
+from rdzv.operator.accounts import read_accounts
 from rdzv.operator.client import RETRY_S, Client, Disconnected
 from rdzv.operator.diagnosis import Facts, why_job
 from rdzv.operator.durations import duration
@@ -20,7 +21,7 @@ from rdzv.operator.node_table import node_table
 from rdzv.operator.printer import STYLES, Printer, fitted
 from rdzv.operator.records import Event, Job
 from rdzv.operator.safe_text import paragraph
-from rdzv.operator.show import get_job, not_found, read_events, summary
+from rdzv.operator.show import get_job, last_events, last_job, not_found, read_events, summary
 from rdzv.operator.topics import Topic
 from rendezvousd.common.hints import job_tag
 from rendezvousd.common.text import one_line
@@ -39,9 +40,9 @@ OVER = ("succeeded", "failed", "closed", "drained")
 
 def events(client: Client, options: Namespace, printer: Printer) -> None:
     since = 0.0 if options.since is None else time.time() - options.since
-    found = read(client, options.job, follow=True) if options.follow else read_events(client, options.job or "")
+    found = read(client, options.job, follow=True) if options.follow else _past(client, options.job or "", printer)
     if options.job and not options.follow and not found:
-        get_job(client, options.job)
+        last_job(client, options.job)
     shown = 0
     for event in found:
         if event.unix_s < since:
@@ -54,6 +55,15 @@ def events(client: Client, options: Namespace, printer: Printer) -> None:
         sys.stdout.flush()
     if not shown and not printer.for_programs:
         _report("no events" if options.since is None else f"no events in the last {duration(options.since)}")
+
+
+def _past(client: Client, run_id: str, printer: Printer) -> list[Event]:
+    """Return the recorded events. Only people get those of earlier jobs with this id: a program could mix them up."""
+    last = last_events(client, run_id)
+    if not run_id or printer.for_programs:
+        return last
+    earlier = [account for account in reversed(read_accounts(client, run_id)) if account.events != last]
+    return [event for account in earlier for event in account.events] + last
 
 
 class Patience:

@@ -7,7 +7,10 @@ import time
 from argparse import Namespace
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from rdzv.operator import records
+from rdzv.operator.accounts import read_accounts
 from rdzv.operator.client import FAILOVER_S, RETRY_S, Answer, Client, Disconnected, no_leader
 from rdzv.operator.diagnosis import Facts, sentence, why_job, why_node
 from rdzv.operator.durations import duration
@@ -26,6 +29,15 @@ NAMES_MAX = 10
 
 def jobs(client: Client, _: Namespace, printer: Printer) -> None:
     found = list_jobs(client)
+    _print_jobs(found, printer)
+    if printer.form in ("table", "wide"):
+        served = {job.id for job in found}
+        ended = dict.fromkeys(account.job.id for account in read_accounts(client) if account.job.id not in served)
+        if ended:
+            printer.text(f"Ended earlier: {_some(list(ended))}. `rdzvctl why JOB` explains each.")
+
+
+def _print_jobs(found: Sequence[Job], printer: Printer) -> None:
     if not found and printer.form in ("table", "wide"):
         printer.text("The daemon serves no job.")
         return
@@ -54,7 +66,7 @@ def jobs(client: Client, _: Namespace, printer: Printer) -> None:
 
 
 def status(client: Client, options: Namespace, printer: Printer) -> None:
-    job = get_job(client, options.job)
+    job = last_job(client, options.job)
     if printer.for_programs:
         printer.value(job)
         return
@@ -134,7 +146,7 @@ def _diagnosis(client: Client, name: str | None) -> Diagnosis:
         troubled = [job.id for job in list_jobs(client) if job.state in ("waiting", "failed", "not-served")]
         name = troubled[0] if len(troubled) == 1 else None
     try:
-        return why_job(facts(client, get_job(client, name)))
+        return _why_with_past(client, last_job(client, name))
     except Failure as failure:
         if name is None or not (failure.code is ExitCode.NOT_FOUND or isinstance(failure, Denied)):
             raise
@@ -150,18 +162,31 @@ def _diagnosis(client: Client, name: str | None) -> Diagnosis:
         raise _neither_job_nor_node(client, name) from None
 
 
+def _why_with_past(client: Client, job: Job) -> Diagnosis:
+    """Explain a job, and why the one before it with the same id did not succeed."""
+    found = why_job(facts(client, job))
+    texts = [found.text]
+    accounts = read_accounts(client, job.id)
+    if accounts and accounts[0].job.uid == job.uid:
+        texts.append(f"It ended {accounts.pop(0).ago}.")
+    if accounts and accounts[0].job.state != "succeeded":
+        texts.append(sentence(f"the previous job with this id ended {accounts[0].ago}: {accounts[0].outcome}"))
+    return replace(found, text=" ".join(texts))
+
+
 def facts(client: Client, job: Job) -> Facts:
     """Return what the daemon knows about a job."""
     daemon = client.daemon()
     trouble, refused = daemon.trouble, [(it.address, it.reason, it.age_ms / 1000) for it in daemon.refused_nodes]
     if job.state == "not-served":
         return Facts(job=job, trouble=trouble, backend=daemon.backend)
-    events, others = read_events(client, job.id), visible_jobs(client)
+    events = last_events(client, job.id)
+    others = visible_jobs(client)
     return Facts(job=job, events=events, others=others, trouble=trouble, backend=daemon.backend, refused=refused)
 
 
 def goodput(client: Client, options: Namespace, printer: Printer) -> None:
-    job = get_job(client, options.job)
+    job = last_job(client, options.job)
     if printer.for_programs:
         printer.value(job)
         return
@@ -275,6 +300,26 @@ def get_job(client: Client, name: str | None) -> Job:
         if failure.code is ExitCode.NOT_FOUND:
             raise not_found(client, name) from None
         raise
+
+
+def last_job(client: Client, name: str | None) -> Job:
+    """Return what `get_job` does, or else the job that has ended last. Only for commands that explain."""
+    try:
+        return get_job(client, name)
+    except Failure as failure:
+        if failure.code is not ExitCode.NOT_FOUND or not (accounts := read_accounts(client, name or "")):
+            raise
+    return accounts[0].job if name else last_job(client, accounts[0].job.id)
+
+
+def last_events(client: Client, run_id: str) -> list[Event]:
+    """Return what `read_events` does, or else the events of the job with this id that has ended last."""
+    try:
+        return read_events(client, run_id)
+    except Failure as failure:
+        if failure.code is not ExitCode.NOT_FOUND or not (accounts := read_accounts(client, run_id)):
+            raise
+    return accounts[0].events
 
 
 def read_events(client: Client, run_id: str) -> list[Event]:

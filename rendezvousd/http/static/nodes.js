@@ -6,6 +6,7 @@ const PAGE_ROWS = 25;
 const FINE = new Set(["running", "succeeded", "ended"]);
 
 let nodes = [];
+let partnerOf = new Map();
 let chosen = -1;
 let page = 0;
 
@@ -13,7 +14,9 @@ export function resetNodes() {
   [chosen, page, $("search").value] = [-1, 0, ""];
 }
 
-export function showNodes(rows, events, faults, odd) {
+export function showNodes(rows, events, faults, odd, partners) {
+  partnerOf = new Map(partners);
+  $("partner-title").hidden = !partnerOf.size;
   const failures = new Map();
   for (const [, , kind, , , cause, name] of events) {
     const counts = kind === "round broke" && ["worker failed", "worker hung", "node lost", "network", "hardware"].includes(cause);
@@ -73,6 +76,7 @@ function showTable() {
   $("node-table").tBodies[0].replaceChildren(...part.map((node) => row(
     node.name, ranks(node), marked(node.look, node.state), duration(node.stateS), node.health || "no fault known",
     `${node.failures}`, node.training, `${node.silentS} s ago`, node.address,
+    ...(partnerOf.size ? [partnerOf.get(node.name) ?? ""] : []),
   )));
   const count = found.length ? `${page * PAGE_ROWS + 1} to ${page * PAGE_ROWS + part.length} of ${found.length}` : "No node matches.";
   if ($("found").textContent !== count) $("found").textContent = count;

@@ -1,7 +1,8 @@
-// One page for all jobs (#) and one for each job (#JOB). The daemon sends the whole state after each change.
+// One page for all jobs (#) and one for each job (#JOB, or #JOB?uid=UID for an ended one). The daemon sends the whole
+// state after each change.
 
 import { resetNodes, showDescriptions, showNodes } from "./nodes.js";
-import { $, clock, duration, element, fillBar, isNew, row, showLegend } from "./parts.js";
+import { $, duration, element, fillBar, isNew, moment, row, saved, showLegend } from "./parts.js";
 import { showPlot } from "./plot.js";
 import { resetRounds, showRounds } from "./rounds.js";
 
@@ -17,9 +18,9 @@ let stream = null;
 let heardAt = 0;
 
 function connect() {
-  const job = decodeURIComponent(location.hash.slice(1));
+  const [job, uid = ""] = location.hash.slice(1).split("?uid=").map(decodeURIComponent);
   stream?.close();
-  stream = new EventSource(`/api/stream?id=${encodeURIComponent(job)}`);
+  stream = new EventSource(`/api/stream?${new URLSearchParams({ id: job, uid })}`);
   stream.onmessage = (message) => {
     heardAt = Date.now();
     const state = JSON.parse(message.data);
@@ -45,21 +46,27 @@ function connect() {
 
 // ------------------------------------------------------------------------------------------------------ all jobs
 
-function showJobs({ jobs, daemon }) {
+function linkTo(job, text) {
+  const link = element("a", text);
+  link.href = `#${encodeURIComponent(job.id)}` + (job.endedAt ? `?uid=${encodeURIComponent(job.uid)}` : "");
+  return link;
+}
+
+function showJobs({ jobs: served, ended = [], daemon }) {
+  const order = { waiting: 0, running: 1 };
+  served.sort((a, b) => (order[a.phase] ?? 2) - (order[b.phase] ?? 2) || a.id.localeCompare(b.id));
+  const jobs = [...served, ...ended];
   $("job").hidden = true;
   $("jobs").hidden = false;
   $("daemon").textContent = daemon;
   document.title = "rendezvousd";
   $("no-jobs").hidden = jobs.length > 0;
   $("job-table").hidden = jobs.length === 0;
-  const order = { waiting: 0, running: 1 };
-  jobs.sort((a, b) => (order[a.phase] ?? 2) - (order[b.phase] ?? 2) || a.id.localeCompare(b.id));
   $("job-table").tBodies[0].replaceChildren(...jobs.map((job) => {
-    const link = element("a", job.id);
-    link.href = `#${encodeURIComponent(job.id)}`;
-    const made = row(link, element("span", job.phase, `state ${tone(job.phase)}`), job.explain, job.ranks || "",
+    const made = row(linkTo(job, job.id), element("span", job.phase, `state ${tone(job.phase)}`), job.explain, job.ranks || "",
       job.round || "", `${job.restarts[0]} of ${job.restarts[1]}`, duration(job.age));
     made.cells[2].className = "why";
+    if (job.endedAt) made.cells[1].append(element("div", moment(job.endedAt), "resume"));
     const alerts = element("ul", "", "alerts");
     alerts.append(...alertItems(job));
     if (alerts.children.length) made.cells[2].append(alerts);
@@ -69,7 +76,7 @@ function showJobs({ jobs, daemon }) {
 
 // ------------------------------------------------------------------------------------------------------- one job
 
-function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, descriptions = [], timeline, now }) {
+function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, descriptions = [], partners = [], blamed = [], earlier = [], timeline, now }) {
   $("jobs").hidden = true;
   $("job").hidden = false;
   document.title = `${job.phase}: ${job.id}`;
@@ -79,8 +86,10 @@ function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, 
   if ($("explain").textContent !== job.explain) $("explain").textContent = job.explain;
   if (isNew("alerts", job.alerts ?? [])) $("alerts").replaceChildren(...alertItems(job));
   $("alerts").hidden = !$("alerts").children.length;
+  const isLive = ["waiting", "running"].includes(job.phase);
   showFacts({
-    Nodes: nodeCount(job, rows), Ranks: job.ranks || "none", Round: job.round || "none",
+    ...(isLive ? { Nodes: nodeCount(job, rows, new Map(blamed)), Ranks: job.ranks || "none" } : {}),
+    Round: job.round || "none",
     "Restarts used": `${job.restarts[0]} of ${job.restarts[1]}`, Age: duration(job.age),
     Goodput: `${job.stepsMeasured ? "" : "at most "}${percent(spent, "training")}`, ...progress,
   });
@@ -88,17 +97,32 @@ function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, 
   $("upper-bound").hidden = job.stepsMeasured;
   showPlot(timeline, now);
   showRounds(job.id, job.uid, timeline.rounds);
-  showNodes(rows, events, health, odd);
+  showNodes(rows, events, health, odd, partners);
+  if (isNew("earlier", earlier)) showEarlier(earlier);
   if (isNew("descriptions", descriptions)) showDescriptions(descriptions);
   if (isNew("events", [job.uid, events.at(-1)])) showEvents(events);
 }
 
+function showEarlier(jobs) {
+  $("same-id").hidden = !jobs.length;
+  $("same-id-list").replaceChildren(...jobs.map((job) => {
+    const item = element("li");
+    item.append(linkTo(job, moment(job.endedAt)), ` ${job.explain}`);
+    return item;
+  }));
+}
+
 // Only nodes with a seat count. While no round runs, these are the nodes that could get one.
-function nodeCount(job, rows) {
+// `blamed`: by node name, whether the verdict about its host is confirmed.
+function nodeCount(job, rows, blamed) {
   const seated = rows.filter(([, , firstRank]) => firstRank >= 0).length;
-  const spares = rows.filter(([, state]) => state === "spare").length;
+  const spares = rows.filter(([, state]) => state === "spare");
+  const kinds = spares.map(([name]) => (!blamed.has(name) ? "spare" : blamed.get(name) ? "bad host" : "suspect"));
   const wanted = job.min === job.max ? `of ${job.max}` : `(min ${job.min}, max ${job.max})`;
-  const more = spares ? `, ${spares} spare${spares > 1 ? "s" : ""}` : "";
+  const more = ["spare", "suspect", "bad host"].map((kind) => {
+    const count = kinds.filter((other) => other === kind).length;
+    return count ? `, ${count} ${kind}${count > 1 ? "s" : ""}` : "";
+  }).join("");
   return `${seated || Math.min(rows.length, job.max)} ${wanted}${more}`;
 }
 
@@ -140,7 +164,7 @@ function showEvents(events) {
   $("events").replaceChildren(...last.map(({ at, kind, text: first, count }) => {
     const text = count > 1 ? `${first}, and ${count - 1} more` : first;
     const item = document.createElement("li");
-    const time = element("time", clock(at));
+    const time = element("time", moment(at));
     time.dateTime = new Date(at * 1000).toISOString();
     const bad = ["round broke", "node lost", "node refused", "went back"].includes(kind);
     item.append(time, element("span", text, bad ? "bad" : ""));
@@ -148,9 +172,14 @@ function showEvents(events) {
   }));
 }
 
-window.addEventListener("hashchange", () => {
-  resetNodes();
-  resetRounds();
+if (saved) {
+  showJob(saved);
+  window.addEventListener("resize", () => showPlot(saved.timeline, saved.now));
+} else {
+  window.addEventListener("hashchange", () => {
+    resetNodes();
+    resetRounds();
+    connect();
+  });
   connect();
-});
-connect();
+}

@@ -45,6 +45,16 @@ export const row = (...cells) => {
 
 export const clock = (at) => new Date(at * 1000).toLocaleTimeString([], { hourCycle: "h23" });
 
+// The time, with the date if it was not today.
+export function moment(at) {
+  const date = new Date(at * 1000);
+  const isToday = date.toDateString() === new Date().toDateString();
+  return isToday ? clock(at) : `${date.toLocaleDateString([], { month: "short", day: "numeric" })}, ${clock(at)}`;
+}
+
+// The state that a report has in its own file. null: this page asks a daemon.
+export const saved = JSON.parse($("saved")?.textContent ?? "null");
+
 export const short = (seconds) => (seconds < 60 ? `${Number(seconds.toPrecision(2))} s` : duration(seconds));
 
 // A name after a square of its colour.

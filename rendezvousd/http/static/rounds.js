@@ -1,6 +1,6 @@
 // The table of rounds, and the root cause of the chosen one: its traceback, or the stacks of its hang.
 
-import { $, clock, duration, element, fillBar, isNew, row, short, showLegend } from "./parts.js";
+import { $, duration, element, fillBar, isNew, moment, row, saved, short, showLegend } from "./parts.js";
 
 const PHASES = ["stop", "rendezvous", "start", "imports", "first step"];
 const RANKS_NAMED = 8;
@@ -35,7 +35,7 @@ function showTable() {
       showCause().then(() => $("cause").scrollIntoView({ block: "nearest" }));
     });
     const lost = wentBack ? `${wentBack[0] - wentBack[1]}, from step ${wentBack[0]} to ${wentBack[1]}` : "";
-    const made = row(`${number}`, clock(from), startOf(round, longest), lost, to === null ? "" : duration(to - from), why);
+    const made = row(`${number}`, moment(from), startOf(round, longest), lost, to === null ? "" : duration(to - from), why);
     made.cells[5].className = "why";
     made.cells[2].append(...resumeOf(round));
     if (rescue) made.cells[5].append(element("div", rescue));
@@ -62,16 +62,22 @@ function startOf(round, longest) {
   return made;
 }
 
+async function detailsOf(number) {
+  if (saved) return saved.causes[number] ?? {};
+  const reply = await fetch(`/api/round?${new URLSearchParams({ id: job, uid, number })}`).catch(() => null);
+  return reply?.ok ? reply.json() : null;
+}
+
 async function showCause() {
   const round = rounds.findLast((it) => it.failed && [null, it.number].includes(chosen));
   $("cause").hidden = !round;
   if (!isNew("cause", [job, uid, round?.number, round?.cause]) || !round) return;
-  const reply = await fetch(`/api/round?id=${encodeURIComponent(job)}&number=${round.number}`).catch(() => null);
-  if (!reply?.ok) {
+  const details = await detailsOf(round.number);
+  if (!details) {
     isNew("cause", null);  // the next state tries again
     return;
   }
-  const { output, preceding, pid, places, hidden } = await reply.json();
+  const { output, preceding, pid, places = [], hidden } = details;
   $("cause-title").textContent = `Why round ${round.number} ${round.kind === "worker hung" ? "hung" : "failed"}`;
   $("verdict").textContent = round.cause + (pid ? ` (pid ${pid})` : "");
   $("evidence").replaceChildren(
