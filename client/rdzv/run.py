@@ -74,10 +74,12 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
     if text := problem(options, os.environ):
         print(f"rdzvrun: error: {text}", file=sys.stderr)
         return USAGE
+    from functools import partial
+
     from rdzv.node.launcher.launcher import Launcher
     from rendezvousd.common import aio
 
-    make: Callable[..., Launcher] = Launcher
+    make: Callable[..., Launcher] = partial(Launcher, argv=() if replaces else argv)
     if options.self_test:
         from rdzv.node.launcher.self_test.node import SelfTestNode, for_self_test
 

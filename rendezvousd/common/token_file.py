@@ -13,10 +13,14 @@ NAME = "tokens"
 SECRET_BYTES = 24
 
 
-def default_path(environ: Mapping[str, str]) -> Path:
-    """Return where the file is: in the user's directory for state (XDG_STATE_HOME)."""
+def state_folder(environ: Mapping[str, str]) -> Path:
+    """Return our folder in the user's directory for state (XDG_STATE_HOME)."""
     state = environ.get("XDG_STATE_HOME") or os.path.join(os.path.expanduser("~"), ".local", "state")
-    return Path(state) / "rendezvousd" / NAME
+    return Path(state) / "rendezvousd"
+
+
+def default_path(environ: Mapping[str, str]) -> Path:
+    return state_folder(environ) / NAME
 
 
 def make_token_file(path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -158,12 +159,14 @@ def test_the_table_of_ten_thousand_nodes_is_searched_and_shows_trouble_first(bro
     job = {"id": "big", "uid": "u", "phase": "running", "explain": "", "min": 1, "max": 1, "restarts": [0, 0], "age": 1}
     state = {"job": job, "progress": {}, "nodes": rows, "spent": [], "events": [], "now": 0}
     state |= {"health": {"node-7777": {"unfit": "GPU 3 is lost"}}, "timeline": {"points": [], "rounds": []}}
+    state["blamed"] = [[row[0], True] for row in rows if row[1] == "spare"]
     with daemon(tmp_path, f"--http=127.0.0.1:{port}"):
         page = browser.new_page(bypass_csp=True)
         body = f"data: {json.dumps(state)}\n\n"
         page.route("**/api/stream*", lambda route: route.fulfill(body=body, content_type="text/event-stream"))
         page.goto(f"http://127.0.0.1:{port}/#big")
         page.get_by_text("1 to 25 of 10000").wait_for()
+        assert page.locator("#facts dd").first.inner_text().endswith("of 1, 1 bad host")
         first = page.locator("#node-table tbody tr").first
         assert re.search(r"node-7777.*GPU 3 is lost", first.inner_text(), re.DOTALL)
         assert (page.locator("#node-legend li").count(), colours_differ(page)) == (16, True)
@@ -172,3 +175,32 @@ def test_the_table_of_ten_thousand_nodes_is_searched_and_shows_trouble_first(bro
         page.locator("#search").fill("rank 79999")
         assert first.inner_text().startswith("node-9999")
         page.screenshot(path=tmp_path / "large.png", full_page=True)
+
+
+# A launcher that was started ten minutes ago.
+OLD_LAUNCHER = """from rdzv import run
+run_node = run.run_node
+run.run_node = lambda options, began_at, *rest: run_node(options, began_at - 600, *rest)
+run.main()"""
+
+
+@pytest.mark.torch(False)
+def test_a_long_job_leaves_a_report_that_needs_no_server(browser, tmp_path):
+    script = "raise OSError('</script><img src=x> https://me:made-up@data.invalid')"
+    options = ["--max-restarts=1", f"--log-dir={tmp_path}", "--no-python", sys.executable, "-c", script]
+    ended = subprocess.run(
+        [sys.executable, "-c", OLD_LAUNCHER, *options], capture_output=True, text=True, timeout=300, check=False
+    )
+    (path,) = tmp_path.glob("*.html")
+    assert (ended.returncode, str(path) in ended.stderr, "made-up" in path.read_text()) == (1, True, False)
+    page = browser.new_page(offline=True)
+    problems = []
+    for event in ("pageerror", "console"):
+        page.on(event, lambda problem: problems.append(str(problem)))
+    page.goto(path.as_uri())
+    page.locator("#evidence pre", has_text="OSError: </script><img src=x>").wait_for()
+    titles = page.locator("h2:visible").all_inner_texts()
+    assert titles[:3] == ["Causes", "Time lost", "To continue"]
+    assert titles.index("Rounds") < titles.index("What the nodes run")
+    assert "OSError: </script>" in page.locator("#summary li").first.inner_text()
+    assert (page.locator("#round-table tbody tr").count(), page.locator("img").count(), problems) == (2, 0, [])

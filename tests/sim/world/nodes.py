@@ -309,6 +309,7 @@ def patches() -> list[tuple[Any, str, Any]]:
         (launcher, "boottime", lambda: _world().current.clock()),
         (driver, "boottime", lambda: _world().current.clock()),
         (session, "boottime", lambda: _world().current.clock()),
+        (launcher.Launcher, "_end_session", driver.NodeDriver._end_session),  # a report needs a clock and files
         (session, "time", SimpleNamespace(monotonic=lambda: _world().current.clock())),
         (session, "random", SimpleNamespace(uniform=lambda a, b: _world().current.chance.uniform(a, b))),
     ]

@@ -121,6 +121,9 @@ class NodeDriver(ABC):
         """Return after the agent has ordered the exit, the last report was sent and the session has ended."""
         end = await self._exit
         await self._session.flush(end.flush_s)
+        self._end_session()
+
+    def _end_session(self) -> None:
         self._running_session.cancel()
 
     @property

@@ -38,7 +38,7 @@ from rdzv.node.connection.split_brain import LeaderIdentity, foreign_daemon, get
 from rdzv.node.connection.tls_check import find_tls_problem
 from rdzv.node.connection.tracebacks import SentTracebacks
 from rendezvousd.common import aio
-from rendezvousd.common.calls import JOIN, connection_error
+from rendezvousd.common.calls import CLAIM_REPORT, JOIN, connection_error, serialize
 from rendezvousd.common.clock import boottime
 from rendezvousd.common.model import Progress, Tally
 from rendezvousd.common.releases import RETRIES_SINCE, is_before, release_of
@@ -73,6 +73,7 @@ UNEXPLAINED = "Internal error from Core"
 # gRPC's text if the kernel gives up a connection that it had made.
 STALLED = "msg:Connection timed out"
 LOSES_PACKETS = "connected, but the first report times out; the network may lose large packets, so compare the MTUs"
+CLAIM_S = 3.0  # for the page of a report; a frozen daemon delays the exit by this much
 CLOSE_S = 1.0  # a half-open connection must not delay the exit
 
 # Retrying does not help a new node after these. The details are for users.
@@ -138,6 +139,7 @@ class Session:
         self._own_run_id = ""  # set if another command has the run id of `identity`
         self._report = report
         self._began_at = began_at
+        self._served_at: Endpoint | None = None  # where the last reply came from
         self._release = ""  # of the daemon
         self._on_desired_state, self._on_away, self._on_refused = on_desired_state, on_away, on_refused
         self._read_progress, self._read_startup, self._read_tally = progress, startup, tally
@@ -188,6 +190,22 @@ class Session:
                 waits = self._watch is not None and bool(self._leader.daemon_id)  # the daemon may be moving
                 await self._progress.wait_for(lambda: self._acknowledged >= wanted or not (self._open or waits))
         return self._acknowledged >= wanted
+
+    async def claim_report(self, uptime_s: float) -> bytes:
+        """Return the job's page if this node has to write its report. Empty: it need not, or no daemon has replied."""
+        if self._served_at is None:
+            return b""
+        request = pb.ClaimReportRequest(
+            run_id=self._identity.run_id,
+            node_uid=self._identity.node_uid,
+            uptime_ms=int(uptime_s * 1000),
+        )
+        with suppress(grpc.aio.AioRpcError, credentials.CredentialsError, OSError, TimeoutError):
+            async with aio.timeout(CLAIM_S), await self._channel_to(self._served_at) as channel:
+                call = channel.unary_unary(CLAIM_REPORT, serialize, pb.ClaimReportReply.FromString)
+                reply: pb.ClaimReportReply = await call(request, metadata=credentials.metadata())
+                return reply.page
+        return b""
 
     def retry(self) -> None:
         """Try to reach a daemon now, if none answers."""
@@ -393,6 +411,7 @@ class Session:
         if problem := self._leader.check(endpoint, message.daemon_id, message.up_ms / 1000, boottime(), sent_at):
             raise _Left(problem)
         first, self._answered = not self._answered, True
+        self._served_at = endpoint
         if message.run_id and not self._identity.run_id:
             self._identity = replace(self._identity, run_id=message.run_id)  # the daemon serves only this job
         if message.heartbeat_ms:

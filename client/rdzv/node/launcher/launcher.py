@@ -11,7 +11,7 @@ import asyncio
 import os
 import signal
 import uuid
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -46,6 +46,7 @@ from rdzv.node.launcher.events.notifier import Notifier
 from rdzv.node.launcher.health.checks import HealthChecks
 from rdzv.node.launcher.health_check import serve_health_check
 from rdzv.node.launcher.own_address import given_address, take_master_port
+from rdzv.node.launcher.report.reporter import Reporter
 from rdzv.node.launcher.rescues import make_rescues
 from rdzv.node.launcher.startup import StartupWatch
 from rdzv.node.launcher.surroundings import Surroundings
@@ -95,6 +96,7 @@ class Launcher(NodeDriver):
     _watcher: WorkerWatcher
     _evidence: EvidenceCollector
     _session: Session
+    _claiming: asyncio.Task[None] | None = None
     _supervisor: processes.Supervisor
     _never_replaced = False  # see the agent's Config
 
@@ -105,8 +107,9 @@ class Launcher(NodeDriver):
         console: Console,
         began_at: float,
         meeting: Meeting | None = None,
+        argv: Sequence[str] = (),
     ) -> None:
-        """`meeting`: how this node takes part if the daemon moves."""
+        """`meeting`: how this node takes part if the daemon moves. `argv`: the arguments of rdzvrun, for a report."""
         super().__init__()
         self._options = options
         self._early: list[facts.Fact] | None = []  # facts from before the agent existed
@@ -124,6 +127,7 @@ class Launcher(NodeDriver):
         self._console = console
         self._timers = file_timer.timers(self._environ, self._warn)
         self._began_at = began_at
+        self._reporter = Reporter(options, self._environ, argv, began_at)
         self._node_uid = uuid.uuid4().hex
         self._stores: StoreServer | FreePorts = (
             StoreServer(fork=options.start_method == "zygote")
@@ -162,6 +166,9 @@ class Launcher(NodeDriver):
                 notes = await self._end_rescues()
                 self._console.end_wait()
                 await self._notifier.end(self._agent, self._exit.result())
+                if self._claiming is not None:
+                    await self._claiming
+                    notes += await self._reporter.write(self._agent, self._exit.result(), notes)
                 if self._host is not None:
                     await self._host.end()
                 raise _Finished  # it is how a task group's tasks are all cancelled
@@ -183,6 +190,11 @@ class Launcher(NodeDriver):
             self._daemon_log.close()
         self._print_end(end, notes)
         return end
+
+    def _end_session(self) -> None:
+        """Claim the report first, because a hosted daemon ends with its last session. Saving does not wait for it."""
+        self._claiming = self._tasks.create_task(self._reporter.claim(self._agent, self._exit.result(), self._session))
+        self._claiming.add_done_callback(lambda _: self._running_session.cancel())
 
     def _print_end(self, end: orders.Exit, notes: list[str]) -> None:
         self._console.finish(end, notes)
