@@ -21,8 +21,8 @@ smartquotes = False  # it would join the two dashes of an option
 NAVIGATION = {
     "Start": "tutorial head-host torchrun wrap long-jobs alternatives",
     "Your script": (
-        "scripts rescue integrations/trainers loops shards dead-hosts rehearsal checkpoints worker-api elastic"
-        " in-process"
+        "scripts rescue integrations/trainers loops shards interval dead-hosts sizes rehearsal checkpoints"
+        " worker-api elastic in-process"
     ),
     "Your cluster": "hosting daemon security daemon-loss gpu slurm kubernetes integrations/README",
     "Trouble": "start operations silence outages bad-hosts rescue-messages alerts zygote",
