@@ -24,7 +24,7 @@ from rdzv.rescue.catalogue.places import files, folder, lineages, place
 from rdzv.rescue.stores.slots import pace, writes
 from tests.mutations import mutated
 from tests.sim.catalogue.histories import HISTORIES, PLACES, History, all_calls, down, drawn, job
-from tests.sim.catalogue.jobs import CRASH, DEATH, FIRST_DEATH, GOES_ON, KILL, LEAVE, NOTICE, SUCCESS, Round
+from tests.sim.catalogue.jobs import CRASH, DEATH, FIRST_DEATH, GOES_ON, KILL, LEAVE, LINGERS, NOTICE, SUCCESS, Round
 from tests.sim.catalogue.storage import KINDS, Fault
 from tests.slow import HUNT, SEED, deep, slow
 
@@ -67,6 +67,12 @@ def test_a_new_run_id_neither_takes_nor_deletes_the_steps_of_a_live_job(kind):
     assert of_requeue > 0
     with mutated(owner.living_runs, "row.renewed_at >", "0 >"), pytest.raises(AssertionError, match="Own run"):
         History(side_by_side, kind).play()
+
+
+@pytest.mark.parametrize("kind", PLACES)
+def test_a_new_run_id_continues_a_job_that_gives_a_last_sign_of_life(kind):
+    requeued = [job(Round(4, LINGERS), nodes=1), job(Round(1, NOTICE), nodes=1, run_id="random")]
+    assert History(requeued, kind).play().resumed[1] > 0
 
 
 @pytest.mark.parametrize("slots", [1, deep(2)])

@@ -40,7 +40,7 @@ class Machines(ExitStack):
         super().__init__()
         self.storage = Storage(top, patch, faults)
         self.hosts = {}
-        self.living = []  # the hosts of jobs that run beside the present one
+        self.living = []  # for each further pause of a new job, the hosts of another one that still run
         self.present = None
         self.lines = []
         self.alerts = []
@@ -52,7 +52,7 @@ class Machines(ExitStack):
         self._patch_links(patch)
         for module in (patience, place, finding, writes, sends, step_times, delivery, server):
             patch.setattr(module, "time", self.storage.clock)
-        patch.setattr(active, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": self._let_others_run}))
+        patch.setattr(active.ActiveRescues, "_pause", self._let_others_run)
         shared = str(self.storage.shared)
         patch.setattr(media, "medium_of", lambda path: Medium.NETWORK if path.startswith(shared) else Medium.DISK)
         patch.setattr(memory, "free_bytes", lambda: None)
@@ -64,7 +64,7 @@ class Machines(ExitStack):
     async def _let_others_run(self, seconds):
         self.storage.now += seconds
         waiting = self.present
-        for host in self.living:
+        for host in self.living.pop() if self.living else ():
             await asyncio.sleep(FILE_CLOCK_TICK_S)
             host.enter()
             await host.launcher._show_life()

@@ -41,6 +41,7 @@ NOTICE = "all hosts get notice"
 CRASH = "all hosts crash"
 SUCCESS = "the job succeeds"
 GOES_ON = "nothing, while the next job runs"
+LINGERS = "a stop, after the next job has begun"
 
 
 @dataclass(frozen=True)
@@ -125,8 +126,8 @@ class Job:
         return replace(options, **{field: str(self._storage.shared / given.folder)}) if field else options
 
     def _end(self, end):
-        if end == GOES_ON:
-            self._machines.living = self._hosts
+        if end in (GOES_ON, LINGERS):
+            self._machines.living = [self._hosts] * (1 if end == LINGERS else 100)
             return
         stated = self._hosts[0].stated
         dying = {DEATH: self._hosts[-1:], FIRST_DEATH: self._hosts[:1], CRASH: self._hosts}.get(end, [])

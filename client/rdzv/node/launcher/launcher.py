@@ -445,6 +445,8 @@ class Launcher(NodeDriver):
     def _apply_signal(self, number: signal.Signals) -> None:
         was_member = self._early is None and self._agent.is_current and self._agent.leaving is None
         self._apply_soon(facts.Signalled(signal=int(number)))
+        if self._early is not None and self._workers is not None and number in SIGNALS:
+            self._workers.rescues.hurry()
         hosts = self._host is not None and self._host.hosts and self._options.max_nodes > 1
         if hosts and was_member and self._agent.leaving is not None:
             self._inform(messages.host_leaves(str(self._endpoints[0])))

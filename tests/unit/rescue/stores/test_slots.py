@@ -603,7 +603,7 @@ def test_a_last_slot_that_has_given_way_keeps_the_stored_step_and_returns(rank, 
     assert not allocated_slots()
     assert [label.name.step for label in rank.files.labels()] == [1]
     assert not rank.keeper.keep_now(rank.steps, dict)
-    assert caplog.text.count("no step is copied until") == 1
+    assert caplog.text.count("no step is copied now") == 1
     voter.shelf._measures_at -= pace.REGROW_S
     train(rank, 3)
     assert rank.found() > 18

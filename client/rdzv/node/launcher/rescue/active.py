@@ -31,7 +31,7 @@ from rdzv.node.launcher.rescue.status import RoundStatus
 from rdzv.node.launcher.worker_links import WorkerLinks
 from rdzv.rescue import messages as sent
 from rdzv.rescue.catalogue.core import waiting
-from rdzv.rescue.catalogue.core.owner import RENEW_S
+from rdzv.rescue.catalogue.core.owner import IDLE_RENEW_S, RENEW_S, WATCHES
 from rdzv.rescue.catalogue.places import disk
 from rdzv.rescue.catalogue.places.folder import HIDDEN, OF_REHEARSAL, PROBED, Folder
 from rdzv.rescue.files import torn_saves
@@ -94,6 +94,7 @@ class ActiveRescues:
         self._trains_since: float | None = None
         self._group_rank = RECORDERS
         self._has_new_training = asyncio.Event()
+        self._is_hurried = asyncio.Event()
         self._has_begun = False  # the present workers have come to a training
         self.verdict = Verdict()  # about the round before that of the present or next workers
         self._has_aside = False  # as in the newest verdict
@@ -172,24 +173,42 @@ class ActiveRescues:
         except (OSError, TimeoutError) as error:
             raise Refused(f"cannot read the rescue {self._options.rescue_from}: {_problem(error)}") from None
         found = await run_blocking(partial(self._trainings.recall, stored, lines.append), within_s=None)
-        if watch_s := self._trainings.watch_s:
-            self._warn(f"waiting {watch_s:.0f} s to see whether a run of this command with another --rdzv-id is alive")
-            await asyncio.sleep(watch_s)
-            stored = await self._moving.bucket.of_earlier_jobs()
-            found = await run_blocking(partial(self._trainings.spare_living, stored, lines.append), within_s=None)
+        if self._trainings.watch_s:
+            found = await self._without_living(lines.append)
         for line in dict.fromkeys(lines):
             self._warn(line)
         return found
 
+    async def _without_living(self, say: Callable[[str], None]) -> tuple[str, ...]:
+        """Return the trainings that this job continues, once it is known which other runs still train."""
+        self._warn("waiting to see whether a run of this command with another --rdzv-id still trains")
+        for _ in range(WATCHES):
+            await self._pause(self._trainings.watch_s)
+            if self._is_hurried.is_set():
+                return ()
+            stored = await self._moving.bucket.of_earlier_jobs()
+            found = await run_blocking(partial(self._trainings.spare_living, stored, say), within_s=None)
+            if not self._trainings.seeker.living:
+                return found
+        say("the other run still trains, so this job does not continue it")
+        return found
+
+    async def _pause(self, seconds: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            await aio.wait_for(self._is_hurried.wait(), seconds)
+
     async def _keep_claim(self) -> None:
         """Show other jobs that this one lives, until the launcher ends."""
         replaces_finished = not self._options.takes_latest
+        shown_at = time.monotonic()
         while True:
             with contextlib.suppress(TimeoutError):
                 async with aio.timeout(RENEW_S):
                     await self._has_new_training.wait()
-            self._has_new_training.clear()
-            await self._show_life()
+            if self._seat is not None or self._has_new_training.is_set() or time.monotonic() > shown_at + IDLE_RENEW_S:
+                shown_at = time.monotonic()
+                self._has_new_training.clear()
+                await self._show_life()
             if replaces_finished and self._has_begun:
                 replaces_finished = False
                 await run_blocking(chain.marks_of(self._options).remove_finished, within_s=None)
@@ -259,6 +278,7 @@ class ActiveRescues:
         return self._slots.is_stranded and not self._moving.departure.has_promised
 
     def hurry(self) -> None:
+        self._is_hurried.set()
         self._slots.hurry()
         self._moving.departure.hurry()
 

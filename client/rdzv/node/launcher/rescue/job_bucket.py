@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from rdzv.node.cli.options import Options
 
 PROBE_S = 20.0
+SIGN_S = 5.0  # a slow bucket must not delay the next sign of life
 
 
 class JobBucket:
@@ -69,7 +70,7 @@ class JobBucket:
         """Only a run of the same lineage with another id looks for this."""
         if self.place and self.stored and self._options.lineage and self._options.rescue_run:
             with suppress(Refused):  # the next upload reports the error
-                await self._process.call(calls.ShowLife(calls.key_of(self.stored)), stall_s=calls.LISTING_S)
+                await self._process.call(calls.ShowLife(calls.key_of(self.stored)), stall_s=SIGN_S)
 
     async def drop(self, training: str) -> None:
         await self._call_for_each(calls.Drop, [training], "set aside")

@@ -120,8 +120,6 @@ class JobTrainings:
         """Repeat `recall` without the runs that have shown life since."""
         rows = recalling.with_claims(recalling.of_lineage(self.seeker, self.folders, in_bucket).rows)
         self.seeker = replace(self.seeker, living=owner.living_runs(self.seeker.owner.run, self._rows, rows))
-        if self.seeker.living:
-            say("a run of this command with another --rdzv-id is still alive, so this job does not continue it")
         return self.recall(in_bucket, say)
 
     def renew_claims(self, *, has_left: bool = False) -> None:

@@ -8,7 +8,9 @@ from dataclasses import dataclass, fields
 from typing import Any, NamedTuple
 
 RENEW_S = 30.0  # between two signs of a job's life
+IDLE_RENEW_S = 240.0  # the same without a seat. Such a launcher may be all that a crash has left of its job
 WATCH_S = RENEW_S + 10.0
+WATCHES = 2  # in a row must show a run alive, because one that is being stopped may give a last sign
 
 
 @dataclass(frozen=True, kw_only=True)

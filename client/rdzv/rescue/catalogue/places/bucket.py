@@ -48,7 +48,7 @@ class Bucket:
         self._window = Window()
         self._uploading: dict[int, threading.Lock] = {}  # by rank, so that two callers do not upload the same shard
         self._opened: dict[str, Stored] = {}  # of the last snapshot that was read
-        self._signs: list[str] = []  # of life, that this process has written
+        self._sign = ""  # the last sign of life that this process has written
         self.job = ""  # the uid in its marks
         self.uploaded = 0  # chunks
         self.answered = 0  # replies
@@ -64,12 +64,13 @@ class Bucket:
         return Index(self._storage)
 
     def show_life(self, training: str) -> None:
-        """One sign is there at all times, and a bucket that refuses deletes gets only two."""
-        if stale := self._signs[:-1]:
-            self._storage.delete(stale)
-        sign = sign_of_life(training, self.job)
-        self._signs = [*self._signs[-1:], sign]
-        self._storage.put(sign, b"")
+        """Replace the job's sign of life. The new one comes first, because a bucket may refuse deletes."""
+        old = self._sign
+        new = sign_of_life(training, self.job)
+        self._storage.put(new, b"")
+        self._sign = new
+        if old:
+            self._storage.delete([old])
 
     def write(self, shard: Shard, records: Bundle, on_progress: Callable[[], None]) -> None:
         """Upload a shard, unless the bucket has it."""

@@ -17,7 +17,7 @@ HEALTHY = (
     "the job has trained for ten minutes without a fault, so it saves fewer steps from now on. A failure repeats "
     "seconds at first, and up to five minutes after some days (--rescue-interval)"
 )
-NO_SLOT = "no step is copied until each node has the memory again. A failure goes back to the last write or checkpoint"
+NO_SLOT = "no step is copied now, so a failure goes back to the last write or checkpoint"
 REASONS = {
     Reason.NONE: "",
     Reason.SLOW_COPY: "a copy holds its step up",
