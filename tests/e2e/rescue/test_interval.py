@@ -73,12 +73,13 @@ def status_of(daemon):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("kind", ["batches", "trainer", "lightning"])
+@pytest.mark.parametrize("kind", ["batches", "trainer", "lightning", "fsdp2"])
 def test_seeded_faults_change_no_training_with_gaps(jobs, kind):
     jobs.daemon()
-    plans = [plan_of(seed, kind, (1, 2), compile=False) for seed in range(3)]
-    if kind == "trainer":
-        plans[0] = shard_plans.plan_of(5, "fsdp2", (1, 2), lora=False)
+    if kind == "fsdp2":  # a later Trainer of the same process would use FSDP too
+        plans = [shard_plans.plan_of(5, kind, (1, 2), lora=False)]
+    else:
+        plans = [plan_of(seed, kind, (1, 2), compile=False) for seed in range(3)]
     assert differences(jobs, list(map(with_gaps, plans))) == []
 
 
