@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import threading
 import time
-from collections.abc import Callable
 
 import pytest
 
@@ -14,6 +12,7 @@ from rdzv.node.agent.orders import Exit, LogLine, Topic
 from rdzv.node.output.console import NEAR_LINES, Console
 from rdzv.node.output.terminal import Terminal
 from rdzv.node.output.writer import OWN_MAX, Writer
+from tests.unit.node.output.printed import read
 
 
 class PlainTerminal(Terminal):
@@ -22,26 +21,6 @@ class PlainTerminal(Terminal):
 
     def styled(self, text: str, style: str) -> str:
         return text
-
-
-def read(story: Callable[[Console], None], terminal: Callable[[], Terminal] | None = None) -> list[str]:
-    """Return the lines that these messages print."""
-    ours, theirs = os.pipe()
-    chunks: list[bytes] = []
-
-    def drain() -> None:
-        while chunk := os.read(ours, 65536):
-            chunks.append(chunk)
-
-    reader = threading.Thread(target=drain)
-    reader.start()
-    console = Console("node", Writer(theirs, "node"), terminal=terminal)
-    story(console)
-    console.close()
-    os.close(theirs)
-    reader.join()
-    os.close(ours)
-    return b"".join(chunks).decode().splitlines()
 
 
 def wait(text: str) -> LogLine:

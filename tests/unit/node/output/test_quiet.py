@@ -13,7 +13,7 @@ from rendezvousd.common.hosts import BREAKS, BadHost, Hosts
 from rendezvousd.common.model import WaitReason
 from rendezvousd.common.vitals import Alert
 from tests.unit.node.agent.agent_node import AgentSim
-from tests.unit.node.output.test_console import read
+from tests.unit.node.output.printed import read
 
 FULL = "job 'j' has been running for {} and is full; it runs on {}; this node waits as a spare"
 STOPPING = "waiting for workers to stop on a"
