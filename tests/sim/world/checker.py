@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from rdzv.node.connection.session import FIRST_REPLY_S
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.sim.world.agreed_stops import AgreedStops
 from tests.sim.world.grpc_calls import SimStream
@@ -371,11 +372,19 @@ class HistoryChecker:
     def _silent(self, desired_state: Any) -> None:
         """Check that no connected node counts as silent."""
         found = SILENT.search(desired_state.explain)
-        if found is None or not self.cluster.plan.all_punctual:
+        if found is None or not self.cluster.plan.all_punctual or self._may_try_mute_daemon():
             return
         namesakes = [name for name, node in self.job.nodes.items() if node.kind == "name"]
         if not any(self.in_trouble(name, 120.0) for name in (found[1], *namesakes)):
             self.world.fail("Stall", f"{found[1]} counts as silent, and was there all the time")
+
+    def _may_try_mute_daemon(self) -> bool:
+        """Return whether a node may have left a paused daemon, and now waits for another one that cannot reply."""
+        now = self.world.now
+        recent = [fault for fault in self.cluster.plan.faults if 0 <= now - fault.at < fault.for_s + FIRST_REPLY_S]
+        paused = {fault.who for fault in recent if fault.what == "daemon-pause"}
+        off = {fault.who for fault in recent if fault.what == "daemon-power"}
+        return bool(paused) and len(paused | off) > 1
 
     def in_trouble(self, machine: str, within_s: float) -> bool:
         return self.world.now - within_s < self.troubled.get(machine, -1e9)

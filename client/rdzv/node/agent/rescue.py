@@ -166,8 +166,8 @@ def due_at(agent: Agent) -> float | None:
         case _Wait.DAEMON:
             away = agent.away or agent.unstored
             return max(it.asked_at, away.since if away is not None else 0.0) + agent.config.join_timeout_s
-        case _Wait.PLAN:
-            return it.asked_at + ANSWER_S + PLAN_S
+        case _Wait.PLAN:  # an older daemon goes on without this node soon after the grace of its workers
+            return it.asked_at + min(ANSWER_S + PLAN_S, max(PLAN_S, agent.config.stop_grace_s))
         case _:
             return None
 
