@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import socketserver
+import sys
 import threading
 
 import pytest
@@ -110,3 +111,29 @@ def test_a_port_of_another_program_is_a_usage_error(jobs: JobHarness) -> None:
         server.shutdown()
     node.prints(f"^cannot host the rendezvous at localhost:{store.port}: the store of another torch job uses this port")
     other.prints("another program uses this port; choose another port$")
+
+
+NAMES_LATE_VARIABLES = """
+import sys, threading
+from rdzv import run
+lookups = []
+def start(thread, stock=threading.Thread.start):
+    if sys._getframe(1).f_globals["__name__"] == "rdzv.net.run_blocking":
+        lookups.append(thread)
+    stock(thread)
+def audit(event, arguments):
+    if event == "os.putenv" and lookups:
+        print("set too late:", arguments[0], flush=True)
+threading.Thread.start = start
+sys.addaudithook(audit)
+sys.exit(run.main() or not lookups)
+"""
+
+
+def test_a_launcher_sets_no_variable_beside_the_lookup_of_a_name(jobs: JobHarness, monkeypatch) -> None:
+    """The getenv in getaddrinfo would crash at times."""
+    monkeypatch.delenv("GRPC_VERBOSITY", raising=False)
+    arguments = ("--nnodes=1", "--rdzv-id=job", f"--rdzv-endpoint=localhost:{free_port()}", "--no-python", "true")
+    node = jobs.start("host", sys.executable, "-c", NAMES_LATE_VARIABLES, *arguments)
+    assert node.ends() == 0
+    assert "set too late" not in node.text()

@@ -201,6 +201,9 @@ class Launcher(NodeDriver):
 
     async def _prepare(self) -> None:
         """Start everything that takes time before importing grpc, because the import blocks the loop."""
+        # Before any thread looks up a name: glibc's getenv can crash while another thread adds a variable.
+        os.environ.setdefault(*RESOLVER)
+        os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # otherwise gRPC logs every connection that is closed
         options = self._options
         if not options.isolate and not proc_tree.is_visible():
             self._warn(messages.FOREIGN_PROC)
@@ -220,8 +223,6 @@ class Launcher(NodeDriver):
         elif self._host is not None:
             self._tasks.create_task(self._host_daemon(self._host))
             await asyncio.sleep(0)
-        os.environ.setdefault(*RESOLVER)
-        os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # otherwise gRPC logs every connection that is closed
         from rdzv.node.connection.convert import identity
         from rdzv.node.connection.session import Session
         from rdzv.node.launcher.survivors import Survivors
