@@ -14,6 +14,7 @@ WRITERS_MAX = 3  # nodes that try in one round
 IDLE_S = 20.0  # for the answers of workers, the loss of a node, and the daemon's choice
 STALL_S = 61.0
 AWAY_S = 50.0  # a node may give up a daemon that is silent for longer
+REPORTED_S = 1.5  # the daemon learns with the next heartbeat that a worker is armed
 
 
 @dataclass
@@ -21,6 +22,7 @@ class ObservedRescue:
     """What the workers of one round have written."""
 
     writers: list[Worker] = field(default_factory=list)  # that have begun
+    began_at: float = 0.0  # the last write
     saved: int = 0  # the greatest step
     has_failed: bool = False
     stalled: list[Worker] = field(default_factory=list)
@@ -54,6 +56,7 @@ class OneWriter:
                 self._world.fail("One writer", f"{worker} writes while {other} does")
         self._writing.append(worker)
         self._rescue(worker).writers.append(worker)
+        self._rescue(worker).began_at = self._world.now
 
     def ends(self, worker: Worker, step: int, fate: str) -> None:
         """A write makes no more progress."""
@@ -90,6 +93,8 @@ class OneWriter:
         checker, node, rescue = self._checker, worker.node, self._rescue(worker)
         step = worker.rescuer.step if worker.rescuer is not None else None
         if step is None or step <= rescue.saved or rescue.has_failed or checker.cluster.plan.wide.old_daemon:
+            return
+        if rescue.saved == step - 1 and rescue.began_at < worker.rescuer.armed_at + REPORTED_S:
             return
         has_tried = (
             any(it.node is node for it in (*rescue.stalled, *rescue.unable))

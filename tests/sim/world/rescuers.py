@@ -45,6 +45,7 @@ class Rescuer:
         self._is_behind, self._is_torn = self._chance.random() < 2 * BEHIND, self._chance.random() < TORN
         self._halts = self._chance.random() < HALTED
         self.is_asked = self._is_victim = False
+        self.armed_at = 0.0
         worker.rescuer, socket.loop = self, self
 
     @property
@@ -63,6 +64,7 @@ class Rescuer:
     def arm(self, group: Group) -> None:
         """The training begins."""
         self._group = group
+        self.armed_at = self._world.now
         self._say("armed", text=TRAINING)
 
     def finish(self, after_s: float, *, saves: bool) -> None:
