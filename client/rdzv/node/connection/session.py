@@ -139,7 +139,6 @@ class Session:
         self._own_run_id = ""  # set if another command has the run id of `identity`
         self._report = report
         self._began_at = began_at
-        self._served_at: Endpoint | None = None  # where the last reply came from
         self._release = ""  # of the daemon
         self._on_desired_state, self._on_away, self._on_refused = on_desired_state, on_away, on_refused
         self._read_progress, self._read_startup, self._read_tally = progress, startup, tally
@@ -193,7 +192,7 @@ class Session:
 
     async def claim_report(self, uptime_s: float) -> bytes:
         """Return the job's page if this node has to write its report. Empty: it need not, or no daemon has replied."""
-        if self._served_at is None:
+        if self._leader.endpoint is None:
             return b""
         request = pb.ClaimReportRequest(
             run_id=self._identity.run_id,
@@ -201,7 +200,7 @@ class Session:
             uptime_ms=int(uptime_s * 1000),
         )
         with suppress(grpc.aio.AioRpcError, credentials.CredentialsError, OSError, TimeoutError):
-            async with aio.timeout(CLAIM_S), await self._channel_to(self._served_at) as channel:
+            async with aio.timeout(CLAIM_S), await self._channel_to(self._leader.endpoint) as channel:
                 call = channel.unary_unary(CLAIM_REPORT, serialize, pb.ClaimReportReply.FromString)
                 reply: pb.ClaimReportReply = await call(request, metadata=credentials.metadata())
                 return reply.page
@@ -411,7 +410,6 @@ class Session:
         if problem := self._leader.check(endpoint, message.daemon_id, message.up_ms / 1000, boottime(), sent_at):
             raise _Left(problem)
         first, self._answered = not self._answered, True
-        self._served_at = endpoint
         if message.run_id and not self._identity.run_id:
             self._identity = replace(self._identity, run_id=message.run_id)  # the daemon serves only this job
         if message.heartbeat_ms:
