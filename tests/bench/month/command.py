@@ -80,16 +80,18 @@ def show(options):
     for record in ours:
         print(tables.of_incidents(record), tables.of_usage(record), "", sep="\n\n")
     if whole:
-        print(tables.of_runs(whole), tables.of_large_jobs(ours), "", sep="\n\n")
+        print(tables.of_runs(whole), end="\n\n")
+    pairs = [(record, peer) for record in ours if (peer := tables.peer_of(record, whole))]
+    for record, peer in pairs:
+        print(tables.of_thirty_days(record, peer), end="\n\n")
     for record in found:
         passed = "all checks have passed" if record.side == "ours" else "the job has succeeded"
         for text in list(checks.violations(record)) or [passed]:
             print(f"{record.name}: {text}")
     if not options.plot:
         return True
-    for record in ours:
-        if peer := tables.peer_of(record, whole):
-            plot.draw(record, peer, options.plot)
-            return True
+    if pairs:
+        plot.draw(*pairs[0], options.plot)
+        return True
     print(f"{options.plot} is not drawn: no month has run under both launchers", file=sys.stderr)
     return False

@@ -20,6 +20,7 @@ class Loss:
     wait_s: float  # the length of an outage, or the time to detect a hang
     lost_s: float  # without that wait
     repeated_steps: int  # that had been finished
+    stalled_s: float  # in which no step was made, not even a repeated one. It includes the wait
     parts: dict[str, float]  # of lost_s and wait_s together, by PARTS. Only the lines of rdzvrun divide them
 
 
@@ -46,16 +47,24 @@ def of_incidents(record):
     for blows, begin, end in zip(incidents, begins, [*begins[1:], float("inf")], strict=False):
         parts = collections.Counter()
         repeated = set()
+        stalled_s = 0.0
         for (step, since), (next_step, until) in itertools.pairwise(ends):
             kept_s = (next_step - step) * step_s
             if begin < until <= end and until - since > PAUSE_STEPS * kept_s:
                 lines = [line for line in record.lines if since < line.at < until]
                 parts.update(_parts(lines, since, until - kept_s))
                 repeated |= {line.step for line in lines if line.step and line.at > since + step_s / 2}
+                stalled_s += _stalled_s([since, *(line.at for line in lines if line.step), until], step_s)
         wait_s = sum(blow.wait_s for blow in blows)
         kinds = tuple(dict.fromkeys(blow.kind for blow in blows))
-        losses.append(Loss(kinds, wait_s, parts.total() - wait_s, len(repeated), dict(parts)))
+        losses.append(Loss(kinds, wait_s, parts.total() - wait_s, len(repeated), stalled_s, dict(parts)))
     return losses
+
+
+def _stalled_s(ends, step_s):
+    """Return the sum of the pauses between these ends of steps."""
+    gaps_s = (later - earlier for earlier, later in itertools.pairwise(ends))
+    return sum(gap_s - step_s for gap_s in gaps_s if gap_s > PAUSE_STEPS * step_s)
 
 
 def _parts(lines, since, until):

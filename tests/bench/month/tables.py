@@ -1,8 +1,10 @@
 """The tables of docs/benchmarks.md, from the records of whole runs."""
 
-from tests.bench.month import checks, effective, losses
+from dataclasses import replace
+
+from tests.bench.month import checks, losses, thirty_days
 from tests.bench.month.programs import NAMES
-from tests.bench.month.schedule import UNEXPECTED, Kind
+from tests.bench.month.schedule import WEIGHTS, Kind
 
 LAUNCHERS = {"ours": "rdzvrun --rescue", "torchrun": "torchrun"}
 
@@ -59,22 +61,26 @@ def of_usage(record):
     return table((record.name, "second quarter", "last quarter"), rows)
 
 
-def of_large_jobs(records):
-    """Return the computed effective times, or "" unless our runs have met each kind of fault."""
-    costs = effective.measured_costs([loss for record in records for loss in losses.of_incidents(record)])
-    if not UNEXPECTED.keys() <= costs.keys():
+def of_thirty_days(record, peer):
+    """Return the computed minutes that jobs lose, or "" unless both runs have met each kind of fault."""
+    stalls = thirty_days.measured_stalls(losses.of_incidents(record))
+    peer_stalls = thirty_days.measured_stalls(losses.of_incidents(peer))
+    if not WEIGHTS.keys() <= stalls.keys() & peer_stalls.keys():
         return ""
-    rows = [
-        (
-            f"{size.gpus:,}",
-            f"{size.parameters / 1e9:.0f} B",
-            f"{size.between_faults_s / 3600:,.1f} h",
-            f"{effective.mean_of_faults(costs.get):.0f} s",
-            f"{effective.fault_s(costs, size):.0f} s",
-            f"{100 * effective.share(costs, size):.2f} %",
-            f"{100 * effective.share(costs, size) / (1 + effective.HEALTHY_SHARE):.2f} %",
-        )
-        for size in effective.SIZES
-    ]
-    of_a_fault = ("between two faults", "a fault, measured", "with the assumptions")
-    return table(("GPUs", "parameters", *of_a_fault, "effective time", "less what healthy steps pay"), rows)
+    launchers = ("torchrun", "`rdzvrun`", "`rdzvrun --rescue`", "of which healthy steps", "with steps of 1 s")
+    head = ("job", "model", "faults", "best interval", *launchers)
+    return table(head, [_row_of_job(job, stalls, peer_stalls) for job in thirty_days.JOBS])
+
+
+def _row_of_job(job, stalls, peer_stalls):
+    rescued = thirty_days.under_rescue(job, stalls)
+    columns_s = (
+        thirty_days.best_interval_s(job),
+        thirty_days.under_torchrun(job, peer_stalls).total_s,
+        thirty_days.under_rdzvrun(job, stalls, peer_stalls).total_s,
+        rescued.total_s,
+        rescued.in_steps_s,
+        thirty_days.under_rescue(replace(job, step_s=1.0), stalls).total_s,
+    )
+    faults = f"{sum(job.faults.values()):.0f}"
+    return (job.name, f"{job.parameters / 1e9:.0f} B", faults, *(f"{seconds / 60:,.0f} min" for seconds in columns_s))

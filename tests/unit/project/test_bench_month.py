@@ -3,7 +3,7 @@
 import pytest
 
 from tests.bench.__main__ import main
-from tests.bench.month import checks, effective, losses, schedule
+from tests.bench.month import checks, losses, schedule
 from tests.bench.month.record import Blow, Line, Record
 from tests.bench.month.schedule import Kind
 
@@ -37,6 +37,7 @@ def test_a_pause_is_divided_at_the_lines_of_the_launcher():
     (loss,) = losses.of_incidents(one_kill())
     assert loss.parts == {"noticing": 1, "regrouping": 2, "starting": 4, "repeating": 1}
     assert (loss.lost_s, loss.repeated_steps) == (8, 2)
+    assert loss.stalled_s == 6
 
 
 def test_a_wait_is_kept_apart_from_the_lost_time():
@@ -92,19 +93,6 @@ def test_a_cut_link_need_not_end_a_round():
     record = one_kill()
     record.blows.append(Blow(15.5, 7, Kind.CUT, "b"))
     assert list(checks.violations(record)) == []
-
-
-def test_a_silent_host_costs_a_large_job_its_wait_and_a_hang_no_doubled_limit():
-    size = effective.SIZES[-1]
-    assert effective.assumed_s(Kind.SILENT, size) - effective.assumed_s(Kind.DEAD, size) == pytest.approx(9 + 60)
-    assert effective.assumed_s(Kind.HANG, size) == effective.assumed_s(Kind.KILL, size)
-
-
-def test_the_largest_job_fails_as_often_as_llama_3():
-    size = effective.SIZES[-1]
-    costs = dict.fromkeys(Kind, 10.0)
-    lost_s = 54 * 86_400 * (1 - effective.share(costs, size))
-    assert lost_s == pytest.approx(419 * effective.fault_s(costs, size))
 
 
 @pytest.mark.parametrize("content", [b"", b'{"program": "sft", "si', b"[]", b'{"program": "\xff"}'])
