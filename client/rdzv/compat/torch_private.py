@@ -361,6 +361,25 @@ def make_default(group: Any, store: Any) -> None:
     set_group_count(1)
 
 
+def gloo_devices() -> list[Any]:
+    """Return those of the default group. Empty: it does not use gloo on the CPU."""
+    with suppress(RuntimeError, AttributeError):
+        backend = c10d._get_default_group()._get_backend(torch.device("cpu"))
+        if isinstance(backend, dist.ProcessGroupGloo):
+            return list(backend.options._devices[:1])
+    return []
+
+
+def gloo_group(store: Any, rank: int, size: int, timeout: timedelta, devices: list[Any]) -> Any:
+    """Return a new group of gloo on these devices. Without any, it makes its own."""
+    if not devices:
+        return dist.ProcessGroupGloo(store, rank, size, timeout)
+    options = dist.ProcessGroupGloo._Options()
+    options._devices = devices
+    options._timeout = timeout
+    return dist.ProcessGroupGloo(store, rank, size, options)
+
+
 def reset_wrapper(wrapper: Any) -> None:
     """Make a DDP wrapper of the default group communicate like a new one.
 

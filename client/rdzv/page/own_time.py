@@ -7,6 +7,7 @@ only the wait for data counts, and rdzv.rescue.guards.speed_probe times the devi
 
 from __future__ import annotations
 
+import enum
 import itertools
 import os
 import sys
@@ -14,8 +15,9 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import lru_cache
 from types import FrameType
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from rdzv.compat import frames, heap
 from rdzv.page.layout import Word
@@ -28,10 +30,25 @@ SAMPLES_MIN = 100
 SAMPLES_IN_STEP = 3  # without a GPU. A sample in a wait gets all CPU time since the last one, which blurs short steps
 GOLDEN = 0.618034  # varies the pauses, so that they never follow the rhythm of the steps
 FRAMES = 64
+FILES = 1024  # whose meaning is kept
 REUSED_MAX = 16  # samples with one reading of the stack
 _WAITS = ("/torch/distributed/", "/torch/nn/parallel/", "/torch/autograd/", "/torch/_ops.py")
 _OURS = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _LOADS = ("/utils/data/dataloader.py", "/stateful_dataloader.py", "/data/resumable_iterable.py")
+
+# plain numbers, because an enum's members take longer to use as an index
+_TALLY_AT: Final = int(Word.TALLY_AT)
+_SAMPLED: Final = int(Word.SAMPLED)
+_PHASE: Final = int(Word.PHASE)
+_DONE: Final = int(Word.DONE)
+_OWN: Final = int(Word.OWN)
+_DATA: Final = int(Word.DATA)
+
+
+class Activity(enum.Enum):
+    OWN = enum.auto()
+    WAIT = enum.auto()  # maybe for other workers
+    DATA = enum.auto()
 
 
 def start(words: memoryview[int]) -> bool:
@@ -45,31 +62,32 @@ def start(words: memoryview[int]) -> bool:
 
 
 def _sample(words: memoryview[int], thread: int, clock: int) -> None:
-    last: tuple[int, int] | None = None
-    files: list[str] = []
+    last_at = last_cpu = 0
+    activity = Activity.OWN
     pause = SAMPLE_S
     on_gpu = False
     for count in itertools.count():
         time.sleep(pause * (0.5 + count * GOLDEN % 1))
+        now = time.monotonic_ns()
         try:
-            now = time.monotonic_ns(), time.clock_gettime_ns(clock)
+            cpu = time.clock_gettime_ns(clock)
             # A thread that has not run has the same stack. A coarse clock may hide a short run, so that has a limit.
-            if last is None or now[1] != last[1] or count % REUSED_MAX == 0:
-                files = read_stack(thread, frames.file_of)
+            if cpu != last_cpu or count % REUSED_MAX == 0:
+                activity = activity_of(read_stack(thread, frames.file_of))
         except (KeyError, OSError):
             return
         if count % REUSED_MAX == 0:
             on_gpu = _has_gpu()
-            trained_s = (now[0] - (words[Word.TALLY_AT] or now[0])) / 1e9
+            trained_s = (now - (words[_TALLY_AT] or now)) / 1e9
             pause = pause_s(trained_s, words[Word.USUAL] / 1e9, on_gpu=on_gpu)
-        if last is not None and words[Word.TALLY_AT]:
-            passed = now[0] - last[0]
-            words[Word.SAMPLED] += passed
-            if not words[Word.PHASE] & 1 and not words[Word.DONE]:
-                own, data = split(files, passed, now[1] - last[1], on_gpu=on_gpu)
-                words[Word.OWN] += own
-                words[Word.DATA] += data
-        last = now
+        if count and words[_TALLY_AT]:
+            words[_SAMPLED] += now - last_at
+            if not words[_PHASE] & 1 and not words[_DONE]:
+                own, data = split(activity, now - last_at, cpu - last_cpu, on_gpu=on_gpu)
+                words[_OWN] += own
+                words[_DATA] += data
+        last_at = now
+        last_cpu = cpu
 
 
 def pause_s(trained_s: float, step_s: float, *, on_gpu: bool) -> float:
@@ -80,15 +98,38 @@ def pause_s(trained_s: float, step_s: float, *, on_gpu: bool) -> float:
     return max(SAMPLE_S, pause)
 
 
-def split(files: list[str], passed: int, computed: int, *, on_gpu: bool) -> tuple[int, int]:
-    """Return how much of the time that has passed is this worker's own, and how much of that was for data. `files`: of
-    its stack, the innermost first. `computed`: its CPU time."""
-    innermost = next((it for it in files if not it.endswith(("/threading.py", "/futures/_base.py"))), "")
-    if any(part in innermost for part in _WAITS) or innermost.startswith(_OURS):
-        return 0 if on_gpu else min(passed, computed), 0
-    if any(it.endswith(_LOADS) for it in files):
+def activity_of(files: list[str]) -> Activity:
+    """Return what a thread does whose stack has these files, the innermost first."""
+    if _waits(next(itertools.filterfalse(_only_blocks, files), "")):
+        return Activity.WAIT
+    return Activity.DATA if any(map(_loads, files)) else Activity.OWN
+
+
+@lru_cache(FILES)
+def _only_blocks(file: str) -> bool:
+    return file.endswith(("/threading.py", "/futures/_base.py"))
+
+
+@lru_cache(FILES)
+def _waits(file: str) -> bool:
+    return file.startswith(_OURS) or any(part in file for part in _WAITS)
+
+
+@lru_cache(FILES)
+def _loads(file: str) -> bool:
+    return file.endswith(_LOADS)
+
+
+def split(activity: Activity, passed: int, computed: int, *, on_gpu: bool) -> tuple[int, int]:
+    """Return how much of the time that has passed is this worker's own, and how much of that was for data.
+
+    `computed`: its CPU time.
+    """
+    if activity is Activity.DATA:
         return passed, passed
-    return 0 if on_gpu else passed, 0
+    if on_gpu:
+        return 0, 0
+    return min(passed, computed) if activity is Activity.WAIT else passed, 0
 
 
 def _has_gpu() -> bool:

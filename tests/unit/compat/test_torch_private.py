@@ -3,6 +3,7 @@
 import ast
 import pkgutil
 import re
+from datetime import timedelta
 from functools import reduce
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import torch
 import torch.distributed as dist
 
 import rdzv
+from rdzv.compat import torch_private
 from tests.e2e.torch_version import TORCH
 
 C10D = "torch.distributed.distributed_c10d"
@@ -19,6 +21,7 @@ NAMES = {
     f"{C10D}:_world.pg_map": (2, 4),
     f"{C10D}:_world.pg_names": (2, 4),
     f"{C10D}:_get_default_store": (2, 4),
+    f"{C10D}:_get_default_group": (2, 4),
     f"{C10D}:_world.group_count": (2, 4),
     f"{C10D}:_unregister_all_process_groups": (2, 4),
     f"{C10D}:_update_default_pg": (2, 4),
@@ -81,6 +84,8 @@ NAMES = {
     "group._get_backend": (2, 4),
     "group._device_types": (2, 4),
     "backend.options._timeout": (2, 4),
+    "backend.options._devices": (2, 4),
+    "torch.distributed:ProcessGroupGloo._Options": (2, 4),
     "wrapper._remove_autograd_hooks": (2, 4),
     "wrapper._has_rebuilt_buckets": (2, 4),
     "wrapper._comm_hooks": (2, 4),
@@ -186,6 +191,16 @@ def test_the_installed_torch_has_every_private_name(made):
         except (AttributeError, ImportError):
             missing.append(name)
     assert missing == []
+
+
+def test_a_group_on_the_devices_of_the_default_one_starts_no_thread_that_polls(made):
+    def polling_threads():
+        return sum("gloo_tcp_loop" in (task / "comm").read_text() for task in Path("/proc/self/task").iterdir())
+
+    before = polling_threads()
+    group = torch_private.gloo_group(dist.HashStore(), 0, 1, timedelta(seconds=60), torch_private.gloo_devices())
+    group.allreduce([torch.ones(1)]).wait()
+    assert polling_threads() == before
 
 
 def test_the_source_of_the_installed_torch_has_the_other_ones():

@@ -16,7 +16,7 @@ from rdzv.node.agent.state import report
 from rdzv.node.cli.job_size import size_warning
 from rdzv.node.cli.options import parse
 from rdzv.node.connection.convert import _work_pb
-from rdzv.page.own_time import split
+from rdzv.page.own_time import activity_of, split
 from rendezvousd.common.model import Outcome
 from rendezvousd.common.vitals import SILENCE_OVER, Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum, Vitals
 from rendezvousd.rpc.convert import _work
@@ -161,4 +161,4 @@ def test_a_job_that_is_too_small_is_named_with_the_option(line, environ, expecte
     ],
 )
 def test_a_wait_for_peers_is_not_a_workers_own_time(files, on_cpu, on_gpu):
-    assert [split(files, 40, 3, on_gpu=it) for it in (False, True)] == [on_cpu, on_gpu]
+    assert [split(activity_of(files), 40, 3, on_gpu=has_gpu) for has_gpu in (False, True)] == [on_cpu, on_gpu]

@@ -93,6 +93,7 @@ class SideChannel(Exchange):
         self._request: torch.Tensor | None = None  # from `expect_request` until `take_request`
         self._arrival: Any = None  # the work that receives it
         self._round_store: Any = None
+        self._devices = torch_private.gloo_devices()  # each further one has a thread that wakes 100 times a second
         self._is_connecting = False
         atexit.register(self._end)  # a thread that returns from torch while Python exits aborts the process
 
@@ -177,7 +178,7 @@ class SideChannel(Exchange):
         store = dist.PrefixStore(f"{name}/{members[0]}", self._round_store)
         self._is_connecting = True
         with self.thread.away():
-            group = dist.ProcessGroupGloo(store, members.index(self._rank), len(members), NO_LIMIT)
+            group = torch_private.gloo_group(store, members.index(self._rank), len(members), NO_LIMIT, self._devices)
         self._is_connecting = False
         return group
 
