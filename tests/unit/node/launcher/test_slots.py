@@ -73,6 +73,18 @@ def test_its_shards_are_written_in_parallel(tmp_path, monkeypatch):
     assert [it.partition(" in ")[0] for it in node.lines] == ["this node has rescued step 5: 2.1 MB"]
 
 
+@pytest.mark.parametrize(("is_local", "lines"), [(False, 1), (True, 0)])
+def test_a_node_that_sits_out_names_only_a_write_that_other_nodes_can_read(tmp_path, is_local, lines):
+    async def sit_out():
+        node.launcher.deliver()
+        await node.launcher.leave()
+
+    node = Node(tmp_path)
+    node.launcher.note_agreed(5, is_local=is_local)
+    asyncio.run(sit_out())
+    assert (node.state(), len(node.lines)) == (([5, 5], 4), lines)
+
+
 def test_a_replica_is_written_once_also_if_the_node_that_claimed_it_has_died(tmp_path, monkeypatch):
     node = Node(tmp_path, ranks=[(0, 1, 2)] * 2)
     monkeypatch.setattr(delivery, "REPLICA_S", 0)

@@ -68,6 +68,8 @@ class Departure:
         """Begin to send the promised shards, because the job goes on without this node or has failed."""
         held = self._held
         self._held = ()
+        if not is_leaving and self._process.seat.partners is None:  # the node was lost, and no round expects its shards
+            to_partner = False
         if (held or (is_leaving and self._may_have_inherited())) and to_partner and self._process.is_listening:
             has_waited = is_leaving and not self._was_leaving  # hosts may have died meanwhile
             request = calls.HandOver(is_leaving=is_leaving, with_all=self.may_lack_host or has_waited)

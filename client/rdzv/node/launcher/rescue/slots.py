@@ -160,16 +160,18 @@ class Slots:
                 found += [(slot, shard) for slot, shard in held if shard.name == name]
         return found
 
-    def deliver(self, *, is_quiet: bool = False) -> None:
-        """Begin to write the promised shards, because the job goes on without this node."""
-        if self._is_promised and (self._writing is None or self._writing.done()):
-            self._is_promised, self._progressed_at = False, time.monotonic()
-            self._writing = asyncio.ensure_future(self._write_all(self._held(), is_quiet=is_quiet))
+    def deliver(self) -> None:
+        """Begin to write the promised shards, because the job goes on without this node. On a private disk they are
+        only a reserve, which gets no line."""
+        self._begin_writing(debug_log.detail if self._is_local else self._inform, self._warn)
 
     async def leave(self, *, is_quiet: bool = False) -> None:
         """Write the promised shards before the launcher exits."""
         await self._wait()
-        self.deliver(is_quiet=is_quiet)
+        if is_quiet:
+            self._begin_writing(debug_log.detail, debug_log.detail)
+        else:
+            self._begin_writing(self._inform, self._warn)
         await self._wait()
 
     def hurry(self) -> None:
@@ -223,11 +225,18 @@ class Slots:
                 self.hurry()
             await asyncio.wait([self._writing], timeout=POLL_S)
 
-    async def _write_all(self, held: dict[str, list[tuple[Slot, Label]]], *, is_quiet: bool) -> None:
+    def _begin_writing(self, inform: Callable[[str], None], warn: Callable[[str], None]) -> None:
+        if self._is_promised and (self._writing is None or self._writing.done()):
+            self._is_promised = False
+            self._progressed_at = time.monotonic()
+            self._writing = asyncio.ensure_future(self._write_all(self._held(), inform, warn))
+
+    async def _write_all(
+        self, held: dict[str, list[tuple[Slot, Label]]], inform: Callable[[str], None], warn: Callable[[str], None]
+    ) -> None:
         def note_progress() -> None:
             self._progressed_at = time.monotonic()
 
-        inform, warn = (lambda _: None, lambda _: None) if is_quiet else (self._inform, self._warn)
         if self._moving is not None and self._moving.bucket.place:
             inform = debug_log.detail  # the upload has the line
         door = None if self._moving is None else self._moving.quick_door

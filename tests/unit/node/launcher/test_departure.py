@@ -1,0 +1,33 @@
+"""When a node that no round has a seat for hands its shards over."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from rdzv.node.launcher.rescue.departure import Departure
+from rdzv.rescue.catalogue.core.label import Label, Name
+from rdzv.state.errors import Refused
+
+NAME = Name(generation=1, number=5, step=5, token="t")
+SHARD = Label(name=NAME, training="", ranks=(0,), world_size=2, is_portable=True, end=1)
+
+
+@pytest.mark.parametrize(
+    ("is_known", "is_leaving", "warns"), [(True, False, True), (False, True, True), (False, False, False)]
+)
+def test_a_lost_node_that_returns_claims_no_loss_of_steps(is_known, is_leaving, warns):
+    async def refuse(_):
+        raise Refused("no")
+
+    async def deliver():
+        await departure.promise([(None, SHARD)], is_only_way=True)
+        departure.deliver(is_leaving=is_leaving)
+        await departure.wait()
+
+    warnings = []
+    seat = SimpleNamespace(round_uid="second", is_leaving=is_leaving, partners=object() if is_known else None)
+    process = SimpleNamespace(seat=seat, is_listening=True, has_started=True, call=refuse)
+    departure = Departure(process, SimpleNamespace(place=""), warnings.append, id)
+    asyncio.run(deliver())
+    assert ["may lose steps" in warning for warning in warnings] == ([True] if warns else [])
