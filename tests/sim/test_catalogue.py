@@ -70,6 +70,12 @@ def test_a_new_run_id_neither_takes_nor_deletes_the_steps_of_a_live_job(kind):
 
 
 @pytest.mark.parametrize("kind", PLACES)
+def test_a_run_that_has_crashed_before_its_first_write_gets_no_step_of_the_next_run(kind):
+    sweep = [job(Round(0, CRASH), disk="same"), down(Round(3, NOTICE), disk="same"), job(Round(2, SUCCESS))]
+    assert History(sweep, kind).play().resumed == [0, 0, 0, 3]
+
+
+@pytest.mark.parametrize("kind", PLACES)
 def test_a_new_run_id_continues_a_job_that_gives_a_last_sign_of_life(kind):
     requeued = [job(Round(4, LINGERS), nodes=1), job(Round(1, NOTICE), nodes=1, run_id="random")]
     assert History(requeued, kind).play().resumed[1] > 0

@@ -23,7 +23,7 @@ from rdzv.rescue import candidates, earlier_jobs, job, launcher_link, messages, 
 from rdzv.rescue.catalogue import recalling
 from rdzv.rescue.catalogue.core import recognition, requests, waiting
 from rdzv.rescue.catalogue.core.entries import Answer, Doubt
-from rdzv.rescue.catalogue.core.owner import Kin
+from rdzv.rescue.catalogue.core.owner import Kin, Owner
 from rdzv.rescue.catalogue.core.recognition import Identity, Match
 from rdzv.rescue.catalogue.core.requests import Asked, Saved
 from rdzv.rescue.catalogue.places import disk, place, privacy
@@ -356,7 +356,7 @@ def _first_record(
     kept = (
         old.keys() - {"is_deleted", "is_refused", "is_local"} if goes_on else old.keys() & {"has_shards", "was_shared"}
     )
-    fields = {key: old[key] for key in kept} | vars(recalling.seeker_of(present).owner)
+    fields = {key: old[key] for key in kept} | vars(recalling.seeker_of(present).owner.succeeding(Owner.of(old)))
     fields |= {"identity": found.identity.to_json(), "owner": states.owner, "origin": states.origin}
     fields |= {
         "launchers": launchers,

@@ -31,6 +31,7 @@ from tests.sim.catalogue.hosts import Host
 KEY = "weight", WEIGHT
 STEP_S = 10
 FIRST_STEPS = 2  # of the first of two trainings
+END_NOT_SAVED = "its end is not saved"
 
 # What ends a round:
 KILL = "a worker is killed"
@@ -95,6 +96,7 @@ class Job:
                 host.seat(self, number, self._hosts)
             resuming._used, resuming._trained, bringing._brought = [], [], set()
             self._alerts = len(self._machines.alerts)
+            self._lines = len(self._machines.lines)
             ranks_in_turn.run(self._hosts, lambda ranks, planned=planned: self._script(ranks, planned))
             self._storage.is_full = False
             has_crashed = any(host.name in self._storage.crashed for host in self._hosts)
@@ -211,19 +213,29 @@ class Job:
         self._machines.present.follow(self)
         is_shared = chosen.folder.stem.is_relative_to(self._storage.shared) and not chosen.is_local
         self._is_lasting = is_shared or self._history.place == "bucket"
-        is_excused = len(self._machines.alerts) > self._alerts
-        assert not is_excused or self._history.has_long_outage, "Furthest step"
         step = chosen.search.newest.name.step if chosen.has_snapshot else 0
         if step:
             state = hashed(self._submission.run, order, step, ranks.rank())
             assert chosen.search.newest.own.tensor(KEY).item() == state, "Own run"
-            assert is_excused or self._has_draws(chosen.folder, step, state), "Whole step"
+            assert self._has_draws(chosen.folder, step, state) or self._is_excused(), "Whole step"
+        is_excused = self._is_excused()
         if is_last and ranks.rank() == 0:
             self._history.resumed.append(step)
             expected, invariant = self._expected
-            assert is_excused or step >= expected, invariant
+            assert is_excused or step >= expected or self._has_lost_an_end(), invariant
         chosen.folder.is_away = False
         return chosen, step
+
+    def _is_excused(self):
+        """Only a long outage may raise an alert."""
+        has_alert = len(self._machines.alerts) > self._alerts
+        assert not has_alert or self._history.has_long_outage, "Furthest step"
+        return has_alert
+
+    def _has_lost_an_end(self):
+        """Only storage keeps the end of an earlier training, whose repetition overwrites the slots."""
+        is_said = any(END_NOT_SAVED in line for line in self._machines.lines[self._lines :])
+        return is_said and self._history.has_long_outage
 
     def _has_draws(self, folder, step, state):
         try:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Any, NamedTuple
 
 RENEW_S = 30.0  # between two signs of a job's life
 IDLE_RENEW_S = 240.0  # the same without a seat. Such a launcher may be all that a crash has left of its job
 WATCH_S = RENEW_S + 10.0
 WATCHES = 2  # in a row must show a run alive, because one that is being stopped may give a last sign
+FORMER_RUNS_MAX = 32
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,6 +25,12 @@ class Owner:
     command: str = ""  # a digest of the command, the scheduler's job and the run id
     rescue_dir: str | None = None  # a folder or a bucket; None: a release before 0.9 has not recorded it
     named: str | None = None  # the training of its `--rescue-from`; None: the same
+    former_runs: str = ""  # the earlier values of `run` in this training, with spaces between them
+
+    def succeeding(self, last: Owner) -> Owner:
+        """Return this job as the owner of a training that `last` has had."""
+        runs = [run for run in (*last.former_runs.split(), last.run) if run not in ("", self.run)]
+        return replace(self, former_runs=" ".join(runs[-FORMER_RUNS_MAX:]))
 
     @property
     def of_all_requeues(self) -> str:
@@ -81,7 +88,7 @@ def kin_of(seeker: Seeker, other: Owner, *, is_listed: bool, is_inside: bool) ->
 
     Rule "One owner": A job continues its own steps, those that `--rescue-from` names, and those of its lineage within
     its `--rescue-dir`. If the lineage has seen its run id, it continues only the steps of that id. A new id
-    continues no run that is still alive.
+    continues no run that is still alive, and a training that it has taken over is lost to the earlier id.
     Why: The runs of a sweep may differ in nothing that a fingerprint shows, and would succeed with wrong weights.
     Checked in tests/sim/test_catalogue.py.
     """
@@ -92,6 +99,8 @@ def kin_of(seeker: Seeker, other: Owner, *, is_listed: bool, is_inside: bool) ->
         return Kin.NAMED
     if other.run in seeker.living or not (is_listed or is_inside or other.rescue_dir in (None, own.rescue_dir)):
         return Kin.ELSEWHERE
+    if own.run in other.former_runs.split():
+        return Kin.OTHER
     is_requeued = seeker.continues and bool(own.lineage) and other.lineage == own.lineage
     is_chained = seeker.takes_latest and other.chain == own.chain
     is_same_run = is_listed or other.run == own.run or not seeker.is_known_run
