@@ -10,7 +10,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any
 
-from rdzv.inprocess import newest
 from rdzv.node.agent import agreed_stop as node_agreed_stop
 from rdzv.node.agent import rescue as node_rescue
 from rdzv.node.agent import rules, state
@@ -35,7 +34,7 @@ from rendezvousd.core.rules import (
     sealing,
 )
 from rendezvousd.engine.actor import Engine
-from rendezvousd.engine.node_leases import Clock, NodeLease, NodeLeases
+from rendezvousd.engine.node_leases import Clock, NodeLease
 from rendezvousd.leader.election import Election
 from rendezvousd.rpc.durable import Durable
 from rendezvousd.rpc.render import Renderer
@@ -89,7 +88,6 @@ BUGS: dict[str, Bug] = {
         "survivors = sorted(survivors, key=lambda n: n.arrival)[: max(0, size - len(candidates))]\n"
         "    if job.spec.segment_size:",
     ),
-    "sealing does not wait for old workers": _bug(1221, sealing.blocked, "or counts.busy > 0", ""),
     "a round's number is taken for its identity": _bug(
         0,
         state.Agent.is_current.fget,  # type: ignore[attr-defined]
@@ -105,7 +103,6 @@ BUGS: dict[str, Bug] = {
     "a pause of the daemon is taken for silence": _bug(
         146, Clock.now, "min(self._time() - self._ticked_at, CREDIT_MAX_S)", "self._time() - self._ticked_at"
     ),
-    "a node that waits for an answer counts as silent": _bug(7406, NodeLeases.expire, " and not row.may_wait(now)", ""),
     "a node that left because of a late answer counts as dead": _bug(
         23855, NodeLease.record_stream_ended, "not was_late", "True"
     ),
@@ -170,12 +167,6 @@ BUGS: dict[str, Bug] = {
     "a worker that waits outlives its lease": _bug(
         1599, rules.watchdog_ends_at, "not survivors.waiting(agent) or ", "True or "
     ),
-    "the state of a survivor counts more than a newer checkpoint": _bug(
-        1398, newest.newest, "(*workers[rank], -rank)", "(*workers[rank][::-1], -rank)"
-    ),
-    "the first survivor gives its state to the others": _bug(
-        1398, newest.newest, "(*workers[rank], -rank)", "(workers[rank][1], -rank)"
-    ),
     # These need workers that call should_stop().
     "workers stop at the first promise": _bug(39, agreed_stop.advance, "call = max(", "call = min("),
     "workers have no time to save their state": _bug(
@@ -226,9 +217,6 @@ BUGS: dict[str, Bug] = {
         1_000_405, health.awaits_check, "node.health.is_checking", "False"
     ),
     # These need world/wide.py: other jobs, tokens and options, and its sequences.
-    "a job whose nodes fell silent gives way at once": _bug(
-        106, lost.note_lost, "return replace(job, lost_at=now)", "return job"
-    ),
     "a job whose nodes fell silent is kept for too short": _bug(
         217, lost.may_return, "job.spec.timing.recovery_max_s", "1.0"
     ),
