@@ -362,8 +362,8 @@ def make_default(group: Any, store: Any) -> None:
 
 
 def gloo_devices() -> list[Any]:
-    """Return those of the default group. Empty: it does not use gloo on the CPU."""
-    with suppress(RuntimeError, AttributeError):
+    """Return those of the default group. Empty: there is none, or it does not use gloo on the CPU."""
+    with suppress(ValueError, RuntimeError, AttributeError):
         backend = c10d._get_default_group()._get_backend(torch.device("cpu"))
         if isinstance(backend, dist.ProcessGroupGloo):
             return list(backend.options._devices[:1])

@@ -38,7 +38,9 @@ def costs(run: Run, base: Run) -> HealthyCosts | None:
     unsaved = [step for is_unsaved, step in marked if is_unsaved]
     usual_s = median(step.rest_s + step.others_s for step in unsaved)
     saved_s = median(sum(step.rest_s + step.others_s - usual_s for step in steps) for steps in saves)
-    unsaved_s = _usual_rest_s(unsaved) - _usual_rest_s(base.ordinary)
+    # The machine's speed drifts between two runs by more than an unsaved step costs. The model's own work shows that.
+    drift = median(step.own_s for step in unsaved) / median(step.own_s for step in base.ordinary)
+    unsaved_s = _usual_rest_s(unsaved) - drift * _usual_rest_s(base.ordinary)
     background = _others_share(unsaved, run) - _others_share(base.ordinary, base)
     return HealthyCosts(max(0, saved_s), max(0, unsaved_s), max(0, background))
 
