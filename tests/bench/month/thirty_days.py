@@ -17,8 +17,8 @@ LLAMA_NODE_S = 2_048 * 54 * DAY_S  # in which the faults of UNEXPECTED have happ
 SAMPLE_S = 60
 
 # Measured by other benchmarks: the dearest driver of `rescue --only 'llama-healthy-*'`, and `shards --sharding fsdp2`.
-SAVED_S = 0.068
-UNSAVED_S = 0.0027
+SAVED_S = 0.064
+UNSAVED_S = 0.0014
 SNAPSHOT_STALL_S_PER_BYTE = 0.0053 / 747e6
 CHECKPOINT_STALL_S_PER_BYTE = 0.668 / 747e6  # of dcp.async_save
 
