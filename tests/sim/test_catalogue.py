@@ -75,6 +75,12 @@ def test_a_run_that_has_crashed_before_its_first_write_gets_no_step_of_the_next_
     assert History(sweep, kind).play().resumed == [0, 0, 0, 3]
 
 
+@pytest.mark.parametrize("options", [{}, {"takes_latest": True}])
+def test_a_run_id_that_returns_gets_the_steps_that_have_continued_its_own(options):
+    by_first_host = [job(Round(2, NOTICE), nodes=1, run_id=host, **options) for host in "aba"]
+    assert History(by_first_host, "folder").play().resumed == [0, 2, 4, 6]
+
+
 @pytest.mark.parametrize("kind", PLACES)
 def test_a_new_run_id_continues_a_job_that_gives_a_last_sign_of_life(kind):
     requeued = [job(Round(4, LINGERS), nodes=1), job(Round(1, NOTICE), nodes=1, run_id="random")]

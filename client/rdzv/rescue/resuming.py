@@ -356,7 +356,8 @@ def _first_record(
     kept = (
         old.keys() - {"is_deleted", "is_refused", "is_local"} if goes_on else old.keys() & {"has_shards", "was_shared"}
     )
-    fields = {key: old[key] for key in kept} | vars(recalling.seeker_of(present).owner.succeeding(Owner.of(old)))
+    owner = recalling.seeker_of(present).owner.succeeding(Owner.of(old), has_resumed=goes_on)
+    fields = {key: old[key] for key in kept} | vars(owner)
     fields |= {"identity": found.identity.to_json(), "owner": states.owner, "origin": states.origin}
     fields |= {
         "launchers": launchers,

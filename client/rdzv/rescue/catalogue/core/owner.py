@@ -25,11 +25,12 @@ class Owner:
     command: str = ""  # a digest of the command, the scheduler's job and the run id
     rescue_dir: str | None = None  # a folder or a bucket; None: a release before 0.9 has not recorded it
     named: str | None = None  # the training of its `--rescue-from`; None: the same
-    former_runs: str = ""  # the earlier values of `run` in this training, with spaces between them
+    former_runs: str = ""  # earlier values of `run` that have left no step in this training, with spaces between them
 
-    def succeeding(self, last: Owner) -> Owner:
+    def succeeding(self, last: Owner, *, has_resumed: bool) -> Owner:
         """Return this job as the owner of a training that `last` has had."""
-        runs = [run for run in (*last.former_runs.split(), last.run) if run not in ("", self.run)]
+        runs = last.former_runs.split() if has_resumed else [*last.former_runs.split(), last.run]
+        runs = [run for run in runs if run not in ("", self.run)]
         return replace(self, former_runs=" ".join(runs[-FORMER_RUNS_MAX:]))
 
     @property
@@ -88,7 +89,7 @@ def kin_of(seeker: Seeker, other: Owner, *, is_listed: bool, is_inside: bool) ->
 
     Rule "One owner": A job continues its own steps, those that `--rescue-from` names, and those of its lineage within
     its `--rescue-dir`. If the lineage has seen its run id, it continues only the steps of that id. A new id
-    continues no run that is still alive, and a training that it has taken over is lost to the earlier id.
+    continues no run that is still alive, and a training that it begins afresh is lost to the earlier id.
     Why: The runs of a sweep may differ in nothing that a fingerprint shows, and would succeed with wrong weights.
     Checked in tests/sim/test_catalogue.py.
     """
