@@ -10,10 +10,9 @@ HIDDEN = "[removed]"
 SECRET_MIN = 8  # characters; a shorter value would also match ordinary words
 KEY_MIN = 16  # the same for a variable such as SORT_KEY, which may be no secret
 
-# A tokenizer and a number of tokens are no secrets.
-_WORD = (
-    r"""(?:token(?!i[sz]|s\w*["']?\s*[=:]\s*\d+\b)|secret|password|passwd|credential|(?:api|access|account)[_-]?key)"""
-)
+# A tokenizer, its special tokens, a number of tokens and the path of a token file are no secrets.
+_TOKEN = r"""(?<!(?:eos|bos|pad|unk)[_-])token(?!i[sz]|[_-](?:file|len|length)\b|s\w*["']?\s*[=:]\s*\d+\b)"""
+_WORD = rf"(?:{_TOKEN}|secret|password|passwd|credential|(?:api|access|account)[_-]?key)"
 # Each pattern keeps its first group.
 _PATTERNS = (
     re.compile(r"(://)[^/\s]+(?=@)"),  # user and password of an address

@@ -58,3 +58,10 @@ def test_the_secrets_of_a_node_do_not_reach_the_daemon(monkeypatch):
     )
     sent = convert._failure_pb(failure, 0)
     assert (sent.text, sent.preceding) == ("OSError: [removed]", "[removed]")
+
+
+@pytest.mark.parametrize(
+    "words", ["--rdzv-conf=token_file=/etc/tok", "--eos_token=</s>", "--pad-token '<pad>'", "data.max_token_len=512"]
+)
+def test_ordinary_options_with_the_word_token_stay(words):
+    assert without_secrets(words) == words

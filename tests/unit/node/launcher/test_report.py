@@ -53,3 +53,4 @@ def test_a_long_job_that_has_lost_its_daemon_leaves_a_private_summary(tmp_path, 
         assert path.stat().st_mode & 0o777 == 0o600
         assert "no daemon at &lt;head&gt; for [removed]" in path.read_text()
         assert "rdzvrun train.py --token=[removed]" in path.read_text()
+        assert "put your own values in the place of [removed]" in path.read_text()

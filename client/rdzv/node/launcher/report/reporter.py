@@ -75,6 +75,7 @@ class Reporter:
         if end.code:
             sections.append(summary.how_to_continue(self._options, self._argv, notes))
         sections = msgspec.convert(clean(msgspec.to_builtins(sections)), list[summary.Section])
+        sections = list(map(summary.with_hint_on_secrets, sections))
         text = document.render(run_id, clean(end.text), end.code, sections, page)
         name = files.name_of(run_id, job_uid if page is not None else f"{job_uid}-short")
         return str(files.save(name, text.encode(errors="replace"), self._options.log_dir, self._environ))

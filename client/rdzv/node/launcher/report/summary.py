@@ -9,9 +9,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from rdzv.node.agent.orders import Exit
 from rdzv.node.cli.options import Options
+from rendezvousd.common.redaction import HIDDEN
 from rendezvousd.common.text import age_text, exception_at, first_few, headline, listed
 
 CAUSES_MAX = 8
@@ -91,6 +93,13 @@ def how_to_continue(options: Options, argv: Sequence[str], notes: Sequence[str])
     elif not hints and not options.takes_latest:
         text += " This node knows of no saved step. If the console of another one names a --rescue-from, add it."
     return Section(title, text, list(notes), shlex.join(["rdzvrun", *words]))
+
+
+def with_hint_on_secrets(section: Section) -> Section:
+    """Call this after the redaction, which may have made a command wrong."""
+    if HIDDEN not in section.command:
+        return section
+    return replace(section, text=f"{section.text} First put your own values in the place of {HIDDEN}.")
 
 
 def _without_rescue_from(words: list[str]) -> list[str]:
