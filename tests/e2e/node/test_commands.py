@@ -19,8 +19,7 @@ def seen_by(jobs, form, *words):
 
 
 @each_form
-@pytest.mark.torch(False)
-@pytest.mark.parametrize("method", ["exec", slow("zygote")])
+@pytest.mark.parametrize("method", [pytest.param("exec", marks=pytest.mark.torch(False)), slow("zygote")])
 def test_a_program_gets_exactly_its_arguments(jobs, form, method):
     rescue = ["--rescue"] if form.is_source else []
     assert seen_by(jobs, form, f"--start-method={method}", *rescue) == ARGUMENTS

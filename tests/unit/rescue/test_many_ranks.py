@@ -164,6 +164,7 @@ def most_work(size, kind):
         pytest.param(16_384, "sharded", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.xdist_group("many threads")  # two of the largest cases would use up the process ids of many machines
 def test_a_rank_has_at_most_twice_the_work_of_one_among_64(size, kind):
     for small, large in zip(most_work(64, kind), most_work(size, kind), strict=True):
         print(dict(small), dict(large))
