@@ -43,11 +43,13 @@ class Job:
     parameters: float
     nccl_s: float  # to make the communicators
     preemptions_a_day: float = 0.0  # of each node
+    saves_at_notice: bool = False  # the script does so by itself, also without --rescue
     step_s: float = 6.0
 
     @property
     def name(self):
-        return f"{self.nodes:,} {'spot' if self.preemptions_a_day else 'reliable'} nodes"
+        name = f"{self.nodes:,} {'spot' if self.preemptions_a_day else 'reliable'} nodes"
+        return f"{name}, with a save at each notice" if self.saves_at_notice else name
 
     @property
     def node_bytes(self):
@@ -85,6 +87,7 @@ JOBS = (
     Job(nodes=128, parameters=70e9, nccl_s=15.0),
     Job(nodes=2_048, parameters=405e9, nccl_s=45.0),
     replace(_SMALL, preemptions_a_day=1.0),
+    replace(_SMALL, preemptions_a_day=1.0, saves_at_notice=True),
 )
 
 
@@ -111,15 +114,17 @@ def measured_stalls(losses):
 
 def best_interval_s(job):
     """Return Young and Daly's interval of checkpoints. Each write must end before the next one."""
-    return max(math.sqrt(2 * job.checkpoint_stall_s * job.between_faults_s), job.storage_s, job.step_s)
+    between_losses_s = (replace(job, preemptions_a_day=0.0) if job.saves_at_notice else job).between_faults_s
+    return max(math.sqrt(2 * job.checkpoint_stall_s * between_losses_s), job.storage_s, job.step_s)
 
 
 def under_torchrun(job, stalls, interval_s=None):
     """`stalls`: a result of `measured_stalls`. The default `interval_s` of the checkpoints is the best one."""
     interval_s = interval_s or best_interval_s(job)
-    repeated_s = interval_s / 2 + job.storage_s  # a checkpoint counts once it is written
 
     def fault_s(kind):
+        unsaved_s = 0.0 if kind is Kind.PREEMPTION and job.saves_at_notice else interval_s / 2
+        repeated_s = unsaved_s + job.storage_s  # a checkpoint counts once it is written
         return stalls[kind] + _restarts(kind) * (CUDA_S + job.nccl_s + job.storage_s) + repeated_s
 
     return Lost(_in_faults_s(job, fault_s), _in_checkpoints_s(job, interval_s))

@@ -10,7 +10,7 @@ from tests.bench.month import thirty_days
 from tests.bench.month.schedule import Kind
 from tests.bench.month.thirty_days import JOBS, MONTH_S
 
-SMALL, MEDIUM, LARGE, SPOT = JOBS
+SMALL, MEDIUM, LARGE, SPOT, SAVING_SPOT = JOBS
 STALLS = dict.fromkeys(Kind, 10.0)
 
 
@@ -34,6 +34,11 @@ def test_rdzvrun_without_the_rescue_differs_only_in_its_wait_for_silent_hosts():
     ours = thirty_days.under_rdzvrun(LARGE, quick_with_hangs, STALLS)
     waits_s = ours.total_s - thirty_days.under_torchrun(LARGE, STALLS).total_s
     assert waits_s == pytest.approx(60 * (35 + 7) * 30 / 54)
+
+
+def test_a_script_that_saves_at_a_notice_loses_only_the_write_and_the_restart():
+    more_s = thirty_days.under_torchrun(SAVING_SPOT, STALLS).total_s - thirty_days.under_torchrun(SMALL, STALLS).total_s
+    assert more_s == pytest.approx(240 * (12 + 10 + 20 + 5 + 12))
 
 
 def test_a_rescued_job_pays_for_hourly_checkpoints():

@@ -116,7 +116,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "rescue-interval",
             "SECONDS|auto",
-            "time between two saved steps, which a failure repeats at most; 0: save each step (auto: 0 for ten minutes "
+            "time between two saved steps, which a failure can repeat; 0: save each step (auto: 0 for ten minutes "
             "after a start or a fault, then growing up to 300; 0 with --on-step-loss=fail)",
             ours=True,
         ),

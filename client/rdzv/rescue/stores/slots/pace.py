@@ -164,7 +164,7 @@ class Interval:
 
     @property
     def steps(self) -> int:
-        """The same in steps, because the ranks share no clock. Slower steps count at once, and quicker ones later."""
+        """The same in steps, because the ranks share no clock. Slower steps count sooner than quicker ones."""
         if not self.is_timed:
             return 1
         step_s = max(self.steps_s[-1], statistics.median(self.steps_s), STEP_MIN_S)
