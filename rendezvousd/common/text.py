@@ -8,6 +8,7 @@ from collections.abc import Sequence
 TRACEBACK = "Traceback (most recent call last)"
 NAMES_MAX = 3  # in one line, before "and N more"
 _UNINDENTED = re.compile(r"\n(?=\S)")
+_CUT = re.compile(rb"\n\.\.\. \[(\d{1,18}) bytes cut\] \.\.\.\n")
 
 
 def cut(text: str, bytes_max: int) -> str:
@@ -16,9 +17,12 @@ def cut(text: str, bytes_max: int) -> str:
     data = text.replace("\0", "\\0").encode("utf-8", "backslashreplace")
     if len(data) <= bytes_max:
         return data.decode()
-    head = data[: bytes_max // 3].decode("utf-8", "ignore")
-    tail = data[len(data) - (bytes_max - bytes_max // 3) :].decode("utf-8", "ignore")
-    return f"{head}\n... [{len(data) - bytes_max} bytes cut] ...\n{tail}"
+    begin = bytes_max // 3
+    end = begin + len(data) - bytes_max
+    missing = end - begin + sum(int(note[1]) - len(note[0]) for note in _CUT.finditer(data, begin, end))
+    head = data[:begin].decode("utf-8", "ignore")
+    tail = data[end:].decode("utf-8", "ignore")
+    return f"{head}\n... [{missing} bytes cut] ...\n{tail}"
 
 
 def exception_at(text: str) -> int | None:

@@ -173,3 +173,7 @@ def test_secondary_failures_are_recognised(text: str) -> None:
 )
 def test_other_failures_are_not_secondary(text: str) -> None:
     assert not looks_like_victim(text)
+
+
+def test_a_text_that_is_cut_twice_states_all_missing_bytes():
+    assert cut(cut("x" * 1_000_000, 3000), 300) == cut("x" * 1_000_000, 300)
