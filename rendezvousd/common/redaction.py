@@ -11,7 +11,7 @@ SECRET_MIN = 8  # characters; a shorter value would also match ordinary words
 KEY_MIN = 16  # the same for a variable such as SORT_KEY, which may be no secret
 
 # A tokenizer, its special tokens, a number of tokens and the path of a token file are no secrets.
-_TOKEN = r"""(?<!(?:eos|bos|pad|unk)[_-])token(?!i[sz]|[_-](?:file|len|length)\b|s\w*["']?\s*[=:]\s*\d+\b)"""
+_TOKEN = r"""(?<!\b(?:eos|bos|pad|unk)[_-])token(?!i[sz]|[_-](?:file|len|length)\b|s\w*["']?\s*[=:]\s*\d+\b)"""
 _WORD = rf"(?:{_TOKEN}|secret|password|passwd|credential|(?:api|access|account)[_-]?key)"
 # Each pattern keeps its first group.
 _PATTERNS = (

@@ -65,3 +65,8 @@ def test_the_secrets_of_a_node_do_not_reach_the_daemon(monkeypatch):
 )
 def test_ordinary_options_with_the_word_token_stay(words):
     assert without_secrets(words) == words
+
+
+@pytest.mark.parametrize("name", ["SPLUNK_TOKEN", "--launchpad-token", "videos_token"])
+def test_a_name_that_only_ends_like_a_special_token_is_a_secret(name):
+    assert without_secrets(f"{name}=abc123") == f"{name}=[removed]"
