@@ -25,10 +25,11 @@ from rdzv.rescue.stores.slots import pace, writes
 from tests.mutations import mutated
 from tests.sim.catalogue.histories import HISTORIES, PLACES, History, all_calls, down, drawn, job
 from tests.sim.catalogue.jobs import CRASH, DEATH, FIRST_DEATH, GOES_ON, KILL, LEAVE, LINGERS, NOTICE, SUCCESS, Round
-from tests.sim.catalogue.storage import KINDS, Fault
+from tests.sim.catalogue.storage import HANGS, KINDS, Fault
 from tests.slow import HUNT, SEED, deep, slow
 
 PAIRS = 40  # for each history and place
+FIRST_PROBE = 11  # the number of the call by which a worker first tries `--rescue-dir`
 
 
 @pytest.mark.parametrize("name", HISTORIES)
@@ -73,6 +74,17 @@ def test_a_new_run_id_neither_takes_nor_deletes_the_steps_of_a_live_job(kind):
 def test_a_run_that_has_crashed_before_its_first_write_gets_no_step_of_the_next_run(kind):
     sweep = [job(Round(0, CRASH), disk="same"), down(Round(3, NOTICE), disk="same"), job(Round(2, SUCCESS))]
     assert History(sweep, kind).play().resumed == [0, 0, 0, 3]
+
+
+def test_a_training_whose_record_has_died_with_its_host_gets_no_step_of_the_next_one():
+    requeued = [job(Round(steps, NOTICE), nodes=1, trainings=2) for steps in (3, 1)]
+    first_probe = Fault("job0-0", FIRST_PROBE, HANGS)
+    history = History(requeued, "folder", [first_probe]).play()
+    assert history.resumed == [0, 3, 4]
+    (unused,) = [line for line in history.machines.lines if "starts afresh" in line]
+    assert "it comes earlier in the script" in unused
+    with mutated(recognition.has_twin, "any(", "False and any("), pytest.raises(AssertionError, match="Own run"):
+        History(requeued, "folder", [first_probe]).play()
 
 
 @pytest.mark.parametrize("options", [{}, {"takes_latest": True}])

@@ -73,6 +73,7 @@ class Records:
             written_ns=(stamp_of(folder.file(".json")) or [0])[0],
             used_ns=record.get("used_ns", 0),
             is_blind=record.get("is_blind", False),
+            has_twin=record.get("has_twin", False),
         )
 
     def _step(self, stem: Path) -> int:

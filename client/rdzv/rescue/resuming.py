@@ -41,6 +41,7 @@ from rdzv.state.exchange import Exchange
 
 _used: list[Path] = []  # the stems of this process's trainings, on rank 0
 _trained: list[Path] = []  # those of them that no earlier round had finished
+_identities: list[Identity] = []  # of all its trainings, also of those without a folder
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -127,7 +128,10 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
     ranks.judged(job.present().launcher, note_launchers)
     identity = identify() if exchange.rank() == 0 else None
     patience = Patience(ranks)
-    return patience.search(lambda: _Attempt(ranks, request, launchers, patience).run(identity))
+    chosen = patience.search(lambda: _Attempt(ranks, request, launchers, patience).run(identity))
+    if identity is not None:
+        _identities.append(identity)
+    return chosen
 
 
 class _Attempt:
@@ -368,6 +372,8 @@ def _first_record(
     fields |= {"has_ended": chosen is not None and chosen.is_final}
     is_blind = found.is_blind or old.get("is_blind", False)
     fields |= {"is_blind": is_blind and not requests.has_gone_back(states.asked, states.saved)}
+    if recognition.has_twin(found.identity, _identities):
+        fields["has_twin"] = True
     if home.is_local:
         fields["is_local"] = True
         if home.doubt is not None and "is_local" not in old:

@@ -70,19 +70,21 @@ class History:
             math.inf if fault.kind in (storage.LONG_OUTAGE, storage.CRASHES) else storage.SHORT_S for fault in faults
         ]
         self.has_long_outage = sum(outages) >= 120
+        self.has_outage = self.has_long_outage or any(fault.kind == storage.SHORT_OUTAGE for fault in faults)
         self._submissions = submissions
         self._faults = faults
         self._writers = {}  # the run of each shard
 
     def play(self):
         with tempfile.TemporaryDirectory() as top, pytest.MonkeyPatch.context() as patch:
-            for module, name in ((resuming, "_used"), (resuming, "_trained"), (bringing, "_brought")):
-                patch.setattr(module, name, None)
+            for name in ("_used", "_trained", "_identities"):
+                patch.setattr(resuming, name, None)
+            patch.setattr(bringing, "_brought", None)
             with Machines(Path(top).resolve(), patch, self._faults) as self.machines:
                 for number, submission in enumerate(self._submissions):
                     self._run(f"job{number}", submission)
                 self.calls = self.machines.storage.calls.copy()
-                self.has_long_outage = False
+                self.has_outage = self.has_long_outage = False
                 for run, last in {submission.run: submission for submission in self._submissions}.items():
                     if self.stored[run]:
                         self._run(f"last-{run}", replace(last, rounds=(Round(0, CRASH),)))

@@ -94,7 +94,7 @@ class Job:
             for rank, host in enumerate(self._hosts):
                 self._cut_off(host.name, rank, planned)
                 host.seat(self, number, self._hosts)
-            resuming._used, resuming._trained, bringing._brought = [], [], set()
+            resuming._used, resuming._trained, resuming._identities, bringing._brought = [], [], [], set()
             self._alerts = len(self._machines.alerts)
             self._lines = len(self._machines.lines)
             ranks_in_turn.run(self._hosts, lambda ranks, planned=planned: self._script(ranks, planned))
@@ -235,7 +235,7 @@ class Job:
     def _has_lost_an_end(self):
         """Only storage keeps the end of an earlier training, whose repetition overwrites the slots."""
         is_said = any(END_NOT_SAVED in line for line in self._machines.lines[self._lines :])
-        return is_said and self._history.has_long_outage
+        return is_said and self._history.has_outage
 
     def _has_draws(self, folder, step, state):
         try:

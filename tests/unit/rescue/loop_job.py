@@ -139,6 +139,7 @@ class Job:
             (run, "_calls", Counter()),
             (resuming, "_used", []),
             (resuming, "_trained", []),
+            (resuming, "_identities", []),
         ):
             self._monkeypatch.setattr(module, name, value)
 

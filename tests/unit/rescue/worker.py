@@ -69,6 +69,7 @@ def worker(tmp_path, monkeypatch):
     monkeypatch.setattr(run, "before_next", [])
     monkeypatch.setattr(resuming, "_used", [])
     monkeypatch.setattr(resuming, "_trained", [])
+    monkeypatch.setattr(resuming, "_identities", [])
     (tmp_path / "out").mkdir()
     yield Worker(tmp_path / "out/ckpt.pt", Channel(ours))
     while driver._drivers:

@@ -4,7 +4,7 @@ identity     its fingerprints; see rdzv.rescue.catalogue.core.recognition
 owner        changes when another job takes the training over. A rescue has that of its writer
 job, ...     the fields of its `Owner`
 launchers    of the last round
-used_ns, is_blind  see `Known`
+used_ns, is_blind, has_twin  see `Known`
 origin       the checkpoint that its script first asked for
 checkpoints  its last regular ones, each with its stamp, and whether it is finite
 begun        the paths and steps of the last saves that it has begun

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 
-from rdzv.rescue.catalogue.core.recognition import COUNTER, Identity, Known, recognise
+from rdzv.rescue.catalogue.core.recognition import COUNTER, Identity, Known, has_twin, recognise
 from rdzv.rescue.identity import fingerprints
 
 FIRST = Identity(
@@ -126,6 +126,25 @@ def test_texts_count_unless_they_name_a_place():
 
 def test_a_fold_whose_end_was_not_recorded_does_not_get_the_next_fold():
     assert found(FIRST, known(replace(FIRST, order=2, details={"data": "b"}))) is None
+
+
+def test_only_a_training_that_would_pass_for_a_later_one_is_its_twin():
+    twin = replace(FIRST, order=2, weights="w1")
+    others = SECOND, replace(twin, details={"data": "b"}), replace(twin, output="next"), replace(twin, shapes="wider")
+    assert has_twin(twin, [FIRST])
+    assert not any(has_twin(other, [FIRST]) for other in others)
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_training_without_a_record_does_not_get_the_steps_of_its_later_twin(has_ended):
+    later = known(replace(FIRST, order=2, weights="w1"), has_twin=True, has_ended=has_ended)
+    assert found(FIRST, later) is None
+    assert found(later.identity, later) == "it"
+
+
+def test_a_script_may_skip_a_twin_that_has_a_record():
+    later = known(replace(FIRST, order=2, weights="w1"), has_twin=True)
+    assert found(replace(FIRST, weights="w1"), ENDED, later) == "it"
 
 
 def test_the_text_of_the_script_counts_for_a_new_submission():

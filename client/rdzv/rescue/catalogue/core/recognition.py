@@ -63,6 +63,7 @@ class Known:
     written_ns: int = 0  # of its record
     used_ns: int = 0  # when a round has last begun it, by the clock of rank 0; 0: before release 0.9
     is_blind: bool = False  # it has begun because a place could not be read
+    has_twin: bool = False  # an earlier training of its process would pass for it
     step: int = -1  # its furthest one in storage. Only needed if any training is blind
 
 
@@ -78,10 +79,13 @@ def recognise(new: Identity, records: Sequence[Known], *, asks_newest: bool) -> 
     """Return the training that this one continues, or else the most similar one."""
     similar = [it for it in records if it.identity.shapes == new.shapes]
     own = [_under_run_id_of(new, it) for it in similar if it.is_of_this_job]
+    has_record = any(it.identity.order == new.order for it in own)
     if any(new.weights in it.final_weights for it in own):  # the script has loaded that end, and may skip several
         own = [it for it in own if not it.has_ended or new.weights in (it.identity.weights, *it.final_weights)]
     others = [it for it in similar if not it.is_of_this_job and it.identity.output == new.output]
     matches = [_match(new, it, asks_newest) for it in (*own, *others)]
+    if not has_record:
+        matches = [_unless_of_later_twin(new, match) for match in matches]
     usable = [it for it in matches if it.is_same or (it.known is not None and it.known.has_state)]
     best = max(usable, key=lambda it: _likeness(new, it), default=Match(known=None))
     if best.known is None or not best.is_own or best.known.is_begun:
@@ -90,6 +94,20 @@ def recognise(new: Identity, records: Sequence[Known], *, asks_newest: bool) -> 
     if not any(_known_of(match).is_blind for match in rivals):
         return best
     return _furthest_of([match for match in rivals if _known_of(match).identity.order == best.known.identity.order])
+
+
+def has_twin(new: Identity, earlier: Sequence[Identity]) -> bool:
+    """Return whether one of the earlier trainings of this process would pass for the new one in a later round."""
+    known = Known(name="", identity=new, is_of_this_job=True, is_of_this_submission=True)
+    return any(it.shapes == new.shapes and _match(it, known, asks_newest=False).is_same for it in earlier)
+
+
+def _unless_of_later_twin(new: Identity, match: Match) -> Match:
+    """Only the record of the earlier twin can show that the script has skipped it. A disk may have taken that along."""
+    known = _known_of(match)
+    if match.is_own and known.has_twin and new.order < known.identity.order:
+        return Match(known=known, difference="it comes earlier in the script, and has no record of its own")
+    return match
 
 
 def _furthest_of(rivals: Sequence[Match]) -> Match:
@@ -115,7 +133,8 @@ def not_passed(new: Identity, records: Sequence[Known], trained: Sequence[str]) 
 def could_continue(new: Identity, known: Known) -> bool:
     """Return whether `--rescue-from` would continue this earlier training."""
     named = _under_run_id_of(new, replace(known, is_of_this_job=True, is_named=True))
-    return known.identity.shapes == new.shapes and _match(new, named, asks_newest=False).is_same
+    match = _unless_of_later_twin(new, _match(new, named, asks_newest=False))
+    return known.identity.shapes == new.shapes and match.is_same
 
 
 def _under_run_id_of(new: Identity, known: Known) -> Known:
