@@ -27,9 +27,9 @@ def expected(version, values):
 
 
 @pytest.mark.parametrize("version", [*map(slow, RELEASES[:-1]), RELEASES[-1]])
-@pytest.mark.parametrize("kinds", [",".join(it for it in FIRST_STEPS if it != "ended"), *map(slow, FIRST_STEPS)])
+@pytest.mark.parametrize("kinds", [",".join(it for it in FIRST_STEPS if it != "ended"), slow("ended")])
 def test_a_job_resumes_from_the_files_of_a_release(jobs, version, kinds):
-    """The fast case has one job, so that the imports happen once. "ended" must be the first training of its model."""
+    """The kinds share one job, so that the imports happen once. "ended" must be the first training of its model."""
     kinds = kinds.split(",")
     for kind in kinds:
         unpack_training(version, kind, jobs.directory)
