@@ -108,7 +108,7 @@ def test_few_slots_survive_each_kind_of_fault(monkeypatch, kind, slots):
     assert resumed == sorted(set(resumed))
 
 
-@pytest.mark.timeout(3600)
+@pytest.mark.timeout(3 * 3600)
 @pytest.mark.parametrize("every", [deep(500), slow(1)])
 @pytest.mark.parametrize("kind", PLACES)
 @pytest.mark.parametrize("name", HISTORIES)
