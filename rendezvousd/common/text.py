@@ -8,7 +8,8 @@ from collections.abc import Sequence
 TRACEBACK = "Traceback (most recent call last)"
 NAMES_MAX = 3  # in one line, before "and N more"
 _UNINDENTED = re.compile(r"\n(?=\S)")
-_CUT = re.compile(rb"\n\.\.\. \[(\d{1,18}) bytes cut\] \.\.\.\n")
+_CUT = re.compile(r"\.\.\. \[(\d{1,18}) bytes cut\] \.\.\.\n")
+_CUT_LINE = re.compile(rb"\n" + _CUT.pattern.encode())
 
 
 def cut(text: str, bytes_max: int) -> str:
@@ -19,10 +20,24 @@ def cut(text: str, bytes_max: int) -> str:
         return data.decode()
     begin = bytes_max // 3
     end = begin + len(data) - bytes_max
-    missing = end - begin + sum(int(note[1]) - len(note[0]) for note in _CUT.finditer(data, begin, end))
+    missing = end - begin + sum(int(note[1]) - len(note[0]) for note in _CUT_LINE.finditer(data, begin, end))
     head = data[:begin].decode("utf-8", "ignore")
     tail = data[end:].decode("utf-8", "ignore")
-    return f"{head}\n... [{missing} bytes cut] ...\n{tail}"
+    return head + cut_note(missing) + tail
+
+
+def cut_note(missing_bytes: int) -> str:
+    """Return the line that stands for the middle of a text, with the line ends around it."""
+    return f"\n... [{missing_bytes} bytes cut] ...\n"
+
+
+def was_cut(text: str) -> bool:
+    return _CUT.search(text) is not None
+
+
+def with_indented_notes(stack: str) -> str:
+    """Return a stack that was cut, in which `exception_at` takes no note and no rest of a line for the exception."""
+    return _CUT.sub(r"  \g<0>  ", stack)
 
 
 def exception_at(text: str) -> int | None:

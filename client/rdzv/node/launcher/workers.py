@@ -44,10 +44,9 @@ from rdzv.node.processes.interpreter import is_recent
 from rdzv.node.processes.scratch import Scratch, location
 from rdzv.secondary import looks_like_victim
 from rendezvousd.common.model import NO_RETRY, OOM, SPAWN, Progress
-from rendezvousd.common.text import exception_at
+from rendezvousd.common.text import exception_at, was_cut
 from rendezvousd.common.verdicts import Verdict
 
-_WAS_CUT = " bytes cut] ...\n"
 _RAISED = 1  # Python's exit code after an exception
 _NO_SCRIPT = 2  # Python's exit code when it cannot open the script
 FILES_S = 5.0  # to read a small file; its file system may hang
@@ -319,7 +318,7 @@ class Workers:
     def has_shown(self, local_rank: int, text: str) -> bool:
         """Return whether the console has shown the end of this text as stderr of this worker."""
         last = text.rstrip().rpartition("\n")[2].strip()
-        if _WAS_CUT in text:
+        if was_cut(text):
             return False  # its beginning has left the screen
         return self._stdio.shows_errors(local_rank) and last in last_words(self._stdio.last_bytes(local_rank))
 
@@ -370,7 +369,7 @@ class Workers:
             return report.traceback, report.is_secondary
         whole = last_output(self._stdio.last_bytes(fact.local_rank, raised=fact.exit_code == _RAISED))
         # The stack is in the middle of an error file, which is not read if the message is huge.
-        if report is not None and report.message and not (_WAS_CUT in report.message and exception_at(whole)):
+        if report is not None and report.message and not (was_cut(report.message) and exception_at(whole)):
             return report.message, report.is_secondary
         return shortened(whole), looks_like_victim(whole)
 

@@ -14,7 +14,7 @@ from rdzv.compat import debug_log
 from rdzv.compat.swallowed import log_swallowed
 from rdzv.secondary import ESCAPE, RANK_PREFIX, looks_like_victim
 from rendezvousd.common.model import LIBRARIES
-from rendezvousd.common.text import TRACEBACK, cut, exception_at
+from rendezvousd.common.text import TRACEBACK, cut, exception_at, with_indented_notes
 
 # A worker may write a file of any size. Files up to this size are parsed as a whole. Of larger files, both ends are
 # searched for the fields.
@@ -133,7 +133,6 @@ _CPP_FRAME = re.compile(r"frame #\d+: |Exception raised from .*\(most recent cal
 _CRASH = "Fatal Python error: "  # faulthandler's first line
 _OF_CRASH = re.compile(r"$|  |Extension modules: |.*\(most recent call first\):$")
 _CRASH_FRAMES = 12
-_CUT = re.compile(r"\n(\.\.\. \[\d+ bytes cut\] \.\.\.)\n")
 _CHAINED = ("During handling of the above exception", "The above exception was the direct cause")
 
 
@@ -206,4 +205,4 @@ def shortened(text: str) -> str:
         return cut(text, TRACEBACK_BYTES_MAX)
     message = cut(text[at:], TRACEBACK_BYTES_MAX // 2)
     stack = cut(text[:at], TRACEBACK_BYTES_MAX - len(message.encode()))
-    return _CUT.sub(r"\n  \1\n  ", stack) + message  # indented, so that the exception is found again
+    return with_indented_notes(stack) + message

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from rendezvousd.common.text import TRACEBACK, cut_note
+
 TAIL_BYTES = 16 << 10  # a usual traceback, and the lines around it
 HEAD_BYTES = 64 << 10  # the deepest stack, and the beginning of the message
 # To print one exception. If output pushes a traceback out later, the worker has caught the exception and gone on.
 PRINT_S = 2.0
-_MARK = b"Traceback (most recent call last)"
+_MARK = TRACEBACK.encode()
 
 
 class Tail:
@@ -36,4 +38,4 @@ class Tail:
         if not self._head or before <= 0:
             return self.last
         missing = before - len(self._head)
-        return self._head[:before] + (b"\n... [%d bytes cut] ...\n" % missing if missing > 0 else b"") + self.last
+        return self._head[:before] + (cut_note(missing).encode() if missing > 0 else b"") + self.last
