@@ -81,14 +81,14 @@ def test_the_bootstrap_store_listens_only_at_the_address_that_workers_get(jobs, 
 
 @pytest.mark.slow
 def test_a_job_trains_on_while_its_token_is_replaced(jobs: JobHarness) -> None:
-    """The old token is removed from the daemon before the nodes have the new one, which is the wrong order. One worker
-    uses the store in each step."""
+    """The old token is removed from the daemon before the nodes have the new one, which is the wrong order. The workers
+    use the store in each step."""
     served, mine = jobs.directory / "tokens", jobs.directory / "mine"
     served.write_text(f"old:node:*:{SECRET}\n")
     mine.write_text(SECRET)
     jobs.daemon(f"--token-file={served}")
     conf = {"token_file": str(mine)}
-    nodes = [jobs.launch(name, "2", conf=conf, worker=worker) for name, worker in (("a", STAND_IN), ("b", WITH_STORE))]
+    nodes = [jobs.launch(name, "2", conf=conf, worker=WITH_STORE) for name in "ab"]
     world = jobs.world(2)
     served.write_text(f"new:node:*:{NEW_SECRET}\n")
     for node in nodes:
