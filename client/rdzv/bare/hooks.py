@@ -67,8 +67,6 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
             # a warning alone is no reason for a finder that the script could notice
             is_free = len(wanted) > 1 or preloaded(stale_keys.MODULE) is not None
             hooks += [(stale_keys.MODULE, stale_keys.watch)] * is_free
-        elif place == "start":
-            _function(target)()
         elif place == "reader":
             allow = functools.partial(prctl, SET_PTRACER, ctypes.c_ulong(int(target)))
             allow()
@@ -77,10 +75,17 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
             command.before_end = functools.partial(_call_if_imported, target)
         elif place in ("before", "step"):
             hooks.append((OPTIMIZER, functools.partial(_call_at_steps, target, "pre" if place == "before" else "post")))
-        else:
+        elif place != "start":
             name, _, path = place.partition(":")
             hooks.append((name, functools.partial(_wrap, path, target)))
     _add_to_modules(hooks, preloaded)
+
+
+def call_start_hooks(wanted: Collection[str]) -> None:
+    """They import modules, so a forked worker calls them only when it gets the preloaded ones."""
+    for place, _, target in (it.partition("=") for it in wanted):
+        if place == "start":
+            _function(target)()
 
 
 def _add_to_modules(hooks: list[tuple[str, Hook]], preloaded: Callable[[str], ModuleType | None]) -> None:
@@ -176,5 +181,6 @@ if __name__ == "__main__":
     proc_title.show([os.fsencode(word) for word in sys.argv[2:]], dict(os.environb))
     COMMAND = Command(sys.argv[2:])
     add_hooks(sys.argv[1].split(","), sys.modules.get, COMMAND)
+    call_start_hooks(sys.argv[1].split(","))
     COMMAND.set_up(list(sys.path))
     COMMAND.run(PRISTINE)

@@ -42,7 +42,7 @@ if __name__ == "__main__":  # run by path: see __init__.py
         del sys.path[0]
 
 from . import prctl, proc_title
-from .hooks import add_hooks
+from .hooks import add_hooks, call_start_hooks
 from .script import Command
 from .signal_state import Given, set_for_worker
 from .warm import huge_pages
@@ -261,6 +261,7 @@ class Forked:
         _reopen_streams()
         command.set_up(path)
         hidden.open(Late(imports.importer.environment, imports.notes, self.log))
+        call_start_hooks(request.hooks)
         return command
 
     def open_channel(self, spawner: int) -> Channel:

@@ -285,6 +285,18 @@ def test_a_hook_outdates_only_the_modules_that_would_miss_it(tmp_path):
     play(story, tmp_path, "import base, names, holds; print(names.call(), holds.begin())")
 
 
+def test_a_hook_before_the_script_gets_the_preloaded_modules(tmp_path):
+    install(tmp_path, base="", user="import base", early="import base\ndef watch(): print('watching')")
+
+    async def story(node):
+        await node.run()
+        await node.learned()
+        forked = await node.run(hooks=("start=early:watch",))
+        assert (forked.stdout, forked.ran) == ("watching\nscript\n", [])
+
+    play(story, tmp_path, "import user; print('script')")
+
+
 def test_an_alias_of_an_import_reads_no_placeholder_of_that_name(tmp_path):
     install(
         tmp_path, base="dist = None", base__comm="", alias="import base.comm as dist", reads="from base import dist"
