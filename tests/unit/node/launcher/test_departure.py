@@ -7,6 +7,7 @@ import pytest
 
 from rdzv.node.launcher.rescue.departure import Departure
 from rdzv.rescue.catalogue.core.label import Label, Name
+from rdzv.rescue.catalogue.mover_calls import HandOver
 from rdzv.state.errors import Refused
 
 NAME = Name(generation=1, number=5, step=5, token="t")
@@ -31,3 +32,22 @@ def test_a_lost_node_that_returns_claims_no_loss_of_steps(is_known, is_leaving, 
     departure = Departure(process, SimpleNamespace(place=""), warnings.append, id)
     asyncio.run(deliver())
     assert ["may lose steps" in warning for warning in warnings] == ([True] if warns else [])
+
+
+def test_a_drained_node_hands_over_if_the_next_round_already_runs():
+    """The daemon has removed it by then, and names no partners."""
+
+    async def take(request):
+        return "b" if isinstance(request, HandOver) else True
+
+    async def deliver():
+        await departure.promise([(None, SHARD)], is_only_way=True)
+        departure.deliver()
+        await departure.wait()
+
+    lines = []
+    seat = SimpleNamespace(round_uid="third", is_leaving=True, partners=None)
+    process = SimpleNamespace(seat=seat, is_listening=True, has_started=True, call=take)
+    departure = Departure(process, SimpleNamespace(place=""), lines.append, lines.append)
+    asyncio.run(deliver())
+    assert lines == ["node b has taken over this node's shards up to step 5"]

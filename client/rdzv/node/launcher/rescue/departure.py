@@ -68,8 +68,6 @@ class Departure:
         """Begin to send the promised shards, because the job goes on without this node or has failed."""
         held = self._held
         self._held = ()
-        if not is_leaving and self._process.seat.partners is None:  # the node was lost, and no round expects its shards
-            to_partner = False
         if (held or (is_leaving and self._may_have_inherited())) and to_partner and self._process.is_listening:
             has_waited = is_leaving and not self._was_leaving  # hosts may have died meanwhile
             request = calls.HandOver(is_leaving=is_leaving, with_all=self.may_lack_host or has_waited)
@@ -113,15 +111,17 @@ class Departure:
         try:
             taker = await self._process.call(request)
         except Refused as why:
-            if (
-                self._is_only_way
-                and not self._bucket.place
-                and (newest is not None or not isinstance(why, calls.NoMover))
-            ):
+            has_shards = newest is not None or not isinstance(why, calls.NoMover)
+            if self._is_only_way and not self._bucket.place and has_shards and self._is_expected(request):
                 self._warn(f"cannot hand the shards of this node over to another one, so the job may lose steps: {why}")
             return
         if taker and self._is_only_way and newest is not None:
             self._inform(f"node {taker} has taken over this node's shards up to step {newest.step}")
+
+    def _is_expected(self, request: calls.HandOver) -> bool:
+        """No round waits for the shards of a node that was lost and has returned."""
+        seat = self._process.seat
+        return request.is_leaving or seat.is_leaving or self.has_promised or seat.partners is not None
 
     async def _write_copies(self, request: calls.Salvage) -> None:
         try:
