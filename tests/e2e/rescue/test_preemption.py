@@ -76,4 +76,4 @@ def test_a_requeued_job_learns_where_its_step_was_saved_and_its_success_removes_
     assert node.ends() == 0
     assert '"continues": true' in node.text()
     assert json.dumps({"trainings": trainings})[1:] in node.text()
-    assert json.loads(path.read_text())["trainings"] == [], "only its run id stays"
+    assert not path.exists(), "only a run id would stay"
