@@ -306,3 +306,17 @@ def test_a_loader_that_the_script_replaces_by_itself_is_named(job, caplog):
 
     train(make, every=0)
     assert ["cannot save this training: it gets a new loader" in it for it in lines(caplog)] == [True]
+
+
+def test_a_second_resume_has_the_sums_that_the_round_before_has_not_logged_yet(resumes_exactly):
+    import pytorch_lightning as lightning
+
+    class Rare(lightning.Callback):
+        def on_train_batch_end(self, trainer, module, outputs, batch, index):
+            if index in (0, 3):
+                module.log("rare", float(index + 1), on_step=False, on_epoch=True)
+
+        def on_train_epoch_end(self, trainer, module):
+            trainer.datamodule.total += trainer.callback_metrics["rare"].item()
+
+    resumes_exactly("epoch", (2, 3), more=[Rare()])

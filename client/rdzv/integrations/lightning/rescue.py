@@ -222,14 +222,15 @@ class LightningAdapter:
 
     def position(self) -> dict[str, Any]:
         logged = {key: _states(it) | {"_forward_cache": it._forward_cache} for key, it in self._epoch._results.items()}
+        summed = [key for key, it in self._epoch._results.items() if it.meta.on_epoch and not it.has_reset]
         return LightningPosition(
             before_step=self._before_step,
             batch=self._callback.state_dict(),
             callbacks={it.state_key: state for it in self._declaring() if (state := it.state_dict())},
             savers=self._read_savers(),
             outputs={name: it for name, it in self._outputs().items() if _is_number(it)},
-            logged=logged,
-            summed=[key for key, it in self._epoch._results.items() if it.meta.on_epoch and not it.has_reset],
+            logged=logged | self._sums,
+            summed=[*summed, *self._sums],
             metrics={name: _states(it) for name, it in self._metrics},
             has_validated=self._has_validated,
             validation=self._validation.read(self.run.observed) or None,  # `torch.load` refuses empty bytes
