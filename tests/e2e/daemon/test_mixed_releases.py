@@ -25,7 +25,7 @@ SERVED_SINCE = {
     (0, 2): ("--drain-grace=5", "--hang-timeout=600", "--on-daemon-loss=stop", "--rdzv-conf=grow=polite"),
     (0, 3): ("--health-command=true", "--node-multiple=2", "--segment-size=1"),
     (0, 7): ("--recovery=inprocess", "--late-seats"),
-    (0, 8): ("--outage-timeout=60", "--on-event=true", "--bad-hosts-file=bad-hosts"),
+    (0, 8): ("--outage-timeout=60", "--on-event=true", "--bad-hosts-file={}/bad-hosts"),
 }
 TRAINERS = ("trainer", "lightning")
 
@@ -173,6 +173,7 @@ def test_an_earlier_daemon_serves_all_options_that_it_has_served_to_any_release(
     options = [it for first, some in SERVED_SINCE.items() if not is_before(version, first) for it in some]
     if "--late-seats" in options:
         options.remove("--rescue")  # they exclude each other; `test_a_kill_is_rescued_at_an_earlier_daemon` has it
+    options = [option.format(jobs.directory) for option in options]
     endpoint = serve(jobs, *DAEMON, env=old)
     nodes = [launch(jobs, name, endpoint, *options, *STAND_IN) for name in "ab"]
     jobs.world(2)
