@@ -185,7 +185,7 @@ def test_a_later_job_gets_the_rescue_only_if_it_asks_for_the_newest(jobs, kind, 
     assert steps(jobs)[0][0] == (last if first > 1 else 1)
     assert printed(later, "starts afresh, so the rescue of step") is (first == 1)
     assert json.loads((jobs.directory / "counts").read_text()) == [2] * 96
-    assert not list(jobs.directory.rglob("*.rescue"))
+    assert any(jobs.directory.rglob("*.rescue")) is (first == 1), "the step of another run stays"
 
 
 @SLOW
