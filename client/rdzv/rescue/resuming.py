@@ -12,7 +12,7 @@ import secrets
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -39,9 +39,17 @@ from rdzv.rescue.stores.slots.finding import Resumed, Search
 from rdzv.state import exchange, meanwhile
 from rdzv.state.exchange import Exchange
 
-_used: list[Path] = []  # the stems of this process's trainings, on rank 0
-_trained: list[Path] = []  # those of them that no earlier round had finished
-_identities: list[Identity] = []  # of all its trainings, also of those without a folder
+
+@dataclass
+class _Earlier:
+    """The trainings that this process has begun. Only rank 0 notes them."""
+
+    stems: list[Path] = field(default_factory=list)
+    trained: list[Path] = field(default_factory=list)  # the stems of those that no earlier round had finished
+    identities: list[Identity] = field(default_factory=list)  # also of those without a folder
+
+
+_earlier = _Earlier()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -130,7 +138,7 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
     patience = Patience(ranks)
     chosen = patience.search(lambda: _Attempt(ranks, request, launchers, patience).run(identity))
     if identity is not None:
-        _identities.append(identity)
+        _earlier.identities.append(identity)
     return chosen
 
 
@@ -142,7 +150,7 @@ class _Attempt:
         self._request = request
         self._launchers = launchers
         self._patience = patience
-        self._records = records_search.search(ranks, (request.home, request.output), _used, patience.say)
+        self._records = records_search.search(ranks, (request.home, request.output), _earlier.stems, patience.say)
         self._places = places.places_of(request.home, self._records.away)
 
     def run(self, identity: Identity | None) -> Chosen:
@@ -150,7 +158,7 @@ class _Attempt:
             found = None if identity is None else _recognise(self._request, identity, self._records, self._launchers)
         told = doubt = None
         if found is not None:
-            doubt = waiting.about_records(self._records.doubts, found.match, has_trained=bool(_trained))
+            doubt = waiting.about_records(self._records.doubts, found.match, has_trained=bool(_earlier.trained))
         self._patience.weigh(doubt)
         if found is not None and found.stem is not None:
             was_alone = len(found.fields.get("launchers", ())) < 2
@@ -254,21 +262,20 @@ class _Attempt:
 
 
 def _recognise(request: Request, identity: Identity, found: Records, launchers: Sequence[str]) -> _Found:
-    for folder in map(found.away.folder, _used):  # the script has given up one that it has not finished
+    for folder in map(found.away.folder, _earlier.stems):  # the script has given up one that it has not finished
         if (fields := folder.read()) and not fields.get("has_ended"):
             with suppress(OSError):
                 folder.write(**fields | {"has_ended": True})
     found.by_stem = {stem: fields for stem, fields in found.by_stem.items() if not _is_deleted(stem, found, identity)}
     old = Folder(Path(os.path.realpath(request.output), HIDDEN, request.old_name))
-    is_old = old.stem not in _used and "identity" not in old.read() and (old.read() or os.path.exists(old.file(".pt")))
-    is_old = is_old and not privacy.is_of_stranger(old.stem.parent)
+    is_old = old.stem not in _earlier.stems and _has_files_of_release_0_4(old)
     asked = _asked(request, is_needed=bool(found.by_stem or is_old))
-    began_with = [found.away.folder(stem).read().get("identity", {}).get("weights") for stem in _trained]
+    began_with = [found.away.folder(stem).read().get("identity", {}).get("weights") for stem in _earlier.trained]
     known = recognition.not_passed(identity, found.known(launchers), began_with)
     within = [training for training in known if found.kin_of(Path(training.name)) is not Kin.ELSEWHERE]
     match = recognition.recognise(identity, within, asks_newest=asked.is_newest)
-    earlier = (it for it in known if not it.is_of_this_submission and not it.is_named)
-    others = [Path(it.name) for it in earlier if recognition.could_continue(identity, it)]
+    of_other_jobs = (it for it in known if not it.is_of_this_submission and not it.is_named)
+    others = [Path(it.name) for it in of_other_jobs if recognition.could_continue(identity, it)]
     new = _Found(identity=identity, asked=asked, fields={}, match=match, others=others, is_blind=bool(found.doubts))
     if match.is_same and match.known is not None:
         stem = Path(match.known.name)
@@ -277,6 +284,13 @@ def _recognise(request: Request, identity: Identity, found: Records, launchers: 
         match = Match(known=None, is_same=True, is_own=recalling.kin_of(found.present, old.stem, old.read()).goes_on)
         return _Found(identity=identity, asked=asked, stem=old.stem, fields=old.read(), match=match)
     return new
+
+
+def _has_files_of_release_0_4(folder: Folder) -> bool:
+    fields = folder.read()
+    if "identity" in fields or not (fields or os.path.exists(folder.file(".pt"))):
+        return False
+    return not privacy.is_of_stranger(folder.stem.parent)
 
 
 def _is_deleted(stem: Path, found: Records, identity: Identity) -> bool:
@@ -321,9 +335,9 @@ def _states(folder: Folder | None, found: _Found, snapshot: Resumed | None) -> _
 def _announce(folder: Folder, request: Request, found: _Found, states: _States) -> Chosen:
     chosen = states.chosen
     is_own = found.match.is_own and found.stem is not None
-    _used.append(folder.stem)
+    _earlier.stems.append(folder.stem)
     if not (is_own and found.fields.get("has_ended")):
-        _trained.append(folder.stem)
+        _earlier.trained.append(folder.stem)
     _explain_new(folder, request, found)
     _explain(request, found, states.asked, states.saved, chosen, states.snapshot)
     stale_value = take_stale_value(folder, None if chosen is None else chosen.step)
@@ -372,7 +386,7 @@ def _first_record(
     fields |= {"has_ended": chosen is not None and chosen.is_final}
     is_blind = found.is_blind or old.get("is_blind", False)
     fields |= {"is_blind": is_blind and not requests.has_gone_back(states.asked, states.saved)}
-    if recognition.has_twin(found.identity, _identities):
+    if recognition.has_twin(found.identity, _earlier.identities):
         fields["has_twin"] = True
     if home.is_local:
         fields["is_local"] = True

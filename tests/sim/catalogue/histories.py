@@ -77,8 +77,7 @@ class History:
 
     def play(self):
         with tempfile.TemporaryDirectory() as top, pytest.MonkeyPatch.context() as patch:
-            for name in ("_used", "_trained", "_identities"):
-                patch.setattr(resuming, name, None)
+            patch.setattr(resuming, "_earlier", None)
             patch.setattr(bringing, "_brought", None)
             with Machines(Path(top).resolve(), patch, self._faults) as self.machines:
                 for number, submission in enumerate(self._submissions):

@@ -94,7 +94,8 @@ class Job:
             for rank, host in enumerate(self._hosts):
                 self._cut_off(host.name, rank, planned)
                 host.seat(self, number, self._hosts)
-            resuming._used, resuming._trained, resuming._identities, bringing._brought = [], [], [], set()
+            resuming._earlier = resuming._Earlier()
+            bringing._brought = set()
             self._alerts = len(self._machines.alerts)
             self._lines = len(self._machines.lines)
             ranks_in_turn.run(self._hosts, lambda ranks, planned=planned: self._script(ranks, planned))

@@ -137,9 +137,7 @@ class Job:
             (run, "before_next", []),
             (calls, "_numbers", defaultdict(count)),
             (run, "_calls", Counter()),
-            (resuming, "_used", []),
-            (resuming, "_trained", []),
-            (resuming, "_identities", []),
+            (resuming, "_earlier", resuming._Earlier()),
         ):
             self._monkeypatch.setattr(module, name, value)
 

@@ -67,9 +67,7 @@ def worker(tmp_path, monkeypatch):
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(launcher_link, "_worker", launcher_link._Worker())
     monkeypatch.setattr(run, "before_next", [])
-    monkeypatch.setattr(resuming, "_used", [])
-    monkeypatch.setattr(resuming, "_trained", [])
-    monkeypatch.setattr(resuming, "_identities", [])
+    monkeypatch.setattr(resuming, "_earlier", resuming._Earlier())
     (tmp_path / "out").mkdir()
     yield Worker(tmp_path / "out/ckpt.pt", Channel(ours))
     while driver._drivers:

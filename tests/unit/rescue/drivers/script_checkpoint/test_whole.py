@@ -493,7 +493,7 @@ def resume(worker, content):
     torch.save(header | {"ranks": [{}], "weights": torch.ones(9000)} | (content if type(content) is dict else {}), path)
     if callable(content):
         content(path)
-    resuming._used.clear()
+    resuming._earlier.stems.clear()
     return begin_run(worker)
 
 
@@ -518,8 +518,7 @@ def test_a_new_training_does_not_get_the_end_of_one_that_the_script_has_skipped(
 
     (ended := begin("low-relu")).record.end("")
     interrupted = begin("high")
-    monkeypatch.setattr(resuming, "_used", [])
-    monkeypatch.setattr(resuming, "_trained", [])
+    monkeypatch.setattr(resuming, "_earlier", resuming._Earlier())
     assert begin("high").folder.stem == interrupted.folder.stem
     assert begin("low-tanh").folder.stem != ended.folder.stem
 
