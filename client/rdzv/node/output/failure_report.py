@@ -14,7 +14,7 @@ from rdzv.compat import debug_log
 from rdzv.compat.swallowed import log_swallowed
 from rdzv.secondary import ESCAPE, RANK_PREFIX, looks_like_victim
 from rendezvousd.common.model import LIBRARIES
-from rendezvousd.common.text import TRACEBACK, cut, exception_at, with_indented_notes
+from rendezvousd.common.text import TRACEBACK, cut, cut_note, exception_at, with_indented_notes
 
 # A worker may write a file of any size. Files up to this size are parsed as a whole. Of larger files, both ends are
 # searched for the fields.
@@ -67,7 +67,7 @@ def _read_ends(path: str | os.PathLike[str]) -> str:
         tail = file.read(READ_BYTES_MAX // 2)
     cut_bytes = status.st_size - READ_BYTES_MAX
     # Plain text, which is never valid JSON, so it is not mistaken for a whole report.
-    return (head + f"\n[{cut_bytes} bytes cut]\n".encode() + tail).decode("utf-8", "backslashreplace")
+    return (head + cut_note(cut_bytes).encode() + tail).decode("utf-8", "backslashreplace")
 
 
 def _report(data: Any, text: str) -> ErrorReport:

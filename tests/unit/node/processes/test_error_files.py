@@ -105,6 +105,11 @@ def test_a_file_in_another_format_is_shown_unchanged(tmp_path: Path, content: ob
     assert report.timestamp == 0
 
 
+def test_the_note_of_a_huge_file_also_counts_the_bytes_that_were_not_read(tmp_path: Path) -> None:
+    (path := tmp_path / "error.json").write_text("x" * 3 * READ_BYTES_MAX)
+    assert f"[{3 * READ_BYTES_MAX - MESSAGE_BYTES_MAX} bytes cut]" in read_error_file(path).message
+
+
 def test_a_huge_report_keeps_its_beginning_and_end(tmp_path: Path) -> None:
     """A message may hold a whole tensor. Both copies of it are cut, and the file is not read whole."""
     noise = "0.123, " * (READ_BYTES_MAX // 4)
