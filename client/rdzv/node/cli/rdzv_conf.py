@@ -167,6 +167,10 @@ def known_keys() -> tuple[str, ...]:
     return (*KEYS, *TORCH_STORE, *_WITHOUT_EFFECT)
 
 
+def is_file_key(name: str) -> bool:
+    return name in CONF or name in ETCD_FILES
+
+
 def split_pairs(text: str) -> list[tuple[str, str]]:
     """Return the keys with the texts of their values. Raises ValueError."""
     if not _unquoted(text):

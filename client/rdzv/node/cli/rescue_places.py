@@ -41,8 +41,13 @@ def rescue_places(line: CommandLine) -> RescuePlaces:
     return RescuePlaces(rescue_bucket=bucket, rescue_from_bucket=name)
 
 
+def is_url(text: str) -> bool:
+    """A bucket's URL with too few slashes counts too, so that it gets an error and does not become a folder."""
+    return "://" in text or text.startswith(("s3:", "gs:", "az:"))
+
+
 def _of_directory(given: Given) -> RescuePlaces:
-    if "://" in given.text or given.text.startswith(("s3:", "gs:", "az:")):
+    if is_url(given.text):
         return RescuePlaces(rescue_bucket=_url(given))
     if os.path.isfile(given.text):
         given.refuse("expected a folder, or the URL of a bucket")

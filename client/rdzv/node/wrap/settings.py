@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from rdzv.node.cli.arguments import CommandLine, UsageError
 from rdzv.node.cli.option_table import ARGUMENTS
 from rdzv.node.cli.options import check_alone
+from rdzv.node.cli.rdzv_conf import is_file_key, split_pairs
+from rdzv.node.cli.rescue_places import LATEST, is_url
 from rdzv.node.wrap import link
 
 ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -43,9 +45,9 @@ def settings_of(line: CommandLine, environ: Mapping[str, str]) -> Settings:
     stops = {*ENDING, *named}.difference(_FOR_WORKERS)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # as under nohup
         stops.discard(signal.SIGHUP)
-    # The launcher reads the PET_ variables itself. The command may change its directory before.
+    # The launcher reads the PET_ variables itself.
     options = {
-        dest: os.path.abspath(given.text) if ARGUMENTS[dest].value in ("DIR", "PATH") and given.text else given.text
+        dest: _with_absolute_paths(dest, given.text)
         for dest, given in line.given.items()
         if given.source.startswith("--") and dest != "wrap"
     }
@@ -59,6 +61,15 @@ def settings_of(line: CommandLine, environ: Mapping[str, str]) -> Settings:
         address=f"rdzvrun-wrap-{os.urandom(8).hex()}",
         secret=os.urandom(16).hex(),
     )
+
+
+def _with_absolute_paths(dest: str, text: str) -> str:
+    """The command may change its directory before the launch."""
+    if dest == "rdzv_conf":
+        return ",".join(f"{key}={os.path.abspath(it) if is_file_key(key) else it}" for key, it in split_pairs(text))
+    forms = (ARGUMENTS[dest].value or "").split("|")
+    is_other_form = ("URL" in forms and is_url(text)) or (LATEST in forms and text == LATEST)
+    return os.path.abspath(text) if text and forms[0] in ("DIR", "PATH") and not is_other_form else text
 
 
 def drain_signals(line: CommandLine) -> set[signal.Signals]:

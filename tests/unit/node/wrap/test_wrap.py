@@ -148,6 +148,7 @@ def test_workers_get_the_python_that_they_would_have_had() -> None:
         ("--rescue-interval=0 --wrap true", "it is for --rescue"),
         ("--rescue-write-interval=60 --wrap true", "it is for --rescue"),
         ("--rescue-dir=x --wrap true", "it is for --rescue"),
+        ("--rdzv-conf=token_file --wrap true", "is not key=value"),
     ],
 )
 def test_bad_input_is_refused_before_the_command_starts(line: str, text: str) -> None:
@@ -159,6 +160,25 @@ def test_the_settings_have_our_flags_and_the_signals_to_forward() -> None:
     found = settings("--log-dir=logs --drain-signals=USR1 --wrap true --rescue", PET_NNODES="2")
     assert found.options == {"log_dir": os.path.abspath("logs"), "drain_signals": "USR1"}
     assert (signal.SIGUSR1 in found.stop_signals, found.other_signals) == (True, [signal.SIGUSR2])
+
+
+@pytest.mark.parametrize(
+    ("given", "inherited"),
+    [
+        ("--rescue-dir=kept", "{}/kept"),
+        ("--rescue-dir=latest", "{}/latest"),
+        ("--rescue-dir=s3://bucket/kept", "s3://bucket/kept"),
+        ("--rescue-from=training", "{}/training"),
+        ("--rescue-from=latest", "latest"),
+        ("--rdzv-conf=join_timeout=9,token_file=token", "join_timeout=9,token_file={}/token"),
+    ],
+)
+def test_our_paths_outlast_a_change_of_the_commands_directory(tmp_path, monkeypatch, given, inherited):
+    monkeypatch.chdir(tmp_path)
+    for name in ("training.json", "token"):
+        (tmp_path / name).write_text("{}")
+    dest = given[2:].partition("=")[0].replace("-", "_")
+    assert settings(f"--rescue {given} --wrap true").options[dest] == inherited.format(tmp_path)
 
 
 @pytest.mark.parametrize("before", [{}, {"PYTHONPATH": "a::b"}])
