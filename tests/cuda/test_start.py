@@ -2,6 +2,7 @@
 
 import json
 import os
+from ctypes.util import find_library
 from pathlib import Path
 
 import pytest
@@ -126,3 +127,23 @@ def test_the_zygote_does_not_keep_nvml_initialised(jobs, stand_ins):
     node = jobs.run("a", "--start-method=zygote", "--preload=asks", "--preload-later=", worker, env=env)
     assert node.ends() == 0
     assert f"preloaded True True error {NVML_UNINITIALIZED} GPUs 8" in node.text()
+
+
+ASKS_WITHOUT_DRIVER = """
+import asks, os, torch
+print("preloaded", asks.PID != os.getpid(), "GPU", asks.HAS_GPU)
+torch.zeros(1).cuda()
+"""
+
+
+@pytest.mark.skipif(find_library("cuda") is not None, reason="needs a machine without NVIDIA's driver")
+def test_a_module_that_asks_for_gpus_does_not_hide_the_lack_of_a_driver(jobs):
+    """torch would take a forked worker for one whose parent has initialised CUDA."""
+    (site := jobs.directory / "site-packages").mkdir()
+    (site / "asks.py").write_text("import os, torch\nPID, HAS_GPU = os.getpid(), torch.cuda.is_available()\n")
+    options = ("--start-method=zygote", "--preload=asks", "--preload-later=")
+    node = jobs.run("a", *options, script(jobs, ASKS_WITHOUT_DRIVER), env={"PYTHONPATH": python_path(site)})
+    assert node.ends() == 1
+    assert "preloaded True GPU False" in node.text()
+    assert "Found no NVIDIA driver" in node.text()
+    assert not node.printed("initialises CUDA")

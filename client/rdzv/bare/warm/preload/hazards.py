@@ -81,6 +81,8 @@ class Hazards(Observer):
         hooks.spy_method(threading.Thread, "start", lambda _: self._prevent(process_state.starts_threads(1)))
         if "_cuda_init" in namespace(torch := sys.modules.get("torch._C")):  # the workers may need all of the GPU
             hooks.spy(torch, "_cuda_init", lambda: self._prevent(process_state.USES_CUDA))
+            # Without a driver, torch asks CUDA in place of NVML, and then blames the fork for each error of CUDA.
+            hooks.spy(torch, "_cuda_getDeviceCount", lambda: 0 if process_state.lacks_cuda_driver() else None)
 
     # ------------------------------------------------------------------------------------------------ calls
 

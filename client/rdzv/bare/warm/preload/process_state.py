@@ -89,6 +89,17 @@ def has_cuda() -> bool:
         return False
 
 
+def lacks_cuda_driver() -> bool:
+    """Return whether torch is built for CUDA, and not for ROCm, on a machine without NVIDIA's driver."""
+    if not sys.modules["torch"].version.cuda:
+        return False
+    try:
+        ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return True
+    return False
+
+
 def descriptors() -> set[str]:
     return set(os.listdir("/proc/self/fd"))
 
