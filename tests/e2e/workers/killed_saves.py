@@ -4,6 +4,7 @@ After step N each weight is N, so a rank can check what it has loaded. The ranks
 """
 
 import contextlib
+import gc
 import importlib
 import itertools
 import logging.handlers
@@ -271,6 +272,7 @@ def main():
     for name in ("torch._dynamo", "deepspeed") if framework != "dcp" else ():  # each rank would import these
         with contextlib.suppress(ImportError):
             importlib.import_module(name)
+    gc.freeze()  # DeepSpeed collects several times at its start, and would copy all imported modules into each rank
     skipped = logging.handlers.BufferingHandler(10**6)
     logging.getLogger("rdzv").addHandler(skipped)
     for number in itertools.count(1):
