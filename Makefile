@@ -241,7 +241,8 @@ WITH_PACKAGES = PYTHONPATH='$(abspath $(NEW_TORCH)):$(abspath build/packages)'
 
 test-packages: $(VENV)/.installed-packages newest-torch build/frameworks/.installed build/torchtitan-0.4/.installed  ## compare the learned packages in forked workers and in new Pythons
 	$(WITH_PACKAGES) $(PYTEST) --no-skips tests/e2e/bare/test_learned_packages.py tests/chaos/test_month.py \
-	  tests/e2e/rescue/test_shards.py::test_seeded_faults_change_no_training_of_torchtitan
+	  tests/e2e/rescue/test_shards.py::test_seeded_faults_change_no_training_of_torchtitan \
+	  $(foreach name,timm torchtitan,'tests/e2e/api/test_killed_saves.py::test_no_finished_save_is_lost_and_no_torn_one_is_loaded[$(name)-30]')
 	$(PYTEST) --no-skips tests/e2e/rescue/test_layouts.py
 
 test-wheel: $(VENV)/.installed  ## build the packages, install them in a new environment, and run the tests there
