@@ -76,7 +76,7 @@ class Index:
         for row in (row for row in self.rows if row.job in jobs):
             with suppress(FileNotFoundError):  # its job has just succeeded
                 stem = b"" if row.key == NONE else self._storage.get(str(row), range(PATH_BYTES_MAX))
-                if not stem or (_STEM.fullmatch(os.fsdecode(stem)) and key_of(os.fsdecode(stem)) == row.key):
+                if row.key == NONE or (_STEM.fullmatch(os.fsdecode(stem)) and key_of(os.fsdecode(stem)) == row.key):
                     found.append(StoredTraining(stem=stem, job=row.job, run=row.run, renewed_at=self._renewed_at(row)))
         return found
 
@@ -91,7 +91,9 @@ class Index:
 
     def _add(self, key: str, owner: Owner, chain: str, content: bytes) -> None:
         new = Row(key, owner.job, owner.lineage or NONE, chain, str(time.time_ns()), owner.run)
-        if not any(row._replace(time=new.time) == new for row in self.rows):
+        earlier = (row for row in self.rows if row._replace(time=new.time) == new)
+        # A write that has failed may have left an empty row.
+        if not any(self._storage.get(str(row), range(PATH_BYTES_MAX)) == content for row in earlier):
             self._storage.put(str(new), content)
 
 
