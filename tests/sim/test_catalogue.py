@@ -25,11 +25,12 @@ from rdzv.rescue.stores.slots import pace, writes
 from tests.mutations import mutated
 from tests.sim.catalogue.histories import HISTORIES, PLACES, History, all_calls, down, drawn, job
 from tests.sim.catalogue.jobs import CRASH, DEATH, FIRST_DEATH, GOES_ON, KILL, LEAVE, LINGERS, NOTICE, SUCCESS, Round
-from tests.sim.catalogue.storage import HANGS, KINDS, Fault
+from tests.sim.catalogue.storage import HANGS, KINDS, LONG_OUTAGE, SHORT_OUTAGE, Fault
 from tests.slow import HUNT, SEED, deep, slow
 
 PAIRS = 40  # for each history and place
 FIRST_PROBE = 11  # the number of the call by which a worker first tries `--rescue-dir`
+BEFORE_RECORD_OF_SHARDS = 44, 64  # calls of rank 0: before it writes the first record, and after that
 
 
 @pytest.mark.parametrize("name", HISTORIES)
@@ -85,6 +86,14 @@ def test_a_training_whose_record_has_died_with_its_host_gets_no_step_of_the_next
     assert "it comes earlier in the script" in unused
     with mutated(recognition.has_twin, "any(", "False and any("), pytest.raises(AssertionError, match="Own run"):
         History(requeued, "folder", [first_probe]).play()
+
+
+@pytest.mark.parametrize("kind", [SHORT_OUTAGE, LONG_OUTAGE])
+@pytest.mark.parametrize("call", BEFORE_RECORD_OF_SHARDS)
+def test_a_record_that_the_folder_has_not_taken_outlives_the_host_of_rank_0(call, kind):
+    restarts = [job(Round(3, KILL), Round(3, FIRST_DEATH), Round(1, NOTICE))]
+    history = History(restarts, "folder", [Fault("job0-0", call, kind)], has_draws=False).play()
+    assert history.resumed[:3] == [0, 3, 6]
 
 
 @pytest.mark.parametrize("options", [{}, {"takes_latest": True}])

@@ -6,7 +6,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from rdzv.rescue.catalogue import errands
 from rdzv.rescue.catalogue.errands import Append, Delete, Errand, Put
@@ -67,6 +67,10 @@ class Clerk:
         with self._changed:
             return {ending: content for (of, ending), content in self._remembered.items() if of == stem}
 
+    def is_unwritten(self, stem: bytes, ending: str) -> bool:
+        with self._changed:
+            return (stem, ending) in self._unwritten()
+
     def begin_round(self) -> None:
         self._is_new_round = True
 
@@ -78,8 +82,7 @@ class Clerk:
 
         with self._changed:
             self._drop_stale()
-            rows = (self._running, *self._waiting.values(), *self._failed.values())
-            if not has_any((row[-1].stem, row[-1].ending) for row in rows if row and isinstance(row[-1], Put | Append)):
+            if not has_any(self._unwritten()):
                 return
             if not self.settle(seconds) or has_any(self._failed):
                 raise Unreachable(f"its side files cannot be written to {os.path.dirname(os.fsdecode(stem))}")
@@ -89,6 +92,10 @@ class Clerk:
         with self._changed:
             for file in [file for file in self._remembered if key_of(os.fsdecode(file[0])) == training]:
                 del self._remembered[file]
+
+    def _unwritten(self) -> Iterator[_File]:
+        rows = (self._running, *self._waiting.values(), *self._failed.values())
+        return ((row[-1].stem, row[-1].ending) for row in rows if row and isinstance(row[-1], Put | Append))
 
     def _drop_stale(self) -> None:
         """A resume may need the failed errands of the last round. Once it trains, other nodes may write those files."""

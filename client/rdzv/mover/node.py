@@ -125,8 +125,14 @@ class Node:
         if not only_steps and key_of(os.fsdecode(stem)) in self.unshared:
             self.require_settled(stem)
             collector.read_files()
-        record = self.clerk.remembered(stem).get(".json") if 0 in self.seat.ranks else None
+        has_record = 0 in self.seat.ranks and (collector.has_files or self.clerk.is_unwritten(stem, ".json"))
+        record = self.clerk.remembered(stem).get(".json") if has_record else None
         return collector.collect(self._step_files.values(), record)
+
+    def remembered(self, stem: bytes) -> dict[str, bytes]:
+        """See `posting.remembered`."""
+        sent = self.bundles.best(key_of(os.fsdecode(stem)), 0)
+        return sent.contents_of(lambda ending: ending == ".json") | self.clerk.remembered(stem)
 
     def keep_records(self, stem: bytes, seat: Enter, *, only_steps: bool = False) -> tuple[RecordsLabel, Bundle]:
         """The same with their label. This node keeps them too, because its own ranks go back with the others."""

@@ -129,12 +129,13 @@ class Collector:
     def collect(self, fds: Iterable[int], record: bytes | None = None) -> Bundle:
         """Return the files that were read last, with the present records of steps. This reads no disk.
 
-        `fds`: the workers' files with the records of their steps. `record`: a newer one of the training.
+        `fds`: the workers' files with the records of their steps. `record`: one of the training that is newer than
+        its file.
         """
         with self._lock:
             files = self._files or Bundle()
             bundle = Bundle(dict(files.index), dict(files.chunks), files.is_partial)
-            if record is not None and self.has_files:
+            if record is not None:
                 bundle.add(".json", record)
             self._add_steps(bundle, fds)
             return bundle

@@ -76,7 +76,7 @@ class Service:
             calls.ShowLife: lambda request, call: self._asked(call).show_life(request.training),
             calls.Sweep: self._sweep,
             calls.Settle: lambda request, _: self.node.clerk.settle(request.seconds),
-            calls.Remembered: lambda request, _: self.node.clerk.remembered(request.stem),
+            calls.Remembered: lambda request, _: self.node.remembered(request.stem),
         }
 
     def execute(self, envelope: calls.Envelope, call: Call) -> object:

@@ -18,7 +18,7 @@ from rdzv.rescue.catalogue.core.entries import Answer, Doubt
 from rdzv.rescue.catalogue.core.owner import Kin, Listed
 from rdzv.rescue.catalogue.core.recognition import Identity, Known
 from rdzv.rescue.catalogue.places import disk, place, privacy
-from rdzv.rescue.catalogue.places.folder import Folder, parse, stamp_of, stems_in
+from rdzv.rescue.catalogue.places.folder import Damaged, Folder, parse, stamp_of, stems_in
 from rdzv.rescue.files import places
 from rdzv.rescue.files.places import Away
 from rdzv.rescue.identity.record import checkpoints_in
@@ -100,11 +100,12 @@ def search(ranks: Exchange, outputs: Iterable[Path], used: Collection[Path], say
     if exchange.rank() == 0:
         stems = [stem for stem in _stems(found, outputs) if stem not in used]
         answers = {stem: found.away.ask(stem, partial(recalling.record_of, Folder(stem), say)) for stem in stems}
-    listed = (stem for stem in found.present.trainings if stem in answers)
-    lent = _borrow(ranks, [stem for stem in listed if "identity" not in (answers[stem].value or {})], found.away)
+    listed = {str(stem): answers[stem].value or {} for stem in found.present.trainings if stem in answers}
+    lent = _borrow(ranks, listed, "identity", partial(_as_this_node_has_it, found.away))
+    lent |= _borrow(ranks, listed | lent, "has_shards", _remembered)
     for stem, answer in answers.items():
         found.by_stem[stem] = lent.get(str(stem)) or answer.value or {}
-        if str(stem) in lent and answer.doubt is None:  # this node lacks the mount
+        if str(stem) in lent and answer.doubt is None:  # this node lacks the mount, or a write has failed
             with suppress(OSError):
                 privacy.make(stem.parent)
                 Folder(stem).put(".json", lent[str(stem)])
@@ -140,16 +141,26 @@ def _stems(found: Records, outputs: Iterable[Path]) -> tuple[Path, ...]:
     return job.in_use(sorted(stems))
 
 
-def _borrow(ranks: Exchange, lacking: list[Path], away: Away) -> Mapping[str, dict[str, Any]]:
-    """Return those records of a shared folder that rank 0 lacks, and another node sees or a mover remembers."""
-    lacking = ranks.of_rank_0(lacking)
+def _borrow(
+    ranks: Exchange, records: Mapping[str, dict[str, Any]], key: str, read: Callable[[Path], dict[str, Any]]
+) -> dict[str, dict[str, Any]]:
+    """Return another node's version of those records that lack this key on rank 0."""
+    lacking = ranks.of_rank_0([stem for stem, record in records.items() if key not in record])
     if not lacking:
         return {}
-    own = {}
-    for stem in lacking if places.is_first_on_node() else ():
-        record = away.folder(stem).read()
-        if away.doubt_about(stem) and (content := posting.remembered(os.fsencode(stem)).get(".json")):
-            own[str(stem)] = parse(content)
-        elif "identity" in record and not record.get("is_local"):
-            own[str(stem)] = record
+    own = {stem: record for stem in lacking if places.is_first_on_node() and key in (record := read(Path(stem)))}
     return dict(json.loads(ranks.first(json.dumps(own) if own else "") or "{}"))
+
+
+def _as_this_node_has_it(away: Away, stem: Path) -> dict[str, Any]:
+    if away.doubt_about(stem):
+        return _remembered(stem)
+    record = Folder(stem).read()
+    return {} if record.get("is_local") else record
+
+
+def _remembered(stem: Path) -> dict[str, Any]:
+    """The host of rank 0 may have died before the folder has taken its record."""
+    with suppress(KeyError, Damaged):
+        return parse(posting.remembered(os.fsencode(stem))[".json"])
+    return {}

@@ -377,11 +377,7 @@ def _first_record(
     owner = recalling.seeker_of(present).owner.succeeding(Owner.of(old), has_resumed=goes_on)
     fields = {key: old[key] for key in kept} | vars(owner)
     fields |= {"identity": found.identity.to_json(), "owner": states.owner, "origin": states.origin}
-    fields |= {
-        "launchers": launchers,
-        "token": folder.read().get("token", old.get("token", "")),
-        "used_ns": time.time_ns(),
-    }
+    fields |= {"launchers": launchers, "token": folder.token or old.get("token", ""), "used_ns": time.time_ns()}
     fields |= {"resumed": chosen.step if chosen is not None and present.is_try else None}
     fields |= {"has_ended": chosen is not None and chosen.is_final}
     is_blind = found.is_blind or old.get("is_blind", False)

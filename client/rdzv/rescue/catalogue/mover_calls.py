@@ -68,7 +68,7 @@ class RecordsLabel(Struct, frozen=True, kw_only=True):
     launcher: str
     first_rank: int
     workers: int
-    has_files: bool  # False: the nodes share their folder, so there are only records of steps
+    has_files: bool  # False: the folder is shared, so there are only records of steps, and a record that it lacks
 
     @property
     def ranks(self) -> range:

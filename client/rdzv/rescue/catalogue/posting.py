@@ -85,7 +85,7 @@ def settle() -> None:
 
 
 def remembered(stem: bytes) -> dict[str, bytes]:
-    """Return the small files that this node's workers have put, by their endings."""
+    """Return the small files that this node's workers have put, and a record that rank 0 has sent, by their endings."""
     if (mover := clerk()) is not None:
         with suppress(Refused):
             return mover.call(Remembered(stem))

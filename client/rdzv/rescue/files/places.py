@@ -105,7 +105,7 @@ def agree(ranks: Exchange, stems: Sequence[Path | None], *, takes_rank_0s: bool)
         if first is None or not token:
             continue
         paths = [*([first] if takes_rank_0s else []), *([stem.with_name(first.name)] if stem is not None else [])]
-        found = next((it for it in map(Folder, paths) if it.read().get("token") == token), None)
+        found = next((Folder(it, token=token) for it in paths if Folder(it).read().get("token") == token), None)
         if ranks.all(found is not None):
             if first.parent.name == HIDDEN:
                 unlisted.hide(HIDDEN)

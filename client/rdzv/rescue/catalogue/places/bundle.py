@@ -5,7 +5,7 @@ They are cut into chunks that their checksums name, so only the end of a growing
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 
 from rdzv.rescue.catalogue.mover_calls import CHUNK_BYTES
@@ -50,10 +50,10 @@ class Bundle:
 
     def steps_of(self, ranks: Container[int]) -> dict[str, bytes]:
         """Return only the records of steps."""
-        part = self.part(ranks)
-        return Bundle(
-            {ending: row for ending, row in part.index.items() if ending.startswith(".steps-")}, part.chunks
-        ).contents()
+        return self.part(ranks).contents_of(lambda ending: ending.startswith(".steps-"))
+
+    def contents_of(self, is_wanted: Callable[[str], bool]) -> dict[str, bytes]:
+        return Bundle({ending: row for ending, row in self.index.items() if is_wanted(ending)}, self.chunks).contents()
 
     def contents(self) -> dict[str, bytes]:
         return {ending: b"".join(self.chunks[checksum] for checksum in row) for ending, row in self.index.items()}

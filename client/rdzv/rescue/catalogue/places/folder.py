@@ -114,10 +114,14 @@ class Folder:
     `stem` is the path of the files without their endings. It also names the training to the launcher.
     """
 
-    def __init__(self, stem: Path, *, is_away: bool = False) -> None:
-        """`is_away`: its file server does not answer. All paths then lead nowhere, so that no call hangs there."""
+    def __init__(self, stem: Path, *, is_away: bool = False, token: str = "") -> None:
+        """`is_away`: its file server does not answer. All paths then lead nowhere, so that no call hangs there.
+
+        `token`: all ranks of this round have seen it in the record.
+        """
         self.stem = stem
         self.is_away = is_away
+        self.token = token
 
     def file(self, ending: str) -> Path:
         return Path(os.devnull if self.is_away else self.stem.parent, self.stem.name + ending)

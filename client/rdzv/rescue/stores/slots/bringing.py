@@ -101,13 +101,13 @@ def _from_peers(stem: Path, label: RecordsLabel, sources: list[Any]) -> list[Dou
 
     def bring(peer: Peer) -> None:
         contents = remote.call(FetchRecords(source=peer, records=label, rank=exchange.rank()))
-        _restore(stem, contents, of_node=is_foreign and places.is_first_on_node(), of_rank=is_foreign)
+        _restore(stem, contents, of_node=takes_files and places.is_first_on_node(), of_rank=takes_files)
 
     present = job.present()
-    is_foreign = label.launcher != present.launcher
+    takes_files = label.has_files and label.launcher != present.launcher
     peers = sorted(filter(None, map(remote.peer_from_fields, sources)), key=lambda peer: peer != present.peer)
     doubts = _until_answered(f"fetch the records of rank {exchange.rank()}", (partial(bring, peer) for peer in peers))
-    return doubts if label.has_files and is_foreign else []
+    return doubts if takes_files else []
 
 
 def _record_from_bucket(stem: Path) -> list[Doubt]:
