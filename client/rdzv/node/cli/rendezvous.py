@@ -40,7 +40,7 @@ def with_place(options: Described, line: CommandLine, environ: Mapping[str, str]
             if dest in line.given
         ]
         given = one_address(line.given["rdzv_endpoint"], notes, has_port=True)
-        if conf.torch_store.get("store_type") == "file" and "/" in endpoints and "://" not in endpoints:
+        if is_file_store(endpoints, conf.torch_store):
             path = os.path.abspath(endpoints)
             # torchrun may have left its file there
             return replace(options, arbiter=Folder(f"{path}.d" if os.path.isfile(path) else path))
@@ -51,6 +51,11 @@ def with_place(options: Described, line: CommandLine, environ: Mapping[str, str]
             return replace(found, maybe_etcd=given.read(quoting(lambda text: _torchs_etcd(text, conf.torch_store))))
         return found
     return _at_master(options, line, environ, notes)
+
+
+def is_file_store(endpoint: str, keys: Mapping[str, str]) -> bool:
+    """Return whether `--rdzv-endpoint` is a path, as for torchrun's file store. `keys`: of `--rdzv-conf`."""
+    return keys.get("store_type") == "file" and "/" in endpoint and "://" not in endpoint
 
 
 def _torchs_etcd(text: str, keys: Mapping[str, str]) -> Etcd | None:

@@ -32,7 +32,7 @@ def rescue_places(line: CommandLine) -> RescuePlaces:
     given = line.given["rescue_from"]
     if os.path.isfile(f"{path}.json"):
         return places._replace(rescue_from=os.path.realpath(path))
-    bucket, _, name = (_url(given) if "://" in path else os.path.abspath(path)).rpartition("/")
+    bucket, _, name = (_url(given) if is_url(path) else os.path.abspath(path)).rpartition("/")
     is_on_mount = glob.glob(glob.escape(f"{bucket}/trainings/{name}") + ".*")  # see rdzv.rescue.catalogue.places.bucket
     if "://" not in bucket and not is_on_mount:
         given.refuse("there is no such rescue; a job removes it when it succeeds")

@@ -14,6 +14,7 @@ from rdzv.node.cli.arguments import CommandLine, UsageError
 from rdzv.node.cli.option_table import ARGUMENTS
 from rdzv.node.cli.options import check_alone
 from rdzv.node.cli.rdzv_conf import is_file_key, split_pairs
+from rdzv.node.cli.rendezvous import is_file_store
 from rdzv.node.cli.rescue_places import LATEST, is_url
 from rdzv.node.wrap import link
 
@@ -47,7 +48,7 @@ def settings_of(line: CommandLine, environ: Mapping[str, str]) -> Settings:
         stops.discard(signal.SIGHUP)
     # The launcher reads the PET_ variables itself.
     options = {
-        dest: _with_absolute_paths(dest, given.text)
+        dest: _with_absolute_paths(dest, line)
         for dest, given in line.given.items()
         if given.source.startswith("--") and dest != "wrap"
     }
@@ -63,13 +64,24 @@ def settings_of(line: CommandLine, environ: Mapping[str, str]) -> Settings:
     )
 
 
-def _with_absolute_paths(dest: str, text: str) -> str:
+def _with_absolute_paths(dest: str, line: CommandLine) -> str:
     """The command may change its directory before the launch."""
+    text = line.given[dest].text
     if dest == "rdzv_conf":
-        return ",".join(f"{key}={os.path.abspath(it) if is_file_key(key) else it}" for key, it in split_pairs(text))
-    forms = (ARGUMENTS[dest].value or "").split("|")
-    is_other_form = ("URL" in forms and is_url(text)) or (LATEST in forms and text == LATEST)
-    return os.path.abspath(text) if text and forms[0] in ("DIR", "PATH") and not is_other_form else text
+        return ",".join(f"{key}={_in_conf(it) if is_file_key(key) else it}" for key, it in split_pairs(text))
+    if dest == "rdzv_endpoint":
+        is_path = is_file_store(text, dict(split_pairs(line.text("rdzv_conf"))))
+    else:
+        forms = (ARGUMENTS[dest].value or "").split("|")
+        is_other_form = ("URL" in forms and is_url(text)) or (LATEST in forms and text == LATEST)
+        is_path = bool(text) and forms[0] in ("DIR", "PATH") and not is_other_form
+    return os.path.abspath(text) if is_path else text
+
+
+def _in_conf(path: str) -> str:
+    """No value of `--rdzv-conf` can have a comma."""
+    absolute = os.path.abspath(path)
+    return path if "," in absolute else absolute
 
 
 def drain_signals(line: CommandLine) -> set[signal.Signals]:

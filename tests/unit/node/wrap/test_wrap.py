@@ -171,6 +171,8 @@ def test_the_settings_have_our_flags_and_the_signals_to_forward() -> None:
         ("--rescue-from=training", "{}/training"),
         ("--rescue-from=latest", "latest"),
         ("--rdzv-conf=join_timeout=9,token_file=token", "join_timeout=9,token_file={}/token"),
+        ("--rdzv-endpoint=./meeting --rdzv-conf=store_type=file", "{}/meeting"),
+        ("--rdzv-endpoint=head:1", "head:1"),
     ],
 )
 def test_our_paths_outlast_a_change_of_the_commands_directory(tmp_path, monkeypatch, given, inherited):
@@ -179,6 +181,13 @@ def test_our_paths_outlast_a_change_of_the_commands_directory(tmp_path, monkeypa
         (tmp_path / name).write_text("{}")
     dest = given[2:].partition("=")[0].replace("-", "_")
     assert settings(f"--rescue {given} --wrap true").options[dest] == inherited.format(tmp_path)
+
+
+def test_a_file_of_rdzv_conf_stays_relative_in_a_folder_with_a_comma(tmp_path, monkeypatch):
+    (folder := tmp_path / "lr=1,seed=2").mkdir()
+    (folder / "token").write_text("secret")
+    monkeypatch.chdir(folder)
+    assert settings("--rdzv-conf=token_file=token --wrap true").options["rdzv_conf"] == "token_file=token"
 
 
 @pytest.mark.parametrize("before", [{}, {"PYTHONPATH": "a::b"}])

@@ -114,6 +114,7 @@ def test_a_known_training_keeps_its_folder_when_the_disk_is_full(tmp_path, monke
     monkeypatch.setattr(os, "posix_fallocate", os.posix_fallocate if can_overwrite else full)
     folder = places.agree(Exchange(), [stem], takes_rank_0s=True)
     assert (folder.stem, folder.is_of_this_round()) == (stem, can_overwrite)
+    assert folder.token == folder.read()["token"]
 
 
 def test_a_rescue_whose_record_cannot_be_read_does_not_count_as_none(tmp_path, monkeypatch):
