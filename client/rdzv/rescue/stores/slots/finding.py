@@ -375,23 +375,30 @@ class Search:
     def _in_slot(self, resumed: Resumed) -> Resumed:
         """Move a fetched shard into a slot, where it outlives this worker. All ranks must have fetched theirs.
 
-        It replaces the shard of another rank, because a rank has at most one of each snapshot.
+        It replaces the shard of another rank, because a rank has at most one of each snapshot. It leaves those of other
+        trainings, which may come later in the script.
         """
         if not isinstance(resumed.own, FetchedImage) or resumed.shards or not self._slots:
             return resumed
-        labels = list(map(Slot.label, self._slots))
-        same = [at for at, label in enumerate(labels) if label is not None and label.name == resumed.name]
-        useless = [at for at, label in enumerate(labels) if label is None or label.name > resumed.name]
+        labels = self._labels()
+        same = [at for at, label in labels.items() if label is not None and label.name == resumed.name]
+        useless = [at for at, label in labels.items() if label is None or label.name > resumed.name]
         useless.sort(key=lambda at: (not self._slots[at].allocated_bytes, labels[at] is not None))
-        slot = next(chain(same, useless), 0)
+        slot = next(chain(same, useless, labels), None)
+        if slot is None:
+            return resumed
         with suppress(OSError):
             resumed.own.move_to(self._slots[slot])
             return replace(resumed, own=Image(self._slots[slot].fd, resumed.own.label), slot=slot)
         return resumed
 
     def _slot_of(self, name: Name) -> tuple[int, Label]:
+        return next((slot, label) for slot, label in self._labels().items() if label is not None and label.name == name)
+
+    def _labels(self) -> dict[int, Label | None]:
+        """Return the labels of the slots that are empty or have this training."""
         labels = enumerate(map(Slot.label, self._slots))
-        return next((slot, label) for slot, label in labels if label is not None and label.name == name)
+        return {slot: label for slot, label in labels if label is None or label.training == self._files.training}
 
 
 def _fields(labels: list[Label]) -> list[dict[str, Any]]:
