@@ -3,7 +3,7 @@
 Invariants:
 
 - Own run: a resumed state is of this run, and only a run that has succeeded is skipped.
-- Whole step: a resumed step has its side files.
+- Whole step: a resumed step has its side files, unless an outage has kept them away and a line says so.
 - Furthest step: a round gets the furthest step that has survived, unless an outage outlasts its wait and it says so.
   A later job then gets that step.
 - Others stay: no job deletes a step of another run.
@@ -31,6 +31,8 @@ from tests.slow import HUNT, SEED, deep, slow
 PAIRS = 40  # for each history and place
 FIRST_PROBE = 11  # the number of the call by which a worker first tries `--rescue-dir`
 BEFORE_RECORD_OF_SHARDS = 44, 64  # calls of rank 0: before it writes the first record, and after that
+BEFORE_SECOND_RECORD = 238  # the same for the second of two trainings
+IN_FIRST_STEPS = 46  # a call of rank 1
 
 
 @pytest.mark.parametrize("name", HISTORIES)
@@ -94,6 +96,21 @@ def test_a_record_that_the_folder_has_not_taken_outlives_the_host_of_rank_0(call
     restarts = [job(Round(3, KILL), Round(3, FIRST_DEATH), Round(1, NOTICE))]
     history = History(restarts, "folder", [Fault("job0-0", call, kind)], has_draws=False).play()
     assert history.resumed[:3] == [0, 3, 6]
+
+
+def test_a_node_that_leaves_without_its_mount_says_that_its_side_files_are_missing():
+    leaves = [job(Round(3, LEAVE), Round(1, NOTICE))]
+    history = History(leaves, "folder", [Fault("job0-1", IN_FIRST_STEPS, LONG_OUTAGE)]).play()
+    assert history.resumed[:2] == [0, 3]
+    (line,) = [line for line in history.machines.lines if "may lack" in line]
+    assert line.startswith("[job0-1] step 3 of this node is handed over, but its side files cannot be written")
+
+
+def test_the_fetched_end_of_a_training_leaves_the_slots_of_the_next_one():
+    outage = Fault("job0-0", BEFORE_SECOND_RECORD, SHORT_OUTAGE)
+    history = History(HISTORIES["two trainings"], "folder", [outage]).play()
+    assert any("in the memory of other nodes, at which this training had" in line for line in history.machines.lines)
+    assert history.resumed[:2] == [0, 3]
 
 
 @pytest.mark.parametrize("options", [{}, {"takes_latest": True}])

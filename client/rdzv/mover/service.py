@@ -76,6 +76,7 @@ class Service:
             calls.ShowLife: lambda request, call: self._asked(call).show_life(request.training),
             calls.Sweep: self._sweep,
             calls.Settle: lambda request, _: self.node.clerk.settle(request.seconds),
+            calls.RequireSideFiles: lambda request, _: self.node.clerk.require_side_files(request.stem, SETTLE_S),
             calls.Remembered: lambda request, _: self.node.remembered(request.stem),
         }
 

@@ -218,7 +218,8 @@ class Job:
         if step:
             state = hashed(self._submission.run, order, step, ranks.rank())
             assert chosen.search.newest.own.tensor(KEY).item() == state, "Own run"
-            assert self._has_draws(chosen.folder, step, state) or self._is_excused(), "Whole step"
+            is_whole = self._has_draws(chosen.folder, step, state)
+            assert is_whole or self._is_excused() or self._has_left_without_draws(step), "Whole step"
         is_excused = self._is_excused()
         if is_last and ranks.rank() == 0:
             self._history.resumed.append(step)
@@ -232,6 +233,10 @@ class Job:
         has_alert = len(self._machines.alerts) > self._alerts
         assert not has_alert or self._history.has_long_outage, "Furthest step"
         return has_alert
+
+    def _has_left_without_draws(self, step):
+        is_said = any(f"step {step} of this node is handed over, but" in line for line in self._machines.lines)
+        return is_said and self._history.has_outage
 
     def _has_lost_an_end(self):
         """Only storage keeps the end of an earlier training, whose repetition overwrites the slots."""

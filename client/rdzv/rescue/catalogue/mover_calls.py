@@ -194,6 +194,12 @@ class Settle(Request[bool], frozen=True):
     seconds: float
 
 
+class RequireSideFiles(Request[None], frozen=True):
+    """See `Clerk.require_side_files`."""
+
+    stem: bytes
+
+
 class Remembered(Request[dict[str, bytes]], frozen=True):
     """Return the small files that the errands of a training have put, by their endings."""
 
@@ -307,6 +313,7 @@ AnyRequest: TypeAlias = (
     | ShowLife
     | Sweep
     | Settle
+    | RequireSideFiles
     | Remembered
 )
 
