@@ -90,6 +90,8 @@ class Request(BaseHTTPRequestHandler):
             return 404, "NoSuchKey"
         first, last = map(int, re.findall(r"\d+", self.headers["Range"]))
         part = files[self.name][first : last + 1]
+        if not part:
+            return 416, "InvalidRange"
         self.more["Content-Range"] = f"bytes {first}-{first + len(part) - 1}/{len(files[self.name])}"
         return 206, part
 

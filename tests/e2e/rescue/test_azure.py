@@ -27,7 +27,9 @@ from rdzv.rescue.catalogue.places.storage import open_storage
 storage = open_storage({URL!r})
 storage.put("a/large", (bytes([number]) * (1 << 20) for number in range(20)))
 assert storage.get("a/large", range((16 << 20) - 1, (16 << 20) + 1)) == bytes([15, 16])
-storage.delete([*(f"a/missing-{{number}}" for number in range(30)), "a/large"])
+storage.put("a/empty", b"")
+assert storage.get("a/empty", range(9)) == b""
+storage.delete([*(f"a/missing-{{number}}" for number in range(30)), "a/large", "a/empty"])
 assert [name.partition(".")[0] for name in storage.names("")] == ["trainings/none"]  # the mark of the success
 """
 

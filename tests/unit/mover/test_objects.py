@@ -18,7 +18,9 @@ from rdzv.node.launcher.rescue import departure
 from rdzv.node.launcher.rescue.rehearsal import verdict
 from rdzv.node.launcher.rescue.rehearsal.bucket_trial import problem_of
 from rdzv.rescue.catalogue import mover_calls as calls
+from rdzv.rescue.catalogue.core.owner import Owner
 from rdzv.rescue.catalogue.places import aws, objects, stored, transfers
+from rdzv.rescue.catalogue.places.bucket_index import Index
 from rdzv.rescue.catalogue.places.storage import open_storage
 from rdzv.rescue.catalogue.places.store_errors import TimedOut
 from rdzv.state.errors import Refused, Unreachable
@@ -295,3 +297,16 @@ def test_a_refused_delete_reaches_the_worker(store, mover):
     store.rule = lambda request: "delete" in request.query and (403, "AccessDenied")
     with pytest.raises(Refused, match="AccessDenied"):
         mover.call(calls.Tidy(training="abc", name=label_of(1).name, is_complete=False))
+
+
+@pytest.mark.parametrize(("content", "span"), [(b"", range(9)), (b"short", range(5, 9))])
+def test_a_range_after_the_end_of_a_file_is_empty_as_on_a_mount(content, span):
+    storage = open_storage(URL)
+    storage.put("file", content)
+    assert storage.get("file", span) == b""
+
+
+def test_several_nodes_note_one_success(store):
+    for _ in range(2):
+        Index(open_storage(URL)).note_success(Owner(job="job", lineage="task", run="run"))
+    assert list(store.files.values()) == [b""]

@@ -93,7 +93,7 @@ class Index:
         new = Row(key, owner.job, owner.lineage or NONE, chain, str(time.time_ns()), owner.run)
         earlier = (row for row in self.rows if row._replace(time=new.time) == new)
         # A write that has failed may have left an empty row.
-        if not any(self._storage.get(str(row), range(PATH_BYTES_MAX)) == content for row in earlier):
+        if not any(self._storage.get(str(row), range(len(content))) == content for row in earlier):
             self._storage.put(str(new), content)
 
 

@@ -16,7 +16,7 @@ from urllib.parse import unquote, urlsplit
 
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.rescue.catalogue.places.aws import Aws
-from rdzv.rescue.catalogue.places.store_errors import NoSuchFile, translated
+from rdzv.rescue.catalogue.places.store_errors import NoSuchFile, PastEnd, translated
 from rdzv.rescue.catalogue.places.transfers import ONE_PART, Parts
 
 T = TypeVar("T")
@@ -49,6 +49,9 @@ class Objects:
             return bytes(self._request(lambda store: store.get_range(name, start=span.start, end=span.stop)))
         except NoSuchFile as why:
             raise FileNotFoundError(str(why)) from None
+        except PastEnd:
+            log_swallowed()
+            return b""
 
     def names(self, folder: str) -> list[str]:
         def read(store: Any) -> list[str]:

@@ -23,6 +23,10 @@ class NoSuchFile(Refused):
     """The store has replied with 404."""
 
 
+class PastEnd(Refused):
+    """The store has replied with 416, because the file has no byte of a range."""
+
+
 class TimedOut(Unreachable):
     """The store has accepted a connection, but the request has not ended in time."""
 
@@ -43,6 +47,8 @@ def _refusal(error: Exception) -> Refused:
     line = redacted(text, os.environ) or type(error).__name__
     if isinstance(error, FileNotFoundError):
         return NoSuchFile(line)
+    if "status code: 416" in text:
+        return PastEnd(line)
     if certificate := _CERTIFICATE.search(text):
         cure = "name its authority in AWS_CA_BUNDLE or SSL_CERT_FILE"
         return Refused(f"the store's certificate is not trusted ({certificate[1]}); {cure}")
