@@ -103,7 +103,7 @@ def test_a_node_that_leaves_without_its_mount_says_that_its_side_files_are_missi
     history = History(leaves, "folder", [Fault("job0-1", IN_FIRST_STEPS, LONG_OUTAGE)]).play()
     assert history.resumed[:2] == [0, 3]
     (line,) = [line for line in history.machines.lines if "may lack" in line]
-    assert line.startswith("[job0-1] step 3 of this node is handed over, but its side files cannot be written")
+    assert line.startswith("[job0-1] this node has trained step 3, but its side files cannot be written")
 
 
 def test_the_fetched_end_of_a_training_leaves_the_slots_of_the_next_one():

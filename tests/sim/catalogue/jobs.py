@@ -235,7 +235,7 @@ class Job:
         return has_alert
 
     def _has_left_without_draws(self, step):
-        is_said = any(f"step {step} of this node is handed over, but" in line for line in self._machines.lines)
+        is_said = any(f"this node has trained step {step}, but" in line for line in self._machines.lines)
         return is_said and self._history.has_outage
 
     def _has_lost_an_end(self):

@@ -14,7 +14,7 @@ from rdzv.node.agent import messages
 from rdzv.node.launcher.rescue.job_bucket import JobBucket
 from rdzv.node.launcher.rescue.mover_process import MoverProcess
 from rdzv.rescue.catalogue import mover_calls as calls
-from rdzv.rescue.catalogue.core.label import Label
+from rdzv.rescue.catalogue.core.label import Label, Name
 from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.state.errors import Refused, Unreachable
 
@@ -24,7 +24,7 @@ PROMISE_S = 1.0  # the next round waits for this
 LAST_PROMISE_S = 10.0  # the same if this node leaves. No mover would accept the key of the round before
 POLL_S = 0.05
 RETRY_S = 1.0
-MAY_LACK = "The resume may lack what those files have"
+MAY_LACK = "A resume may lack what those files have"
 
 
 class Departure:
@@ -73,7 +73,9 @@ class Departure:
             has_waited = is_leaving and not self._was_leaving  # hosts may have died meanwhile
             request = calls.HandOver(is_leaving=is_leaving, with_all=self.may_lack_host or has_waited)
             newest = max((shard for _, shard in held), key=lambda shard: shard.name, default=None)
-            self._begin(self._hand_over(request, newest))
+            self._begin(self._hand_over(request, None if newest is None else newest.name))
+            if newest is not None:
+                self._begin(self._check_side_files(newest))
         if held and self._bucket.place:
             self._begin(self._upload(held))
 
@@ -107,7 +109,7 @@ class Departure:
     def _may_have_inherited(self) -> bool:
         return self._process.has_started and self._process.seat.partners is not None
 
-    async def _hand_over(self, request: calls.HandOver, newest: Label | None) -> None:
+    async def _hand_over(self, request: calls.HandOver, newest: Name | None) -> None:
         if self._promising is not None:
             await self._promising
         try:
@@ -117,14 +119,16 @@ class Departure:
             if self._is_only_way and not self._bucket.place and has_shards and self._is_expected(request):
                 self._warn(f"cannot hand the shards of this node over to another one, so the job may lose steps: {why}")
             return
-        if not taker or newest is None:
-            return
-        if self._is_only_way:
-            self._inform(f"node {taker} has taken over this node's shards up to step {newest.name.step}")
+        if taker and self._is_only_way and newest is not None:
+            self._inform(f"node {taker} has taken over this node's shards up to step {newest.step}")
+
+    async def _check_side_files(self, shard: Label) -> None:
+        """The job may resume from this step, also from the replicas of other nodes."""
         try:
-            await self._process.call(calls.RequireSideFiles(os.fsencode(newest.training)))
+            await self._process.call(calls.RequireSideFiles(os.fsencode(shard.training)))
         except Refused as why:
-            self._warn(f"step {newest.name.step} of this node is handed over, but {why}. {MAY_LACK}")
+            if not isinstance(why, calls.NoMover):
+                self._warn(f"this node has trained step {shard.name.step}, but {why}. {MAY_LACK}")
 
     def _is_expected(self, request: calls.HandOver) -> bool:
         """No round waits for the shards of a node that was lost and has returned."""
