@@ -25,7 +25,7 @@ from rdzv.rescue.stores.slots import pace, writes
 from tests.mutations import mutated
 from tests.sim.catalogue.histories import HISTORIES, PLACES, History, all_calls, down, drawn, job
 from tests.sim.catalogue.jobs import CRASH, DEATH, FIRST_DEATH, GOES_ON, KILL, LEAVE, LINGERS, NOTICE, SUCCESS, Round
-from tests.sim.catalogue.storage import HANGS, KINDS, LONG_OUTAGE, SHORT_OUTAGE, Fault
+from tests.sim.catalogue.storage import FAILS, HANGS, KINDS, LONG_OUTAGE, SHORT_OUTAGE, Fault
 from tests.slow import HUNT, SEED, deep, slow
 
 PAIRS = 40  # for each history and place
@@ -33,6 +33,7 @@ FIRST_PROBE = 11  # the number of the call by which a worker first tries `--resc
 BEFORE_RECORD_OF_SHARDS = 44, 64  # calls of rank 0: before it writes the first record, and after that
 BEFORE_SECOND_RECORD = 238  # the same for the second of two trainings
 IN_FIRST_STEPS = 46  # a call of rank 1
+NOTE_OF_SUCCESS = 105  # a call of the second launcher, while it writes that
 
 
 @pytest.mark.parametrize("name", HISTORIES)
@@ -111,6 +112,11 @@ def test_the_fetched_end_of_a_training_leaves_the_slots_of_the_next_one():
     history = History(HISTORIES["two trainings"], "folder", [outage]).play()
     assert any("in the memory of other nodes, at which this training had" in line for line in history.machines.lines)
     assert history.resumed[:2] == [0, 3]
+
+
+def test_a_node_that_cannot_note_a_success_leaves_the_note_of_another_one():
+    history = History(HISTORIES["two run ids"], "folder", [Fault("job0-1", NOTE_OF_SUCCESS, FAILS)]).play()
+    assert history.resumed == [0, 0, 0, 3]
 
 
 @pytest.mark.parametrize("options", [{}, {"takes_latest": True}])

@@ -81,7 +81,10 @@ class History:
             patch.setattr(bringing, "_brought", None)
             with Machines(Path(top).resolve(), patch, self._faults) as self.machines:
                 for number, submission in enumerate(self._submissions):
-                    self._run(f"job{number}", submission)
+                    has_crashed = self._run(f"job{number}", submission)
+                    # Its batch script does not go on. A new run id in its lineage would count as its requeue.
+                    if has_crashed and submission.rounds[-1].end == SUCCESS:
+                        self._run(f"requeue{number}", replace(submission, rounds=submission.rounds[-1:]))
                 self.calls = self.machines.storage.calls.copy()
                 self.has_outage = self.has_long_outage = False
                 for run, last in {submission.run: submission for submission in self._submissions}.items():
@@ -90,11 +93,13 @@ class History:
         return self
 
     def _run(self, uid, submission):
-        Job(self, uid, submission).run()
+        """Return whether a fault has ended the job."""
+        has_crashed = Job(self, uid, submission).run()
         self.machines.storage.host = None
         shards = set(self.machines.storage.shared.rglob("*.shard"))
         assert all(run == submission.run for path, run in self._writers.items() if path not in shards), "Others stay"
         self._writers = {path: self._writers.get(path, submission.run) for path in shards}
+        return has_crashed
 
 
 def all_calls(submissions, place):

@@ -85,6 +85,7 @@ class Job:
         self._is_lasting = False  # a later job can read what the last round has written
 
     def run(self):
+        has_crashed = False
         for number, planned in enumerate(self._submission.rounds, 1):
             self._hosts = self._hosts or [None] * self._submission.nodes
             self._hosts = [host or self._new_host(rank, planned) for rank, host in enumerate(self._hosts)]
@@ -105,6 +106,7 @@ class Job:
             if has_crashed:
                 break
         self._machines.hosts.clear()
+        return has_crashed
 
     def _cut_off(self, name, rank, planned):
         if planned.away is not None and planned.away[0] == rank:

@@ -152,10 +152,11 @@ class JobTrainings:
         return bool(self.seeker.owner.lineage and self.seeker.owner.run) and not self.seeker.takes_latest
 
     def _remove(self, finished: list[str]) -> None:
-        index = self.lineage.files(finished)
+        """A node that cannot note the success must leave the note of another one."""
+        index = self.lineage.files(finished, with_own=not self.leaves_run_id)
         if self.leaves_run_id:
             with suppress(OSError):
-                index.discard(self.lineage.note_success())
+                self.lineage.note_success()
         for training in finished:
             Disk().remove(training)
         lineages.remove(index)

@@ -16,7 +16,6 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from pathlib import Path
 from stat import S_IWOTH
-from typing import TypeVar
 
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.rescue.catalogue.core.entries import Answer
@@ -25,8 +24,6 @@ from rdzv.rescue.catalogue.core.retention import KEPT_DAYS
 from rdzv.rescue.catalogue.places import place, privacy
 from rendezvousd.common.trainings import remember
 from rendezvousd.common.whole_files import write_whole
-
-T = TypeVar("T")
 
 VERSION = 1
 BYTES_MAX = 256 << 10
@@ -58,20 +55,21 @@ class Lineage:
 
         self._in_first_folder(add_in)
 
-    def files(self, trainings: Collection[str]) -> set[Path]:
-        """Return the files that list nothing but these trainings, and that of this job."""
-        found = []
+    def files(self, trainings: Collection[str], *, with_own: bool = True) -> set[Path]:
+        """Return the files that list nothing but these trainings. `with_own` decides about those of this run id."""
+        found = set[Path]()
         for folder in self._folders if self._owner.lineage else ():
             with suppress(OSError):
-                listed = {path: self._trainings_in(path) for path in self._paths_in(folder)}
-                found += [path for path, names in listed.items() if names and set(names).issubset(trainings)]
-                found.append(self._own_path(folder))
-        return set(found)
+                own = {self._own_path(folder)}
+                listed = {path: self._trainings_in(path) for path in self._paths_in(folder).keys() - own}
+                found.update(path for path, names in listed.items() if names and set(names).issubset(trainings))
+                found.update(own if with_own else ())
+        return found
 
-    def note_success(self) -> Path:
-        """Leave the run id, which a requeue would otherwise take for a new one, and return its file. Raises OSError."""
+    def note_success(self) -> None:
+        """Leave the run id, which a requeue would otherwise take for a new one. Raises OSError."""
 
-        def note_in(folder: Path) -> Path:
+        def note_in(folder: Path) -> None:
             own = self._own_path(folder)
             _write(own, ())
             expired_at = own.stat().st_mtime - KEPT_DAYS * 86400
@@ -79,9 +77,8 @@ class Lineage:
                 with suppress(OSError):
                     if path.stat().st_mtime < expired_at and not any(map(_exists, self._trainings_in(path))):
                         path.unlink()
-            return own
 
-        return self._in_first_folder(note_in)
+        self._in_first_folder(note_in)
 
     def finished(self) -> Path | None:
         """Return the mark of the job's chain, if it has succeeded. Raises OSError if a folder may hide it."""
@@ -154,13 +151,15 @@ class Lineage:
             self.damaged.append(path)
         return ()
 
-    def _in_first_folder(self, write: Callable[[Path], T]) -> T:
+    def _in_first_folder(self, write: Callable[[Path], None]) -> None:
         error: OSError = FileNotFoundError("the working directory is gone")
         for folder in self._folders:
             try:
-                return write(folder)
+                write(folder)
             except OSError as raised:
                 error = raised
+            else:
+                return
         raise error
 
 
