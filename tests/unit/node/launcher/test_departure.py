@@ -7,7 +7,7 @@ import pytest
 
 from rdzv.node.launcher.rescue.departure import Departure
 from rdzv.rescue.catalogue.core.label import Label, Name
-from rdzv.rescue.catalogue.mover_calls import HandOver
+from rdzv.rescue.catalogue.mover_calls import HandOver, NoMover, RequireSideFiles
 from rdzv.state.errors import Refused
 
 NAME = Name(generation=1, number=5, step=5, token="t")
@@ -18,8 +18,9 @@ SHARD = Label(name=NAME, training="", ranks=(0,), world_size=2, is_portable=True
     ("is_known", "is_leaving", "warns"), [(True, False, True), (False, True, True), (False, False, False)]
 )
 def test_a_lost_node_that_returns_claims_no_loss_of_steps(is_known, is_leaving, warns):
-    async def refuse(_):
-        raise Refused("no")
+    async def refuse(request):
+        if not isinstance(request, RequireSideFiles):
+            raise Refused("no")
 
     async def deliver():
         await departure.promise([(None, SHARD)], is_only_way=True)
@@ -51,3 +52,22 @@ def test_a_drained_node_hands_over_if_the_next_round_already_runs():
     departure = Departure(process, SimpleNamespace(place=""), lines.append, lines.append)
     asyncio.run(deliver())
     assert lines == ["node b has taken over this node's shards up to step 5"]
+
+
+@pytest.mark.parametrize(("error", "warns"), [(Refused, True), (NoMover, False)])
+def test_missing_side_files_are_named_also_if_only_replicas_have_the_step(error, warns):
+    async def call(request):
+        if isinstance(request, RequireSideFiles):
+            raise error("its side files cannot be written")
+
+    async def deliver():
+        await departure.promise([(None, SHARD)], is_only_way=False)
+        departure.deliver(is_leaving=True)
+        await departure.wait()
+
+    warnings = []
+    seat = SimpleNamespace(round_uid="first", is_leaving=True, partners=object())
+    process = SimpleNamespace(seat=seat, is_listening=True, has_started=True, call=call)
+    departure = Departure(process, SimpleNamespace(place=""), warnings.append, id)
+    asyncio.run(deliver())
+    assert [line.startswith("this node has trained step 5, but its side") for line in warnings] == [True] * warns
