@@ -96,6 +96,7 @@ class RescuePlan(Struct, frozen=True, kw_only=True):
 
     round_uid: str
     writer: str = ""  # uid of a node; empty: none is named yet
+    step: int = 0  # the writer begins no write of an earlier one
     outcome: str = ""  # for people; empty: there is none yet
     saved: bool = False
     writers: int = 0  # that were named; only the daemon counts them

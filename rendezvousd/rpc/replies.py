@@ -123,7 +123,9 @@ def add_work(message: pb.DesiredState, job: model.Job) -> None:
         message.work.went_back = text
     if (plan := job.work.rescue) is not None:  # also in the next round, for nodes that had no part in it
         message.work.rescue.CopyFrom(
-            pb.RescuePlan(round_uid=plan.round_uid, writer_uid=plan.writer, outcome=plan.outcome, saved=plan.saved)
+            pb.RescuePlan(
+                round_uid=plan.round_uid, writer_uid=plan.writer, outcome=plan.outcome, saved=plan.saved, step=plan.step
+            )
         )
     if job.counts.armed or job.counts.rescuers:
         message.work.can_rescue = True

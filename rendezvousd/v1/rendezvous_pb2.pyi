@@ -3071,12 +3071,15 @@ class RescuePlan(google.protobuf.message.Message):
     WRITER_UID_FIELD_NUMBER: builtins.int
     OUTCOME_FIELD_NUMBER: builtins.int
     SAVED_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
     round_uid: builtins.str
     writer_uid: builtins.str
     """the only node that may write; empty: none yet"""
     outcome: builtins.str
     """for people. Once it is set, all workers may be stopped"""
     saved: builtins.bool
+    step: builtins.int
+    """the writer begins no write of an earlier step, but reports what it still holds; 0: any step"""
     def __init__(
         self,
         *,
@@ -3084,8 +3087,9 @@ class RescuePlan(google.protobuf.message.Message):
         writer_uid: builtins.str = ...,
         outcome: builtins.str = ...,
         saved: builtins.bool = ...,
+        step: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["outcome", b"outcome", "round_uid", b"round_uid", "saved", b"saved", "writer_uid", b"writer_uid"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["outcome", b"outcome", "round_uid", b"round_uid", "saved", b"saved", "step", b"step", "writer_uid", b"writer_uid"]) -> None: ...
 
 global___RescuePlan = RescuePlan
 

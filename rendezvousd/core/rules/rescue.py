@@ -48,10 +48,13 @@ def settle(job: Job) -> Job:
     plan = before or RescuePlan(round_uid=round_.uid)
     writer = job.nodes.get(NodeUid(plan.writer))
     state = RescueState.NONE if writer is None else _state(writer, round_)
-    if plan.outcome or state in _ABLE or not (job.counts.rescuers or plan.writer):
+    is_behind = writer is not None and state is RescueState.HOLDS and _step(writer) < plan.step
+    if plan.outcome or (state in _ABLE and not is_behind) or not (job.counts.rescuers or plan.writer):
         return job
     others_may_try = job.counts.rescuers or job.counts.armed or job.counts.inherited
-    if writer is not None and state in _ENDED and not (_is_local(writer) and others_may_try):
+    if is_behind:
+        plan = _after_lost_step(job, round_, plan)
+    elif writer is not None and state in _ENDED and not (_is_local(writer) and others_may_try):
         plan = _ended_by(writer, plan)
     elif job.counts.armed or job.counts.inherited or not job.counts.rescuers:
         plan = replace(plan, writer="")
@@ -73,7 +76,22 @@ def _choose(job: Job, round_: Round, plan: RescuePlan) -> RescuePlan:
         return _ended_by(best, plan)
     if plan.writers >= WRITERS_MAX and _state(best, round_) is RescueState.HOLDS:
         return replace(plan, outcome=f"nothing is rescued: {WRITERS_MAX} nodes have not finished the write")
-    return replace(plan, writer=best.uid, writers=plan.writers + 1)
+    is_last = plan.writers + 1 >= WRITERS_MAX  # no node may take over, so any step is better than none
+    return replace(plan, writer=best.uid, step=0 if is_last else max(map(_step, nodes)), writers=plan.writers + 1)
+
+
+def _after_lost_step(job: Job, round_: Round, plan: RescuePlan) -> RescuePlan:
+    """Return the plan after the writer's worker with the greatest step has died. Its other workers may be behind those
+    of another node."""
+    chosen = _choose(job, round_, plan)
+    if chosen.writer != plan.writer:
+        return chosen
+    return replace(plan, step=_step(job.nodes[NodeUid(plan.writer)]))
+
+
+def _step(node: Node) -> int:
+    """Return the step that the node holds. 0: none, or it has begun to write."""
+    return 0 if node.work is None else node.work.rescue.step
 
 
 def _preference(node: Node, round_: Round) -> tuple[int, ...]:

@@ -195,6 +195,8 @@ def _wait(agent: Agent, plan: RescuePlan | None, now: float) -> tuple[Agent, lis
     if plan is None or plan.writer != agent.config.node_uid or agent.away is not None:
         return agent, []
     rank = max(sorted(it.steps), key=lambda rank: it.steps[rank])
+    if it.steps[rank] < plan.step:
+        return agent, []  # the worker with that step has died, so the daemon chooses again
     writing = Writing(local_rank=rank, due_at=now + STALL_S, printed_at=now)
     return replace(agent, rescue=replace(it, writing=writing)), [WriteRescue(rank)]
 

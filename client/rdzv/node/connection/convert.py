@@ -329,7 +329,7 @@ def _hosts(hosts: pb.Hosts) -> Hosts:
 def _job_work(work: pb.JobWork) -> JobWork:
     reached = (work.reached.round, work.reached.step) if work.HasField("reached") else None
     it = work.rescue
-    plan = RescuePlan(round_uid=it.round_uid, writer=it.writer_uid, outcome=it.outcome, saved=it.saved)
+    plan = RescuePlan(round_uid=it.round_uid, writer=it.writer_uid, outcome=it.outcome, saved=it.saved, step=it.step)
     return JobWork(
         asks=work.asks,
         state_is_held=work.state_is_held,

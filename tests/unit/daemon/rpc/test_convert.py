@@ -167,7 +167,7 @@ def test_a_rescue_with_bad_values_is_made_harmless(state: int) -> None:
 
 def test_the_plan_of_a_rescue_arrives_complete_and_an_old_daemon_has_none() -> None:
     work = node._job_work(pb.JobWork(rescue=filled(pb.RescuePlan), can_rescue=True))
-    plan = RescuePlan(round_uid="the round_uid", writer="the writer_uid", outcome="the outcome", saved=True)
+    plan = RescuePlan(round_uid="the round_uid", writer="the writer_uid", outcome="the outcome", saved=True, step=5)
     assert (work.rescue, work.can_rescue) == (plan, True)
     old = node._job_work(pb.JobWork())
     assert (old.rescue, old.can_rescue) == (None, False)

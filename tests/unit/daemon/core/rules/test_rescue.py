@@ -69,6 +69,23 @@ def test_rescue_the_next_greatest_step_takes_over(ends):
     assert writer(sim) == c.uid
 
 
+@pytest.mark.parametrize(("other_step", "chosen", "step"), [(8, 1, 8), (6, 0, 7)])
+def test_rescue_the_choice_is_repeated_if_the_writer_is_left_with_an_earlier_step(other_step, chosen, step):
+    sim, *nodes = holding(8, other_step)
+    reports(sim, nodes[0], WRITES)
+    before = urgent(sim.job)
+    reports(sim, nodes[0], HOLDS, 7)
+    assert (writer(sim), sim.job.work.rescue.step) == (nodes[chosen].uid, step)
+    assert urgent(sim.job) != before
+
+
+def test_rescue_the_last_writer_may_write_an_earlier_step():
+    sim, a, b, c, _ = holding(8, 8, 8, 8)
+    for node in (a, b, c):
+        reports(sim, node, HOLDS, 7)
+    assert (writer(sim), sim.job.work.rescue.step, sim.job.work.rescue.outcome) == (c.uid, 0, "")
+
+
 def test_rescue_no_node_takes_over_a_state_that_was_refused():
     sim, _, b = holding(7, 8)
     reports(sim, b, FAILED, text="it is not finite")
