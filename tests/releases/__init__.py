@@ -23,6 +23,7 @@ COMMITS = {
     "0.6": "2a3d104a",
     "0.7": "a17ba9b4",
     "0.8": "29626d0e",
+    "0.9": "9451f126",
 }
 LAST = list(COMMITS)[-1]
 TRAININGS = HERE / "trainings.py"
@@ -30,6 +31,7 @@ TRAININGS = HERE / "trainings.py"
 FOLDER = b"@FOLDER@"
 # The kinds of requeued.py. Their job runs train.py in KIND/run, and has this RENDEZVOUSD_LINEAGE.
 REQUEUED = ("loop_before", "loop_tail", "loop_epoch", "loop_sharded", "point_sharded", "lightning_sharded")
+SINCE_0_9 = ("loop_stream", "loop_gap", "trainer_gap")  # further kinds of requeued.py
 JOB = "released"
 LINEAGE = "@LINEAGE@"  # stands for `lineage_of` in JSON files and their names
 
@@ -71,7 +73,8 @@ def etcd_keys(version):
 def variables_of(kind, mode):
     """Return the environment of a requeued training. The path of its rescue point is outside of its folder."""
     place = {"PET_RESCUE_DIR": "rescues"} if kind == "point_sharded" else {}
-    return {"KIND": kind, "MODE": mode, "RENDEZVOUSD_LINEAGE": JOB, **place}
+    interval = {"PET_RESCUE_INTERVAL": "60"} if kind.endswith("_gap") else {}
+    return {"KIND": kind, "MODE": mode, "RENDEZVOUSD_LINEAGE": JOB, **place, **interval}
 
 
 def lineage_of(kind, directory):

@@ -39,6 +39,7 @@ from tests.releases import (
     HERE,
     LINEAGE,
     REQUEUED,
+    SINCE_0_9,
     TRAININGS,
     arithmetic,
     assert_anonymous,
@@ -153,7 +154,7 @@ def train(mode, directory, kind):
     """Run a job of trainings.py or requeued.py, and return its exit code."""
     options = ("--standalone", "--nproc-per-node=2", "--rescue", "--max-restarts=1", "--start-method=exec")
     command = [sys.executable, "-m", "rdzv.run", *options, f"--no-retry-exit-codes={NO_SECOND_ROUND}"]
-    if kind not in REQUEUED:
+    if kind in KINDS:
         return subprocess.run([*command, TRAININGS, mode, directory, kind], cwd=directory, check=False).returncode
     (run := directory / kind / "run").mkdir(parents=True, exist_ok=True)
     shutil.copy(HERE / "requeued.py", run / "train.py")
@@ -189,7 +190,7 @@ def record_training(version, kind):
         unpack_training(version, kind, Path(name))
         assert train("resume", Path(name), kind) == 0
         resumed = results(kind, Path(name))
-        if kind in REQUEUED:
+        if kind not in KINDS:
             assert train("calm", calm := Path(name, "calm"), kind) == 0
             assert [it["values"] for it in resumed] == [it["values"] for it in results(kind, calm)]
         (folder / f"{kind}.json").write_text(json.dumps(resumed) + "\n")
@@ -219,6 +220,9 @@ def main(version):
             (folder / "arithmetic.json").write_text(json.dumps(arithmetic()) + "\n")
         if not is_before(version, (0, 8)):
             chains.record(version)
+        if not is_before(version, (0, 9)):
+            for kind in SINCE_0_9:
+                record_training(version, kind)
         (folder / "surface.txt").write_bytes(subprocess.check_output([sys.executable, HERE / "surface.py"]))
 
 

@@ -9,6 +9,9 @@ loop_epoch         the same, killed in step 9, so that the rescue has the last s
 loop_sharded       rdzv.batches() with FSDP2
 point_sharded      rdzv.rescue_point() with the dictionary of dcp.save()
 lightning_sharded  Lightning with FSDP2
+loop_stream        a shuffled stream that shares its generator with dropout, so that the snapshot needs side files
+loop_gap           rdzv.batches() with an interval, killed in step 31 of 36. Unsaved steps precede the snapshot too
+trainer_gap        the same with a Trainer of Transformers, which then has snapshots
 """
 
 import copy
@@ -23,17 +26,20 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 import rdzv
 
-KIND, EPOCHS, BATCHES = os.environ["KIND"], 3, 4
+KIND = os.environ["KIND"]
+EPOCHS = 3
+BATCHES = 12 if KIND.endswith("_gap") else 4
+KILLED_IN = {"loop_epoch": 9, "loop_gap": 31, "trainer_gap": 31}.get(KIND, 7)
 POINT = "/tmp/rdzv-release-point"  # a snapshot has this path, so it must not move. Nothing stays there
 steps = []
 
 
 def may_die():
-    if os.environ["MODE"] == "record" and steps[-1] == (9 if KIND == "loop_epoch" else 7):
+    if os.environ["MODE"] == "record" and steps[-1] == KILLED_IN:
         dist.barrier()
         if dist.get_rank() == 1:
             os.kill(os.getpid(), signal.SIGKILL)
@@ -52,8 +58,20 @@ def sharded(model):
     return fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
 
 
+class Shuffled(IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __iter__(self):
+        left = list(self.rows)
+        while left:
+            yield left.pop(torch.randint(len(left), ()).item())
+
+
 def make_loader():
     rows = torch.randn(8 * BATCHES, 3, generator=torch.Generator().manual_seed(0))
+    if KIND == "loop_stream":
+        return DataLoader(Shuffled(rows[dist.get_rank() :: 2]), batch_size=4)
     return DataLoader(rows, batch_size=4, sampler=DistributedSampler(rows))
 
 
@@ -73,7 +91,8 @@ def loop():
     optimizer, schedule = optimization(model)
     state = rdzv.State(model=model, optimizer=optimizer, schedule=schedule, average=average, seen=rdzv.PerRank(0.0))
     for epoch in rdzv.epochs(state, range(EPOCHS)):
-        loader.sampler.set_epoch(epoch)
+        if KIND != "loop_stream":
+            loader.sampler.set_epoch(epoch)
         for i, rows in rdzv.batches(state, loader):
             steps.append(epoch * BATCHES + i + 1)
             optimizer.zero_grad()
@@ -152,11 +171,38 @@ def lightning():
     return module.state_dict()
 
 
+def trainer():
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    class Model(nn.Sequential):
+        def forward(self, rows):
+            return {"loss": loss_of(super().forward, rows)}
+
+    class Fault(TrainerCallback):
+        def on_step_begin(self, args, state, control, **_):
+            steps.append(state.global_step + 1)
+            may_die()
+
+    model = Model(*make_model(has_buffers=False))
+    arguments = TrainingArguments(
+        "out",
+        num_train_epochs=EPOCHS,
+        per_device_train_batch_size=4,
+        learning_rate=0.05,
+        save_strategy="no",
+        use_cpu=True,
+        disable_tqdm=True,
+    )
+    data = [{"rows": row} for row in make_loader().dataset]
+    Trainer(model, arguments, train_dataset=data, callbacks=[Fault()]).train()
+    return model.state_dict()
+
+
 if __name__ == "__main__":
     if os.environ["RENDEZVOUSD_ROUND"] != "1":
         sys.exit(3)  # NO_SECOND_ROUND of trainings.py
     dist.init_process_group("gloo")
-    found = {"loop": loop, "point": point, "lightning": lightning}[KIND.partition("_")[0]]()
+    found = {"loop": loop, "point": point, "lightning": lightning, "trainer": trainer}[KIND.partition("_")[0]]()
     values = {name: getattr(it, "to_local", it.detach)().flatten().tolist() for name, it in found.items()}
     Path(f"../../{KIND}-{dist.get_rank()}.json").write_text(json.dumps({"steps": steps, "values": values}))
     dist.barrier()

@@ -9,11 +9,23 @@ import pytest
 from rdzv.node.launcher.events import hosts_file
 from tests import needs
 from tests.e2e.harness import RDZVRUN
-from tests.releases import HERE, REQUEUED, TRAININGS, arithmetic, chains, results, unpack_training, variables_of
+from tests.releases import (
+    COMMITS,
+    HERE,
+    REQUEUED,
+    SINCE_0_9,
+    TRAININGS,
+    arithmetic,
+    chains,
+    results,
+    unpack_training,
+    variables_of,
+)
 from tests.slow import slow
 
-RELEASES = sorted(it.parent.name for it in HERE.glob("*/trainings"))
-WITH_CHAINS = sorted(path.parent.name for path in HERE.glob("*/bucket.tar.xz"))
+RELEASES = [version for version in COMMITS if (HERE / version / "trainings").exists()]
+WITH_CHAINS = [version for version in COMMITS if (HERE / version / "bucket.tar.xz").exists()]
+WITH_GAPS = [version for version in COMMITS if (HERE / version / "trainings/loop_gap.json").exists()]
 # The files have step 6 of 12. A trainer repeats the step of its rescue.
 FIRST_STEPS = {"dictionary": 7, "state": 7, "saved": 7, "accelerator": 7, "trainer": 6, "ended": 12, "lightning": 6}
 
@@ -48,16 +60,33 @@ def test_a_job_resumes_from_the_files_of_a_release(jobs, version, kinds):
 def test_a_requeued_job_resumes_from_the_files_of_a_release(jobs, version, kind):
     """The recorded result is also that of a run without a fault."""
     unpack_training(version, kind, jobs.directory)
+    console = requeue_as_released(jobs, version, kind)
+    for now in results(kind, jobs.directory):
+        # Since 0.6, a rescue also carries the script's list of its steps.
+        assert now["steps"][0] >= 5 or re.search(r"resuming from the \w+ of step [4-9]", console)
+
+
+@pytest.mark.parametrize("version", [*map(slow, WITH_GAPS[:-1]), WITH_GAPS[-1]])
+@pytest.mark.parametrize("kind", [kind if kind == "loop_stream" else slow(kind) for kind in SINCE_0_9])
+def test_a_requeued_job_resumes_a_snapshot_of_a_release_with_side_files_or_unsaved_steps(jobs, version, kind):
+    unpack_training(version, kind, jobs.directory)
+    assert list(jobs.directory.glob(f"{kind}/run/.rdzv-runs/*.json"))
+    assert kind != "loop_stream" or list(jobs.directory.rglob("*.side/draws-1-e1-"))
+    step = {"loop_stream": 6, "loop_gap": 24, "trainer_gap": 25}[kind]
+    assert f"resuming from the snapshot of step {step} " in requeue_as_released(jobs, version, kind)
+
+
+def requeue_as_released(jobs, version, kind):
+    """Return the console of a job that must end with the recorded steps and values."""
     command = (str(RDZVRUN), "--standalone", "--nproc-per-node=2", "--rescue", "train.py")
     env = variables_of(kind, "resume")
     node = jobs.start("a", *command, env=env, directory=jobs.directory / kind / "run")
     assert node.ends() == 0
     released = json.loads((HERE / version / "trainings" / f"{kind}.json").read_text())
     for now, then in zip(results(kind, jobs.directory), released, strict=True):
-        # Since 0.6, a rescue also carries the script's list of its steps.
-        assert now["steps"][0] >= 5 or re.search(r"resuming from the \w+ of step [4-9]", node.text())
         assert now["steps"] in (then["steps"], then["steps"][1:]), "only the replayed step may be left out"
         assert now["values"] == expected(version, then["values"])
+    return node.text()
 
 
 def test_the_checkpoint_of_release_0_4_names_its_private_modules(tmp_path):
