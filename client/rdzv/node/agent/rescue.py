@@ -99,11 +99,16 @@ def _of_holder(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[
 
 
 def _of_shards(agent: Agent, word: RescueWord) -> Agent:
-    """Return the agent after SHARDED or COPIED. A new snapshot proves progress, as a new rescue does."""
+    """Return the agent after SHARDED or COPIED."""
     if word is RescueWord.SHARDED:
         return replace(agent, trials=replace(agent.trials, has_shards=True))
     it = replace(agent.rescue, rescued=Rescued(why_not=HAS_SNAPSHOTS, was_tried=True))
-    return replace(agent, rescue=it, steps=_with_rescue(agent).steps)
+    return replace(agent, rescue=it, steps=_steps_with_snapshot(agent))
+
+
+def _steps_with_snapshot(agent: Agent) -> Steps:
+    training = agent.trials.training
+    return agent.steps if training in agent.trials.dropped else agent.steps.with_snapshot(training)
 
 
 def forget(agent: Agent, local_rank: int) -> Agent:
@@ -251,14 +256,18 @@ def _has_written(agent: Agent, fact: RescueNews) -> tuple[Agent, list[Order]]:
     if is_planned or fact.text:  # the rescue at the end of a training has none, and another training may follow
         step = it.steps.get(fact.local_rank, fact.number) if saved else 0
         it = replace(it, rescued=Rescued(saved=saved, step=step, why_not="" if saved else fact.text, was_tried=True))
-    agent = replace(_with_rescue(agent) if saved and not is_planned else agent, rescue=it)
+    if saved and not is_planned:
+        rescued = _with_rescue(agent)
+        # Each round may save the end of an earlier training again.
+        agent = rescued if fact.text else replace(rescued, steps=_steps_with_snapshot(agent))
+    agent = replace(agent, rescue=it)
     return agent, [LogLine(Topic.NEWS if saved else Topic.WARN, fact.text)] if fact.text else []
 
 
 def _with_rescue(agent: Agent) -> Agent:
     """A new rescue proves progress, also in a later training of the script, whose steps begin at 0 again. After a drop
     it does not: the job may have repeated the same steps."""
-    steps = agent.steps if agent.trials.training in agent.trials.dropped else Steps()
+    steps = agent.steps if agent.trials.training in agent.trials.dropped else Steps(saved=agent.steps.saved)
     trials = replace(agent.trials, saved=agent.trials.saved | {agent.trials.training})
     return replace(agent, trials=trials, steps=steps)
 

@@ -181,7 +181,7 @@ def test_the_end_of_the_worker_lease_ends_the_rescue():
 # ------------------------------------------------------------------------------------ a rescue that does not help
 
 
-def next_round(sim, kind=WORKER_FAILED, **plan):
+def next_round(sim, kind=WORKER_FAILED, *, resumes=True, **plan):
     """Begin the next round, whose workers resume from the rescue."""
     group = sim.worker_group
     sim.gone()
@@ -190,7 +190,8 @@ def next_round(sim, kind=WORKER_FAILED, **plan):
     sim.seat(group.assignment.round + 1, cause=Cause(kind=kind), work=work)
     sim.receive(WorkersStarted(round_uid=sim.worker_group.round_uid))
     sim.now += 60
-    says(sim, 0, "resumes", text=TRAINING)
+    if resumes:
+        says(sim, 0, "resumes", text=TRAINING)
 
 
 def fails(sim, step=8):
@@ -234,6 +235,30 @@ def test_only_a_worker_without_an_error_is_given_time_to_fail(victims):
 
 def is_stuck(sim):
     return sim.worker_group.failures[0].kind == NO_PROGRESS
+
+
+@pytest.mark.parametrize(
+    ("steps", "trainings", "ends"),
+    [
+        ((99, 99, 99), "aaa", True),
+        ((99, 98, 99), "aaa", True),
+        ((99, 100, 101), "aaa", False),
+        ((99, 50, 60), "aaa", False),
+        ((99, 99, 99), "abc", False),
+    ],
+)
+def test_no_progress_snapshots_on_the_way_to_the_same_step_are_none(steps, trainings, ends):
+    sim = AgentSim(1, watches_work=True, no_progress_restarts=2).running()
+    sim.now += 60
+    verdicts = []
+    for step, training in zip(steps, trainings, strict=True):
+        if verdicts:
+            next_round(sim, resumes=False)  # a daemon without verdicts would excuse a resumed round
+        says(sim, 0, "armed", text=training)
+        says(sim, 0, "copied")
+        fails(sim, step)
+        verdicts.append(is_stuck(sim))
+    assert verdicts == [False, False, ends]
 
 
 def test_no_progress_a_rescue_of_a_later_training_counts_as_progress():
