@@ -317,7 +317,7 @@ class Node:
             return False
         if type(self.place) is OrderedDict and self.place and self.place.keys() <= self.dirty.keys():
             return True  # without the entry, `_put_order` would take these for the list of release 0.6
-        return [it for it in self.first | self.dirty if it in self.place] != list(self.place)
+        return not _are_same_keys([it for it in self.first | self.dirty if it in self.place], list(self.place))
 
     def _read_counters(self) -> bool:
         """Read the usual change of a step, in which dirty constants get other values. False: it was another one."""
@@ -501,10 +501,18 @@ class Node:
         """Release 0.6 has listed all members of an OrderedDict in their order."""
         is_listed = type(self.place) is OrderedDict and ORDER not in saved and self.place.keys() <= saved.keys()
         order = saved if is_listed else saved[ORDER] if type(saved.get(ORDER)) is list else self.first | dict(saved)
-        if (keys := [it for it in order if it in self.place]) != list(self.place)[: len(keys)]:
+        keys = [it for it in order if it in self.place]
+        if not _are_same_keys(keys, list(self.place)[: len(keys)]):
             base: Any = OrderedDict if isinstance(self.place, OrderedDict) else dict
             for key in keys:
                 base.__setitem__(self.place, key, base.pop(self.place, key))
+
+
+def _are_same_keys(one: list[Any], other: list[Any]) -> bool:
+    """Compare as a dictionary does, by the hashes first. The `==` of two tensors would compare their elements."""
+    if len(one) == len(other) and all(map(is_, one, other)):
+        return True
+    return list(map(hash, one)) == list(map(hash, other)) and one == other
 
 
 def _mark(data: Any) -> Any:

@@ -1,4 +1,4 @@
-"""All lists and limits of the observer. The name of a package decides how it is followed, and never its place."""
+"""All lists and limits of the observer. The name of a package decides how it is followed, apart from its caches."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 
 FRAMEWORKS = {"torch", "transformers", "accelerate", "deepspeed", "lightning", "lightning_fabric", "pytorch_lightning"}
 SERVICES = {"rdzv", "datasets", "pandas", "pyarrow", "matplotlib", "PIL", "tokenizers", "vllm", "ray", "_pytest"}
+SERVICES |= {"threadpoolctl"}
 LOGGERS = {"tqdm", "rich", "loguru", "wandb", "mlflow", "comet_ml", "clearml", "neptune", "tensorboardX", "trackio"}
 RECORDS = {"abc", "typing", "types", "argparse", "collections", "builtins"}  # of Python; their objects are followed
 # Their objects belong to the process. An adapter saves what matters of them.
@@ -107,6 +108,11 @@ TEXT_MAX = 256  # characters of a variable that is followed although no later li
 LAYER_DEPTH = 3  # of modules in modules, from which they are compared in turns and walked once
 KEYS_MAX = 64  # of a container, that may be the flags of set-ups
 
+# The search for the script's paths.
+TEXT_SEARCH = 20_000  # members in all
+SETTINGS_MAX = 512  # members of a container. A larger one has data
+PATH_MAX = 1024  # characters
+
 # The comparisons of a step. Their work is counted in comparisons of two references.
 SWEPT = 1 << 14  # members of long containers, of their items and of rarely checked nodes
 NODES_SLICE, KEYS_SLICE = 256, 1024  # nodes, and keys of a long dictionary, that are compared together
@@ -171,6 +177,14 @@ def is_inert(module: str) -> bool:
     """Return whether a compiled object of this module is left out without a line."""
     package = module.partition(".")[0]
     return (package in (FOREIGN | RECORDS) or package.lstrip("_") in INERT) and package not in STATEFUL
+
+
+def is_installed(module: str) -> bool:
+    """Return whether an installer has copied this module. That of an editable package is still in its checkout."""
+    package = module.partition(".")[0]
+    path = getattr(sys.modules.get(module), "__file__", None) or ""
+    top = next((folder for folder in Path(path).parents if folder.name == package), Path(path))
+    return top.parent.name in ("site-packages", "dist-packages") or any(top.parent.glob(f"{package}-*.dist-info"))
 
 
 @functools.cache

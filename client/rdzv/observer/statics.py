@@ -17,7 +17,7 @@ from typing import Any
 from torch import Tensor
 from torch.nn import Parameter
 
-from rdzv.compat import heap, library_private
+from rdzv.compat import frames, heap, library_private
 from rdzv.observer import policy, reach
 
 _OF_PYTHON = re.compile(r"__|\w*_\d+_c\d+$")  # or of torch.compile, which keeps objects in the modules that it compiles
@@ -100,7 +100,7 @@ def is_own(module: str | None) -> bool:
 def _of_module(name: str | None) -> list[tuple[str, Any]]:
     module = sys.modules.get(name or "")
     is_found = hasattr(module, "__file__") and not policy.is_library(name)
-    return [(str(name), reach.Members(vars(module), _is_variable))] if is_found else []
+    return [(str(name), reach.Members(vars(module), functools.partial(_is_state_of, str(name))))] if is_found else []
 
 
 @functools.cache
@@ -111,7 +111,28 @@ def _of_class(kind: type) -> list[tuple[str, Any]]:
         places = (it.__globals__ for it in vars(kind).values() if type(it) is types.FunctionType)
         module = [("__main__", reach.Members(it, _is_variable)) for it in islice(places, 1)]
     bases = [it for base in kind.__bases__ for it in _of_class(base)]
-    return [*module, (kind.__qualname__, reach.Members(_ClassAttributes(kind), _is_variable)), *bases]
+    attributes = reach.Members(_ClassAttributes(kind), functools.partial(_is_state_of, kind.__module__))
+    return [*module, (kind.__qualname__, attributes), *bases]
+
+
+def is_cache(module: str, name: str) -> bool:
+    """Return whether this variable of a module or its classes is the cache of a library, which each process fills."""
+    return "cache" in name.lower() and _is_only_used(module)
+
+
+@functools.cache
+def _is_only_used(module: str) -> bool:
+    """The training's own code may be installed too, and its cache of features may be a state."""
+    package = module.partition(".")[0]
+    for frame in frames.stack():
+        running = frames.globals_of(frame).get("__package__") or frames.module_of(frame, "")
+        if running.partition(".")[0] == package:
+            return False
+    return policy.is_installed(module)
+
+
+def _is_state_of(module: str, name: str, value: object) -> bool:
+    return _is_variable(name, value) and not is_cache(module, name)
 
 
 def _is_variable(name: str, _: object) -> bool:

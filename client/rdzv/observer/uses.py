@@ -29,14 +29,15 @@ def globals_of(found: Iterable[Any], seen: set[int], *, with_variables: bool) ->
             queue.append(vars(owner).get("__wrapped__"))
             for module, name, it in _read_by(owner):
                 yield from statics.beside(sys.modules[module], module)
-                if with_variables and type(it) is not ModuleType:
+                is_cache = statics.is_cache(module, name)
+                if with_variables and type(it) is not ModuleType and not is_cache:
                     yield f"{module}<{name}>", _variable(module, name)
                 if type(it) is FunctionType:
                     queue.append(it)
                 elif issubclass(type(it), type):
                     queue.append(it)
                     yield from statics.beside(it, name)
-                elif type(it) not in CONSTANT and not issubclass(type(it), ModuleType):
+                elif type(it) not in CONSTANT and not issubclass(type(it), ModuleType) and not is_cache:
                     yield f"{module}.{name}", it
 
 
