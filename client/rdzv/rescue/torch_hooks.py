@@ -41,7 +41,8 @@ class TorchHooks:
         def method(*args: Any, **named: Any) -> Any:
             if torch.compiler.is_compiling() or not self._is_here():
                 return stock(*args, **named)
-            return self._functions[at](stock, *args, **named)
+            present = self._functions[at : at + 1]  # the training may end in another thread meanwhile
+            return present[0](stock, *args, **named) if present else stock(*args, **named)
 
         if isinstance(owner, ModuleType):
             method.__module__ = owner.__name__  # or it could not be pickled
@@ -79,3 +80,12 @@ class TorchHooks:
 
         found: Callable[..., None] = torch.compiler.disable(hook)
         return found
+
+
+class AllThreadHooks(TorchHooks):
+    """Its functions are called in all threads of the script. Ours read only steps that have been checked."""
+
+    def _is_here(self) -> bool:
+        owner = self._thread
+        is_open = owner is not None and owner[0] == os.getpid()
+        return super()._is_here() or (is_open and not threading.current_thread().name.startswith("rdzv-"))

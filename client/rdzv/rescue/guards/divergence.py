@@ -16,7 +16,7 @@ import torch
 from rdzv.compat import audit, frames, library_private
 from rdzv.rescue import launcher_link
 from rdzv.rescue.guards import last_weights, late_checks
-from rdzv.rescue.torch_hooks import TorchHooks
+from rdzv.rescue.torch_hooks import AllThreadHooks
 from rdzv.state import finite, tensors
 from rendezvousd.common.vitals import GRADIENTS
 
@@ -52,7 +52,8 @@ class Divergence:
             self.halt, self._thread = halt, (os.getpid(), threading.get_ident())
             last_weights.at_end.append(self._at_end)
             self._stack.callback(last_weights.at_end.remove, self._at_end)
-            (hooks := TorchHooks(self._stack)).before(torch, "save", self._before_save)
+            hooks = AllThreadHooks(self._stack)
+            hooks.before(torch, "save", self._before_save)
             if hasattr(safetensors := sys.modules.get("safetensors.torch"), "serialize_file"):
                 hooks.before(safetensors, "serialize_file", self._before_write)
             text = f"step {step} has gradients that are not finite again, so the script gets them"
@@ -82,18 +83,22 @@ class Divergence:
         return not finite.are_finite(list(self._weights.values()))
 
     def _before_event(self, event: str, args: tuple[Any, ...]) -> None:
-        if late_checks.destroys(event, args) or (event == "os.mkdir" and not os.path.isdir(args[0])):
+        is_write = late_checks.destroys(event, args) or (event == "os.mkdir" and not os.path.isdir(args[0]))
+        if is_write and self._is_here():
             self._before_write()
 
     def _before_save(self, /, obj: object, *_: object, **__: object) -> None:
         found = [it for it in tensors.leaves(obj) if it.numel() > 1]
-        if self._until[0] or isinstance(obj, torch.nn.Module) or not finite.are_finite(found, may_mask=True):
+        is_in_training = self._until[0] and self._is_here()  # another thread may write an earlier copy
+        if is_in_training or isinstance(obj, torch.nn.Module) or not finite.are_finite(found, may_mask=True):
             self._before_write()
 
     def _before_write(self, /, *_: object, **__: object) -> None:
-        is_here = self._thread == (os.getpid(), threading.get_ident())
-        if self.halt is not None and is_here and _is_of_script() and self._is_bad():
-            self.halt()
+        if (halt := self.halt) is not None and _is_of_script() and self._is_bad():
+            halt()
+
+    def _is_here(self) -> bool:
+        return self._thread == (os.getpid(), threading.get_ident())
 
     def _at_end(self) -> None:
         if self.halt is not None and self.trainings == 1 and (self._is_bad() if self._weights else self._was_left_bad):
@@ -107,7 +112,7 @@ def _is_mask(weight: torch.Tensor) -> bool:
 def _is_of_script() -> bool:
     """Return whether the script or one of its libraries has begun the present write."""
     for frame in frames.stack():
-        if (module := str(frames.module_of(frame))) not in (__name__, TorchHooks.__module__):
+        if (module := str(frames.module_of(frame))) not in (__name__, AllThreadHooks.__module__):
             if (package := module.partition(".")[0]) in _NO_CHECKPOINTS:
                 return False
             if package not in sys.stdlib_module_names:

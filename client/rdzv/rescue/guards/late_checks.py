@@ -20,10 +20,9 @@ from torch.nn import Module
 
 from rdzv.compat import audit, torch_private
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue.torch_hooks import TorchHooks
+from rdzv.rescue.torch_hooks import AllThreadHooks
 from rdzv.state import finite
 
-_USING = ((Module, "state_dict"), (Module, "eval"), (torch, "save"))
 _DESTROYING = frozenset(("os.remove", "os.rename", "os.truncate", "shutil.rmtree"))  # audit events
 _OF_FILES = _DESTROYING | {"open"}
 
@@ -42,7 +41,7 @@ class LateChecks:
 
     def __init__(self, stack: ExitStack) -> None:
         self._open: dict[Check, Callable[[], None]] = {}
-        self._hooks = TorchHooks(stack)
+        self._hooks = AllThreadHooks(stack)
         self._thread = os.getpid(), threading.get_ident()
         self._audit = self._before_event  # it must outlive a call in which the hook becomes idle
         self._before_write = torch.compiler.disable(self._settle_here)
@@ -56,14 +55,18 @@ class LateChecks:
     def add(self, check: Check, refuse: Callable[[], None]) -> None:
         """`refuse` is called if the check fails, and never returns."""
         self._open[check] = refuse
-        for owner, name in _USING:
-            self._hooks.before(owner, name, self.settle)
+        self._hooks.before(Module, "eval", self._settle_here)
+        self._hooks.before(Module, "state_dict", self._before_state_dict)
+        self._hooks.before(torch, "save", self._before_save)
         audit.audit_with(self._audit)
         if hasattr(safetensors := sys.modules.get("safetensors.torch"), "serialize_file"):
-            self._hooks.before(safetensors, "serialize_file", self.settle)
+            self._hooks.before(safetensors, "serialize_file", self._before_use)
 
-    def settle(self, /, *_: object, **__: object) -> None:
-        """Return only if all updates so far had finite gradients. A compiler may write a file while it traces."""
+    def settle(self, *, keeps_open: bool = False) -> None:
+        """Return only if all updates so far had finite gradients. A compiler may write a file while it traces.
+
+        `keeps_open`: the training goes on meanwhile, and may add an update to a check that has just passed.
+        """
         if self._open and not (finite.is_capturing() or torch.jit.is_tracing()):
             if self._is_here():  # another thread could undo the next `add`
                 audit.audit_with()
@@ -72,7 +75,21 @@ class LateChecks:
                     is_finite = check.is_finite()
                 if not is_finite:
                     refuse()
-                self._open.pop(check, None)
+                if not keeps_open:
+                    self._open.pop(check, None)
+
+    def _before_use(self, /, *_: object, **__: object) -> None:
+        self.settle(keeps_open=not self._is_here())
+
+    def _before_state_dict(self, /, *_: object, **named: object) -> None:
+        is_of_inner_layer = named.get("destination") is not None and named.get("prefix")
+        if self._is_here() or not is_of_inner_layer:
+            self._before_use()
+
+    def _before_save(self, /, obj: object = None, f: object = None, *_: object, **__: object) -> None:
+        """A thread that has opened its file must fill it. It may have a sound copy of the weights."""
+        if self._is_here() or isinstance(f, str | os.PathLike):
+            self._before_use()
 
     def _is_here(self) -> bool:
         return self._thread == (os.getpid(), threading.get_ident())
@@ -81,7 +98,7 @@ class LateChecks:
         if event in _OF_FILES and destroys(event, args):  # each hash of a tensor comes here, by its `id()`
             self._before_write()
 
-    def _settle_here(self) -> None:
+    def _settle_here(self, /, *_: object, **__: object) -> None:
         if self._is_here():
             self.settle()
 
