@@ -33,6 +33,14 @@ def summaries() -> list[Any]:
     return list(traceback.extract_stack(sys._getframe(1)))
 
 
+def of_error(error: BaseException) -> Iterator[FrameType]:
+    """Yield the frames that an exception has passed, the outermost first."""
+    entry = error.__traceback__
+    while entry is not None:
+        yield entry.tb_frame
+        entry = entry.tb_next
+
+
 def of_threads() -> dict[int, FrameType]:
     """Return the innermost frame of each thread, by its id."""
     return sys._current_frames()

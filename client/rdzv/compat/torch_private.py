@@ -28,6 +28,7 @@ OF_OPERATORS = ("torch", "torch._C._nn")  # their modules
 OF_COMPILER = "torch._dynamo."  # its modules begin with this
 HOOKS_OF_LAYER = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
 HOOKS_OF_WEIGHT = ("_backward_hooks", "_post_accumulate_grad_hooks")
+_AVERAGING_HOOKS = ("ddp_comm_hooks.default_hooks", "ddp_comm_hooks.powerSGD_hook")
 _VERSION = attrgetter("_version")
 
 DispatchMode, without_dispatch_modes = _python_dispatch.TorchDispatchMode, _python_dispatch._disable_current_modes
@@ -202,6 +203,21 @@ def replicated_weights(wrapper: Any) -> list[torch.Tensor]:
     if "reducer" not in vars(wrapper) or wrapper.process_group.size() != dist.get_world_size():
         return []
     return [it for it in wrapper._module_parameters if it.requires_grad]
+
+
+def has_finished_reduction(wrapper: Any) -> bool:
+    """Return False if a DDP wrapper has got some gradients of its last forward pass, and still waits for others."""
+    try:
+        wrapper.reducer._check_reducer_finalized()
+    except RuntimeError:
+        return False
+    return True
+
+
+def has_averaged(wrapper: Any) -> bool:
+    """Return whether a DDP wrapper is known to give all ranks the same gradients for its last forward pass."""
+    modules = (getattr(hook, "__module__", None) or "" for hook, _ in wrapper._comm_hooks)
+    return bool(wrapper.require_forward_param_sync) and all(module.endswith(_AVERAGING_HOOKS) for module in modules)
 
 
 def bucket_layout(wrapper: Any) -> list[list[int]]:

@@ -16,6 +16,7 @@ watch.py         the calls
 graph.py         names all objects at the beginning, in a walk with the rules of visits.py
 reach.py         which kinds of object are followed, and which belong to the process, such as files and locks
 variables.py     the variables of running functions, as a root
+texts.py         the strings and paths of the whole script
 statics.py       state in classes and modules; uses.py finds the global objects that code reads
 setups.py        what a process sets up when it first needs it; flags.py shows which flags may guard that
 nodes.py         notices changes of a container or an object; sections.py chooses the nodes that a step looks at
@@ -50,10 +51,11 @@ from rdzv.observer.data_state import DataState
 from rdzv.observer.decoding import attached, unpacked
 from rdzv.observer.graph import Restoring, spelled
 from rdzv.observer.loads import OwnLoad, OwnReading
-from rdzv.observer.reach import Members, Positioned, is_iterator
+from rdzv.observer.reach import Members, Positioned, added_to, is_iterator
 from rdzv.observer.results import EpochTop
 from rdzv.observer.rows import digest_of, has_digest
-from rdzv.observer.variables import Arguments, Variables, outer_counters
+from rdzv.observer.texts import Text, texts_of_script
+from rdzv.observer.variables import Arguments, Variables, outer_counters, place_in_script
 from rdzv.observer.visits import GraphPart
 from rdzv.observer.watch import LeftOut, Watch
 
@@ -61,5 +63,5 @@ __all__ = [  # noqa: RUF022  by subject
     "Watch", "GraphPart", "Restoring", "LeftOut", "Members", "Positioned", "Uncarried", "spelled", "policy",
     "DataState", "EpochTop", "beginning", "SanityChanges", "attached", "detached", "unpacked", "digest_of",
     "Variables", "Arguments", "outer_counters", "allowance", "has_digest", "OwnLoad", "OwnReading", "is_iterator",
-    "OVER_SEQUENCES", "is_count", "may_name_count",
+    "OVER_SEQUENCES", "is_count", "may_name_count", "added_to", "Text", "texts_of_script", "place_in_script",
 ]  # fmt: skip

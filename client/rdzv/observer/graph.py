@@ -633,6 +633,7 @@ class ObjectGraph:
         is_uniform = node.place is of.value and not is_registry and of.depth > 0
         handles, family = node.handles(), of.family or stem * (is_uniform and count > FAMILY)
         has_attributes = node.place is not of.value and kind is not reach.Members and kind.__module__ != "rdzv.declared"
+        is_added = kind is reach.Members and type(of.value.counts) is reach.Added  # so 0.9's names stay
         inner, entries = self._skipped, self._layers.entries
         depth, found = 1 if issubclass(kind, Module) else of.depth + 1, columns
         for at, (key, value) in enumerate(list(node.first.items()) if is_new and node.is_mapping else node.pairs()):
@@ -649,7 +650,7 @@ class ObjectGraph:
                 part = GraphPart.MOMENTS
             is_rarely_checked = of.is_rarely_checked or (is_uniform and at % step > 0)
             modules = of.modules + issubclass(type(value), Module) * (LAYER_DEPTH if count > FAMILY else 1)
-            is_last = has_attributes and type(key) is str and key.startswith(NAMED_LAST)
+            is_last = is_added or (has_attributes and type(key) is str and key.startswith(NAMED_LAST))
             found.append(Visit(name, value, part, depth, is_rarely_checked, of.static, family, modules, is_last))
         return found
 

@@ -199,6 +199,27 @@ def members_of(value: Any) -> Members | None:
     return None
 
 
+class Added:
+    """The `Members.counts` of `added_to`."""
+
+    def __init__(self, stock: frozenset[str], hidden: str) -> None:
+        self._stock = stock
+        self._hidden = hidden
+
+    def __call__(self, name: str, _: object) -> bool:
+        return name not in self._stock and not name.startswith(self._hidden)
+
+
+def added_to(owner: object, stock: Iterable[str] = (), *, with_private: bool = True) -> Members:
+    """Return the attributes that a script puts on an object of a framework, as a root.
+
+    `stock`: those that the framework assigns outside of the object's class.
+    """
+    bases = [base for base in type(owner).__mro__ if is_foreign(base.__module__)]
+    names = frozenset(stock).union(*map(_assigned_by, bases))
+    return Members(vars(owner), Added(names, "__" if with_private else "_"))
+
+
 def is_proxy(value: object) -> bool:
     """Return whether this is a `weakref.proxy`. Its type has all special methods, whatever it refers to."""
     return issubclass(type(value), weakref.ProxyTypes)

@@ -139,14 +139,35 @@ def _assign(frame: FrameType, name: str, value: object) -> None:
 def outer_counters(caller: FrameType) -> dict[str, str]:
     """Return the integers of the script's `for` statements around this call, such as an epoch or a fold."""
     found: dict[str, str] = {}
+    for _, items in _outer_items(caller):
+        found = {name: str(item) for name, item in items.items() if type(item) is int} | found
+    return found
+
+
+def place_in_script() -> list[object] | None:
+    """Return the lines that have led to this call, with the items of their `for` statements.
+
+    None: an item is no constant, so two calls may look alike.
+    """
+    place: list[object] = []
+    for frame, items in _outer_items(frames.caller()):
+        if not CONSTANT.issuperset(map(type, items.values())):
+            return None
+        place.append((frames.function_of(frame), frames.line_of(frame), sorted(items.items())))
+    return place
+
+
+def _outer_items(caller: FrameType) -> Iterator[tuple[FrameType, dict[str, object]]]:
+    """Yield the frames of the script, each with the variables of the `for` statements that it is in."""
     for frame in frames.stack(caller):
         if is_library(frames.module_of(frame)):
             continue
+        items = {}
         if names := list(bytecode.loop_variables_at(*frames.position_of(frame))):
             known = frames.locals_of(frame)
-            found = {it: str(known[it]) for it in names if type(known.get(it)) is int} | found
+            items = {name: known.get(name) for name in names}
             if frames.is_function(frame):
                 frames.release_locals(known)
+        yield frame, items
         if frames.function_of(frame) == "<module>":
             break
-    return found

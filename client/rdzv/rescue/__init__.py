@@ -31,6 +31,7 @@ adapter.py        what a framework or a loop reports about its training
 stored_record.py  the base of their typed positions
 tensor_keys.py    the names of large tensors
 torch_hooks.py    the tool with which the other parts hook into torch for one training; it has no hook itself
+own_errors.py     tells a bug of the restore from other errors
 job.py            what the launcher knows of the job
 launcher_link.py  the socket to the launcher, and the lines for a script that no driver follows
 messages.py       the records that a worker sends there

@@ -23,6 +23,7 @@ from rdzv.rescue import candidates, earlier_jobs, job, launcher_link, messages, 
 from rdzv.rescue.catalogue import recalling
 from rdzv.rescue.catalogue.core import recognition, requests, waiting
 from rdzv.rescue.catalogue.core.entries import Answer, Doubt
+from rdzv.rescue.catalogue.core.lengths import LENGTH
 from rdzv.rescue.catalogue.core.owner import Kin, Owner
 from rdzv.rescue.catalogue.core.recognition import Identity, Match
 from rdzv.rescue.catalogue.core.requests import Asked, Saved
@@ -38,6 +39,7 @@ from rdzv.rescue.stores.slots import bringing
 from rdzv.rescue.stores.slots.finding import Resumed, Search
 from rdzv.state import exchange, meanwhile
 from rdzv.state.exchange import Exchange
+from rendezvousd.common.text import listed
 
 
 @dataclass
@@ -77,6 +79,7 @@ class Chosen:
     stale_value: str = ""  # a value whose first change the rescue may lack
     is_void: bool = False  # the script has gone back on purpose
     is_changed: bool = False  # the script or its settings, so an earlier job's records of steps prove nothing
+    estimates: Mapping[str, int] = field(default_factory=dict)  # see `Match`
     record: Mapping[str, Any] | None = None  # on rank 0
     search: Search | None = None  # of a sharded training; its snapshot stands for the rescue
 
@@ -247,6 +250,10 @@ class _Attempt:
         if found is not None and states is not None:
             found = replace(found, is_blind=found.is_blind or self._patience.is_blind)
             chosen = _announce(home.folder, self._request, found, states)
+            if found.stem is not None and found.match.estimates:
+                _explain_estimate(found)
+                chosen = replace(chosen, estimates=found.match.estimates)
+                found = replace(found, identity=found.identity.with_estimates(chosen.estimates))
             record = _first_record(home, self._request, found, states, self._launchers)
         chosen = self._ranks.of_rank_0(chosen)
         assert chosen is not None
@@ -419,6 +426,12 @@ def _take_unfit(folder: Folder, step: int | None) -> bool:
 
 def _does(request: Request) -> str:
     return f"has chosen {request.path}" if request.path else "starts afresh"
+
+
+def _explain_estimate(found: _Found) -> None:
+    kept = listed([f"{name} = {value}" for name, value in found.match.estimates.items()])
+    length = found.identity.settings[LENGTH]
+    launcher_link.log_on_rank_0(f"the script now sets {LENGTH} to {length}, and the training keeps its {kept}")
 
 
 def _explain_new(folder: Folder, request: Request, found: _Found) -> None:

@@ -17,10 +17,10 @@ from torch import Tensor
 
 from rdzv import reporting, stopping, worker
 from rdzv.compat.swallowed import suppress
-from rdzv.observer import GraphPart, LeftOut, spelled
+from rdzv.observer import GraphPart, LeftOut, place_in_script, spelled
 from rdzv.page import sigterm
 from rdzv.page.layout import RESCUE
-from rdzv.rescue import job, launcher_link, messages, rehearsal, resuming, sharing
+from rdzv.rescue import job, launcher_link, messages, own_errors, rehearsal, resuming, sharing
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.budget.costly_values import CostlyValues
@@ -39,10 +39,11 @@ from rdzv.rescue.data.script_iterators import Iterators
 from rdzv.rescue.files import reading, room, side_files, unshared
 from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard, is_retry
+from rdzv.rescue.guards.reductions import Reductions, Replication
 from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.identity import fingerprints
 from rdzv.rescue.identity.record import Record
-from rdzv.rescue.process import parameters
+from rdzv.rescue.process import dated_folders, parameters
 from rdzv.rescue.process.watch import ProcessWatch
 from rdzv.rescue.replica_groups import Ballot
 from rdzv.rescue.restore import ResumedStep
@@ -67,6 +68,7 @@ TOO_SLOW = (
     "a copy of {} takes {:.0f} ms, and the budget of a step is {:.0f} ms. If that goes on, {}. Keep it in one tensor, "
     "keep a cache in functools.cache, or raise --rescue-budget"
 )
+OWN_ERROR = "its restore has failed by a bug of rendezvousd, and not of the script ({})"
 LEFT_OUT = "it is left out"
 PACED = "rdzv: a copy of %s takes too long on rank %d, so the loop saves fewer steps"
 TOO_LARGE = (
@@ -117,6 +119,9 @@ class Run:
         self._placing = ""
         self._is_apart = False
         self._vote = ReplicaVote()
+        self._reductions = Reductions()
+        self._saved_replication = Replication.UNKNOWN
+        self._dated: list[dated_folders.Dated] = []
         self._processes, self._job = ProcessStates(), job.present()
         self.stops = stopping.StopCaller(stopping.calls())
         self.must_compare_all = False  # in the next step, also if that is no audit
@@ -163,6 +168,7 @@ class Run:
         )
 
         def identify() -> Identity:
+            call = None if description.put_estimates is None else place_in_script()
             return Identity(
                 output=os.path.realpath(output),
                 shapes=kind,
@@ -173,6 +179,7 @@ class Run:
                 weights="" if description.has_loaded_end else fingerprints.of_weights(model.parameters()),
                 layers=fingerprints.of_layers(model),
                 script=fingerprints.of_script(),
+                call="" if call is None else fingerprints.digest(call),
             )
 
         chosen = self._chosen = resuming.agree(self._ranks, request, identify)
@@ -196,7 +203,21 @@ class Run:
         reporting.note_unsaved_steps(0 if self.resumed is None else self.resumed.unsaved_steps)
         has_its_size = self.resumed is not None and self.resumed.size == exchange.size()  # or the batches are others
         self._processes.begin(self.resumed.row.drawn if self.resumed and has_its_size else None)
+        if chosen.estimates and description.put_estimates is not None:
+            description.put_estimates(chosen.estimates)
+        self._resume_setup()
         return chosen.checkpoint
+
+    def _resume_setup(self) -> None:
+        """Take over what the saved step knows of the set-up, before any object is followed."""
+        if (saved := self.resumed) is not None and not saved.has_old_format:
+            with self.restoring():
+                small = saved.row.small()
+                self._saved_replication = Replication(small.get("replication", Replication.UNKNOWN))
+                dated_folders.put_back(small.get("dated", ()), is_of_this_job=saved.writer == self._job.uid)
+        self._reductions.has_local_updates = self._saved_replication is Replication.LOCAL
+        with self.disabling_on_error():
+            self._dated = dated_folders.read()
 
     def begin(self) -> None:
         """Call this after all hooks for the beginning. Raises RuntimeError if a resumed training cannot be followed."""
@@ -208,6 +229,7 @@ class Run:
                 raise Refused(NO_PLACE)
             is_old_loop = objects.declared is not None and self.resumed is not None and self.resumed.has_names_of_0_7
             self.state = TrainingState(objects, self.iterators.follow, has_names_of_0_7=is_old_loop)
+            self._reductions.find(self.model)
             self._process = ProcessWatch(self.folder, is_loop=objects.declared is not None)
             self._stale_steps = PossiblyStaleSteps(self.folder, self.state.graph)
             self._copied.found = self.state.large.found()
@@ -292,11 +314,15 @@ class Run:
     @contextmanager
     def restoring(self) -> Iterator[None]:
         """Raise RuntimeError if the saved step does not fit. The training must not go on with a part of it."""
+        path = self.folder.stem if self.resumed is None else self.resumed.path
         try:
             yield
         except Refused as why:
-            path = self.folder.stem if self.resumed is None else self.resumed.path
             raise resuming.unfit(path, str(why), is_own=self._may_be_set_aside) from None
+        except Exception as error:
+            if not own_errors.is_own(error):
+                raise
+            raise resuming.unfit(path, OWN_ERROR.format(reason(error)), is_own=self._may_be_set_aside) from error
 
     def pause(self) -> None:
         """Stop here if the round has broken."""
@@ -399,6 +425,17 @@ class Run:
         for kind in sorted(kinds - {"cpu", "meta"} - generators.read().keys()):
             self.left_out.note({f"the random state of {kind}": LeftOut("torch cannot read it", has_changed=False)})
 
+    def _compare_restored(self, step: int) -> None:
+        """All ranks call this after a restore, in the training thread."""
+        if self._size > 1:
+            reduced = self._reductions.reduced(self.state.large.found())
+            self._vote.compare_restored(reduced, self._saved_replication, step, Exchange())
+
+    def _replication(self) -> Replication:
+        if self._reductions.has_local_updates:
+            return Replication.LOCAL
+        return Replication.STRICT if self._vote.is_strict else Replication.UNKNOWN
+
     def _note_losses(self) -> None:
         """Call this after a restore. A repeated step would not show a split parameter, which only misses updates."""
         self.left_out.note(self.state.lost)
@@ -449,7 +486,7 @@ class Run:
             self._name_unread()
         found = self.state.left_out(parts) | self._processes.left_out() | parameters.replaced(self.state.graph)
         self.left_out.note({name: it for name, it in found.items() if name not in remade})
-        return small
+        return small | {"replication": self._replication().value, "dated": self._dated}
 
     def _keep_to_budget(self, steps: int) -> None:
         limits, graph, may_pace = meter.present, self.state.graph, self._may_skip_steps()

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import functools
 import importlib
+import inspect
 import os
 import warnings
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
-from functools import partial
+from functools import partial, reduce
+from operator import getitem
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 from torch import Tensor
 
+from rdzv.compat.swallowed import suppress
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.lightning import RendezvousCallback, datamodule
 from rdzv.integrations.lightning import loader as loaders
@@ -26,7 +29,7 @@ from rdzv.integrations.lightning.position import BeforeStep, LightningPosition
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
 from rdzv.integrations.lightning.reloads import Reloads
 from rdzv.integrations.lightning.validation import ValidationData
-from rdzv.observer import SanityChanges
+from rdzv.observer import SanityChanges, added_to
 from rdzv.rescue import job, launcher_link
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.drivers.trainer import AgreedStop, follow_framework, outermost, start_workers
@@ -113,7 +116,27 @@ def _describe(trainer: Any) -> Description:
         settings=settings | fingerprints.settings_of(getattr(trainer.datamodule, "hparams", {}), "datamodule."),
         details={f"values of {name}": it for name, it in (numbers | fingerprints.texts_of(module.hparams)).items()},
         data=None if data is module else data,
+        put_estimates=partial(_put_estimates, trainer),
     )
+
+
+def _put_estimates(trainer: Any, estimates: Mapping[str, int]) -> None:
+    """The names are those of `_describe`."""
+    module = trainer.lightning_module
+    trainer.fit_loop.epoch_loop.max_steps = estimates["max_steps"]
+    of_data = getattr(trainer.datamodule, "hparams", {})
+    for prefix, owner in (("hparams.", module.hparams), ("datamodule.", of_data), ("values of ", vars(module))):
+        for name in (name for name in estimates if name.startswith(prefix)):
+            *outer, key = name.removeprefix(prefix).split(".")
+            with suppress(Exception):  # a configuration may be frozen, and the check of the resume then shows that
+                reduce(getitem, outer, owner)[key] = estimates[name]
+
+
+def _added_to(trainer: Any) -> list[tuple[str, object]]:
+    """Return the attributes that the script puts on its trainer. Lightning's connectors set the options there."""
+    stock = next(base for base in type(trainer).__mro__ if not _is_own(base) and base.__name__ == "Trainer")
+    options = (*inspect.signature(stock).parameters, "datamodule", "val_check_batch")
+    return [("trainer^", added_to(trainer, options, with_private=False)), ("trainer.state^", added_to(trainer.state))]
 
 
 def _obstacle(trainer: Any) -> str:
@@ -309,10 +332,11 @@ class LightningAdapter:
             data = [("trainer", SimpleNamespace(datamodule=trainer.datamodule))]
         elif trainer.datamodule is not None:
             data = [(datamodule.NAME, datamodule.attributes_of(trainer.datamodule))]
+        added = _added_to(trainer)
         found = Objects(
             models={"model": module},
             optimizers=trainer.optimizers,
-            others=[("the model", SimpleNamespace(hparams=module.hparams)), *callbacks, *wrappers, *data],
+            others=[("the model", SimpleNamespace(hparams=module.hparams)), *callbacks, *wrappers, *data, *added],
             stateful=[*(it.scheduler for it in trainer.lr_scheduler_configs), trainer.precision_plugin],
             kept_frozen=list(module.parameters()),  # a checkpoint of Lightning has all weights
         )

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import re
+from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import transformers
@@ -19,7 +21,8 @@ _SHAPING = re.compile(
     r"|warmup_.*|optim|weight_decay|adam_.*|max_grad_norm|label_smoothing_factor|bf16|fp16|neftune_noise_alpha"
     r"|(data_)?seed|dataloader_drop_last"
 )
-_OF_OUTPUT = re.compile(r"log|eval|save|hub|report|vllm|dataloader|ddp")  # in the arguments that a subclass adds
+# In the arguments that a subclass adds. The efficiency of packing is measured again at each start.
+_NOT_SHAPING = re.compile(r"log|eval|save|hub|report|vllm|dataloader|ddp|efficiency")
 
 
 def describe(trainer: Any) -> Description:
@@ -28,7 +31,7 @@ def describe(trainer: Any) -> Description:
         samples = len(trainer.train_dataset)
     stock = {it.name for it in dataclasses.fields(transformers.TrainingArguments)}
     names = [it.name for it in dataclasses.fields(args)]
-    names = [it for it in names if (_SHAPING.fullmatch(it) if it in stock else not _OF_OUTPUT.search(it))]
+    names = [it for it in names if (_SHAPING.fullmatch(it) if it in stock else not _NOT_SHAPING.search(it))]
     found = {name: getattr(args, name, None) for name in names}
     kinds = {
         name: str(it) for name, it in found.items() if name.endswith("loss_type") or (name in stock and type(it) is str)
@@ -39,8 +42,19 @@ def describe(trainer: Any) -> Description:
     settings |= fingerprints.settings_of(of_engine, "deepspeed.")
     collator = trainer.data_collator
     details = {"collators": getattr(collator, "__qualname__", type(collator).__qualname__)}
-    model, output, data = trainer.model, args.output_dir, trainer.train_dataset
-    return Description(model=model, output=output, settings=settings, details=details, data=data, samples=samples)
+    return Description(
+        model=trainer.model,
+        output=args.output_dir,
+        settings=settings,
+        details=details,
+        data=trainer.train_dataset,
+        samples=samples,
+        put_estimates=partial(_put_estimates, args),
+    )
+
+
+def _put_estimates(args: Any, estimates: Mapping[str, int]) -> None:
+    vars(args).update({name: value for name, value in estimates.items() if name in vars(args)})
 
 
 def saved_embeddings(model: Any) -> list[Tensor]:

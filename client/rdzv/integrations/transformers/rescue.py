@@ -29,6 +29,7 @@ from rdzv.integrations.transformers.old_logs import OldLogs, with_old_logs
 from rdzv.integrations.transformers.old_loop import OldLoop, is_old, running_loop
 from rdzv.integrations.transformers.position import TrainerPosition
 from rdzv.integrations.transformers.private import NAMES, OLD_NAMES, SUMS
+from rdzv.observer import added_to, policy
 from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.catalogue.places.folder import HIDDEN
@@ -295,10 +296,14 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         trainer = self._trainer
         if why := _obstacle(trainer):
             raise Refused(why)
+        callbacks = [(type(callback).__name__, callback) for callback in trainer.callback_handler.callbacks]
+        added = [("trainer.state^", added_to(trainer.state))]
+        if policy.is_foreign(type(trainer).__module__):  # the attributes of a subclass are followed anyway
+            added.append(("trainer^", added_to(trainer, with_private=False)))
         found = Objects(
             models={"model": trainer.model},
             optimizers=[trainer.optimizer],
-            others=[("trainer", trainer), *((type(it).__name__, it) for it in trainer.callback_handler.callbacks)],
+            others=[("trainer", trainer), *callbacks, *added],
             stateful=[it for it in (trainer.lr_scheduler, trainer.accelerator.scaler) if it is not None],
             kept_frozen=saved_embeddings(trainer.model) if hasattr(trainer.model, "peft_config") else (),
         )

@@ -21,9 +21,11 @@ from rdzv.observer import spelled
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import launcher_link, messages
+from rdzv.rescue.guards.reductions import Replication
 from rdzv.rescue.replica_groups import Seat
 from rdzv.rescue.tensor_keys import OTHER, WEIGHT, Key
 from rdzv.state import exchange
+from rdzv.state.changes import checksums
 from rdzv.state.exchange import Exchange
 from rendezvousd.common.text import listed
 from rendezvousd.common.vitals import REPLICA
@@ -97,6 +99,8 @@ class ReplicaVote:
         self.seated: tuple[object, Seat] | None = None  # the last result of a large job, and what it has rested on
         self._common: dict[Key, int] = {}  # at the last comparison, with their marks
         self._alike: set[Key] = set()
+        self._were_all_alike = False
+        self._has_restored_minority = False
         self._equal_shards: set[Key] = set()
         self._difference = ""  # that is not healed, until it is reported
         self._training = 0
@@ -106,6 +110,9 @@ class ReplicaVote:
         """Compare the tensors that are no shards. `common`: the marks that all ranks have."""
         marks = plain.marks
         now = {key: mark for key, mark in marks.items() if mark in common}
+        if self._has_restored_minority:
+            self._has_restored_minority = False
+            self._alike = set(ranks.of_rank_0(list(marks)))
         drifted = sorted(key for key in self._alike - now.keys() if key[1] != OTHER)
         weights = [key for key in drifted if key[1] == WEIGHT]
         self.odd = frozenset()
@@ -123,6 +130,32 @@ class ReplicaVote:
         changed = {key for key, mark in now.items() if key in self._alike or self._common.get(key, mark) != mark}
         self._alike = changed | set(self.outvoted)
         self._common = now
+        trained = {key for key in marks if key[1] != OTHER}
+        self._were_all_alike = bool(self._alike) and trained <= now.keys()
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether the weights have changed alike on all ranks, and only by updates. No update may be in progress."""
+        return self._were_all_alike and not self.writes.addresses()
+
+    def compare_restored(self, reduced: Mapping[Key, Tensor], saved: Replication, step: int, ranks: Exchange) -> None:
+        """Compare the weights that DDP reduces. A later comparison would take those that differ for shards.
+
+        A difference is named, unless the script makes local updates. The next comparison heals it if the last round
+        would have. All ranks call this after a restore.
+        """
+        keys = sorted(reduced)
+        marks = dict(zip(keys, checksums([reduced[key] for key in keys]), strict=True))
+        own = _crc(marks)
+        greatest, least_negated, is_excused = ranks.greatest([own, -own, saved is Replication.LOCAL or not marks])
+        if is_excused or greatest == -least_negated:
+            return
+        differences = ranks.judged(("", marks), _differences)
+        if ranks.judged(own if saved is Replication.STRICT and may_heal() else None, _minority) is not None:
+            self._has_restored_minority = True
+        else:
+            self._name(sorted(differences), differences)
+            self._alert(f"in the restored step {step}")
 
     def count_shards(self, chunks: Checksums, mesh: str, seat: Seat, ranks: Exchange) -> None:
         """The same for this rank's shards. `mesh`: its place in the meshes, which its replicas have too."""
@@ -140,11 +173,7 @@ class ReplicaVote:
 
     def report(self, finished: int) -> None:
         """Report the last comparison, which has followed this step. The first two may repeat an ended training."""
-        if difference := self._difference:
-            self._difference = ""
-            launcher_link.alert(
-                REPLICA, f"after step {finished}, {difference}; nothing is changed, as it may be intended"
-            )
+        self._alert(f"after step {finished}")
         if self._reported is None:
             self._reported, self._training = finished + 1, next(_trainings)
         elif finished > self._reported:
@@ -152,6 +181,11 @@ class ReplicaVote:
             # By its group, a late report does not meet this step of the next training.
             rank = exchange.rank()
             report_step(finished + 1, rank, group=self._training, value=int(rank in odd), heals=bool(odd))
+
+    def _alert(self, when: str) -> None:
+        if difference := self._difference:
+            self._difference = ""
+            launcher_link.alert(REPLICA, f"{when}, {difference}; nothing is changed, as it may be intended")
 
     def _name(self, keys: list[Key], differences: Mapping[Key, str]) -> None:
         if keys and differences.get(keys[0]):

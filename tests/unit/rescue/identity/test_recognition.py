@@ -223,3 +223,39 @@ def test_neighbouring_folds_have_other_data(make):
         return fingerprints.of_data(make([it for it in range(1000) if it // 50 != number]))
 
     assert fold(3) == fold(3) != fold(4)
+
+
+def estimating(steps, **settings):
+    return replace(FIRST, call="line 9", settings={**FIRST.settings, "max_steps": str(steps), **settings})
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_same"),
+    [(20, 22, True), (20, 18, True), (20, 23, False), (1000, 950, True), (1000, 1051, False), (1, -1, False)],
+)
+def test_an_estimated_length_may_differ_by_two_steps_or_a_twentieth(old, new, is_same):
+    match = recognise(estimating(new), [known(estimating(old))], asks_newest=False)
+    assert (match.is_own, match.estimates) == (is_same, {"max_steps": old} if is_same else {})
+
+
+def test_a_warm_up_may_move_only_with_the_estimate():
+    old = known(estimating(1000, warmup_steps="100"))
+    match = recognise(estimating(1025, warmup_steps="102"), [old], asks_newest=False)
+    assert match.estimates == {"max_steps": 1000, "warmup_steps": 100}
+    assert found(estimating(1025, warmup_steps="104"), old) is None
+    assert found(estimating(1025, warmup_steps="100", batch="9"), old) is None
+
+
+@pytest.mark.parametrize("change", [{"order": 2}, {"output": "b"}, {"call": "line 12"}, {"details": {"data": "b"}}])
+def test_another_stage_of_about_the_same_length_is_another_training(change):
+    assert found(replace(estimating(21), **change), known(estimating(20))) is None
+
+
+@pytest.mark.parametrize("change", [{"has_ended": True}, {"is_of_this_submission": False}])
+def test_only_an_interrupted_training_of_this_submission_keeps_its_length(change):
+    assert found(estimating(21), known(estimating(20), **change)) is None
+
+
+def test_the_training_with_the_same_length_comes_first():
+    moved = known(replace(estimating(21), order=2), "moved")
+    assert found(estimating(21), known(estimating(20)), moved) == "moved"

@@ -9,6 +9,7 @@ Why did a round resume from this step? These decide one after the other:
 
 owner.py        whose trainings the job may continue
 recognition.py  which of them the script is about to train
+lengths.py      whether its settings differ only by another estimate of its length
 choice.py       which of its snapshots is taken, and where each rank gets its shard
 waiting.py      whether the round waits for a place that does not answer
 requests.py     whether that step or the script's checkpoint counts

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from rdzv.rescue.catalogue.core import lengths
 from rendezvousd.common.text import listed
 
 SHARDED = "sharded"  # stands for final weights that no rank has
@@ -40,6 +41,13 @@ class Identity:
     weights: str = ""  # a script without a seed has other ones in each round
     layers: str = ""  # their classes and numbers, which an earlier training may have changed
     script: str = ""  # its text
+    call: str = ""  # the lines and `for` items that have led to it. Empty: unknown, or its length cannot be set back
+
+    def with_estimates(self, estimates: Mapping[str, int]) -> Identity:
+        """Return the identity of a training that has got these `Match.estimates`."""
+        settings = {name: str(estimates.get(name, value)) for name, value in self.settings.items()}
+        details = {name: str(estimates.get(name, value)) for name, value in self.details.items()}
+        return replace(self, settings=settings, details=details)
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -73,6 +81,7 @@ class Match:
     is_same: bool = False
     is_own: bool = False  # it continues in this job. Otherwise it gets only what its script asks for
     difference: str = ""  # for people
+    estimates: Mapping[str, int] = field(default_factory=dict)  # the saved settings that it must get back
 
 
 def recognise(new: Identity, records: Sequence[Known], *, asks_newest: bool) -> Match:
@@ -150,6 +159,8 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
         unedited = _match(new, replace(known, is_of_this_submission=True), asks_newest)
         if unedited.is_same:
             return replace(unedited, difference=unedited.difference or EDITED)
+    if estimates := _earlier_estimates(new, known):
+        return Match(known=known, is_same=True, is_own=True, estimates=estimates)
     is_resized, is_in_order = old.world_size != new.world_size, old.order == new.order
     names = [it for it in _differing(new.settings, old.settings) if not (is_resized and _OF_SIZE.search(it))]
     if known.is_of_this_job and is_in_order and not known.has_ended:  # a script may take its seed from the clock
@@ -165,6 +176,19 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
     may_scale = is_resized and is_in_order and not (known.has_ended and old.output != new.output)
     is_same = not other and (not settings or may_scale)
     return Match(known=known, is_same=is_same, is_own=is_same, difference=settings or other)
+
+
+def _earlier_estimates(new: Identity, known: Known) -> dict[str, int]:
+    """Return `Match.estimates` if a restart has only estimated the length of the interrupted training again.
+
+    A script that skips a stage or a trial gives its order to the next one. So the call and the data must agree too.
+    """
+    old = known.identity
+    is_interrupted = known.is_of_this_job and known.is_of_this_submission and known.has_state and not known.has_ended
+    is_same_call = bool(new.call) and (new.call, new.order, new.world_size) == (old.call, old.order, old.world_size)
+    if not (is_interrupted and is_same_call and _is_same_folder(new, old)):
+        return {}
+    return lengths.earlier_estimates({**new.settings, **new.details}, {**old.settings, **old.details})
 
 
 def _other_than_interrupted(new: Identity, old: Identity) -> str:
@@ -216,7 +240,7 @@ def _kind(new: Identity, match: Match) -> tuple[bool, ...]:
     """The training that `--rescue-from` names comes before any other run of it."""
     known = _known_of(match)
     is_named = known.is_named_itself and known.identity.order == new.order
-    return match.is_same, match.is_own, is_named, not match.difference
+    return match.is_same, match.is_own, is_named, not match.difference, not match.estimates
 
 
 def _likeness(new: Identity, match: Match) -> tuple[int, ...]:

@@ -61,7 +61,8 @@ class LoopResumer:
         if (saved := self._beginning()) is None:
             return
         self._loaded = beginning.read(graph)
-        other = beginning.put(graph, saved, () if with_variables else {id(variables.values)})
+        with self._run.restoring():
+            other = beginning.put(graph, saved, () if with_variables else {id(variables.values)})
         self._run.left_out.note(dict.fromkeys(sorted(set(other) - self._saved.names()), LOADED))
         variables.write()
 
@@ -108,8 +109,9 @@ class LoopResumer:
     def restore_top(self, top: EpochTop, file: SideFile, again: Callable[[], EpochTop]) -> bytes | int | None:
         """Put back what the top of the epoch had computed, and return its record. None: the present results count."""
         record = self.began.top if self._saved.size == exchange.size() else None
-        if record is None or not (other := top.put(record, file, again, may_resize=self._saved.is_of_this_job)):
-            return record
+        with self._run.restoring():
+            if record is None or not (other := top.put(record, file, again, may_resize=self._saved.is_of_this_job)):
+                return record
         # A script that skips to its own checkpoint has another iterable, and the check shows whether that is right.
         is_skip = other == [EpochTop.ITERABLE] and self._run.iterators.resume.has_checkpoint
         self._run.left_out.note(dict.fromkeys(other, OF_TOP), is_quiet=is_skip)

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from rdzv import reporting, stopping, worker
@@ -157,7 +158,7 @@ class LoopRun(run.Run):
         is_paced = is_slow and not voter.plan.may_copy(voter.times.reached + 1)
         self._has_skipped = is_paced and not is_needed
         self._skipped = self._skipped + 1 if is_paced else 0
-        if self._has_skipped:
+        if self._has_skipped or not self._reductions.check_finished():
             self._carried.skip()
         else:
             self._read_boundary(boundary, remade)
@@ -196,6 +197,7 @@ class LoopRun(run.Run):
     def at_top(self) -> None:
         """A pass begins."""
         self._set_resting(False)
+        self._reductions.follow(self.state.of_kind(DistributedDataParallel).values(), self.model)
         self._processes.is_at_top = True
         self._carried.skip()
 
@@ -228,6 +230,7 @@ class LoopRun(run.Run):
 
     def before_update(self) -> None:
         """Return when an optimizer may begin. This never returns while a survivor writes the boundary."""
+        self._reductions.note_update()
         if self.skipped_step is not None:
             self.submit()
         if self._agreement is not None and self.is_armed and self._loss is None:
@@ -262,6 +265,7 @@ class LoopRun(run.Run):
         self._was_own = self.resumed.is_of_this_job
         self._stored, self.resumed, self._chosen = self.resumed.step, None, replace(self._chosen, search=None)
         self.iterators.resumes = False
+        self._compare_restored(self._stored)
         self._note_losses()
         self.check.begin_step(self._stored + 1)
         with self.disabling_on_error():

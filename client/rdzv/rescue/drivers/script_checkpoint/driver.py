@@ -26,6 +26,7 @@ from rdzv.rescue.drivers.script_checkpoint import offer
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
 from rdzv.rescue.guards import last_weights, replicas, unseen_updates
 from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard
+from rdzv.rescue.guards.reductions import Reductions
 from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.process.watch import ProcessWatch
 from rdzv.rescue.stores.store import StepStore
@@ -68,6 +69,7 @@ class PointDriver:
         self.kind, self._stack, self._stops = kind, ExitStack(), stopping.StopCaller(stopping.calls() if follows else 0)
         self._store: StepStore | None = None
         self._vote, self._steps = ReplicaVote(), 0
+        self._reductions = Reductions()
         try:
             if obstacle := exchange.obstacle():
                 raise Refused(obstacle)  # noqa: TRY301
@@ -95,6 +97,7 @@ class PointDriver:
 
         self._stack.callback(register_optimizer_step_pre_hook(torch.compiler.disable(before_step)).remove)
         self._stack.callback(self._store.close)
+        self._reductions.find(kind.replica)
         self._process = ProcessWatch(self._store.folder)
         self._step = position.step or 0  # the last finished one
         guarded = Guarded(model=kind.replica, step=lambda: self._step + 1, store=lambda: self._store)
@@ -108,6 +111,7 @@ class PointDriver:
         store = self._store
         self._evaluations.next_iteration()
         self._give_up_if_captured()
+        self._close_if_unreduced()
         is_step = store is not None and store.is_armed and self.kind.has_updated
         if store is not None:
             self._step = self._step + 1 if position.step is None else position.step
@@ -142,6 +146,10 @@ class PointDriver:
 
     def close(self) -> None:
         self._stack.close()
+
+    def _close_if_unreduced(self) -> None:
+        if self._store is not None and self._store.is_armed and not self._reductions.check_finished():
+            self._store.close()
 
     def _give_up_if_captured(self) -> None:
         if self._store is not None and self._store.is_armed and unseen_updates.is_captured(self.kind.replica):

@@ -119,6 +119,7 @@ class TrainerRun(Run):
         self._uncompared = 0  # steps since the last comparison of the replicas that was due
         self._first_update_at: float | None = None
         self._has_tried_slots = False
+        self._is_unreduced = False  # DDP has not finished the reduction of a step
         self._step, self._batch = 0, ""  # as `begin_step` has got them
         self._guards, self._skipping = ExitStack(), ExitStack()  # until the end; until the first step
 
@@ -214,6 +215,7 @@ class TrainerRun(Run):
 
     @meter.metered_unless_resting
     def begin_update(self) -> None:
+        self._check_reduction()
         if self._is_in_gap:
             self._skip_update()
             return
@@ -320,6 +322,7 @@ class TrainerRun(Run):
             room.give_way()
             self.record.begin_checkpoint(path, step)
         yield
+        can_resume &= not self._is_unreduced
         if can_resume and self.store is not None:
             self.store.note_checkpoint(time.monotonic() - began_at)
         is_finite = self._ranks.all(are_finite(self.state.trained(), may_mask=True)) if self.is_copied else None
@@ -366,6 +369,16 @@ class TrainerRun(Run):
         self._carried = None
         super().close()
         self._update, self._restore, self._large = None, None, {}
+
+    def _check_reduction(self) -> None:
+        """Save nothing after an update that DDP has not averaged. Other ranks may wait in DDP, so this is no vote."""
+        if self.store is None or not self.is_armed or self.is_replaying:
+            return
+        self._reductions.note_update()
+        if not self._reductions.check_finished():
+            self._is_unreduced = True
+            self._is_in_gap = False
+            self.store.close()
 
     def _skip_update(self) -> None:
         self.check.note_update(self.state.optimizers)
@@ -474,6 +487,7 @@ class TrainerRun(Run):
         self._look_at_carried(counts=False)
         if is_last:
             self._restore_shared(self.resumed.shared)
+            self._compare_restored(self.resumed.step)
             self._note_losses()
             self.resumed = self._restore = None
             self._stage, self._chosen = _Stage.REFRESHING, replace(self._chosen, search=None)

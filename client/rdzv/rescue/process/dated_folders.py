@@ -1,0 +1,122 @@
+"""Let a resumed script go on in its first output folder, if it names that folder by the time of its start.
+
+The carried state refers to the files there, as a list of the newest checkpoints does. The folder itself is no change of
+a step, so no capture has it. A *stamp* is the date or time in its name.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import time
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator
+from itertools import islice
+
+from rdzv.compat.swallowed import suppress
+from rdzv.observer import Text, texts_of_script
+from rdzv.rescue import launcher_link
+
+Dated = tuple[str, str]  # the name of a variable, and its text up to the last part with a stamp
+
+DATED_MAX = 32
+ENTRIES_MAX = 2000  # of folders, among which a bare name is looked for
+SETUP_S = 6 * 3600  # the script has not made an older folder in this round
+INSTANT_DIGITS = 10  # a person may have typed a shorter stamp
+_STAMP = re.compile(
+    r"(?<!\d)(?:20\d\d[-_.]?[01]\d[-_.]?[0-3]\d|\d\d[-_:.]\d\d[-_:.]\d\d|1\d{9}|\d{4,6}[-_]\d{6})(?:\d|[-_:.T ]\d\d)*"
+)
+_WORKING_DIRECTORY = "."
+
+
+def read() -> list[Dated]:
+    """Return what a saved step must have for `put_back`. Call this before the training."""
+    return _dated(_stamped_texts())
+
+
+def put_back(saved: Collection[Dated], *, is_of_this_job: bool) -> None:
+    """Give the script the stamps of the folders that it had at the saved step. Each rank decides by its own disk."""
+    if not saved:
+        return
+    texts = _stamped_texts()
+    stamps: dict[str, str] = {}
+    moves = sorted(_moves(saved, _dated(texts)), key=lambda move: not os.path.isdir(move[0]))
+    for old, new in moves:
+        pairs = zip(_STAMP.findall(new), _STAMP.findall(old), strict=True)
+        changed = {now: then for now, then in pairs if now != then and now not in stamps}
+        if not changed or _is_given(new, changed, is_of_this_job=is_of_this_job):
+            continue
+        if folder := _find(old):
+            stamps |= changed
+            launcher_link.say_once(f"the script goes on in its earlier folder {folder}, and not in {new}")
+        elif os.path.isdir(new):
+            launcher_link.say_once(f"the script's earlier folder {old} is not on this node, so it goes on in {new}")
+    for text in texts:
+        earlier = _STAMP.sub(lambda stamp: stamps.get(stamp[0], stamp[0]), str(text.value))
+        if earlier != str(text.value):
+            with suppress(Exception):  # its container may be frozen
+                text.assign(type(text.value)(earlier))
+
+
+def _stamped_texts() -> list[Text]:
+    texts = list(texts_of_script())
+    with suppress(OSError):
+        texts.insert(0, Text(_WORKING_DIRECTORY, os.getcwd(), lambda path: os.chdir(str(path))))
+    return [text for text in texts if _STAMP.search(str(text.value))]
+
+
+def _dated(texts: Iterable[Text]) -> list[Dated]:
+    found: dict[Dated, None] = {}
+    for text in texts:
+        parts = str(text.value).split("/")
+        for count, part in enumerate(parts, start=1):
+            if text.name and _STAMP.search(part):
+                found[text.name, "/".join(parts[:count])] = None
+    return list(found)[:DATED_MAX]
+
+
+def _moves(saved: Collection[Dated], present: Collection[Dated]) -> Iterator[tuple[str, str]]:
+    """Yield the earlier and the present text of each variable that differs only in its stamps."""
+
+    def alike(dated: Collection[Dated], name: str, text: str) -> list[str]:
+        return [other for key, other in dated if key == name and _STAMP.split(other) == _STAMP.split(text)]
+
+    known = {text for _, text in saved}  # the script may have found one of them as its last run
+    for name, new in present:
+        earlier = alike(saved, name, new)
+        if new not in known and len(earlier) == len(alike(present, name, new)) == 1:
+            yield earlier[0], new
+
+
+def _is_given(folder: str, stamps: Collection[str], *, is_of_this_job: bool) -> bool:
+    """Return whether the user may have chosen this folder, as for a copy of a run or for newer data."""
+    if any(stamp in word for stamp in stamps for word in sys.argv):
+        return True
+    with suppress(OSError, ValueError):
+        if os.stat(folder).st_mtime < time.time() - SETUP_S:
+            return True
+    if is_of_this_job:
+        return False
+    is_around = any(stamp in text for stamp in stamps for text in (os.getcwd(), *os.environ.values()))
+    return is_around or sum(map(str.isdigit, "".join(_STAMP.findall(folder)))) < INSTANT_DIGITS
+
+
+def _find(text: str) -> str:
+    """Return the folder that a text names, or an empty one. A script may keep only a part of the name."""
+    if os.path.isdir(text):
+        return text
+    if "/" in text:
+        return ""
+    queue = deque([_WORKING_DIRECTORY])
+    left = ENTRIES_MAX
+    while queue and left > 0:
+        with suppress(OSError), os.scandir(queue.popleft()) as listing:
+            entries = list(islice(listing, ENTRIES_MAX // 4))
+            left -= 1 + len(entries)
+            for entry in entries:
+                if entry.is_dir() and not entry.name.startswith("."):
+                    if text in entry.name:
+                        return os.path.normpath(entry.path)
+                    queue.append(entry.path)
+    return ""

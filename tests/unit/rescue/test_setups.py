@@ -1,0 +1,212 @@
+"""A restart whose set-up differs a little continues its training, with all that the steps have changed."""
+
+import importlib
+import sys
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+import rdzv
+from rdzv.compat import frames
+from rdzv.observer.nodes import Node
+from rdzv.rescue.process import dated_folders
+from tests.unit.rescue.gaps import each_driver, lightning, loop, resumed_steps, trainer
+from tests.unit.rescue.loop_job import Script
+
+pytestmark = [
+    pytest.mark.xdist_group("optimizers"),
+    pytest.mark.filterwarnings("ignore"),
+    pytest.mark.usefixtures("gaps"),
+]
+each_trainer = pytest.mark.parametrize("train", [trainer, lightning])
+
+
+def running_trainer():
+    owners = (frame.f_locals.get("self") for frame in frames.stack())
+    return next(owner for owner in owners if type(owner).__name__ == "Trainer")
+
+
+def as_script(run, script):
+    """Each round of a real script comes from the same lines."""
+    exec("run(script)", {"run": run, "script": script})
+
+
+@each_driver
+def test_a_thawed_layer_keeps_the_state_of_its_optimizer(job, caplog, train):
+    def thaw(script):
+        script.model[0].is_frozen = script.state.step < 8
+
+    def make(breaks_at=None):
+        script = Script(breaks_at)
+        script.model[0].is_frozen = True
+        script.model[0].register_forward_hook(lambda layer, _, output: output.detach() if layer.is_frozen else output)
+        return script
+
+    job.resume(lambda script: train(script, thaw), ("begin", 21), make, later=[("begin", 33)])
+    assert resumed_steps(caplog)[0] == 14
+
+
+@pytest.mark.parametrize("train", [loop, lightning])
+def test_so_does_one_that_joins_the_optimizer_late(job, caplog, train):
+    def thaw(script):
+        if script.state.step == 8:
+            script.optimizer.add_param_group({"params": script.model[0].requires_grad_().parameters(), "lr": 0.01})
+
+    def make(breaks_at=None):
+        script = Script(breaks_at)
+        script.model[0].requires_grad_(False)
+        script.optimizer = script.state.optimizer = torch.optim.Adam(script.model[2].parameters())
+        return script
+
+    job.resume(lambda script: train(script, thaw), ("begin", 21), make, later=[("begin", 33)])
+    assert resumed_steps(caplog)[0] == 14
+
+
+@each_trainer
+def test_attributes_on_a_trainer_and_on_its_state_are_carried(job, caplog, train):
+    def add_up(script):
+        own = running_trainer()
+        own.calls = getattr(own, "calls", 0) + 1
+        vars(own.state).setdefault("tokens", {"all": torch.zeros(1)})["all"] += 3
+        script.totals = own.calls, own.state.tokens["all"].item()
+
+    last = job.resume(lambda script: train(script, add_up), ("begin", 21), later=[("begin", 33)])
+    assert last.totals == (40, 120)
+    assert "not carried" not in caplog.text
+
+
+LIBRARY = """
+import ctypes
+_CACHE = {"libc": ctypes.CDLL(None)}
+calls = 0
+def work():
+    global calls
+    calls += 1
+    _CACHE[calls] = calls
+"""
+
+
+@pytest.mark.parametrize("folder", ["site-packages", "checkout"])
+def test_only_the_cache_of_an_installed_library_is_neither_carried_nor_named(
+    job, caplog, tmp_path, monkeypatch, folder
+):
+    name = f"caching_{folder[:4]}"
+    (tmp_path / folder).mkdir()
+    (tmp_path / folder / f"{name}.py").write_text(LIBRARY)
+    monkeypatch.syspath_prepend(tmp_path / folder)
+
+    def train(script):
+        script.work = importlib.reload(importlib.import_module(name)).work
+        loop(script, lambda script: script.work())
+
+    job.resume(train, ("begin", 21))
+    library = sys.modules.pop(name)
+    assert library.calls == 40
+    assert (1 in library._CACHE) == ("_CACHE" in caplog.text) == (folder == "checkout")
+
+
+@each_trainer
+def test_a_trainer_keeps_its_first_estimate_of_the_length(job, caplog, train):
+    def estimating(steps):
+        return lambda script: train(script, max_steps=steps)
+
+    job.fail(estimating(30), Script(("begin", 16)))
+    job.fail(estimating(32), Script(("begin", 25)))
+    as_script(estimating(28), last := Script())
+    assert (last.state.step, len(resumed_steps(caplog)), job.said("differs")) == (30, 2, [])
+    assert "now sets max_steps to 28, and the training keeps its max_steps = 30" in caplog.text
+
+
+@pytest.mark.parametrize("trials", [["a", "b"], [{}, {"b": 1}]])
+def test_the_trial_after_a_skipped_one_of_about_its_length_starts_afresh(job, caplog, trials):
+    def search(script):
+        for trial in trials if script.breaks_at else trials[1:]:
+            trainer(script, max_steps=8 + trials.index(trial))
+
+    job.fail(search, Script(("begin", 6)))
+    as_script(search, last := Script())
+    assert (last.state.step, resumed_steps(caplog)) == (9, [])
+
+
+@each_driver
+def test_a_script_goes_on_in_its_first_dated_folder(job, caplog, train):
+    seconds = count(10)
+
+    def keep_newest(script):
+        if script.state.step % 10 == 0:
+            while script.model.names:
+                (script.model.folder / script.model.names.pop()).unlink()
+            script.model.names.append(f"{script.state.step}.pt")
+            (script.model.folder / script.model.names[0]).touch()
+
+    def main(script):
+        folder = f"runs/2030-01-02_03-04-{next(seconds)}"
+        script.model.folder = Path(folder)
+        script.model.folder.mkdir(parents=True)
+        script.model.names = []
+        train(script, keep_newest)
+        Path(folder, "final").touch()
+
+    job.fail(main, Script(("begin", 17)))
+    job.fail(main, Script(("begin", 29)))
+    main(Script())
+    assert sorted(map(str, Path("runs").glob("*/*"))) == [
+        f"runs/2030-01-02_03-04-10/{name}" for name in ("40.pt", "final")
+    ]
+    assert "goes on in its earlier folder runs/2030-01-02_03-04-10, and not in" in caplog.text
+
+
+@pytest.mark.usefixtures("job")
+@pytest.mark.parametrize(
+    ("made", "old", "new", "is_of_this_job", "is_put_back"),
+    [
+        ("run-1893553445", "run-1893553445/best.pt", "run-1893553499/best.pt", False, True),
+        ("runs/net_20300102-030405", "20300102-030405", "20300102-030459", True, True),
+        ("2030-01-02/23-59-59", "2030-01-02/23-59-59", "2030-01-03/00-00-09", True, True),
+        ("run-2030-01-02", "run-2030-01-02", "run-2030-01-03", True, True),
+        ("run-2030-01-02", "run-2030-01-02", "run-2030-01-03", False, False),
+        ("run-1893553445", "run-1893553445", "run-1893550000", True, False),  # an argument
+        ("a/run-1893553445", "a/run-1893553445", "copy/run-1893553499", False, False),
+        ("elsewhere", "run-1893553445", "run-1893553499", True, False),
+        ("step-000100", "step-000100", "step-000200", True, False),
+    ],
+)
+def test_only_a_folder_that_the_script_names_by_the_clock_is_put_back(
+    monkeypatch, made, old, new, is_of_this_job, is_put_back
+):
+    monkeypatch.setattr(sys, "argv", ["train.py", "--out=run-1893550000"])
+    monkeypatch.delenv("PYTEST_CURRENT_TEST")
+    Path(made).mkdir(parents=True)
+    wanted = (old if is_put_back else new).encode()
+    settings = SimpleNamespace(target=old)
+    saved = [dated for dated in dated_folders.read() if dated[0] == "target"]
+    settings.target = new
+    dated_folders.put_back(saved, is_of_this_job=is_of_this_job)
+    assert settings.target.encode() == wanted
+
+
+@each_driver
+def test_a_bug_of_the_restore_is_named_as_ours_and_sets_the_rescue_aside(job, monkeypatch, train):
+    job.fail(train, Script(("begin", 6)))
+    monkeypatch.setattr(Node, "_put_order", None)
+    assert "TypeError" in job.goes_back(train, Script(), match="a bug of rendezvousd, and not of the script")
+
+
+def test_an_error_of_the_data_during_a_restore_keeps_the_rescue(job):
+    def rows(is_away):
+        for index in range(9):
+            if is_away and index == 2:
+                raise KeyError("no such shard")
+            yield torch.rand(2, 4)
+
+    def train(script):
+        for _, batch in rdzv.batches(script.state, rows(script.breaks_at is None)):
+            script.learn(batch)
+
+    job.fail(train, Script(("begin", 6)))
+    with pytest.raises(KeyError, match="no such shard"):
+        train(Script())
+    assert not job.said("unfit")
