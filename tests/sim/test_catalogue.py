@@ -21,9 +21,10 @@ from rdzv.rescue import resuming
 from rdzv.rescue.catalogue import errands, posting
 from rdzv.rescue.catalogue.core import choice, copying, owner, recognition, retention, waiting
 from rdzv.rescue.catalogue.places import files, folder, lineages, place
-from rdzv.rescue.stores.slots import pace, writes
+from rdzv.rescue.stores.slots import later, pace, writes
+from rdzv.rescue.stores.slots.keeper import SlotKeeper
 from tests.mutations import mutated
-from tests.sim.catalogue.histories import HISTORIES, PLACES, History, all_calls, down, drawn, job
+from tests.sim.catalogue.histories import HISTORIES, PLACES, STAGES, History, all_calls, down, drawn, job
 from tests.sim.catalogue.jobs import CRASH, DEATH, FIRST_DEATH, GOES_ON, KILL, LEAVE, LINGERS, NOTICE, SUCCESS, Round
 from tests.sim.catalogue.storage import FAILS, HANGS, KINDS, LONG_OUTAGE, SHORT_OUTAGE, Fault
 from tests.slow import HUNT, SEED, deep, slow
@@ -112,6 +113,21 @@ def test_the_fetched_end_of_a_training_leaves_the_slots_of_the_next_one():
     history = History(HISTORIES["two trainings"], "folder", [outage]).play()
     assert any("in the memory of other nodes, at which this training had" in line for line in history.machines.lines)
     assert history.resumed[:2] == [0, 3]
+
+
+@pytest.mark.parametrize("kind", PLACES)
+def test_later_trainings_stay_while_the_gap_before_an_end_is_repeated(kind):
+    history = History(HISTORIES["an end in a gap"], kind).play()
+    assert history.unsaved_steps
+    assert history.resumed[:2] == [0, 8]
+
+
+def test_later_trainings_stay_while_a_training_without_its_end_is_repeated(monkeypatch):
+    monkeypatch.setattr(SlotKeeper, "file_now", lambda _: False)
+    stages = [job(Round(9, KILL), Round(1, KILL), nodes=1, **STAGES)]
+    assert History(stages, "folder").play().resumed[:2] == [0, 8]
+    with mutated(later.vacate, "not later.keys", "True"), pytest.raises(AssertionError, match="Furthest step"):
+        History(stages, "folder").play()
 
 
 def test_a_node_that_cannot_note_a_success_leaves_the_note_of_another_one():

@@ -11,14 +11,17 @@ from typing import Any
 from rdzv.checkpoints import layouts
 from rdzv.checkpoints.files import Incomplete
 from rdzv.compat.swallowed import log_swallowed
+from rdzv.observer import LeftOut
 from rdzv.rescue import launcher_link
-from rdzv.rescue.catalogue.core.requests import Saved
+from rdzv.rescue.catalogue.core.requests import LostBest, Saved
 from rdzv.rescue.catalogue.places import place
 from rdzv.rescue.catalogue.places.folder import Folder, stamp_of
 from rdzv.rescue.files import reading
-from rdzv.rescue.identity.record import checkpoints_in
-from rdzv.rescue.saved_step import SavedStep
+from rdzv.rescue.identity import proofs
+from rdzv.rescue.identity.record import best_in, checkpoints_in
+from rdzv.rescue.saved_step import RankRow, SavedStep
 from rdzv.rescue.stores.slots.finding import Resumed
+from rdzv.state import exchange
 from rdzv.state.errors import reason
 
 
@@ -47,13 +50,36 @@ def checkpoints(fields: dict[str, Any], *, is_own: bool) -> list[Saved]:
     found = []
     for it in reversed(checkpoints_in(fields)):
         path = it["path"]
-        # A file that was written again, and not recorded, may not be finite.
-        if (it["stamp"] is None or it["stamp"] == stamp_of(Path(path))) and (step := step_of(path)) >= 0:
+        if _is_as_written(it) and (step := step_of(path)) >= 0:
             known = {"is_of_this_job": is_own, "is_finite": it["is_finite"], "place": os.path.dirname(path)}
             found.append(Saved(path=path, step=step, written_ns=written_ns_of(path), is_rescue=False, **known))
             if it["is_finite"]:
                 break
     return found
+
+
+def _is_as_written(checkpoint: dict[str, Any]) -> bool:
+    """One that was written again, and not recorded, may be of another training, or may not be finite."""
+    if checkpoint.get("proof"):
+        return not proofs.is_replaced(checkpoint["path"], checkpoint["proof"])
+    return checkpoint["stamp"] in (None, stamp_of(Path(checkpoint["path"])))
+
+
+def lost_best(folder: Folder, fields: dict[str, Any], *, follows_repetition: bool) -> LostBest | None:
+    """Return the best model that a training can no longer load. Raises OSError.
+
+    A script may remove that file on purpose. So a missing one counts only if the training has loaded it, or if it
+    `follows_repetition` of an earlier training, which may have removed it.
+    """
+    best = best_in(fields)
+    loaded, written_ns = fields.get("loaded") or ("", 0)
+    has_copy = bool(loaded) and any(place.status_of(folder.file(ending)) for ending in (".end", ".best"))
+    if best is None:
+        is_lost = loaded and written_ns_of(loaded) != written_ns
+        return LostBest(loaded, sys.maxsize, has_copy) if is_lost else None
+    is_missed = (loaded or follows_repetition) and not os.path.exists(best.path)
+    is_lost = is_missed or proofs.is_replaced(best.path, best.proof)
+    return LostBest(best.path, best.step, has_copy) if is_lost else None
 
 
 def rescue(folder: Folder, owner: str) -> list[Saved]:
@@ -73,15 +99,11 @@ def rescue(folder: Folder, owner: str) -> list[Saved]:
 
 
 def snapshot(found: Resumed, owner: str, fields: dict[str, Any], *, has_files: bool) -> list[Saved]:
-    saved, (loaded, written_ns) = SavedStep.of(found.saved), fields.get("loaded") or ("", 0)
-    if saved.is_final and loaded and written_ns_of(loaded) != written_ns:
-        launcher_link.not_resumed(
-            f"this training had ended with the weights in {loaded}, which have been replaced since"
-        )
-        return []
+    saved = SavedStep.of(found.saved)
     is_final = saved.is_final or fields.get("last_point", sys.maxsize) <= saved.step
     known: dict[str, Any] = {"is_of_this_job": saved.job == owner, "is_final": is_final, "place": saved.place}
     known["unsaved_steps"] = saved.unsaved_steps
+    known["is_exact"] = saved.size == exchange.size() and not _lacks_a_change(saved)
     return [
         Saved(
             path=str(found.files.path),
@@ -91,6 +113,11 @@ def snapshot(found: Resumed, owner: str, fields: dict[str, Any], *, has_files: b
             **known,
         )
     ]
+
+
+def _lacks_a_change(saved: SavedStep) -> bool:
+    left_out = RankRow.of(saved.ranks[0]).left_out or {}
+    return any(LeftOut(*fields).has_changed for fields in left_out.values())
 
 
 def is_whole(folder: Folder) -> bool:

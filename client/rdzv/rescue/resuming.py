@@ -27,6 +27,7 @@ from rdzv.rescue.catalogue.core.lengths import LENGTH
 from rdzv.rescue.catalogue.core.owner import Kin, Owner
 from rdzv.rescue.catalogue.core.recognition import Identity, Match
 from rdzv.rescue.catalogue.core.requests import Asked, Saved
+from rdzv.rescue.catalogue.mover_calls import key_of
 from rdzv.rescue.catalogue.places import disk, place, privacy
 from rdzv.rescue.catalogue.places.folder import HIDDEN, Folder
 from rdzv.rescue.check import records
@@ -37,6 +38,8 @@ from rdzv.rescue.identity import deletion
 from rdzv.rescue.records_search import Records
 from rdzv.rescue.stores.slots import bringing
 from rdzv.rescue.stores.slots.finding import Resumed, Search
+from rdzv.rescue.stores.slots.keeper import Start
+from rdzv.rescue.stores.slots.later import Later
 from rdzv.state import exchange, meanwhile
 from rdzv.state.exchange import Exchange
 from rendezvousd.common.text import listed
@@ -49,6 +52,7 @@ class _Earlier:
     stems: list[Path] = field(default_factory=list)
     trained: list[Path] = field(default_factory=list)  # the stems of those that no earlier round had finished
     identities: list[Identity] = field(default_factory=list)  # also of those without a folder
+    has_repeated: bool = False  # one of them had ended, and its end was not saved
 
 
 _earlier = _Earlier()
@@ -80,8 +84,16 @@ class Chosen:
     is_void: bool = False  # the script has gone back on purpose
     is_changed: bool = False  # the script or its settings, so an earlier job's records of steps prove nothing
     estimates: Mapping[str, int] = field(default_factory=dict)  # see `Match`
+    has_ended: bool = False  # the training had ended at that rescue, or in the unsaved steps after it
+    has_later: bool = False  # its run has gone on to another training
+    later: Later = field(default_factory=Later)
     record: Mapping[str, Any] | None = None  # on rank 0
     search: Search | None = None  # of a sharded training; its snapshot stands for the rescue
+
+    def start(self, *, resumes: bool) -> Start:
+        """Return what the slots begin with. `resumes`: the training takes its rescue, and no state of its script."""
+        start = Start() if self.search is None else self.search.start(resumes=resumes and self.has_snapshot)
+        return replace(start, later=self.later, is_repeat=resumes and self.has_ended and self.later.has_begun)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -124,6 +136,7 @@ class _States(NamedTuple):
     chosen: Saved | None
     snapshot: Resumed | None
     is_unfit: bool
+    lost_best: str  # the path of a best model without which some states are of no use
 
 
 def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -> Chosen:
@@ -249,7 +262,7 @@ class _Attempt:
         chosen = record = None
         if found is not None and states is not None:
             found = replace(found, is_blind=found.is_blind or self._patience.is_blind)
-            chosen = _announce(home.folder, self._request, found, states)
+            chosen = self._with_later(_announce(home.folder, self._request, found, states), found)
             if found.stem is not None and found.match.estimates:
                 _explain_estimate(found)
                 chosen = replace(chosen, estimates=found.match.estimates)
@@ -266,6 +279,14 @@ class _Attempt:
         elif chosen.has_rescue and not chosen.has_snapshot:
             bringing.beside_rescue(home.folder)
         return replace(chosen, folder=home.folder, is_local=home.is_local, search=search, record=record)
+
+    def _with_later(self, chosen: Chosen, found: _Found) -> Chosen:
+        """Add the trainings of the job that this process has yet to reach."""
+        stems = [stem for stem in self._records.present.trainings if stem not in _earlier.stems]
+        recorded = [stem for stem, fields in self._records.by_stem.items() if fields and stem not in _earlier.stems]
+        kins = [self._records.kin_of(stem) for stem in recorded] if found.fields.get("has_ended") else []
+        later = Later(keys=tuple(key_of(str(stem)) for stem in (*stems, *recorded)), has_begun=Kin.OWN in kins)
+        return replace(chosen, later=later, has_later=any(kin.goes_on for kin in kins))
 
 
 def _recognise(request: Request, identity: Identity, found: Records, launchers: Sequence[str]) -> _Found:
@@ -329,6 +350,10 @@ def _states(folder: Folder | None, found: _Found, snapshot: Resumed | None) -> _
     rescue = requests.rescue_among([*in_file, *in_snapshot])
     is_unfit = folder is not None and _take_unfit(folder, None if rescue is None else rescue.step)
     checkpoints = candidates.checkpoints(old, is_own=is_own)
+    lost = None if folder is None else candidates.lost_best(folder, old, follows_repetition=_earlier.has_repeated)
+    spoiled = [state for state in (rescue, *checkpoints) if state and lost and lost.spoils(state)]
+    checkpoints = [state for state in checkpoints if state not in spoiled]
+    is_unfit |= rescue in spoiled
     saved = checkpoints if rescue is None or is_unfit else [rescue, *checkpoints]
     chosen = requests.choose(asked, saved)
     if folder is not None and chosen is not None and chosen.is_rescue and not candidates.is_whole(folder):
@@ -336,7 +361,8 @@ def _states(folder: Folder | None, found: _Found, snapshot: Resumed | None) -> _
         chosen = requests.choose(asked, saved)
     if folder is not None and not is_own and requests.would_lose(disk.furthest_step(folder), asked, chosen):
         return None
-    return _States(owner, origin, asked, saved, chosen, None if rescue in in_file else snapshot, is_unfit)
+    lost_best = lost.path if lost and spoiled else ""
+    return _States(owner, origin, asked, saved, chosen, None if rescue in in_file else snapshot, is_unfit, lost_best)
 
 
 def _announce(folder: Folder, request: Request, found: _Found, states: _States) -> Chosen:
@@ -345,11 +371,17 @@ def _announce(folder: Folder, request: Request, found: _Found, states: _States) 
     _earlier.stems.append(folder.stem)
     if not (is_own and found.fields.get("has_ended")):
         _earlier.trained.append(folder.stem)
+    elif chosen is None or not chosen.is_final:
+        _earlier.has_repeated = True
+    if states.lost_best:
+        launcher_link.not_resumed(
+            f"the best model of this training, {states.lost_best}, has been replaced since, so its steps are repeated"
+        )
     _explain_new(folder, request, found)
     _explain(request, found, states.asked, states.saved, chosen, states.snapshot)
     stale_value = take_stale_value(folder, None if chosen is None else chosen.step)
     has_gone_back = requests.has_gone_back(states.asked, states.saved)
-    if has_gone_back and states.snapshot is None:
+    if (has_gone_back and states.snapshot is None) or (states.lost_best and states.is_unfit):
         with suppress(OSError):
             disk.move_rescue_aside(folder)
     if chosen is None or not chosen.is_rescue:
@@ -361,6 +393,7 @@ def _announce(folder: Folder, request: Request, found: _Found, states: _States) 
         has_rescue=True,
         has_snapshot=states.snapshot is not None,
         stale_value=stale_value,
+        has_ended=chosen.is_final,
         is_exact=is_own or not found.match.difference,
         is_changed=bool(found.match.difference),
     )
@@ -381,6 +414,8 @@ def _first_record(
     kept = (
         old.keys() - {"is_deleted", "is_refused", "is_local"} if goes_on else old.keys() & {"has_shards", "was_shared"}
     )
+    if chosen is None or not chosen.is_final:
+        kept -= {"loaded", "results", "last_point", "last_step"}
     owner = recalling.seeker_of(present).owner.succeeding(Owner.of(old), has_resumed=goes_on)
     fields = {key: old[key] for key in kept} | vars(owner)
     fields |= {"identity": found.identity.to_json(), "owner": states.owner, "origin": states.origin}

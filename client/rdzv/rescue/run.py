@@ -239,8 +239,7 @@ class Run:
             self._is_portable = objects.is_portable
             self._has_masters = objects.masters is not None
             self._copied.verify = lambda: self.state.large.check_masters()
-        if (search := self._chosen.search) is not None:
-            self._start = search.start(resumes=self.resumed is not None and self.resumed.snapshot is not None)
+        self._start = self._chosen.start(resumes=self.resumed is not None)
         try:
             if obstacle := self._ranks.first(self.problem):
                 raise Refused(obstacle)  # noqa: TRY301
@@ -556,8 +555,7 @@ class Run:
 
     def _copy_with(self, keeper: SlotKeeper) -> None:
         keeper.require_slots()
-        has_ended = self.resumed is not None and self.resumed.is_final
-        self.record.update(has_shards=True, loaded=self.record.fields.get("loaded") if has_ended else None)
+        self.record.update(has_shards=True)
         self._replace_store(lambda: SlotStore(self.folder, self._ranks, keeper))
 
     def _replace_store(self, make: Callable[[], StepStore]) -> None:

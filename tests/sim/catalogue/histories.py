@@ -29,10 +29,12 @@ def down(*rounds, **options):
 
 
 CHAIN = {"takes_latest": True, "disk": "same", "run_id": "same"}
+STAGES = {"trainings": 2, "gap": 4, "write_interval_s": 999}
 HISTORIES = {
     "restarts": [job(Round(3, KILL), Round(3, FIRST_DEATH), Round(3, LEAVE), Round(1, NOTICE))],
     "requeues": [job(Round(4, CRASH)), job(Round(2, NOTICE), run_id="random")],
     "two trainings": [job(Round(3, KILL), Round(3, NOTICE), trainings=2), job(Round(1, NOTICE), trainings=2)],
+    "an end in a gap": [job(Round(9, KILL), Round(9, DEATH), Round(1, NOTICE), **STAGES)],
     "two run ids": [job(Round(2, SUCCESS)), down(Round(3, NOTICE)), job(Round(2, SUCCESS))],
     "two lineages": [job(Round(3, NOTICE)), down(Round(2, SUCCESS), lineage="8")],
     "two chains": [job(Round(3, NOTICE), **CHAIN), down(Round(2, SUCCESS), folder="other", **CHAIN)],
@@ -64,6 +66,7 @@ class History:
         self.has_draws = has_draws
         self.stored = Counter()  # by run: the furthest step that a job has reported as written
         self.succeeded = set()
+        self.unsaved_steps = 0
         self.resumed = []  # the first step of each round
         outages = [planned.away[2] for given in submissions for planned in given.rounds if planned.away]
         outages += [
@@ -112,13 +115,14 @@ def drawn(seed):
     """Return a random history of two runs."""
     chance = random.Random(seed)
     shape = {"nodes": chance.choice((1, 2, 3)), "trainings": chance.choice((1, 1, 2))}
+    shape["gap"] = chance.choice((0, 4))
     submissions = []
     for _ in range(chance.randint(2, 4)):
         ends = [
             *chance.choices((KILL, DEATH, FIRST_DEATH, LEAVE), k=chance.randrange(3)),
             chance.choice((NOTICE, CRASH, SUCCESS)),
         ]
-        rounds = [Round(chance.randint(1, 5), end, is_full=chance.random() < 0.1) for end in ends]
+        rounds = [Round(chance.randint(1, 5 + shape["gap"]), end, is_full=chance.random() < 0.1) for end in ends]
         submissions.append(job(*rounds, **shape) if chance.random() < 0.6 else down(*rounds, lineage="8", **shape))
     place = chance.choice(PLACES)
     calls = chance.sample(all_calls(submissions, place), 3)

@@ -21,7 +21,7 @@ from rdzv.rescue.files.side_files import SideFile
 from rdzv.rescue.identity.record import Record
 from rdzv.rescue.saved_step import SavedStep
 from rdzv.rescue.stores.slots import bringing
-from rdzv.rescue.stores.slots.keeper import SlotKeeper, Start
+from rdzv.rescue.stores.slots.keeper import SlotKeeper
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.tensor_keys import WEIGHT
 from rendezvousd.common.trainings import remember
@@ -31,7 +31,7 @@ from tests.sim.catalogue.hosts import Host
 KEY = "weight", WEIGHT
 STEP_S = 10
 FIRST_STEPS = 2  # of the first of two trainings
-END_NOT_SAVED = "its end is not saved"
+FIRST_STEPS_WITH_GAPS = 9
 
 # What ends a round:
 KILL = "a worker is killed"
@@ -65,6 +65,7 @@ class Submission:
     trainings: int = 1
     disk: str = ""  # the hosts of jobs with the same one have the same disks
     write_interval_s: int = 15
+    gap: int = 0  # the steps from one saved step to the next, after the first ones of a round; 0: each is saved
 
 
 def hashed(*parts):
@@ -98,7 +99,6 @@ class Job:
             resuming._earlier = resuming._Earlier()
             bringing._brought = set()
             self._alerts = len(self._machines.alerts)
-            self._lines = len(self._machines.lines)
             ranks_in_turn.run(self._hosts, lambda ranks, planned=planned: self._script(ranks, planned))
             self._storage.is_full = False
             has_crashed = any(host.name in self._storage.crashed for host in self._hosts)
@@ -171,11 +171,13 @@ class Job:
             record.update(has_shards=True)
             if self._history.has_draws:
                 record.update(has_side_files=True)
-            start = Start() if chosen.search is None else chosen.search.start(resumes=chosen.has_snapshot)
+            start = chosen.start(resumes=chosen.has_snapshot)
             parts = ShardTensors(found={KEY: torch.zeros(1, dtype=torch.int64)}, replicas=(ranks.rank(),))
             files = Files(str(chosen.folder.stem), is_local=chosen.is_local)
             keeper = SlotKeeper(files, slots.of_this_worker(), parts, ranks, start)
-            last = step + planned.steps if is_last else FIRST_STEPS
+            keeper.voter.interval_s = self._submission.gap * STEP_S
+            first_steps = FIRST_STEPS_WITH_GAPS if self._submission.gap else FIRST_STEPS
+            last = step + planned.steps if is_last else first_steps
             for number in range(step + 1, last + 1):
                 if is_last and planned.is_full and number == last and self._history.place == "folder":
                     self._fill_disk()
@@ -185,7 +187,8 @@ class Job:
             if not is_last:
                 keeper.file_now()
                 record.end("final")
-                record.update(last_point=FIRST_STEPS)
+                whole = keeper.voter.plan.whole
+                record.update(last_point=last if whole is None else whole.step)
             keeper._is_filed = lambda is_last=is_last, stock=keeper._is_filed: not is_last and stock()
             keeper.close()
 
@@ -202,10 +205,15 @@ class Job:
         self._storage.is_in_step = True
         if self._history.has_draws:
             SideFile(chosen.folder, "", step).write_bytes(b"%d" % state)
-        keeper.mark()
-        keeper.end_step(step, SavedStep(step=step, job=chosen.owner, ranks={ranks.rank(): {}}).stored)
+        if keeper.voter.plan.skips(keeper.voter.times.reached + 1):
+            keeper.skip_step(step)
+            self._history.unsaved_steps += 1
+        else:
+            keeper.mark()
+            keeper.end_step(step, SavedStep(step=step, job=chosen.owner, ranks={ranks.rank(): {}}).stored)
         self._storage.is_in_step = False
-        keeper.before_update()
+        if keeper.voter.is_vote_due:
+            keeper.before_update()
 
     def _resume(self, ranks, order, *, is_last):
         output = Path.cwd()
@@ -226,7 +234,7 @@ class Job:
         if is_last and ranks.rank() == 0:
             self._history.resumed.append(step)
             expected, invariant = self._expected
-            assert is_excused or step >= expected or self._has_lost_an_end(), invariant
+            assert is_excused or step >= expected, invariant
         chosen.folder.is_away = False
         return chosen, step
 
@@ -238,11 +246,6 @@ class Job:
 
     def _has_left_without_draws(self, step):
         is_said = any(f"this node has trained step {step}, but" in line for line in self._machines.lines)
-        return is_said and self._history.has_outage
-
-    def _has_lost_an_end(self):
-        """Only storage keeps the end of an earlier training, whose repetition overwrites the slots."""
-        is_said = any(END_NOT_SAVED in line for line in self._machines.lines[self._lines :])
         return is_said and self._history.has_outage
 
     def _has_draws(self, folder, step, state):

@@ -175,7 +175,7 @@ class Job:
         self.verdicts = []
         self.restart()
 
-    def resume(self, run, breaks_at, make=Script, later=()):
+    def resume(self, run, breaks_at, make=Script, later=(), *, starts_afresh=False):
         """Return the script of the last round, which has ended as one without --rescue. `later`: more breaks."""
         with self._monkeypatch.context() as patch:
             patch.setattr(launcher_link, "is_open", lambda: False)
@@ -185,7 +185,8 @@ class Job:
             self.fail(run, make(it))
         run(second := make())
         assert second.result() == wanted
-        assert "resuming from" in self._caplog.text or not self.slots, "it has only trained again from its beginning"
+        may_start_afresh = starts_afresh or not self.slots
+        assert "resuming from" in self._caplog.text or may_start_afresh, "it has only trained again from its beginning"
         assert not self.said("differs")
         return second
 

@@ -506,6 +506,9 @@ class LightningAdapter:
         module = self._trainer.lightning_module
         self._has_begun = True
         self._pauses = Pauses(self._trainer)
+        saver = self._trainer.checkpoint_callback
+        if getattr(saver, "monitor", None) and "Async" not in type(self._trainer.strategy.checkpoint_io).__name__:
+            self.run.files.follow_best(lambda: saver.best_model_path)
         self._metrics = [(name, it) for name, it in module.named_modules() if hasattr(it, "_defaults")]
         if self._reloads is not None:
             self._reloads.prepare()
@@ -560,7 +563,7 @@ class LightningAdapter:
             step = trainer.global_step + 1
             is_read = self.run.plan_step(must_save=self._pauses.follow(step))
             self.run.begin_step(step, batch, self._shared)
-            self._callback.numbers_steps = not (self.run.resumed and self.run.resumed.is_final)
+            self._callback.numbers_steps = not self.run.files.had_ended
             if is_read:
                 self._read_position()
         if resumes and is_state_ahead(trainer, fetcher):
@@ -606,6 +609,8 @@ class LightningAdapter:
         if self._epoch.batch_progress.is_last_batch:  # the hooks of the epoch's end may swap the weights
             self.run.hooks.release_weights()
         stock(*more)
+        if self.run.files.ends_at(self._trainer.global_step) and not self._trainer.fit_loop.done:
+            self._trainer.should_stop = True
 
     def _validate(self, stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
         self.run.hooks.release_weights()
@@ -615,7 +620,7 @@ class LightningAdapter:
         return stock(*more, **named)
 
     def _save(self, stock: Callable[..., None], filepath: Any, *more: Any, **named: Any) -> None:
-        if self.run.hooks.is_replaying:
+        if self.run.hooks.is_replaying or self.run.files.are_superseded:
             return
         self.run.end_step()
         is_whole = not named.get("weights_only", more[0] if more else False)
@@ -648,6 +653,9 @@ class LightningAdapter:
     def _finish(self, stock: Callable[[], None]) -> None:
         self.run.finish()
         stock()
+        if self.run.files.has_saved_end:
+            self.run.files.restore_end()
+        self.run.files.keep_end({}, loaded=None)
 
 
 def _loaders_of(loop: Any) -> list[Any]:

@@ -39,6 +39,7 @@ NAMES = PrivateNames(
     ),
     read=(
         "trainer._get_train_sampler",
+        "trainer._load_best_model",
         "trainer._train_batch_size",
         "trainer.accelerator.scaler",
         "training.args._n_gpu",

@@ -178,6 +178,8 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             self._old.move(self._find_position)
             self._stack.callback(setattr, self, "_old", None)  # the frame has the model
         run.begin()
+        if args.load_best_model_at_end:
+            run.files.follow_best(lambda: state.best_model_checkpoint)
         if run.is_armed and trainer.is_deepspeed_enabled:
             release = partial(run.hooks.release_weights, is_update=True)
             deepspeed.around_updates(trainer.model_wrapped, self._stack, release)
@@ -256,7 +258,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
                 torch.empty((), dtype=torch.int64).random_()
 
     def on_step_begin(self, _: Any, state: Any, *__: Any, **___: Any) -> None:
-        self._callback.numbers_steps = not (self.run.resumed and self.run.resumed.is_final)  # or it would go back
+        self._callback.numbers_steps = not self.run.files.had_ended  # or it would go back
         batch = f"batch {self._epoch_steps * self._trainer.args.gradient_accumulation_steps} of epoch {self._epoch}"
         if self._fetches.is_in_gap:
             self.run.begin_step(state.global_step + 1, batch)
@@ -276,6 +278,8 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         self._epoch_steps += 1
         self.run.after_hooks()
         self.run.end_step()
+        if self.run.files.ends_at(state.global_step):
+            control.should_training_stop = True
         if control.should_evaluate:
             self.run.hooks.save_soon()
             self.run.hooks.release_weights()
@@ -402,9 +406,13 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         if self.run.files.has_saved_end:
             self._trainer.state.best_model_checkpoint = None
 
+    def _load_best(self, checkpoint: str) -> None:
+        self._trainer.state.best_model_checkpoint = checkpoint
+        self._trainer._load_best_model()
+
     def _end(self, hooks: Callable[..., Any], args: Any, state: Any, *more: Any, **named: Any) -> Any:
         if self.run.files.has_saved_end:
-            state.best_model_checkpoint = self.run.files.restore_end()["best"]
+            state.best_model_checkpoint = self.run.files.restore_end(self._load_best)["best"]
         best = state.best_model_checkpoint
         self.run.files.keep_end({"best": best}, loaded=best if args.load_best_model_at_end else None)
         return hooks(args, state, *more, **named)

@@ -2,6 +2,7 @@
 
 fingerprints.py  which settings, data, weights and script text count, as short texts. Each adapter adds its options
 record.py        NAME.json, with what the next round must know of a training
+proofs.py        notices that a checkpoint was replaced
 deletion.py      notices that its output folder was deleted
 
 Of rdzv.rescue it may import only the files and the parts below them.

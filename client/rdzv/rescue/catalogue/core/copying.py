@@ -50,6 +50,27 @@ def to_write(own: Sequence[Label], agreed_step: int | None, promised: Sequence[L
     return found
 
 
+class Vacating(NamedTuple):
+    """Indexes into the shards that one rank has of other trainings."""
+
+    needed: list[int]  # by a resume
+    written: list[int]  # those of them that no other rank writes
+
+
+def to_vacate(held: Sequence[Sequence[Label]], *, is_local: bool) -> list[Vacating]:
+    """Return what each rank writes before a training overwrites these shards. `is_local`: no disk is shared."""
+    shards = [shard for row in held for shard in row]
+    trainings = ([shard for shard in shards if shard.training == name] for name in {shard.training for shard in shards})
+    names = {name for of_training in trainings for name in to_write(of_training, None, ())}
+    writers: dict[object, int] = {}
+    found = []
+    for rank, row in enumerate(held):
+        needed = {index: (shard.name, shard.ranks) for index, shard in enumerate(row) if shard.name in names}
+        written = [index for index, key in needed.items() if is_local or writers.setdefault(key, rank) == rank]
+        found.append(Vacating(list(needed), written))
+    return found
+
+
 def to_salvage(copies: Iterable[Label], step: int) -> Name | None:
     """Return the snapshot that a survivor writes for its dead partner when the job ends. All partners have `step`."""
     return max((copy.name for copy in copies if copy.name.step == step), default=None)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,6 +32,7 @@ class Saved:
     is_finite: bool = True
     place: str = ""  # the folder of this training's checkpoints
     unsaved_steps: int = 0  # that may have followed a rescue, by `--rescue-interval`
+    is_exact: bool = True  # this round would repeat those steps with the same result
 
     @property
     def reach(self) -> int:
@@ -38,10 +40,26 @@ class Saved:
         return self.step + self.unsaved_steps + 1 if self.unsaved_steps and self.is_of_this_job else self.step
 
 
+class LostBest(NamedTuple):
+    """The best model of a training, whose checkpoint has been replaced or removed."""
+
+    path: str
+    step: int
+    has_copy: bool  # the training has kept the weights with which it has ended
+
+    def spoils(self, saved: Saved) -> bool:
+        """Return whether a resume from this state would end with other weights. A rescue repeats its own save."""
+        if saved.is_final:
+            return not self.has_copy
+        return saved.step > self.step if saved.is_rescue else saved.step >= self.step
+
+
 def choose(asked: Asked, saved: Sequence[Saved]) -> Saved | None:
     """Return what to resume from. None: what the script has asked for."""
     if any(it.path == asked.path and not it.is_finite for it in saved):
         asked = replace(asked, step=-1, written_ns=0)  # any finite state is better
+    elif any(state.path == asked.path for state in saved):  # a recorded checkpoint has the optimizer
+        saved = [state if state.is_exact else replace(state, unsaved_steps=0) for state in saved]
     usable = [it for it in saved if it.is_finite and _is_wanted(asked, it) and _is_newer(it, asked)]
     best = max(usable, key=lambda it: (it.reach, it.is_rescue), default=None)
     return None if best is not None and best.path == asked.path else best

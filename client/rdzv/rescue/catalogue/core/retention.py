@@ -16,7 +16,7 @@ SPARE_BYTES = 1 << 20  # for the small files of a checkpoint
 DEAD_S = 600.0  # without a renewal of its claim, a job is over
 KEPT_DAYS = 30
 # On a full disk, a training's files go in this order, until the script has room. A spare snapshot goes before the rest.
-GIVING_WAY = (".aside", ".dropped", ".before", ".end", ".pt", ".shards")
+GIVING_WAY = (".aside", ".dropped", ".before", ".end", ".best", ".pt", ".shards")
 GAVE_WAY = "{} is removed, so that the disk has room for the script's own files"
 
 

@@ -128,7 +128,7 @@ def move_rescue_aside(folder: Folder) -> Path | None:
 
 def _move_side_files(folder: Folder, aside: Folder) -> None:
     """A resume needs these too, and the training that begins again would overwrite them."""
-    beginnings = tuple(folder.stem.name + ending for ending in (".draws-", ".doubts", ".end"))
+    beginnings = tuple(folder.stem.name + ending for ending in (".draws-", ".doubts", ".end", ".best"))
     for name in names_in(folder.stem.parent):
         if name.startswith(beginnings):
             with suppress(FileNotFoundError):

@@ -2,7 +2,8 @@
 
 NAME.pt       a trainer's rescue. That of a hand-written loop is the script's own file
 NAME.ckpt     Lightning's own checkpoint of a drain, if the training cannot be rescued
-NAME.end      the best model, which Transformers has loaded at the end of the training
+NAME.end      the weights with which a trainer has ended, such as its best model
+NAME.best     the same for a sharded model, as a copy of its best checkpoint
 NAME.json     which round trains; for a trainer, also what rdzv.rescue.identity.record lists
 NAME.wrote    which file the last rescue is, and its step
 NAME.before   the script's own last checkpoint, which a rescue has replaced
@@ -55,7 +56,7 @@ VERSION = 2  # of the records
 NO_PLACE = "its nodes cannot write beside its output folder. Give --rescue-dir"
 DROPPED = ".dropped"
 PROBED = ".probed"
-_OF_STATE = (".pt", ".ckpt", ".end", ".before", DROPPED, PROBED, job.ASIDE)
+_OF_STATE = (".pt", ".ckpt", ".end", ".best", ".before", DROPPED, PROBED, job.ASIDE)
 _RECORDS = (".json", ".wrote", f"{DROPPED}-wrote", f"{PROBED}-wrote", ".failed")
 _ENDINGS = (*_OF_STATE, *_RECORDS, ".unfit", ".doubts", ".batch", ".shards", ".job", ".torn")
 

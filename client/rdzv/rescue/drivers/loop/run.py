@@ -33,6 +33,7 @@ from rdzv.rescue.capture.large_state import UPDATED
 from rdzv.rescue.catalogue import posting
 from rdzv.rescue.catalogue.core.label import Seal
 from rdzv.rescue.catalogue.errands import GiveUp
+from rdzv.rescue.catalogue.mover_calls import key_of
 from rdzv.rescue.catalogue.places import slots
 from rdzv.rescue.check.carried import CarriedTensors
 from rdzv.rescue.check.differences import Part
@@ -346,7 +347,7 @@ class LoopRun(run.Run):
         if not self.record.fields.get("has_ended"):
             self.record_end(it for ref in self._weights if (it := ref()) is not None)
         plan = self._keeper.voter.plan
-        last = min(self._stored - 1, plan.whole.step) if plan.has_gaps and plan.whole else self._stored - 1
+        last = min(self._stored - 1, plan.whole.step) if plan.whole else self._stored - 1
         self.record.update(last_point=max(0, last))
 
     def _may_skip_steps(self) -> bool:
@@ -396,7 +397,9 @@ class LoopRun(run.Run):
             self.record.update(is_refused=True)
             with suppress(OSError):
                 for slot in slots.of_this_worker():
-                    slot.free()
+                    shard = slot.label()
+                    if shard is None or key_of(shard.training) not in self._start.later.keys:
+                        slot.free()
             if self.record.is_kept:
                 posting.post(GiveUp(os.fsencode(self.folder.stem), ".pt"))
 

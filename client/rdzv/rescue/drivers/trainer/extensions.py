@@ -124,6 +124,20 @@ class Files(Protocol):
     def has_saved_end(self) -> bool:
         """Whether an earlier round has called `keep_end`."""
 
+    @property
+    def had_ended(self) -> bool:
+        """Whether this round only repeats the last steps of a training that had ended."""
+
+    @property
+    def are_superseded(self) -> bool:
+        """Whether it `had_ended`, and a later training may have written checkpoints with the same names."""
+
+    def ends_at(self, step: int) -> bool:
+        """Return whether the trainer must stop after this step, as it did. Its reason may not return, like a time."""
+
+    def follow_best(self, path: Callable[[], str | None]) -> None:
+        """`path` returns the checkpoint of the best model. No resume goes on after that has been replaced."""
+
     def note_checkpoint_folder(self, path: str) -> None:
         """Call this before `resume` and after each change, if each training has its own folder, like `version_N`."""
 
@@ -133,8 +147,11 @@ class Files(Protocol):
     def keep_end(self, results: dict[str, Any], *, loaded: str | None) -> None:
         """Save what the trainer has done after `finish`. `loaded`: the checkpoint from which it has taken weights."""
 
-    def restore_end(self) -> dict[str, Any]:
-        """Give the model the weights that it had at `keep_end` in an earlier round, and return those `results`."""
+    def restore_end(self, load: Callable[[str], None] | None = None) -> dict[str, Any]:
+        """Give the model the weights that it had at `keep_end` in an earlier round, and return those `results`.
+
+        A sharded model gets them by `load`, from the `loaded` checkpoint or from a copy of it.
+        """
 
 
 class Observed(Protocol):

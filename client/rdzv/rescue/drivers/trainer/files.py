@@ -3,30 +3,50 @@
 from __future__ import annotations
 
 import os
+import sys
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from rdzv.compat.swallowed import suppress
 from rdzv.publishing import flush
-from rdzv.rescue import candidates, launcher_link
+from rdzv.rescue import candidates, job, launcher_link
+from rdzv.rescue import run as runs
 from rdzv.rescue.catalogue import posting
+from rdzv.rescue.catalogue.core.retention import room_needed
 from rdzv.rescue.catalogue.errands import Delete
 from rdzv.rescue.catalogue.places.folder import Folder
-from rdzv.rescue.files import reading
+from rdzv.rescue.drivers.trainer import checkpoints
+from rdzv.rescue.files import reading, room
+from rdzv.rescue.identity.record import Best, best_in
 from rdzv.rescue.run import Run
+from rdzv.state import meanwhile
 from rdzv.state.errors import reason
 from rdzv.state.exchange import Exchange
 from rdzv.state.modules import ModuleTensors
+
+COPIED_AT_ONCE_BYTES = 1 << 30  # a larger best model is copied only if another training follows
 
 
 class TrainerFiles:
     """Implements `extensions.Files`. The run calls the methods from `read_end` on."""
 
     def __init__(self, run: Run, ranks: Exchange) -> None:
-        self.has_last_step = False  # `finish` has saved it
-        self._run, self._ranks, self._was_copied = run, ranks, False
-        self._end: dict[str, Any] | None = None  # while this round repeats a training that had ended
+        self.has_last_step = False  # `finish` has saved it, or the step before its gap
+        self.checkpoints = checkpoints.Checkpoints()
+        self._run = run
+        self._ranks = ranks
+        self._was_copied = False
+        self._has_all_weights = True  # each rank
+        self._has_ended_in_gap = False
+        # While this round repeats a training that had ended:
+        self._end: dict[str, Any] | None = None
+        self._last_step: int | None = None
+        self._must_end = False  # at that step. A later job may train for longer
+        self._has_later = False
 
     @property
     def folder(self) -> Folder:
@@ -40,6 +60,20 @@ class TrainerFiles:
     def has_saved_end(self) -> bool:
         return self._end is not None
 
+    @property
+    def had_ended(self) -> bool:
+        return self._last_step is not None
+
+    @property
+    def are_superseded(self) -> bool:
+        return self.had_ended and self._has_later
+
+    def ends_at(self, step: int) -> bool:
+        return self._must_end and step == self._last_step
+
+    def follow_best(self, path: Callable[[], str | None]) -> None:
+        self.checkpoints.best_path = path
+
     def note_checkpoint_folder(self, path: str) -> None:
         self._run.place = path
 
@@ -47,44 +81,94 @@ class TrainerFiles:
         return self._run.record.begun_since(step)
 
     def keep_end(self, results: dict[str, Any], *, loaded: str | None) -> None:
-        """The file has the loaded weights, because a later training may replace their checkpoint."""
+        """The loaded weights are kept, because a later training may replace their checkpoint."""
         run = self._run
-        if loaded is not None and self._was_copied:  # a repetition loads it again, if it is still the same
-            run.record.update(loaded=[os.path.abspath(loaded), candidates.written_ns_of(loaded)])
-            return
-        if loaded is not None:
+        if loaded is not None and self._end is None and run.record.is_kept:
+            run.record.update(loaded=[os.path.abspath(loaded), candidates.written_ns_of(loaded)], results=results)
+        if loaded is not None and self._has_all_weights:
             run.record_end()
-        if self.has_last_step and self._end is None and run.is_shared and run.record.is_kept:
+        if not run.is_shared:
+            return
+        if loaded is not None and not self._has_all_weights:
+            self._keep_best()
+            return
+        has_other_weights = loaded is not None or (self._has_ended_in_gap and self._has_all_weights)
+        if self.has_last_step and self._end is None and run.record.is_kept and (results or has_other_weights):
             try:
-                self._write_end({"values": results, "weights": {} if loaded is None else self._carried_weights()})
+                self._write_end({"values": results, "weights": self._carried_weights() if has_other_weights else {}})
             except (OSError, RuntimeError) as error:
                 launcher_link.log_on_rank_0(f"cannot save the end of this training: {reason(error)}")
             run.make_room()
 
-    def restore_end(self) -> dict[str, Any]:
+    def restore_end(self, load: Callable[[str], None] | None = None) -> dict[str, Any]:
         assert self._end is not None
-        ModuleTensors(self._run.model).put(self._end["weights"].items())
+        if "weights" in self._end:
+            ModuleTensors(self._run.model).put(self._end["weights"].items())
+        elif load is not None:
+            load(self._end["checkpoint"])
         return dict(self._end["values"])
 
-    def read_end(self) -> None:
-        """All ranks call this if the saved step is the last one of its training."""
-        if self._ranks.of_rank_0(self.folder.file(".end").exists()):
+    def read_end(self, *, has_later: bool) -> None:
+        """All ranks call this if the training had ended. `has_later`: its run has gone on to another one."""
+        saved = self._run.resumed
+        assert saved is not None
+        last_step = self._run.record.fields.get("last_step", saved.step)
+        own = self.folder.file(".end").exists(), self._end_in_checkpoint(), last_step
+        has_file, self._end, self._last_step = self._ranks.of_rank_0(own)
+        self._has_later = has_later
+        self._must_end = has_later or saved.is_of_this_job
+        if has_file:
             self._end = reading.read(self.folder.file(".end"), mmap=True)
 
-    def forget_end(self) -> None:
-        self._end = None
+    def note_update(self, step: int) -> None:
+        """Forget the end if the training has gone beyond it."""
+        if self._last_step is not None and step > self._last_step:
+            self._end = self._last_step = None
+            self._run.record.update(has_ended=False, last_point=sys.maxsize, loaded=None)
 
-    def note_finish(self) -> None:
+    def note_finish(self, step: int, *, has_all_weights: bool) -> None:
         """Record that the training has ended, and remove the end of a shorter one."""
-        self.has_last_step, self._was_copied = False, self._run.is_copied
+        record = self._run.record
+        self.checkpoints.settle(record)
+        self.has_last_step = False
+        self._was_copied = self._run.is_copied
+        self._has_all_weights = has_all_weights
         self._run.record_end()
-        if self._run.record.is_kept and self._end is None:
-            posting.post(Delete(os.fsencode(self.folder.stem), ".end"))
+        record.update(last_step=step)
+        if record.is_kept and self._end is None:
+            posting.post(*(Delete(os.fsencode(self.folder.stem), ending) for ending in (".end", ".best")))
             posting.settle()
+
+    def note_end_in_gap(self, saved_step: int) -> None:
+        """Record the step from which a restart repeats the training."""
+        self.has_last_step = self._has_ended_in_gap = True
+        self._run.record.update(last_point=saved_step)
+
+    def _end_in_checkpoint(self) -> dict[str, Any] | None:
+        fields = self._run.record.fields
+        if not fields.get("loaded") or "results" not in fields:
+            return None
+        loaded, _ = fields["loaded"]
+        copy = self.folder.file(".best")
+        return {"values": fields["results"], "checkpoint": str(copy) if copy.exists() else loaded}
+
+    def _keep_best(self) -> None:
+        best = None
+        size = 0
+        with suppress(OSError):
+            if self._run.record.is_kept and not self.folder.file(".best").exists():
+                best = best_in(self._run.record.fields)
+                size = 0 if best is None else checkpoints.weight_bytes(best.path)
+        copy = partial(_copy_best, best, self.folder, size)
+        if self._ranks.any(size > COPIED_AT_ONCE_BYTES):
+            runs.before_next.append(copy)
+        else:
+            copy()
 
     def _write_end(self, end: dict[str, Any]) -> None:
         folder = self.folder
-        if folder.is_of_this_round() and folder.file(".shards" if self._was_copied else ".pt").exists():
+        has_step = job.present().bucket or folder.file(".shards" if self._was_copied else ".pt").exists()
+        if folder.is_of_this_round() and has_step:
             torch.save(end, new := folder.file(".end.new"))
             flush(new)
             new.replace(folder.file(".end"))
@@ -94,3 +178,11 @@ class TrainerFiles:
         idle = graph.tensors.constant_weights()
         found = {name: it.detach() for name, it in model.parameters.items() if graph.names.get(id(it)) not in idle}
         return found | model.buffers(small=True) | model.buffers(small=False)
+
+
+def _copy_best(best: Best | None, folder: Folder, size: int) -> None:
+    """All ranks call this, and only rank 0 has a `best`. It keeps no model alive."""
+    with meanwhile.voting(Exchange().any):
+        if best is not None:
+            checkpoints.copy_best(best, folder)
+            room.keep_free(folder, room_needed(size))

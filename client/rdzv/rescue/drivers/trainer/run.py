@@ -39,6 +39,7 @@ from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.capture.large_state import UPDATED
 from rdzv.rescue.check.carried import CarriedTensors
+from rdzv.rescue.drivers.trainer.checkpoints import Written
 from rdzv.rescue.drivers.trainer.extensions import Hooks, Reloading, SharedReader
 from rdzv.rescue.drivers.trainer.files import TrainerFiles
 from rdzv.rescue.drivers.trainer.interface import AgreedStop
@@ -53,9 +54,9 @@ from rdzv.rescue.run import CHECKED_STEPS, Run
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
 from rdzv.rescue.stores.slots import pace
 from rdzv.rescue.stores.slots.store import SlotStore
-from rdzv.rescue.stores.store import FinishedStep
+from rdzv.rescue.stores.store import FinishedStep, StepStore
 from rdzv.rescue.tensor_keys import Key
-from rdzv.state import tensors, values
+from rdzv.state import shards, tensors, values
 from rdzv.state.changes import is_audit
 from rdzv.state.errors import NoRoom, Refused
 from rdzv.state.exchange import RankStates
@@ -120,6 +121,7 @@ class TrainerRun(Run):
         self._first_update_at: float | None = None
         self._has_tried_slots = False
         self._is_unreduced = False  # DDP has not finished the reduction of a step
+        self._finished = 0  # the step of the last update
         self._step, self._batch = 0, ""  # as `begin_step` has got them
         self._guards, self._skipping = ExitStack(), ExitStack()  # until the end; until the first step
 
@@ -141,8 +143,8 @@ class TrainerRun(Run):
         self._stage = self._stage if self.resumed is None else _Stage.REPLAYING
         if self.resumed is not None or checkpoint is not None:
             self._guards.enter_context(self._skipping).callback(loader_private.before_each_fetch(reporting.note_skip))
-        if self._has_ended_before:
-            self.files.read_end()
+        if self._chosen.has_ended:
+            self.files.read_end(has_later=self._chosen.has_later)
         return checkpoint
 
     @meter.metered
@@ -168,6 +170,8 @@ class TrainerRun(Run):
 
     def plan_step(self, *, must_save: bool = False) -> bool:
         self.end_step()
+        if self.files.checkpoints.is_unsettled:
+            self.files.checkpoints.settle(self.record)
         store = self.store
         is_read = True
         if isinstance(store, SlotStore) and store.is_armed:
@@ -250,6 +254,8 @@ class TrainerRun(Run):
     def end_update(self, step: int) -> None:
         self._has_skipped = self._is_in_gap
         self._uncompared += 1
+        self._finished = step
+        self.files.note_update(step)
         if self._is_in_gap:
             self._end_skipped_update(step)
             return
@@ -263,8 +269,6 @@ class TrainerRun(Run):
         if self._restore is not None and is_replayed:
             with self.restoring():
                 self._restore.restore_optimizer()
-        else:
-            self.files.forget_end()  # a later job trains for longer
         if rows is not None:
             known: dict[str, Any] = {"is_saved": is_replayed, "is_final": self._has_ended_before}
             self._update = _LastUpdate(step=step, rows=rows, own=self._own, shared=self._shared, **known)
@@ -320,16 +324,17 @@ class TrainerRun(Run):
         self.release_weights()
         if self.record.is_kept:
             room.give_way()
+            self.files.checkpoints.settle(self.record)  # it may have been written in the background
             self.record.begin_checkpoint(path, step)
         yield
         can_resume &= not self._is_unreduced
         if can_resume and self.store is not None:
             self.store.note_checkpoint(time.monotonic() - began_at)
         is_finite = self._ranks.all(are_finite(self.state.trained(), may_mask=True)) if self.is_copied else None
-        if can_resume and self.is_shared and self.record.is_kept:
-            trained = (it for it in self.model.parameters() if it.requires_grad)
-            is_finite = are_finite(trained, may_mask=True) if is_finite is None else is_finite
-            self.record.add_checkpoint(path, is_finite=is_finite)
+        can_resume = can_resume and self.is_shared and self.record.is_kept
+        if can_resume and is_finite is None:
+            is_finite = are_finite((it for it in self.model.parameters() if it.requires_grad), may_mask=True)
+        self.files.checkpoints.add(self.record, Written(path, step, can_resume, bool(is_finite)))
 
     def finish(self) -> None:
         """Save the last step, before the framework loads the best model. A restart runs the script from its first
@@ -338,16 +343,13 @@ class TrainerRun(Run):
         self.check_weights()
         rehearsal.note(rehearsal.END)
         self._stage = _Stage.ENDED
-        self.files.note_finish()
+        self.files.note_finish(self._finished, has_all_weights=self._has_all_weights())
         if self._update is not None and self._update.is_saved:  # its rescue does not say that the training has ended
             self._update.is_saved = False
             self._offer(is_first=False)
         if self.store is not None:
             with reporting.phase(RESCUE):
-                if not self._has_skipped:
-                    self.files.has_last_step = self.store.save_now(is_final=True)
-                elif isinstance(self.store, SlotStore) and self.is_armed:
-                    self.store.file_last_snapshot()
+                self._save_end(self.store)
             launcher_link.send(messages.Advanced())
             self.make_room(has_ended=True)
         self.close()
@@ -379,6 +381,20 @@ class TrainerRun(Run):
             self._is_unreduced = True
             self._is_in_gap = False
             self.store.close()
+
+    def _save_end(self, store: StepStore) -> None:
+        is_unsaved = self._has_skipped or (self._start.is_repeat and self.is_copied and store.last is not None)
+        if not is_unsaved:
+            self.files.has_last_step = store.save_now(is_final=True)
+        elif isinstance(store, SlotStore) and self.is_armed and (step := store.file_last_snapshot()) is not None:
+            self.files.note_end_in_gap(step)
+
+    def _has_all_weights(self) -> bool:
+        """Return whether one rank can save the model for all."""
+        if not self.is_copied:
+            return True
+        is_sharded = self.state.objects.needs_copies or any(map(shards.is_distributed, self.model.parameters()))
+        return not is_sharded and self.sharing is not None and self.sharing.is_uniform
 
     def _skip_update(self) -> None:
         self.check.note_update(self.state.optimizers)

@@ -33,6 +33,7 @@ REASONS = {
     Reason.ERROR: "a copy has failed",
     Reason.INTERVAL: "the interval has not passed",
     Reason.ONE_SLOT: "a node has memory for only one copy of its shards",
+    Reason.REPEAT: "the training had ended, and a later one has the slots",
 }
 
 

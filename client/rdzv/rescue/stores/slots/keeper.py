@@ -10,7 +10,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
@@ -23,6 +23,7 @@ from rdzv.rescue.catalogue.places.place import PROBE_S, within
 from rdzv.rescue.catalogue.places.slots import Slot
 from rdzv.rescue.stores.slots import pace, writes
 from rdzv.rescue.stores.slots.copier import Mark
+from rdzv.rescue.stores.slots.later import Later, vacate
 from rdzv.rescue.stores.slots.parts import ShardTensors
 from rdzv.rescue.stores.slots.plan import Decision, Destination, Reason, Snapshot, Ticket, Vote, first_plan
 from rdzv.rescue.stores.slots.sends import UNPAIRED, Sends
@@ -50,6 +51,8 @@ class Start:
     name: Name | None = None  # of that snapshot. At another size, other ranks still fetch it from this one's slot
     shard: Label | None = None  # that this rank has loaded
     at_partners: Name | None = None  # see `choice.at_partners`
+    later: Later = field(default_factory=Later)
+    is_repeat: bool = False  # see `Plan.is_repeat`
 
     def kept_slots(self, slots: Sequence[Slot]) -> list[int | None]:
         """Return where this rank has the snapshots that a first plan numbers 0 and 1."""
@@ -77,7 +80,9 @@ class SlotKeeper:
         self._mark: Future[Mark] | None = None
 
         rank = exchange.rank()
-        has_partner = job.present().has_partner
+        if not start.is_repeat:
+            slots = vacate(slots, start.later, ranks, is_local=files.is_local, is_away=start.is_away)
+        has_partner = job.present().has_partner and not start.later.has_begun  # it may have the only copy of a shard
         own = [-len(slots), has_partner, not has_partner, bool(job.present().interval_s)]
         fewest, any_has_partner, any_lacks_partner, has_given_interval = ranks.greatest(own)
         count = min(-fewest, pace.SLOTS_MAX)
@@ -90,6 +95,7 @@ class SlotKeeper:
             resumed_step=start.step,
             at_partners=at_partners,
             has_given_interval=bool(has_given_interval),
+            is_repeat=start.is_repeat,
         )
         is_recorded = rank == 0 and plan.slot_count and not start.is_away
         generation = files.begin_generation(start.seen) if is_recorded else start.seen + 1

@@ -70,6 +70,9 @@ class Reason(IntEnum):
     # The ticket has no slot, because there is only one.
     ONE_SLOT = 13
 
+    # The ticket has no slot, because a later training has them.
+    REPEAT = 14
+
 
 class Destination(Enum):
     """Where a whole snapshot is sent, so that it outlives a host."""
@@ -184,6 +187,7 @@ class Plan:
     healthy: Interval = field(default_factory=Interval)
     gap: int = 1  # that follows the newest snapshot
     requested: range = range(0)  # the boundaries of the last `with_request`
+    is_repeat: bool = False  # the training only repeats the steps before its end, so it copies none
 
     @property
     def relays(self) -> bool:
@@ -267,13 +271,14 @@ def first_plan(
     resumed_step: int | None,
     at_partners: Snapshot | None = None,
     has_given_interval: bool = False,
+    is_repeat: bool = False,
 ) -> Plan:
     """Return the plan of a new round. The snapshot that it has resumed from counts as that of slot 0.
 
     `at_partners`: one of an earlier round, which stays pinned until the partners have one of this round.
     """
     whole = None if resumed_step is None or not slot_count else Snapshot(boundary=0, step=resumed_step, slot=0)
-    plan = Plan(slot_count=slot_count, slots_max=slot_count, tickets_max=tickets_max, whole=whole)
+    plan = Plan(slot_count=slot_count, slots_max=slot_count, tickets_max=tickets_max, whole=whole, is_repeat=is_repeat)
     if at_partners is not None and slot_count >= SLOTS_WITH_PARTNER:
         plan = replace(plan, delivered={Destination.PARTNER: at_partners})
     return _open_tickets(plan, reached=0, is_warming_up=has_given_interval)
@@ -498,6 +503,8 @@ def _gap_after(plan: Plan, boundary: int) -> int:
 def _ticket_for(plan: Plan, boundary: int) -> Ticket:
     if not plan.slot_count:
         return Ticket(boundary, None, Reason.NO_MEMORY)
+    if plan.is_repeat:
+        return Ticket(boundary, None, Reason.REPEAT)
     if boundary < plan.next_copy:
         if plan.slot_count == 1 and plan.interval == ONE_SLOT_INTERVAL:
             return Ticket(boundary, None, Reason.ONE_SLOT)

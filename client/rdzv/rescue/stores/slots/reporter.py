@@ -31,6 +31,8 @@ class Reporter:
     def report(self, before: Plan, decision: Decision, whole: Label | None, *, finished: int, reading_s: float) -> None:
         """`whole`: this rank's shard of the newest snapshot."""
         plan = decision.plan
+        if plan.is_repeat:  # no step is at risk
+            return
         if decision.has_saved and (before.whole is None or not before.whole.boundary):
             launcher_link.send(messages.Copied())
         if whole is not None and not self._has_stated_cover:

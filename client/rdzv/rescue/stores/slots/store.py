@@ -65,12 +65,14 @@ class SlotStore(StepStore):
             except Refused as why:
                 self.give_up(str(why))
 
-    def file_last_snapshot(self) -> None:
-        """Write it to the folder, for a training that has ended within a gap. All ranks call this."""
+    def file_last_snapshot(self) -> int | None:
+        """Write it to the folder and return its step, if a training has ended within a gap. All ranks call this."""
         try:
             self.keeper.file_now()
         except Refused as why:
             self.give_up(str(why))
+        whole = self.keeper.voter.plan.whole
+        return None if whole is None else whole.step
 
     def give_up(self, why: str) -> None:
         if self.falls_back is None:

@@ -1,0 +1,96 @@
+"""Record the regular checkpoints of a trainer with their proofs, and copy its best one."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+from rdzv.publishing import flush
+from rdzv.rescue import launcher_link
+from rdzv.rescue.catalogue.core.retention import room_needed
+from rdzv.rescue.catalogue.places.folder import Folder, remove
+from rdzv.rescue.identity import proofs
+from rdzv.rescue.identity.record import Best, Record, best_in
+from rdzv.state import meanwhile
+from rdzv.state.errors import Refused, reason
+
+_NO_WEIGHTS = ("optimizer", "rng_state")  # these begin the names of entries in a checkpoint
+
+
+class Written(NamedTuple):
+    path: str
+    step: int
+    can_resume: bool
+    is_finite: bool
+
+
+class Checkpoints:
+    """Hooks may still change a checkpoint after its save, so the last one is recorded again before the next step."""
+
+    def __init__(self) -> None:
+        self.best_path: Callable[[], str | None] | None = None
+        self.is_unsettled = False
+        self._last: Written | None = None
+
+    def add(self, record: Record, written: Written) -> None:
+        self._last = written
+        self.settle(record)
+        self.is_unsettled = True
+
+    def settle(self, record: Record) -> None:
+        self.is_unsettled = False
+        last = self._last
+        if last is None or not record.is_kept:
+            return
+        if last.can_resume:
+            record.add_checkpoint(last.path, is_finite=last.is_finite)
+        if self.best_path is not None and (path := self.best_path()):
+            path = os.path.abspath(path)
+            known = best_in(record.fields)
+            if known is None or known.path != path or path == last.path:
+                record.note_best(path, last.step)
+
+
+def weight_bytes(checkpoint: str) -> int:
+    """Raises OSError."""
+    return sum(file.stat().st_size for file in _weights_in(Path(checkpoint)))
+
+
+def copy_best(best: Best, folder: Folder) -> None:
+    """Copy the weights of a checkpoint to NAME.best, or print why not. Call this inside `meanwhile.voting`."""
+    temporary = folder.file(".best.new")
+
+    def copy() -> None:
+        try:
+            _copy(best, temporary)
+            temporary.replace(folder.file(".best"))
+        except (OSError, Refused) as error:
+            shutil.rmtree(temporary, ignore_errors=True)
+            launcher_link.log_on_rank_0(f"cannot save the end of this training: {reason(error)}")
+
+    thread = threading.Thread(target=copy, name="rdzv-best-model", daemon=True)
+    thread.start()
+    meanwhile.join(thread)
+
+
+def _copy(best: Best, target: Path) -> None:
+    remove(target)
+    files = _weights_in(Path(best.path))
+    if not files or proofs.is_replaced(best.path, best.proof):
+        raise Refused(f"{best.path} has been replaced")
+    if shutil.disk_usage(target.parent).free < room_needed(weight_bytes(best.path)):
+        raise Refused(f"a copy of {best.path} would take the room of checkpoints")
+    for file in files:
+        copied = target / file.relative_to(best.path)
+        copied.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(file, copied)
+        flush(copied)
+
+
+def _weights_in(checkpoint: Path) -> list[Path]:
+    files = filter(Path.is_file, checkpoint.rglob("*"))
+    return [file for file in files if not str(file.relative_to(checkpoint)).startswith(_NO_WEIGHTS)]
