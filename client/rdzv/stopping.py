@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from rdzv.page import mine, sigterm
-from rdzv.page.layout import Word
+from rdzv.page.layout import Sigterm, Word
 
 F = TypeVar("F", bound=Callable[[], object])
 
@@ -39,6 +39,8 @@ class _State:
         self.stopped = False
         self.has_handed_over = False  # the script's handler of SIGTERM decides about its end
         self.callbacks: list[Callable[[], object]] = []
+        self.hook: Callable[[], bool] | None = None  # see `before_stop`
+        self.is_put_off = False  # by that hook
 
 
 _state = _State()
@@ -89,11 +91,35 @@ def _answer(words: memoryview[int], call: int) -> bool:
     if call < stop_at or _state.has_handed_over:
         return False
     if not _state.stopped:
-        _state.stopped = True
         words[Word.STOPPED] = 1
-        for callback in _state.callbacks:
-            callback()
+        _state.is_put_off = _state.hook is not None and _state.hook()
+        if _state.is_put_off:
+            words[Word.STOPPED] = 0
+            return False
+        _stop(words)
     return True
+
+
+def _stop(words: memoryview[int]) -> None:
+    _state.stopped = True
+    _state.is_put_off = False
+    words[Word.STOPPED] = 1
+    for callback in _state.callbacks:
+        callback()
+
+
+def before_stop(hook: Callable[[], bool] | None) -> None:
+    """Let `--rescue` save its step before `should_stop()` first returns True.
+
+    If the hook returns True, on all ranks or none, that call returns False and the next one tries again.
+    """
+    _state.hook = hook
+
+
+def end_delay() -> None:
+    """Let a stop that the hook has put off count now, because the training makes no further step."""
+    if _state.is_put_off and _state.words is not None:
+        _stop(_state.words)
 
 
 def calls() -> int:
@@ -117,7 +143,12 @@ class StopCaller:
         if calls() != self._made:
             return False
         self._made += 1
-        return should_stop()
+        hook = _state.hook
+        _state.hook = None  # the caller saves the step
+        try:
+            return should_stop()
+        finally:
+            _state.hook = hook
 
     def withdraw(self) -> None:
         """Let the launcher wait for no further call."""
@@ -140,6 +171,13 @@ def hand_over() -> None:
     _state.stopped, _state.has_handed_over = False, True
     if not sigterm.await_signal(page):
         sys.exit(0)
+
+
+def note_own_exit() -> None:
+    """The script leaves its training for its handler of SIGTERM. In a drain, its exit code 0 is then no success."""
+    words = _state.words
+    if words is not None and (words[_GATE] or words[Word.SIGTERM] == Sigterm.GO_ON):
+        words[Word.STOPPED] = 1
 
 
 def has_stopped() -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dis
 import functools
 from collections.abc import Iterator
-from types import CodeType, FrameType
+from types import CellType, CodeType, FrameType
 from typing import Any
 
 _STORE_ATTR = dis.opmap["STORE_ATTR"]
@@ -25,6 +25,18 @@ def closure_of(function: Any) -> dict[str, object]:
     return dict(
         zip(function.__code__.co_freevars, (it.cell_contents for it in function.__closure__ or ()), strict=True)
     )
+
+
+def scopes_of(function: Any) -> tuple[dict[str, Any], dict[str, CellType]]:
+    """Return the variables of a function's module, and the cells of its closure that have a value."""
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    return function.__globals__, {name: cell for name, cell in cells if cell != CellType()}
+
+
+def texts_in(code: CodeType) -> set[str]:
+    """Return its constant strings, with the keywords of its calls."""
+    constants = (part for value in code.co_consts for part in (value if type(value) is tuple else [value]))
+    return {constant for constant in constants if type(constant) is str}
 
 
 def own_names_of(function: Any) -> tuple[str, ...]:

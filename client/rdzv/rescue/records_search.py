@@ -35,6 +35,7 @@ class Records:
     present: job.Job  # with the trainings that its launcher could not list
     away: Away
     by_stem: dict[Path, dict[str, Any]] = field(default_factory=dict)
+    own_places: set[Path] = field(default_factory=set)  # those of the training's output folder
     doubts: list[Doubt] = field(default_factory=list)
     unfetched: list[Doubt] = field(default_factory=list)  # those of them that concern this rank's own small files
 
@@ -98,7 +99,8 @@ def search(ranks: Exchange, outputs: Iterable[Path], used: Collection[Path], say
     found.doubts += found.unfetched
     answers = {}
     if exchange.rank() == 0:
-        stems = [stem for stem in _stems(found, outputs) if stem not in used]
+        names = set(map(_name_in_all_copies, used))
+        stems = [stem for stem in _stems(found, outputs) if _name_in_all_copies(stem) not in names]
         answers = {stem: found.away.ask(stem, partial(recalling.record_of, Folder(stem), say)) for stem in stems}
     listed = {str(stem): answers[stem].value or {} for stem in found.present.trainings if stem in answers}
     lent = _borrow(ranks, listed, "identity", partial(_as_this_node_has_it, found.away))
@@ -114,7 +116,25 @@ def search(ranks: Exchange, outputs: Iterable[Path], used: Collection[Path], say
                 found.doubts.append(answer.doubt)
             else:
                 say(answer.doubt.line)
+    _drop_originals(found)
     return found
+
+
+def _name_in_all_copies(stem: Path) -> str:
+    """Only a random name shows a copy. Release 0.4 has given the same one to trainings in different folders."""
+    return mover_calls.key_of(str(stem)) if stem.name.isalnum() else str(stem)
+
+
+def _drop_originals(found: Records) -> None:
+    """A copy has the name of its original. Keep the one that the job has begun or named, or has beside its output."""
+
+    def closeness(stem: Path) -> tuple[bool, ...]:
+        kin = found.kin_of(stem)
+        is_named = kin is Kin.NAMED and stem in found.present.trainings
+        return bool(found.by_stem[stem]), kin is Kin.OWN, is_named, stem.parent in found.own_places
+
+    closest = {_name_in_all_copies(stem): stem for stem in sorted(found.by_stem, key=closeness)}
+    found.by_stem = {stem: record for stem, record in found.by_stem.items() if stem in closest.values()}
 
 
 def _recall_again(found: Records, say: Callable[[str], None]) -> None:
@@ -133,7 +153,8 @@ def _recall_again(found: Records, say: Callable[[str], None]) -> None:
 
 def _stems(found: Records, outputs: Iterable[Path]) -> tuple[Path, ...]:
     stems = set(found.present.trainings)
-    for folder in {folder for output in outputs for folder in places.places_of(output, found.away) if folder}:
+    found.own_places = {folder for output in outputs for folder in places.places_of(output, found.away) if folder}
+    for folder in found.own_places:
         answer = place.ask(f"read {folder}", partial(stems_in, folder))
         stems.update(answer.value or ())
         if answer.doubt is not None and not answer.doubt.is_definite and found.present.continues:

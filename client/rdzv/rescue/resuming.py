@@ -28,7 +28,7 @@ from rdzv.rescue.catalogue.core.owner import Kin, Owner
 from rdzv.rescue.catalogue.core.recognition import Identity, Match
 from rdzv.rescue.catalogue.core.requests import Asked, Saved
 from rdzv.rescue.catalogue.mover_calls import key_of
-from rdzv.rescue.catalogue.places import disk, place, privacy
+from rdzv.rescue.catalogue.places import disk, moves, place, privacy
 from rdzv.rescue.catalogue.places.folder import HIDDEN, Folder
 from rdzv.rescue.check import records
 from rdzv.rescue.check.stale_steps import take_stale_value
@@ -86,6 +86,7 @@ class Chosen:
     estimates: Mapping[str, int] = field(default_factory=dict)  # see `Match`
     has_ended: bool = False  # the training had ended at that rescue, or in the unsaved steps after it
     has_later: bool = False  # its run has gone on to another training
+    former_folders: tuple[str, ...] = ()  # see rdzv.rescue.catalogue.places.moves
     later: Later = field(default_factory=Later)
     record: Mapping[str, Any] | None = None  # on rank 0
     search: Search | None = None  # of a sharded training; its snapshot stands for the rescue
@@ -348,6 +349,9 @@ def _states(folder: Folder | None, found: _Found, snapshot: Resumed | None) -> _
     in_file = [] if folder is None else candidates.rescue(folder, owner)
     in_snapshot = [] if snapshot is None else candidates.snapshot(snapshot, owner, old, has_files=folder is not None)
     rescue = requests.rescue_among([*in_file, *in_snapshot])
+    snapshot = None if rescue in in_file else snapshot
+    if rescue is not None and moves.FORMER in old:
+        rescue = replace(rescue, place=moves.relocated(rescue.place, old[moves.FORMER], old[moves.FOLDER]))
     is_unfit = folder is not None and _take_unfit(folder, None if rescue is None else rescue.step)
     checkpoints = candidates.checkpoints(old, is_own=is_own)
     lost = None if folder is None else candidates.lost_best(folder, old, follows_repetition=_earlier.has_repeated)
@@ -362,7 +366,7 @@ def _states(folder: Folder | None, found: _Found, snapshot: Resumed | None) -> _
     if folder is not None and not is_own and requests.would_lose(disk.furthest_step(folder), asked, chosen):
         return None
     lost_best = lost.path if lost and spoiled else ""
-    return _States(owner, origin, asked, saved, chosen, None if rescue in in_file else snapshot, is_unfit, lost_best)
+    return _States(owner, origin, asked, saved, chosen, snapshot, is_unfit, lost_best)
 
 
 def _announce(folder: Folder, request: Request, found: _Found, states: _States) -> Chosen:
@@ -394,6 +398,7 @@ def _announce(folder: Folder, request: Request, found: _Found, states: _States) 
         has_snapshot=states.snapshot is not None,
         stale_value=stale_value,
         has_ended=chosen.is_final,
+        former_folders=tuple(found.fields.get(moves.FORMER, ())),
         is_exact=is_own or not found.match.difference,
         is_changed=bool(found.match.difference),
     )

@@ -43,7 +43,7 @@ from rdzv.rescue.guards.reductions import Reductions, Replication
 from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.identity import fingerprints
 from rdzv.rescue.identity.record import Record
-from rdzv.rescue.process import dated_folders, parameters
+from rdzv.rescue.process import dated_folders, parameters, signal_flags
 from rdzv.rescue.process.watch import ProcessWatch
 from rdzv.rescue.replica_groups import Ballot
 from rdzv.rescue.restore import ResumedStep
@@ -126,6 +126,8 @@ class Run:
         self.stops = stopping.StopCaller(stopping.calls())
         self.must_compare_all = False  # in the next step, also if that is no audit
         self._has_put_off = False  # a stop
+        self._has_saved_stop = False
+        self._flags: list[signal_flags.Flag] = []
         self._may_be_set_aside = False
         self._costly, self._interval = CostlyValues(), 1  # steps from one capture to the next
         self._has_named_unread = self._has_paced = False
@@ -239,6 +241,8 @@ class Run:
             self._is_portable = objects.is_portable
             self._has_masters = objects.masters is not None
             self._copied.verify = lambda: self.state.large.check_masters()
+        with suppress(Exception):  # a handler may use any object
+            self._flags = signal_flags.find()
         self._start = self._chosen.start(resumes=self.resumed is not None)
         try:
             if obstacle := self._ranks.first(self.problem):
@@ -330,6 +334,7 @@ class Run:
 
     def save_now(self) -> bool:
         """Save the last step for an agreed stop. Return False if the framework must save a checkpoint instead."""
+        self._has_saved_stop = True
         self.check.note_pause()
         with reporting.phase(RESCUE):
             self.compare_skipped()
@@ -374,6 +379,23 @@ class Run:
         self.must_compare_all = self._has_put_off = self._in_store(lambda: any(self._ranks.greatest([may_be_stale])))
         return self._has_put_off
 
+    def set_flags(self) -> list[str]:
+        """Return the names that the script's handler of SIGTERM has set since the training began."""
+        return [flag.name for flag in self._flags if flag.read()]
+
+    def _leaves_for_stop(self) -> bool:
+        """Return whether a stop may be why the script leaves its training, and let the launcher know of a signal."""
+        has_signal = bool(self.set_flags())
+        if has_signal:
+            stopping.note_own_exit()
+        return has_signal or stopping.has_stopped()
+
+    def _clear_flags(self) -> None:
+        """Call this after a restore, which may have brought those of the last round's signal."""
+        for flag in self._flags:
+            if flag.read() and not stopping.is_prepared():
+                flag.clear()
+
     def compare_skipped(self, seconds: float = LAST_LOOK_S) -> None:
         """Call this when no further step may follow; see rdzv.rescue.check.stale_steps."""
         if self.is_armed:
@@ -396,6 +418,7 @@ class Run:
         if self.store is not None:
             self.store.close()
         self.store = self.resumed = None
+        self._flags = []
         self._copied.found, self._copied.verify = {}, bool
 
     def _begin_check(self) -> None:

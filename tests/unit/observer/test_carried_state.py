@@ -26,7 +26,7 @@ from omegaconf import OmegaConf
 import rdzv
 from rdzv.observer import codec, decoding, reach, statics, tables
 from rdzv.observer.variables import Variables
-from rdzv.rescue.drivers.loop.place import Loaded, LoopPlace, is_later
+from rdzv.rescue.drivers.loop.place import Loaded, LoopPlace, Repetition, is_later
 from rdzv.rescue.sharing import divide
 from rdzv.state import values
 from rdzv.state.changes import checksums
@@ -473,4 +473,4 @@ def test_the_ranks_of_a_node_copy_about_the_same_number_of_bytes():
 )
 def test_a_later_state_of_the_script_wins(step, updates, start, wins):
     loaded, place = Loaded(step=step, updates=updates, start=start), LoopPlace(epoch_item=1, updates=10)
-    assert is_later(loaded, place, 10, has_epochs=True) == wins
+    assert is_later(loaded, place, 10, Repetition(), has_epochs=True) == wins

@@ -77,7 +77,7 @@ def trainer(script, after_step=nothing, **options):
     rescue.train(transformers.Trainer.train, made, transformers.trainer_utils.get_last_checkpoint(folder))
 
 
-def lightning(script, after_step=nothing, **options):
+def lightning(script, after_step=nothing, root="trained", **options):
     import pytorch_lightning
 
     from rdzv.integrations.lightning import rescue
@@ -97,7 +97,7 @@ def lightning(script, after_step=nothing, **options):
             return script.optimizer
 
     off = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
-    made = pytorch_lightning.Trainer(default_root_dir="trained", max_epochs=1, num_sanity_val_steps=0, **off, **options)
+    made = pytorch_lightning.Trainer(default_root_dir=root, max_epochs=1, num_sanity_val_steps=0, **off | options)
     module = Module()
     module.model = Model(script)
     loaders = torch.utils.data.DataLoader(rows(), 2), torch.utils.data.DataLoader(rows()[:1])

@@ -271,7 +271,7 @@ class LightningAdapter:
         assert saved is not None
         self._validation.put(own.validation if saved.size == trainer.world_size else None)
         # The checkpoints of a training that has ended are written, and a later one may have removed them.
-        savers = saved.shared["savers"] if saved.is_final else own.savers
+        savers = self.run.files.relocated(saved.shared["savers"] if saved.is_final else own.savers)
         for saver, (state, private) in zip(self._savers(), savers, strict=False):
             if saver in self._without_folder:
                 saver.dirpath = state["dirpath"]

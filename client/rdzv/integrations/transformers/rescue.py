@@ -178,6 +178,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             self._old.move(self._find_position)
             self._stack.callback(setattr, self, "_old", None)  # the frame has the model
         run.begin()
+        state.best_model_checkpoint = run.files.relocated(state.best_model_checkpoint)
         if args.load_best_model_at_end:
             run.files.follow_best(lambda: state.best_model_checkpoint)
         if run.is_armed and trainer.is_deepspeed_enabled:

@@ -91,6 +91,7 @@ class Options(NodeOptions):
     rescue_bandwidth: float | None = None  # bytes a second; None: auto
     takes_latest: bool = False  # --rescue-from=latest
     chain: str = ""  # with --rescue, the same for all runs of this command
+    relative_chain: str = ""  # the same in any working directory
     rescue_inexact: bool = False
     rescue_budget: int = 1
     rescue_interval_s: float | None = None  # None: auto
@@ -286,8 +287,10 @@ def _with_lineage(options: Options, entry: Entry, environ: Mapping[str, str]) ->
     if named not in ("", scheduler_job(environ)):  # that id separates no two runs of the scheduler's job
         options = replace(options, rescue_run=entry.lineage(named, ""))
     # The tasks of an array often differ in nothing else.
-    chain = entry.lineage(f"{LATEST} {environ.get('SLURM_ARRAY_TASK_ID', '')}", working_directory())
-    options = replace(options, chain=chain)
+    task = f"{LATEST} {environ.get('SLURM_ARRAY_TASK_ID', '')}"
+    chain = entry.lineage(task, working_directory())
+    relative = replace(entry, name=entry.name.removeprefix(working_directory() + "/"))
+    options = replace(options, chain=chain, relative_chain=relative.lineage(task, ""))
     if options.takes_latest:
         return replace(options, lineage=chain, continues=True)
     return replace(options, lineage=entry.lineage(job, working_directory()), continues=continues) if job else options

@@ -13,7 +13,7 @@ from rdzv.rescue.catalogue.core import entries, owner
 from rdzv.rescue.catalogue.core.entries import Answer, Doubt
 from rdzv.rescue.catalogue.core.owner import Kin, Listed, Owner, Seeker
 from rdzv.rescue.catalogue.mover_calls import StoredTraining, key_of
-from rdzv.rescue.catalogue.places import claims, place
+from rdzv.rescue.catalogue.places import claims, moves, place
 from rdzv.rescue.catalogue.places.disk import Disk
 from rdzv.rescue.catalogue.places.files import Files
 from rdzv.rescue.catalogue.places.folder import Damaged, Folder, parse
@@ -43,7 +43,13 @@ def seeker_of(present: job.Job) -> Seeker:
 def kin_of(present: job.Job, stem: Path, record: Mapping[str, Any]) -> Kin:
     """Return what a training is to a worker's job."""
     is_inside = bool(present.directory) and stem.is_relative_to(present.directory)
-    return owner.kin_of(seeker_of(present), Owner.of(record), is_listed=stem in present.trainings, is_inside=is_inside)
+    return owner.kin_of(
+        seeker_of(present),
+        Owner.of(record),
+        is_listed=stem in present.trainings,
+        is_inside=is_inside,
+        is_moved=moves.FORMER in record,
+    )
 
 
 def in_bucket(bucket: str, read: Callable[[], list[StoredTraining]]) -> Answer[list[Listed]]:
@@ -61,6 +67,7 @@ def of_lineage(seeker: Seeker, folders: Sequence[str], bucket: Answer[list[Liste
     index = [row for answer in answers for row in answer.value or ()]
     found = owner.recall(seeker.owner.run, index, is_partial=bool(doubts), living=seeker.living)
     lines = [f"{path} is damaged, so the rescues that it lists may not be found" for path in lineage.damaged]
+    lines += [f"this folder is a copy, and the rescue {stem} has not come with it" for stem in lineage.uncopied]
     return Earlier(found.trainings, found.is_known_run, doubts, lines, index)
 
 
@@ -81,9 +88,18 @@ def with_claims(index: Sequence[Listed]) -> list[Listed]:
 def of_named(training: str, say: Callable[[str], None]) -> dict[str, str]:
     """See `owner.adopted`. Raises OSError."""
     claim = claims.claim_of(Folder(Path(training)))
-    stems = claim.trainings if claim is not None and training in claim.trainings else [training]
+    stems = _with_companions(training, [] if claim is None else claim.trainings)
     records = {stem: record for stem in stems if (record := record_of(Folder(Path(stem)), say))}
     return owner.adopted(training, records, key_of(training))
+
+
+def _with_companions(training: str, claimed: list[str]) -> list[str]:
+    """Return the trainings of a named one's last job. Those of a copy must have come with it."""
+    if training in claimed:
+        return claimed
+    former = [moves.place_of(Path(stem)) for stem in claimed if key_of(stem) == key_of(training)]
+    moved = [stem for stem in moves.relocated(claimed, former, moves.place_of(Path(training))) if stem not in claimed]
+    return moved if training in moved else [training]
 
 
 def record_of(folder: Folder, say: Callable[[str], None]) -> dict[str, Any]:
@@ -96,7 +112,7 @@ def record_of(folder: Folder, say: Callable[[str], None]) -> dict[str, Any]:
     in_use = entries.shards_in_use(Disk().entries(training))
     for name in sorted({shard.name for shard in in_use}, reverse=True):
         with suppress(Damaged):
-            record = parse(Files(training).small_of(name, 0).get(".json", b""))
+            record = moves.follow(parse(Files(training).small_of(name, 0).get(".json", b"")), folder.stem)
             folder.put(".json", record)
             say(f"{line}. The copy in the snapshot of step {name.step} replaces it")
             return record

@@ -16,6 +16,7 @@ is_local     each node has these files on its own disk. With `was_shared`, only 
 has_side_files  its steps need files that change; see rdzv.rescue.files.side_files
 loaded       the checkpoint from which it has taken its final weights, and its time
 results      what its adapter has kept of that end
+folder, former_folders  see rdzv.rescue.catalogue.places.moves
 births, is_deleted  see rdzv.rescue.identity.deletion
 last_point   the step from which a training that has ended is repeated
 last_step    at which a trainer has ended
@@ -36,6 +37,7 @@ from typing import Any, NamedTuple
 
 from rdzv.rescue.catalogue import posting
 from rdzv.rescue.catalogue.errands import Put
+from rdzv.rescue.catalogue.places import moves
 from rdzv.rescue.catalogue.places.folder import Folder, of_this_round, stamp_of
 from rdzv.rescue.identity.proofs import Proof, proof_of
 from rdzv.state import exchange
@@ -63,6 +65,7 @@ class Record:
     def update(self, **fields: Any) -> None:
         if self._folder is not None:
             self.fields |= fields
+            self.fields[moves.FOLDER] = moves.place_of(self._folder.stem)
             content = json.dumps(of_this_round(self.fields)).encode()
             posting.post(Put(os.fsencode(self._folder.stem), ".json", content))
 

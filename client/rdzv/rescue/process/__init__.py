@@ -7,6 +7,7 @@ headers.py      finds files that the script empties at its start, and opens agai
 timers.py       finds readings of a monotonic clock on which the script's decisions depend
 parameters.py   finds parameters that a step has replaced
 dated_folders.py  gives a resumed script its first output folder
+signal_flags.py finds the flags of its handler of SIGTERM, which a resume clears
 
 It may import rdzv.rescue.files and all parts below that.
 """

@@ -26,6 +26,7 @@ def numbered(options: Options) -> Options:
         rescue_command=options.rescue_command + end,
         lineage=options.lineage and options.lineage + end,
         chain=options.chain and options.chain + end,
+        relative_chain=options.relative_chain and options.relative_chain + end,
     )
 
 

@@ -35,6 +35,7 @@ def owner_of(options: Options) -> Owner:
     """Return the job of these options, whose uid is not known yet."""
     return Owner(
         chain=options.chain,
+        relative_chain=options.relative_chain,
         lineage=options.lineage,
         run=options.rescue_run,
         command=options.rescue_command,

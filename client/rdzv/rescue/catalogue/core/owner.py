@@ -20,6 +20,7 @@ class Owner:
 
     job: str = ""  # its uid
     chain: str = ""  # the same for all runs of its command
+    relative_chain: str = ""  # the same in any working directory
     lineage: str = ""  # the same for a scheduler's job and its requeues. Under `--rescue-from=latest`, the chain
     run: str = ""  # a digest of its `--rdzv-id`
     command: str = ""  # a digest of the command, the scheduler's job and the run id
@@ -84,8 +85,9 @@ class Recalled(NamedTuple):
     is_known_run: bool
 
 
-def kin_of(seeker: Seeker, other: Owner, *, is_listed: bool, is_inside: bool) -> Kin:
+def kin_of(seeker: Seeker, other: Owner, *, is_listed: bool, is_inside: bool, is_moved: bool = False) -> Kin:
     """Return what a training is to a job. `is_listed`: by `recall`. `is_inside`: it is in the job's `--rescue-dir`.
+    `is_moved`: it was copied or moved to its place, maybe together with the script.
 
     Rule "One owner": A job continues its own steps, those that `--rescue-from` names, and those of its lineage within
     its `--rescue-dir`. If the lineage has seen its run id, it continues only the steps of that id. A new id
@@ -103,7 +105,8 @@ def kin_of(seeker: Seeker, other: Owner, *, is_listed: bool, is_inside: bool) ->
     if own.run in other.former_runs.split():
         return Kin.OTHER
     is_requeued = seeker.continues and bool(own.lineage) and other.lineage == own.lineage
-    is_chained = seeker.takes_latest and other.chain == own.chain
+    has_come_along = is_moved and other.relative_chain == own.relative_chain != ""
+    is_chained = seeker.takes_latest and (other.chain == own.chain or has_come_along)
     is_same_run = is_listed or other.run == own.run or not seeker.is_known_run
     has_same_origin = not own.named or other.named in (None, own.named)
     return Kin.CONTINUED if (is_requeued or is_chained) and is_same_run and has_same_origin else Kin.OTHER

@@ -11,6 +11,7 @@ folder.py         the files and records of one training, and a survivor's rescue
 files.py          its snapshots
 generations.py    which of them are dropped, for nodes that return with one
 claims.py         whether its job lives
+moves.py          its paths after a copy or a move
 privacy.py        the permissions
 lineages.py     the index of a lineage in a folder, and the mark of a finished chain
 

@@ -45,7 +45,7 @@ from rdzv.checkpoints import placeholder
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.publishing import flush, keep_modes
 from rdzv.rescue import job
-from rdzv.rescue.catalogue.places import privacy
+from rdzv.rescue.catalogue.places import moves, privacy
 from rdzv.rescue.catalogue.places.place import ABSENT, may_pass, names_in
 from rdzv.state.errors import Hopeless, Refused
 from rendezvousd.common.whole_files import write_whole
@@ -132,7 +132,7 @@ class Folder:
         with suppress(*ABSENT):
             forget_cached(self.file(ending).parent)
             content = self.file(ending).read_bytes()
-            return {} if privacy.is_of_stranger(self.stem.parent) else parse(content)
+            return {} if privacy.is_of_stranger(self.stem.parent) else moves.follow(parse(content), self.stem)
         return {}
 
     def read(self, ending: str = ".json") -> dict[str, Any]:
@@ -144,7 +144,7 @@ class Folder:
     def write(self, ending: str = ".json", **fields: Any) -> None:
         """Replace a record with one of this round. Raises OSError."""
         privacy.make(self.file(ending).parent)
-        self.put(ending, of_this_round(fields))
+        self.put(ending, of_this_round(fields | {moves.FOLDER: moves.place_of(self.stem)}))
 
     def put(self, ending: str, record: dict[str, Any]) -> None:
         """Replace a record with this one, unchanged. Raises OSError."""

@@ -21,12 +21,13 @@ from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.rescue.catalogue.core.entries import Answer
 from rdzv.rescue.catalogue.core.owner import Listed, Owner
 from rdzv.rescue.catalogue.core.retention import KEPT_DAYS
-from rdzv.rescue.catalogue.places import place, privacy
+from rdzv.rescue.catalogue.places import moves, place, privacy
 from rendezvousd.common.trainings import remember
 from rendezvousd.common.whole_files import write_whole
 
 VERSION = 1
 BYTES_MAX = 256 << 10
+MOVED_MAX = 64  # files of other lineages that a chain reads
 INDEX = ".rdzv-runs"
 NOTE = "rdzvrun --rescue-from=latest has finished this training. Remove this file to train again.\n"
 
@@ -37,6 +38,7 @@ class Lineage:
     def __init__(self, owner: Owner, folders: Sequence[str]) -> None:
         """`folders` are the same in each submission of the command, the best one first."""
         self.damaged: list[Path] = []  # the files that `read` could not parse
+        self.uncopied: list[str] = []  # the trainings that a copied index lists, and that have not come with it
         self._owner = owner
         self._folders = list(map(Path, folders))
 
@@ -51,7 +53,7 @@ class Lineage:
 
         def add_in(folder: Path) -> None:
             path = self._own_path(folder)
-            _write(path, remember(self._trainings_in(path), trainings))
+            _write(path, remember(self._trainings_in(path), trainings), self._owner.relative_chain)
 
         self._in_first_folder(add_in)
 
@@ -129,11 +131,21 @@ class Lineage:
     def _paths_in(self, folder: Path) -> dict[Path, str]:
         """Return the files of the lineage with their run ids, the oldest first."""
         index = self._own_path(folder).parent
-        beginning = f"{self._owner.lineage}.{self._scope(folder)}."
-        names = (name for name in place.names_in(index) if name.startswith(beginning) and name.endswith(".json"))
+        scope = f".{self._scope(folder)}."
+        of_scope = [name for name in place.names_in(index) if scope in name and name.endswith(".json")]
+        names = [name for name in of_scope if name.startswith(self._owner.lineage + scope)]
+        if self._owner.lineage == self._owner.chain:
+            names += [name for name in of_scope[:MOVED_MAX] if name not in names and self._has_come_along(index / name)]
         times = [(status.st_mtime_ns, name) for name in names if (status := place.status_of(index / name))]
-        found = {index / name: name.removeprefix(beginning).removesuffix(".json") for _, name in sorted(times)}
+        found = {index / name: name.partition(scope)[2].removesuffix(".json") for _, name in sorted(times)}
         return {folder / f".rdzv-{self._owner.lineage}.json": "", **found}
+
+    def _has_come_along(self, path: Path) -> bool:
+        """A chain gets another name if its script is copied or moved too. Raises OSError."""
+        with suppress(*place.ABSENT, ValueError, KeyError, TypeError, RecursionError), path.open("rb") as file:
+            record = json.loads(file.read(BYTES_MAX))
+            return bool(record["path"] != str(path) and record["relative_chain"] == self._owner.relative_chain != "")
+        return False
 
     def _rows_in(self, folder: Path) -> list[Listed]:
         paths = self._paths_in(folder)
@@ -145,11 +157,28 @@ class Lineage:
             with suppress(*place.ABSENT), path.open("rb") as file:
                 record = json.loads(file.read(BYTES_MAX))
                 if _is_trusted(path, os.fstat(file.fileno())) and record["version"] == VERSION:
-                    return remember((), (stem for stem in record["trainings"] if isinstance(stem, str)))
+                    stems = [stem for stem in record["trainings"] if isinstance(stem, str)]
+                    return remember((), self._after_move(stems, record.get("path", str(path)), path))
         except (ValueError, KeyError, TypeError, RecursionError):
             log_swallowed()
             self.damaged.append(path)
         return ()
+
+    def _after_move(self, stems: list[str], written_at: str, path: Path) -> list[str]:
+        """A moved index keeps the trainings that have stayed, and a copy leaves them to its original."""
+        if written_at == str(path):
+            return stems
+        is_copy = os.path.exists(written_at) and not path.samefile(written_at)
+        found = []
+        for stem in stems:
+            new = moves.moved(stem, str(Path(written_at).parent.parent), str(path.parent.parent))
+            if new != stem and _exists(new):
+                found.append(new)
+            elif is_copy:
+                self.uncopied.append(stem)
+            else:
+                found.append(stem)
+        return found
 
     def _in_first_folder(self, write: Callable[[Path], None]) -> None:
         error: OSError = FileNotFoundError("the working directory is gone")
@@ -176,9 +205,10 @@ def _exists(training: str) -> bool:
     return place.status_of(Path(f"{training}.json")) is not None
 
 
-def _write(path: Path, trainings: Sequence[str]) -> None:
+def _write(path: Path, trainings: Sequence[str], relative_chain: str = "") -> None:
     privacy.make(path.parent)
-    write_whole(path, json.dumps({"version": VERSION, "trainings": trainings}).encode(), is_durable=True)
+    record = {"version": VERSION, "trainings": trainings, "path": str(path), "relative_chain": relative_chain}
+    write_whole(path, json.dumps(record).encode(), is_durable=True)
 
 
 def _is_trusted(path: Path, status: os.stat_result) -> bool:

@@ -181,6 +181,12 @@ class Agreement:
 
     # ------------------------------------------------------------------------------------------------ with the turn
 
+    def open_gap(self) -> bool:
+        """Return whether a gap follows the last exchange, and let rank 0 send its request in it."""
+        if self._voter.plan.has_gaps:
+            self._channel.expect_request()
+        return self._voter.plan.has_gaps
+
     def _catch_up(self) -> None:
         self._is_called = False
         while (self._voter.is_vote_due or self._is_request_due()) and self._training.guarded(self._advance):
@@ -234,8 +240,7 @@ class Agreement:
             except OSError as error:  # the next vote ends the rescue on all ranks
                 self._training.problem = f"its shards cannot be copied ({reason(error)})"
         self._voter.follow(tally, self._channel)
-        if self._voter.plan.has_gaps:
-            self._channel.expect_request()
+        self.open_gap()
         self._readings = {ticket: own for ticket, own in self._readings.items() if self._voter.has_answered(ticket)}
 
     def _unanswered(self) -> Ticket | None:

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from rdzv import reporting
+from rdzv import reporting, stopping
 from rdzv.compat import bytecode, frames, loader_private
 from rdzv.observer import Arguments, EpochTop, GraphPart, LeftOut, Variables, beginning, detached, policy
 from rdzv.rescue import launcher_link, messages, rehearsal
@@ -30,8 +30,9 @@ from rdzv.rescue.data import loader_restart, reading_time, samplers, script_iter
 from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.data.resumable_iterable import END, Pass, fetching, is_plain_loader, sources_of
 from rdzv.rescue.data.way_back import WayBack
+from rdzv.rescue.drivers.loop import exits, loaders
 from rdzv.rescue.drivers.loop.declared import DeclaredTraining
-from rdzv.rescue.drivers.loop.place import Loaded, LoopPlace, is_later, may_be_later, range_in
+from rdzv.rescue.drivers.loop.place import Cut, Loaded, LoopPlace, Repetition, is_later, may_be_later, range_in
 from rdzv.rescue.drivers.loop.position import Began, LoopPosition, SmallState
 from rdzv.rescue.drivers.loop.resumer import LoopResumer, beginning_file
 from rdzv.rescue.drivers.loop.run import LoopRun
@@ -47,6 +48,7 @@ from rdzv.state import exchange, tensors, values
 from rdzv.state.changes import is_audit
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange
+from rdzv.state.finite import are_finite
 
 OUTER, INNER = "^", "@"  # the ends of the names of objects that the variables of a training, and of a pass, reach
 ITERABLE = EpochTop.ITERABLE
@@ -79,6 +81,9 @@ class ResumableLoop:
         self._expected: list[Any] | None = None  # a sample of the batch that this round begins with
         self._way_back: WayBack | None = None  # until that batch
         self._reading_s = 0.0  # see `LoopPosition`
+        self._loaders: loaders.Outlines = {}
+        self._stopped_at: int | None = None  # the step at which the script has stopped by itself
+        self._pass_caller: FrameType | None = None
         self._has_beginning = False
         self._length = 0  # of the present pass; 0: unknown
         self._boundaries = self._steps_before = 0  # that this round has taken; before the present pass
@@ -102,6 +107,8 @@ class ResumableLoop:
             batch=self._batch_sample,
             next_marks=dict(self.run.iterators.next_marks),
             reading_s=self._reading_s,
+            loaders=self._loaders,
+            is_own_stop=self._stopped_at == self.steps.count or None,
             place=replace(self.place, length=self.present.length),
             can_skip=self.present.can_skip,
             fetched=sorted(self._fetched),
@@ -132,6 +139,7 @@ class ResumableLoop:
         run.resume(None, asks_newest=False, advice="")
         self.numbers = range_in(iterable)
         self._first = Variables([self.caller]).frames[-1]
+        self._loaders = loaders.outlines(self.caller, iterable)
         loaded = self._choose(self.numbers, has_epochs=has_epochs)
         run.begin()
         self._counts = SavedCounts(run.record, run.iterators)
@@ -155,6 +163,8 @@ class ResumableLoop:
         steps.on_forward = self._before_forward
         steps.on_update = self._at_update
         steps.begin()
+        stopping.before_stop(self._before_stop)
+        self._stack.callback(stopping.before_stop, None)
         self._stack.callback(run.guard_updates(lambda: None if self.resumer else steps.present(), self._batch).close)
         if (resumer := self.resumer) is not None:
             run.expect(resumer.position.next_marks or {})
@@ -202,11 +212,15 @@ class ResumableLoop:
         resumer = (
             None if saved is None else (V05LoopResumer if saved.has_old_format else LoopResumer)(run, saved, declared)
         )
-        unsaved = 0 if saved is None else saved.unsaved_steps
-        wins = resumer is not None and is_later(
-            loaded, resumer.place, resumer.step, has_epochs=has_epochs, unsaved_steps=unsaved
-        )
         ranks = Exchange()
+        wins = False
+        if resumer is not None:
+            repetition = self._repetition_of(resumer, ranks)
+            has_optimizer = any(optimizer.state for optimizer in declared.optimizers)
+            loaded = replace(loaded, has_optimizer=has_optimizer)
+            if ranks.any(is_later(loaded, resumer.place, resumer.step, repetition, has_epochs=has_epochs)):
+                loaded = replace(loaded, is_finite=ranks.all(are_finite(declared.weights, may_mask=True)))
+                wins = is_later(loaded, resumer.place, resumer.step, repetition, has_epochs=has_epochs)
         if ranks.any(wins or (resumer is None and (loaded.step or loaded.updates or loaded.start))):
             torn_saves.require_whole(run.folder)
         loaded, wins = ranks.of_rank_0((loaded, wins))
@@ -217,9 +231,27 @@ class ResumableLoop:
             self.resumer = resumer
             resumer.place.reads_model = ranks.any(resumer.place.reads_model)
             resumer.loaded_step = loaded.step or loaded.updates
+            if 0 < resumer.loaded_step <= resumer.step:
+                resumer.cut = Cut(resumer.step - resumer.loaded_step, repetition.has_other_data)
             resumer.has_later_values = may_be_later(loaded, resumer.place, resumer.step, has_epochs=has_epochs)
             self.steps.numbers_steps = not ranks.any(run.record.fields.get("has_ended"))
         return loaded
+
+    def _repetition_of(self, resumer: LoopResumer, ranks: Exchange) -> Repetition:
+        """All ranks call this."""
+        saved = self.run.resumed
+        assert saved is not None
+        position = resumer.position
+        is_resized = saved.size != exchange.size()
+        return Repetition(
+            unsaved_steps=saved.unsaved_steps,
+            is_resized=is_resized,
+            is_of_this_job=saved.is_of_this_job,
+            has_other_data=ranks.any(loaders.differ(position.loaders or {}, self._loaders, is_resized=is_resized)),
+            is_own_stop=bool(position.is_own_stop),
+            has_indexes=position.can_skip or position.place.start is not None,
+            has_iterators=ranks.any(any(self.run.record.fields.get("taken", {}).values())),
+        )
 
     def _drop_resumer(self) -> None:
         """The script has passed over the epoch of the boundary."""
@@ -258,6 +290,7 @@ class ResumableLoop:
     def begin_pass(self, iterable: Any, caller: FrameType) -> Pass:
         """Return a pass that is at its next batch. One that had ended before the rescue has none, if it trains."""
         self.steps.evaluations.end()
+        self._pass_caller = caller
         meter.present.note_epoch()
         self.place.reads_model |= self.steps.has_used_model
         with meter.present.new_data():
@@ -384,6 +417,8 @@ class ResumableLoop:
         """The pass has ended, or the script has left it."""
         if present is None or present is not self.present:
             return
+        self._save_at_exit()
+        self._pass_caller = None
         self._end_body(present)
         if self.run.taken is not None or self.run.skipped_step is not None:  # the next pass takes it again
             self.run.taken = self.run.skipped_step = None
@@ -549,6 +584,46 @@ class ResumableLoop:
         run.must_compare_all |= steps.count == self._steps_before + 1  # the top of the epoch has made new objects
         remade = {f"{name}.{key}" for name, key in self._fetched}
         run.take(steps.count, (place.epoch, place.passes, place.index), remade, is_audit=is_audit(self._boundaries))
+
+    def _before_stop(self) -> bool:
+        """Save the last finished step when the script's own `should_stop()` is due. See `stopping.before_stop`."""
+        steps = self.steps
+        place = None
+        if self._is_in_step() and self._pass_caller is not None:
+            is_at_boundary = exits.asks_at_end(self._pass_caller) if steps.has_stepped else not steps.has_updated
+            place = (steps.count, steps.has_stepped) if is_at_boundary else None
+        with self.declared.on_device():
+            if not self.run.meets_for_stop(f"call-{stopping.calls()}", place):
+                return False
+            self._stopped_at = steps.count
+            if steps.has_stepped:
+                self._save_after_body()
+                return False
+            return self.run.save_for_script(may_put_off=True)
+
+    def _save_at_exit(self) -> None:
+        """The same when the script leaves its pass for its own handler of SIGTERM."""
+        flags = self.run.set_flags()
+        if not flags or stopping.has_stopped() or not self._is_in_step() or self._pass_caller is None:
+            return
+        is_finished = self.steps.has_stepped and exits.leaves_at_end(self._pass_caller, flags)
+        if self.run.meets_for_stop("exit", self.steps.count if is_finished else None):
+            self._stopped_at = self.steps.count
+            self._save_after_body()
+
+    def _is_in_step(self) -> bool:
+        has_trained = self.resumer is None and self._steps_before != self.steps.count
+        return self.run.is_armed and self.run.is_copied and self.steps.is_in_body and has_trained
+
+    @meter.metered
+    def _save_after_body(self) -> None:
+        """No batch is fetched for this boundary, because the script may be about to save its loader."""
+        assert self.present is not None
+        self.run.must_compare_all = True
+        self._take(self.present)
+        self.run.after_fetch(is_boundary=True)
+        self.run.save_for_script(may_put_off=False)
+        self.run.close_boundary()  # if the script goes on, its next iteration takes the boundary again
 
     def _adopt_generators(self) -> None:
         graph = self.run.state.graph

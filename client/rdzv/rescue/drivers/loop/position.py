@@ -17,12 +17,14 @@ class LoopPosition(StoredRecord):
     """The part of a position that each boundary stores again."""
 
     KEYS: ClassVar[Mapping[str, str]] = {"in_pass": "pass"}
-    OMITTED: ClassVar[tuple[str, ...]] = ("in_pass", "batch", "next_marks", "reading_s")
+    OMITTED: ClassVar[tuple[str, ...]] = ("in_pass", "batch", "next_marks", "reading_s", "loaders", "is_own_stop")
 
     in_pass: Any = None  # `Pass.position`, as `observer.detached` returns it
     batch: list[Any] | None = None  # a sample of the batch that follows the boundary
     next_marks: dict[str, Any] | None = None  # of that batch, and of the next item of each iterator; see `Mark`
     reading_s: float | None = None  # for which a resume reads data again
+    loaders: dict[str, list[Any]] | None = None  # `loaders.outlines` at the beginning of the training
+    is_own_stop: bool | None = None  # the script has stopped here, and may have saved this very step
     place: LoopPlace
     can_skip: bool  # the pass can leave out batches without loading them
     fetched: list[tuple[str, str]] = field(default_factory=list)  # the owners and keys of members that fetches change

@@ -16,7 +16,7 @@ from rdzv.rescue.data.resumable_iterable import Pass, do_nothing
 from rdzv.rescue.data.script_iterators import ITERABLE, OF_LOOP
 from rdzv.rescue.data.way_back import Target, WayBack
 from rdzv.rescue.drivers.loop.declared import DeclaredTraining
-from rdzv.rescue.drivers.loop.place import range_in
+from rdzv.rescue.drivers.loop.place import Cut, range_in
 from rdzv.rescue.drivers.loop.position import Began, LoopPosition, SmallState
 from rdzv.rescue.drivers.loop.run import LoopRun
 from rdzv.rescue.files.side_files import SideFile
@@ -49,6 +49,7 @@ class LoopResumer:
         self._loaded: dict[str, Any] | None = None  # the beginning of this round
         self.has_later_values = False  # from the script's checkpoint
         self.loaded_step = 0  # of that checkpoint
+        self.cut: Cut | None = None
         self.way_back: WayBack | None = None  # of the saved pass
         self.position, self.began = self._read()
         self.place = self.position.place
@@ -226,7 +227,7 @@ class LoopResumer:
             began=self.began.of_pass,
             position=position,
             index=place.index,
-            index_at=partial(place.index_at, sizes=sizes),
+            index_at=partial(place.index_at, sizes=sizes, cut=self.cut),
             length=place.length,
             can_skip=self.position.can_skip,
             expected=resume.expected.get(ITERABLE),

@@ -37,10 +37,12 @@ from rdzv.rescue.catalogue.mover_calls import key_of
 from rdzv.rescue.catalogue.places import slots
 from rdzv.rescue.check.carried import CarriedTensors
 from rdzv.rescue.check.differences import Part
+from rdzv.rescue.drivers import meeting
 from rdzv.rescue.drivers.loop.agreement import Agreement
 from rdzv.rescue.drivers.loop.boundary import Boundary, Reading
 from rdzv.rescue.drivers.loop.channel import LAST_VOTES_S, SideChannel, open_channel
 from rdzv.rescue.guards import replicas
+from rdzv.rescue.identity.record import Record
 from rdzv.rescue.replica_groups import Ballot
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
 from rdzv.rescue.sharing import Sharing
@@ -237,10 +239,11 @@ class LoopRun(run.Run):
         if self._agreement is not None and self.is_armed and self._loss is None:
             self._agreement.look_for_request()
         if not self._gap:
-            self._close_boundary()
+            self.close_boundary()
 
     @meter.metered
-    def _close_boundary(self) -> None:
+    def close_boundary(self) -> None:
+        """Let no store offer the present boundary from now on."""
         self.submit()
         if self._agreement is not None:
             self._agreement.close(is_updated=True)
@@ -254,6 +257,32 @@ class LoopRun(run.Run):
         if self._agreement is not None:
             self._agreement.close(is_updated=False)
 
+    def meets_for_stop(self, occasion: str, place: object) -> bool:
+        """Return whether the script stops at this place on all ranks. None: no step can be saved here."""
+        has_met = meeting.all_stop(f"{self.folder.stem.name}/{occasion}", place, self._size)
+        if not has_met and isinstance(self.store, SlotStore):
+            self.store.name_missed_stop()
+        return has_met
+
+    def save_for_script(self, *, may_put_off: bool) -> bool:
+        """Save the present boundary after `meets_for_stop`. Return True if the stop waits for the next one instead.
+
+        Rule "Own stop": If a script stops by itself, on all ranks after the same finished step, that step is saved.
+        Otherwise the last whole snapshot stays. The script's own save waits for no transfer and for no long step.
+        Why: Such a script never reaches the next boundary, and would lose an interval at each preemption.
+        Checked in tests/unit/rescue/drivers/loop/test_own_stops.py.
+        """
+        voter = self._keeper.voter
+        if may_put_off and self._in_store(lambda: voter.plan.has_short_steps) and self.puts_off_stop():
+            return True
+        if self._in_store(lambda: voter.plan.can_copy_at_once):
+            self.save_now()
+        if self._agreement is not None:  # the script may go on to the end of its epoch
+            self._in_store(self._agreement.open_gap)
+        if isinstance(self.store, SlotStore):
+            self.store.name_missed_stop()
+        return False
+
     def give_up(self, why: str) -> None:
         """Follow the loop no further. The other ranks learn of it at their next vote."""
         if not self.problem and self._agreement is not None:
@@ -266,6 +295,7 @@ class LoopRun(run.Run):
         self._was_own = self.resumed.is_of_this_job
         self._stored, self.resumed, self._chosen = self.resumed.step, None, replace(self._chosen, search=None)
         self.iterators.resumes = False
+        self._clear_flags()
         self._compare_restored(self._stored)
         self._note_losses()
         self.check.begin_step(self._stored + 1)
@@ -306,6 +336,9 @@ class LoopRun(run.Run):
         """The script has left its loop. Its last boundary stays in the slots until another training needs them."""
         self._set_resting(False)
         self._guard = None  # it has the model
+        if not has_run_out and self._leaves_for_stop():
+            self.record = Record(None)  # the training has not ended
+        self._flags = []
         self.taken = None
         self.check.close()
         self._processes.close()

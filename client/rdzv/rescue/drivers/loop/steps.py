@@ -108,6 +108,11 @@ class StepWatch:
         """Return the number of the step in progress."""
         return self.count + (not self._stepped)
 
+    @property
+    def has_stepped(self) -> bool:
+        """Whether the present iteration has made an update."""
+        return bool(self._stepped)
+
     def begin_body(self) -> None:
         if self._has_reported and not self._stepped:  # a batch without an update is progress too
             reporting.report_step(None)

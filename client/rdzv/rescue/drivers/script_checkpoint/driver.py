@@ -4,7 +4,6 @@ script's own code resumes."""
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
@@ -17,10 +16,10 @@ from torch.nn import Module
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv import reporting, stopping
-from rdzv.compat import torch_private
 from rdzv.page import sigterm
 from rdzv.page.layout import RESCUE
 from rdzv.rescue import launcher_link, rehearsal, run
+from rdzv.rescue.drivers import meeting
 from rdzv.rescue.drivers.evaluations import Evaluations
 from rdzv.rescue.drivers.script_checkpoint import offer
 from rdzv.rescue.drivers.script_checkpoint.continuation import PointCounters
@@ -178,13 +177,7 @@ def reach(path: str, state: Any, values: dict[str, Any], kind_of: Callable[[], S
 
 @cache
 def all_ranks_come() -> bool:
-    """Return whether all ranks have a rescue point. A collective of only some would break the training, so this asks
-    the store of the process group. The first answer counts for all."""
+    """Return whether all ranks have a rescue point."""
     if exchange.size() == 1:
         return int(os.environ.get("WORLD_SIZE", "1")) == 1
-    store, until = torch_private.default_store(), time.monotonic() + MEET_S
-    if store.add("rdzv/rescue/ranks", 1) == exchange.size():
-        store.compare_set("rdzv/rescue/all", "", "yes")
-    while not store.check(["rdzv/rescue/all"]) and time.monotonic() < until:
-        time.sleep(0.002)
-    return bool(store.compare_set("rdzv/rescue/all", "", "no") == b"yes")
+    return meeting.all_come("rdzv/rescue/all", "ranks", within_s=MEET_S)

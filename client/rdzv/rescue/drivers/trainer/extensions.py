@@ -135,6 +135,9 @@ class Files(Protocol):
     def ends_at(self, step: int) -> bool:
         """Return whether the trainer must stop after this step, as it did. Its reason may not return, like a time."""
 
+    def relocated(self, value: Any) -> Any:
+        """Return a saved value with the absolute paths that its files have now, if the run was copied or moved."""
+
     def follow_best(self, path: Callable[[], str | None]) -> None:
         """`path` returns the checkpoint of the best model. No resume goes on after that has been replaced."""
 

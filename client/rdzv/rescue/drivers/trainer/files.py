@@ -18,6 +18,7 @@ from rdzv.rescue import run as runs
 from rdzv.rescue.catalogue import posting
 from rdzv.rescue.catalogue.core.retention import room_needed
 from rdzv.rescue.catalogue.errands import Delete
+from rdzv.rescue.catalogue.places import moves
 from rdzv.rescue.catalogue.places.folder import Folder
 from rdzv.rescue.drivers.trainer import checkpoints
 from rdzv.rescue.files import reading, room
@@ -37,6 +38,7 @@ class TrainerFiles:
     def __init__(self, run: Run, ranks: Exchange) -> None:
         self.has_last_step = False  # `finish` has saved it, or the step before its gap
         self.checkpoints = checkpoints.Checkpoints()
+        self.former_folders: tuple[str, ...] = ()
         self._run = run
         self._ranks = ranks
         self._was_copied = False
@@ -70,6 +72,9 @@ class TrainerFiles:
 
     def ends_at(self, step: int) -> bool:
         return self._must_end and step == self._last_step
+
+    def relocated(self, value: Any) -> Any:
+        return moves.relocated(value, self.former_folders, moves.place_of(self.folder.stem))
 
     def follow_best(self, path: Callable[[], str | None]) -> None:
         self.checkpoints.best_path = path
@@ -106,17 +111,18 @@ class TrainerFiles:
             ModuleTensors(self._run.model).put(self._end["weights"].items())
         elif load is not None:
             load(self._end["checkpoint"])
-        return dict(self._end["values"])
+        return dict(self.relocated(self._end["values"]))
 
     def read_end(self, *, has_later: bool) -> None:
         """All ranks call this if the training had ended. `has_later`: its run has gone on to another one."""
         saved = self._run.resumed
         assert saved is not None
-        last_step = self._run.record.fields.get("last_step", saved.step)
+        last_step = self._run.record.fields.get("last_step")
         own = self.folder.file(".end").exists(), self._end_in_checkpoint(), last_step
-        has_file, self._end, self._last_step = self._ranks.of_rank_0(own)
+        has_file, self._end, last_step = self._ranks.of_rank_0(own)
+        self._last_step = saved.step if last_step is None else last_step
         self._has_later = has_later
-        self._must_end = has_later or saved.is_of_this_job
+        self._must_end = last_step is not None and (has_later or saved.is_of_this_job)
         if has_file:
             self._end = reading.read(self.folder.file(".end"), mmap=True)
 
@@ -126,8 +132,8 @@ class TrainerFiles:
             self._end = self._last_step = None
             self._run.record.update(has_ended=False, last_point=sys.maxsize, loaded=None)
 
-    def note_finish(self, step: int, *, has_all_weights: bool) -> None:
-        """Record that the training has ended, and remove the end of a shorter one."""
+    def note_finish(self, step: int | None, *, has_all_weights: bool) -> None:
+        """Record that the training has ended, and remove the end of a shorter one. None: a stop may be its cause."""
         record = self._run.record
         self.checkpoints.settle(record)
         self.has_last_step = False

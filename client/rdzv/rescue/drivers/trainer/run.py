@@ -29,9 +29,9 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from rdzv import reporting
+from rdzv import reporting, stopping
 from rdzv.compat import loader_private
-from rdzv.compat.swallowed import log_swallowed
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.observer import GraphPart
 from rdzv.page.layout import RESCUE
 from rdzv.rescue import launcher_link, messages, rehearsal
@@ -39,6 +39,7 @@ from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.capture.large_state import UPDATED
 from rdzv.rescue.check.carried import CarriedTensors
+from rdzv.rescue.drivers import meeting
 from rdzv.rescue.drivers.trainer.checkpoints import Written
 from rdzv.rescue.drivers.trainer.extensions import Hooks, Reloading, SharedReader
 from rdzv.rescue.drivers.trainer.files import TrainerFiles
@@ -49,6 +50,7 @@ from rdzv.rescue.files import reading, room
 from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.formats.v05_restore import V05Restore
 from rdzv.rescue.guards import replicas, unseen_updates
+from rdzv.rescue.identity.record import Record
 from rdzv.rescue.restore import Restore
 from rdzv.rescue.run import CHECKED_STEPS, Run
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
@@ -67,6 +69,7 @@ T = TypeVar("T")
 
 STEPS_WITHOUT_UPDATE = 8  # a trainer may begin a step, and then find that its epoch has ended
 NO_UPDATE = "the hook for the updates of its trainer was not called"
+PUT_OFF_CALLS = 32  # of `should_stop()` until a step is read. More are those of an evaluation
 DRY_RUN_STEP = 3  # in which a rescue is put together once, so that an obstacle is named before the first failure
 WITHOUT_SLOTS = "%s. So each step is read, and a survivor writes the last one at a failure"
 
@@ -121,6 +124,7 @@ class TrainerRun(Run):
         self._first_update_at: float | None = None
         self._has_tried_slots = False
         self._is_unreduced = False  # DDP has not finished the reduction of a step
+        self._put_off_calls = 0
         self._finished = 0  # the step of the last update
         self._step, self._batch = 0, ""  # as `begin_step` has got them
         self._guards, self._skipping = ExitStack(), ExitStack()  # until the end; until the first step
@@ -143,6 +147,7 @@ class TrainerRun(Run):
         self._stage = self._stage if self.resumed is None else _Stage.REPLAYING
         if self.resumed is not None or checkpoint is not None:
             self._guards.enter_context(self._skipping).callback(loader_private.before_each_fetch(reporting.note_skip))
+        self.files.former_folders = self._chosen.former_folders
         if self._chosen.has_ended:
             self.files.read_end(has_later=self._chosen.has_later)
         return checkpoint
@@ -155,6 +160,8 @@ class TrainerRun(Run):
             self._carried = CarriedTensors(self.state.graph, only_averages=True)
         guard = self.guard_updates(lambda: None if self.is_replaying else self._step, lambda: self._batch)
         self._guards.callback(guard.close)
+        stopping.before_stop(self._needs_step_before_stop)
+        self._guards.callback(stopping.before_stop, None)
         if (saved := self.resumed) is not None:
             state = self.state
             self._restore = V05Restore(saved, state.objects) if saved.has_old_format else Restore(saved, state)
@@ -240,6 +247,7 @@ class TrainerRun(Run):
             with self.restoring():
                 self._adapter.seek(self.resumed.position)
                 self._restore.restore_rank_state()
+            self._clear_flags()
             if self._reloads is not None:
                 self._reloads.rebind()
         store = self.store
@@ -343,7 +351,11 @@ class TrainerRun(Run):
         self.check_weights()
         rehearsal.note(rehearsal.END)
         self._stage = _Stage.ENDED
-        self.files.note_finish(self._finished, has_all_weights=self._has_all_weights())
+        stopping.end_delay()
+        may_be_stop = self._leaves_for_stop() or stopping.is_prepared()
+        if may_be_stop and self._has_skipped:
+            self.record = Record(None)  # an end that a signal causes is not the end of the training
+        self.files.note_finish(None if may_be_stop else self._finished, has_all_weights=self._has_all_weights())
         if self._update is not None and self._update.is_saved:  # its rescue does not say that the training has ended
             self._update.is_saved = False
             self._offer(is_first=False)
@@ -357,6 +369,8 @@ class TrainerRun(Run):
     def close(self, error: BaseException | None = None) -> None:
         """If a peer is the reason of the error, the launcher will ask for the state. Otherwise the script may free the
         model, and try again."""
+        if isinstance(error, SystemExit) and self._leaves_for_stop():
+            self._save_at_exit()
         if error is not None:
             self._stage = _Stage.STEPPING
             if self.store is not None and is_secondary(error):
@@ -381,6 +395,31 @@ class TrainerRun(Run):
             self._is_unreduced = True
             self._is_in_gap = False
             self.store.close()
+
+    def _needs_step_before_stop(self) -> bool:
+        """A callback of the script may leave at once, and only a step that was read can be saved then."""
+        store = self.store
+        if not (isinstance(store, SlotStore) and store.is_armed and self._has_skipped):
+            return False
+        self._is_requested = True
+        self._put_off_calls += 1
+        return store.keeper.voter.plan.has_short_steps and self._put_off_calls <= PUT_OFF_CALLS
+
+    def _save_at_exit(self) -> None:
+        """Save the last step if the script leaves after it on all ranks. A settled one is in the slots already."""
+        store = self.store
+        if store is None or not store.is_armed or self._has_saved_stop:
+            return
+        step = None
+        is_copied = self.is_copied and self._stage is not _Stage.REFRESHING
+        if store.last is not None and not store.guard.is_updating and not is_copied:
+            with suppress(Refused):
+                store.last.verify()
+                step = store.last.step
+        if meeting.all_stop(f"{self.folder.stem.name}/exit", step, self._size):
+            self.save_now()
+        elif isinstance(store, SlotStore) and self._has_skipped:
+            store.name_missed_stop()
 
     def _save_end(self, store: StepStore) -> None:
         is_unsaved = self._has_skipped or (self._start.is_repeat and self.is_copied and store.last is not None)

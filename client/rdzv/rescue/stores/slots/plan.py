@@ -41,6 +41,7 @@ LOOP_TICKETS = 6  # that are open at once. Ranks that are fewer steps apart miss
 WARM_UP_TICKETS = 2  # the same while a given interval waits for the time of a step
 ON_DISK = -1  # in the place of a slot: the snapshot is sent from its files
 SLOTLESS_S = 2 * REGROW_MAX_S  # a job without slots waits this long for memory, and pays for a vote in each step
+SHORT_STEP_S = 2.0
 PUNCTUAL_VOTES = 16  # in a row, after which the stride is halved
 
 
@@ -212,6 +213,16 @@ class Plan:
     def promised_steps(self) -> int:
         """The most steps that a dead worker repeats if the ranks keep in step, with the interrupted one."""
         return max(self.interval, self.planned_interval, self.gap) + 1
+
+    @property
+    def has_short_steps(self) -> bool:
+        """Whether one more step would hardly delay the script's own save at a stop."""
+        return max(self.healthy.steps_s[-1:], default=math.inf) < SHORT_STEP_S
+
+    @property
+    def can_copy_at_once(self) -> bool:
+        """Whether a stop finds a slot without waiting for a transfer."""
+        return len({snapshot.slot for snapshot in self.kept()}) < self.slot_count
 
     def ticket_of(self, boundary: int) -> Ticket | None:
         return next((ticket for ticket in self.tickets if ticket.boundary == boundary), None)

@@ -104,7 +104,7 @@ class SlotStore(StepStore):
             self._read_late_checks()
             self.compare_skipped()
             self.wait_for_copy(LAST_COPY_S)
-            self._name_missed_stop()
+            self.name_missed_stop()
         launcher_link.send(messages.HoldsNothing())
 
     def close(self) -> None:
@@ -116,11 +116,12 @@ class SlotStore(StepStore):
         self._is_marked = True
         self.keeper.mark()
 
-    def _name_missed_stop(self) -> None:
+    def name_missed_stop(self) -> None:
+        """Print which steps a stop has left unsaved."""
         voter = self.keeper.voter
         whole = voter.plan.whole
         if stopping.is_prepared() and voter.plan.has_gaps and whole is not None and whole.step < voter.finished - 1:
-            launcher_link.log_on_rank_0(MISSED_STOP.format(saved=whole.step, finished=voter.finished))
+            launcher_link.say_once(MISSED_STOP.format(saved=whole.step, finished=voter.finished))
 
     def _read_late_checks(self) -> None:
         """A faster rank may have refused the last update. The daemon finds the origin only if this one reports too."""

@@ -60,6 +60,7 @@ def for_rehearsal(options: Options) -> Options:
         rescue_from_bucket="",
         takes_latest=False,
         chain="",
+        relative_chain="",
         outage_timeout_s=0.0,
         rescue_command="",
         lineage="",

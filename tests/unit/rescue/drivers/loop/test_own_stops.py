@@ -1,0 +1,241 @@
+"""A script stops by itself, and resumes from its own checkpoint. Weights and data come from one step."""
+
+import os
+import signal
+import sys
+from collections import defaultdict
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+import rdzv
+from rdzv import stopping
+from rdzv.page.layout import Sigterm, Word
+from rdzv.rescue.catalogue.core import requests
+from rdzv.rescue.drivers import meeting
+from rdzv.rescue.drivers.loop.place import Cut, Loaded, LoopPlace, Repetition, is_later
+from rdzv.rescue.process import signal_flags
+from rdzv.rescue.stores.slots import plan
+from tests.unit.rescue.gaps import STEPS, lightning, resumed_steps, trainer
+from tests.unit.rescue.loop_job import Broken, Script
+
+pytestmark = [
+    pytest.mark.xdist_group("optimizers"),
+    pytest.mark.filterwarnings("ignore"),
+    pytest.mark.usefixtures("gaps"),
+]
+
+
+@pytest.fixture(autouse=True)
+def _own_process(monkeypatch):
+    monkeypatch.setattr(stopping, "_state", stopping._State())
+    monkeypatch.setattr(plan, "SHORT_STEP_S", 3600)
+    handler = signal.getsignal(signal.SIGTERM)
+    yield
+    signal.signal(signal.SIGTERM, handler)
+
+
+def notice(script):
+    """Let the next call stop, or call the script's handler."""
+    if script.breaks_at == ("notice", script.state.step):
+        words = stopping._state.words
+        words[Word.GATE] = words[Word.STOP_AT] = words[Word.CALL] + 1
+    elif script.breaks_at == ("signal", script.state.step):
+        stopping._state.words[Word.SIGTERM] = Sigterm.GO_ON
+        signal.raise_signal(signal.SIGTERM)
+
+
+def as_round(train):
+    def run(script):
+        stopping._forget()
+        stopping._state.words = defaultdict(int)
+        try:
+            train(script)
+        except SystemExit:
+            assert stopping._state.words[Word.STOPPED], "the job would succeed"
+            raise Broken from None
+
+    return run
+
+
+def at_end(script, workers=0):
+    loader = DataLoader(script.samples, 2, sampler=[*range(12)] * 4, num_workers=workers)
+    is_stopped = False
+    for _ in rdzv.epochs(script.state, range(2)):
+        for _, batch in rdzv.batches(script.state, loader):
+            script.learn(batch)
+            notice(script)
+            if rdzv.should_stop():
+                is_stopped = True
+                break
+        if is_stopped:
+            sys.exit()
+
+
+def at_top(script):
+    for _ in rdzv.batches(script.state, range(STEPS)):
+        notice(script)
+        if rdzv.should_stop():
+            rdzv.leave()
+        script.learn(torch.rand(2, 4))
+
+
+def before_its_schedule(script):
+    for _ in rdzv.batches(script.state, range(STEPS)):
+        script.learn(torch.rand(2, 4))
+        notice(script)
+        if rdzv.should_stop():
+            rdzv.leave()
+        script.optimizer.param_groups[0]["lr"] *= 0.9
+
+
+def after_its_epoch(script):
+    for _ in rdzv.epochs(script.state, range(2)):
+        for _ in rdzv.batches(script.state, range(24)):
+            script.learn(torch.rand(2, 4))
+            notice(script)
+            if rdzv.should_stop():
+                pass
+        rdzv.leave()
+
+
+def for_its_handler(script):
+    is_warned = False
+
+    def warn(*_):
+        nonlocal is_warned
+        is_warned = True
+
+    signal.signal(signal.SIGTERM, warn)
+    for _ in rdzv.batches(script.state, range(STEPS)):
+        script.learn(torch.rand(2, 4))
+        notice(script)
+        if is_warned:
+            sys.exit()
+
+
+def in_callback(script):
+    notice(script)
+    if rdzv.should_stop():
+        rdzv.leave()
+
+
+@pytest.mark.parametrize(
+    ("train", "stop", "saved"),
+    [
+        (at_end, ("notice", 19), 19),
+        (at_end, ("notice", 24), 24),
+        (partial(at_end, workers=2), ("notice", 19), 19),
+        (at_top, ("notice", 3), 3),
+        (at_top, ("notice", 19), 20),
+        (before_its_schedule, ("notice", 19), 14),
+        (after_its_epoch, ("notice", 19), 23),
+        (for_its_handler, ("signal", 19), 19),
+        (partial(trainer, after_step=in_callback), ("notice", 19), 20),
+        (partial(lightning, after_step=in_callback), ("notice", 19), 20),
+    ],
+)
+def test_an_own_stop_saves_its_step_if_that_is_finished(job, caplog, train, stop, saved):
+    job.resume(as_round(train), stop)
+    assert resumed_steps(caplog) == [saved]
+
+
+def test_a_survivor_writes_the_step_of_a_callback_that_leaves(job, caplog):
+    job.slots = []
+    job.resume(as_round(partial(trainer, after_step=in_callback)), ("notice", 19))
+    assert resumed_steps(caplog) == [19]
+
+
+def test_no_long_step_delays_the_save_of_the_script(job, caplog, monkeypatch):
+    monkeypatch.setattr(plan, "SHORT_STEP_S", 0)
+    job.resume(as_round(at_top), ("notice", 19))
+    assert "keeps the snapshot of step 14, and will repeat the steps up to 19" in caplog.text
+
+
+@pytest.mark.parametrize(("other", "has_met"), [(7, True), (8, False)])
+def test_ranks_meet_only_after_the_same_step(monkeypatch, other, has_met):
+    store = torch.distributed.HashStore()
+    monkeypatch.setattr(meeting.torch_private, "default_store", lambda: store)
+    monkeypatch.setattr(meeting.exchange, "size", lambda: 2)
+    store.add(f"stop/{other}", 1)
+    assert meeting.all_come("stop", 7, within_s=0) == has_met
+    assert meeting.all_come("stop", 7, within_s=0) == has_met, "a late rank gets the same answer"
+
+
+def test_only_what_a_handler_sets_is_a_flag():
+    own = SimpleNamespace(stops=False, is_warm=False)
+    items = {"stops": False, "is_warm": False}
+    signals = []
+
+    def assign(*_):
+        own.stops = not own.is_warm
+
+    for handler in (assign, lambda *_: items.update(stops=True), lambda *_: signals.append(1)):
+        signal.signal(signal.SIGTERM, handler)
+        (flag,) = signal_flags.find()
+        handler()
+        assert flag.read()
+        flag.clear()
+    assert (own.stops, items["stops"], signals) == (False, False, [])
+
+
+@pytest.mark.parametrize("has_optimizer", [False, True])
+def test_one_step_holds_for_a_loader_over_the_rest_of_the_data(job, has_optimizer):
+    def train(script):
+        script.model.register_buffer("uses", torch.zeros(STEPS))
+        if os.path.exists("last.pt"):
+            script.state.step, weights, moments = torch.load("last.pt")
+            script.model.load_state_dict(weights)
+            if has_optimizer:
+                script.optimizer.load_state_dict(moments)
+        loader = DataLoader(range(script.state.step, STEPS))
+        for _ in rdzv.epochs(script.state, range(1)):
+            for _, index in rdzv.batches(script.state, loader):
+                script.learn(torch.rand(2, 4))
+                script.model.uses[index] += 1
+                if script.state.step == 19:
+                    torch.save((19, script.model.state_dict(), script.optimizer.state_dict()), "last.pt")
+                    script.at("saved")
+
+    job.fail(train, Script(("saved", 19)))
+    train(second := Script())
+    assert second.model.uses.tolist() == [1] * STEPS
+
+
+@pytest.mark.parametrize(
+    ("checkpoint", "repetition", "wins"),
+    [
+        ({}, {}, False),
+        ({}, {"is_resized": True}, True),
+        ({"step": 11, "start": 11}, {"is_resized": True}, True),
+        ({}, {"has_other_data": True}, True),
+        ({}, {"has_iterators": True}, True),
+        ({"start": 0}, {}, True),
+        ({"step": 10, "start": None}, {"is_own_stop": True}, False),
+        ({"step": 10, "start": None}, {"is_own_stop": True, "has_indexes": False}, True),
+        ({"start": 0, "is_finite": False}, {}, False),
+        ({"start": 0, "has_optimizer": False}, {}, False),
+        ({"start": 0, "has_optimizer": False}, {"is_resized": True, "is_of_this_job": False}, True),
+    ],
+)
+def test_a_checkpoint_in_the_gap_wins_unless_its_repetition_is_exact(checkpoint, repetition, wins):
+    loaded = Loaded(**{"step": 19, "updates": 19, "start": 19, "has_optimizer": True} | checkpoint)
+    place = LoopPlace(start=0, index=10, updates=10)
+    assert is_later(loaded, place, 10, Repetition(unsaved_steps=50, **repetition), has_epochs=False) == wins
+
+
+@pytest.mark.parametrize(("is_exact", "is_finite", "wins"), [(1, 1, False), (0, 1, True), (0, 0, False)])
+def test_the_same_holds_for_the_checkpoint_of_a_trainer(is_exact, is_finite, wins):
+    own = partial(requests.Saved, written_ns=0, is_of_this_job=True)
+    snapshot = own(path="snapshot", step=10, is_rescue=True, unsaved_steps=50, is_exact=is_exact)
+    checkpoint = own(path="last", step=19, is_rescue=False, is_finite=is_finite)
+    chosen = requests.choose(requests.Asked(path="last", step=19, is_newest=True), [snapshot, checkpoint])
+    assert chosen == (None if wins else snapshot)
+
+
+@pytest.mark.parametrize(("length", "steps", "index"), [(200, 10, 160), (60, 10, 20), (40, 0, 0), (30, 10, 10)])
+def test_a_resized_pass_that_begins_at_the_checkpoint_leaves_out_no_batch(length, steps, index):
+    assert LoopPlace(index=80, length=100).index_at(length, (2, 1), Cut(steps, has_other_data=False)) == index
