@@ -1,0 +1,29 @@
+"""The limits that excuse a broken rule. Each counts only if the user has seen its line."""
+
+import re
+from typing import NamedTuple
+
+
+class Excuse(NamedTuple):
+    name: str
+    rules: tuple[str, ...]
+    circumstance: str  # that the problem must have; empty: none
+    line: str
+    manual: str
+
+
+LOSS = ("repeats", "only copy")
+EXCUSES = (
+    Excuse("no survivor", LOSS, "no survivor", "went back", "rescue.md#what-a-failure-costs"),
+    Excuse("lost files", LOSS, "empty_rescue_folder", "went back", "rescue.md#the-files"),
+    Excuse("damaged file", LOSS, "damage_rescue", "cannot read|is damaged", "rescue.md#the-files"),
+    Excuse("resized epoch", ("other samples",), "", "may repeat or leave out some samples", "elastic.md"),
+)
+
+
+def excuse_for(problem):
+    for excuse in EXCUSES:
+        applies = problem.rule in excuse.rules and excuse.circumstance in {"", *problem.circumstances}
+        if applies and re.search(excuse.line, problem.console):
+            return excuse
+    return None

@@ -1,0 +1,91 @@
+"""No more steps are repeated than the job had stated, none is left out, and the only copy of a training stays."""
+
+from dataclasses import dataclass, field
+
+from tests.lives.life import GROWTH
+from tests.lives.oracle.problem import Problem
+from tests.lives.oracle.stretches import stretches_of
+
+PLANNED = ("sigterm_launchers", "sigterm_all", "replace_warned_host", "lose_warned_host", GROWTH)
+OF_HOSTS = ("replace_killed_host", "lose_host")
+HARMLESS_ACTS = {"copy_folder", "move_folder", "run_sibling", "evaluate", "edit_script"}
+
+
+@dataclass
+class _Training:
+    kept: int = 0  # the step that the job has promised to keep
+    furthest: int = 0
+    weights: dict[int, str] = field(default_factory=dict)
+    circumstances: set[str] = field(default_factory=set)  # since that promise
+
+
+def problems_of_progress(jobs, program):
+    trainings = [_Training() for _ in range(program.trainings)]
+    lost_files = set()
+    for job in jobs:
+        for training in trainings:
+            training.circumstances.update(job.acts)
+            if "delete_rescues" in job.acts:
+                training.kept = 0
+        for stretch in stretches_of(job):
+            training = trainings[stretch.start.training]
+            if stretch.first is not None:
+                training.circumstances |= lost_files
+                yield from _problems_of_start(stretch, training, program)
+                training.kept = min(training.kept, stretch.first - 1)
+                training.circumstances = set()
+            training.furthest = max(training.furthest, stretch.last)
+            training.weights |= stretch.weights
+            if stretch.has_finished:  # it may repeat its last interval, but it does not begin again
+                training.kept = max(training.kept, 2)
+            for happening in stretch.happenings():
+                if happening.event.kind == "empty_rescue_folder":
+                    lost_files.add(happening.event.kind)
+                _note(happening, trainings, has_lost_files=bool(lost_files))
+
+
+def _note(happening, trainings, *, has_lost_files):
+    kind = happening.event.kind
+    present = trainings[happening.report.training]
+    if kind in (*OF_HOSTS, "kill_all_hosts"):
+        present.kept = 0  # the last promise may have been about their memory
+    present.kept = max(present.kept, kept_step(happening))
+    for training in trainings:
+        training.circumstances.add(kind)
+        if kind == "kill_all_hosts" and has_lost_files:
+            training.kept = 0
+    if kind == "kill_all_workers" and happening.statement.written_step is None:
+        present.circumstances.add("no survivor")
+
+
+def kept_step(happening):
+    """Return the step that must outlast an event, by the job's status at that moment."""
+    kind = happening.event.kind
+    stated = happening.statement
+    step = happening.report.step
+    if kind == "kill_all_hosts":
+        return stated.written_step or 0
+    if kind in PLANNED and happening.report.place != "finished":
+        return step
+    cost = stated.host if kind in OF_HOSTS else stated.worker
+    return 0 if cost is None else step - cost
+
+
+def _problems_of_start(stretch, training, program):
+    def problem(rule, text):
+        where = f"round {start.round} of a job of the run `{stretch.job.run}` begins training {start.training}"
+        text = f"{where} with step {stretch.first}, {text}, after {sorted(training.circumstances)}"
+        return Problem(rule, text, stretch.job.console, frozenset(training.circumstances))
+
+    start = stretch.start
+    # A trainer runs its saved step once more.
+    resumed = stretch.first - (1 if program.driver == "loop" else 0)
+    if resumed < training.kept:
+        has_lost_all = stretch.may_be_own_resume() and HARMLESS_ACTS & training.circumstances
+        yield problem("only copy" if has_lost_all else "repeats", f"although step {training.kept} was to stay")
+    if stretch.first > training.furthest + 1:
+        yield problem("skips", f"although the run had only got to step {training.furthest}")
+    is_complete = not program.has("resume_of_weights_only")
+    repeated = stretch.weights.get(start.step)
+    if is_complete and resumed < start.step and repeated and repeated != training.weights.get(start.step, repeated):
+        yield problem("behind checkpoint", f"and does not get the weights of the loaded step {start.step} again")

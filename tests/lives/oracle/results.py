@@ -1,0 +1,113 @@
+"""Exit code 0 means the weights, the samples and the files of the same program without us."""
+
+import itertools
+import re
+
+from tests.lives.oracle.problem import Problem
+from tests.lives.oracle.stretches import Start, stretches_of
+from tests.lives.programs.program import EPOCH_STEPS
+
+OWN_RESUMES = 8  # at most this many are tried
+
+
+def problems_of_results(jobs, program, reference):
+    """`reference` returns the plain jobs for a list of starts. Each training may equal that of another list."""
+    stretches = [stretch for job in jobs for stretch in stretches_of(job)]
+    is_resized = any(stretch.start.world != 2 for stretch in stretches)
+    own = _own_starts(stretches)
+    # Under torchrun too, a script that starts again leaves the files of its earlier tries.
+    has_leftovers = len(own) > program.trainings or program.has("new_folder")
+    console = "".join(job.console for job in jobs)
+    acts = {kind for job in jobs for kind in (*job.acts, *(it.event.kind for it in job.happenings))}
+
+    def best_of(compare, *arguments):
+        """Return the differences from the first reference, unless there are none from one of them."""
+        found = (list(compare(reference(starts), jobs, *arguments)) for starts in _ways_back(own, program))
+        first = next(found)
+        return first if first and all(found) else []
+
+    differences = []
+    for training in range(program.trainings):
+        differences += best_of(_of_training, training, is_resized)
+    if not is_resized and not differences:
+        differences += best_of(_of_files, has_leftovers)
+    return [
+        Problem(rule, f"{text}, in the run `{jobs[-1].run}`", console, frozenset(acts)) for rule, text in differences
+    ]
+
+
+def _own_starts(stretches):
+    return [stretch.start for stretch in stretches if stretch.may_be_own_resume()]
+
+
+def _ways_back(own, program):
+    """Yield the plain run, and then the ways in which the job may have gone back to the script's checkpoints."""
+    yield (Start(),)
+    fresh = [Start(), *(start for start in own if start.training == start.step == 0)][-1]
+    if not program.has("estimated_length"):  # no other script depends on its round
+        fresh = fresh._replace(round=1)
+    resumes = sorted({start[:2]: start for start in own if start.step or start.world != fresh.world}.values())
+    resumes = [start for start in resumes if start.step or start.training]
+    subsets = (it for count in range(len(resumes), -1, -1) for it in itertools.combinations(resumes, count))
+    for subset in itertools.islice(subsets, OWN_RESUMES):
+        yield (fresh, *subset)
+
+
+def _ends(jobs, training):
+    """Return the reports of the last round that has finished a training, by rank."""
+    for job in reversed(jobs):
+        if ends := [report for report in job.reports if (report.place, report.training) == ("finished", training)]:
+            return {report.rank: report for report in ends if report.round == ends[-1].round}
+    return {}
+
+
+def _of_training(plain, jobs, training, is_resized):
+    wanted = _ends(plain, training)
+    got = _ends(jobs, training)
+    if not got or not wanted:
+        yield "no result", f"training {training} has not finished"
+        return
+    if len({report.weights for report in got.values()}) > 1:
+        yield "replicas", f"the ranks end training {training} with different weights"
+    for rank, report in sorted(got.items()):
+        right = wanted.get(rank, wanted[0])
+        names = [name for name in right.values if right.values[name] != report.values.get(name)]
+        if report.uses != right.uses:
+            yield _of_samples(right, report, is_resized)
+            return
+        if not is_resized and report.weights != right.weights:
+            yield "weights", f"rank {rank} ends training {training} with other weights"
+            return
+        if not is_resized and names:
+            yield "values", f"rank {rank} ends training {training} with other {', '.join(names)}"
+            return
+
+
+def _of_samples(right, report, is_resized):
+    surplus = [got - wanted for wanted, got in zip(right.uses, report.uses, strict=True)]
+    left_out = -sum(count for count in surplus if count < 0)
+    repeated = sum(count for count in surplus if count > 0)
+    batch = len(right.uses) // EPOCH_STEPS
+    rule = "other samples" if is_resized and abs(left_out - repeated) <= batch else "samples"
+    return rule, f"training {report.training} has left out {left_out} samples and repeated {repeated}"
+
+
+def _files(jobs):
+    """Lightning adds a version to the name of a file that exists."""
+    found = {}
+    for report in [report for job in jobs for report in job.reports if report.place == "exit"][-1:]:
+        for name, contents in report.files.items():
+            found.setdefault(re.sub(r"-v\d+", "", name), []).extend(contents)
+    return found
+
+
+def _of_files(plain, jobs, has_leftovers):
+    wanted = _files(plain)
+    got = _files(jobs)
+    if not wanted:
+        yield "files", "the plain run has left none"
+    if wrong := sorted(name for name, contents in wanted.items() if not set(contents) <= set(got.get(name, ()))):
+        yield "files", f"these are missing or differ: {', '.join(wrong)}"
+    further = sorted(name for name, contents in got.items() if len(contents) > len(wanted.get(name, ())))
+    if further and not has_leftovers:
+        yield "further files", ", ".join(further)

@@ -1,0 +1,51 @@
+"""What one round has done in one training."""
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from tests.lives.history import Job
+
+
+class Start(NamedTuple):
+    """A start of the script from its own checkpoint of this step, or from nothing."""
+
+    training: int = 0
+    step: int = 0
+    world: int = 2
+    round: int = 1
+
+
+@dataclass
+class Stretch:
+    job: Job
+    start: Start
+    first: int | None = None  # the first step that it has begun
+    weights: dict[int, str] = field(default_factory=dict)  # of rank 0, after each step
+    last: int = 0  # that any rank has begun
+    has_finished: bool = False
+
+    def may_be_own_resume(self):
+        """A snapshot of the checkpoint's step looks the same."""
+        if self.first is None:
+            return self.has_finished and self.start.step > 0
+        return self.first == self.start.step + 1
+
+    def happenings(self):
+        key = (self.start.round, self.start.training)
+        return [it for it in self.job.happenings if (it.report.round, it.report.training) == key]
+
+
+def stretches_of(job):
+    found = {}
+    for report in job.reports:
+        key = (report.round, report.training)
+        if report.place == "start":
+            found.setdefault(key, Stretch(job, Start(report.training, report.step, report.world, report.round)))
+        elif report.place in ("begin", "gradients"):
+            found[key].first = found[key].first or report.step
+            found[key].last = max(found[key].last, report.step)
+        elif report.place == "updated" and report.rank == 0:
+            found[key].weights[report.step] = report.weights
+        elif report.place == "finished":
+            found[key].has_finished = True
+    return list(found.values())

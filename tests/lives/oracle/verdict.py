@@ -1,0 +1,68 @@
+"""All rules for all runs of a life."""
+
+import functools
+from dataclasses import dataclass, field
+
+from tests.lives.life import ENDS
+from tests.lives.oracle.excuses import excuse_for
+from tests.lives.oracle.problem import Problem
+from tests.lives.oracle.progress import problems_of_progress
+from tests.lives.oracle.results import problems_of_results
+from tests.lives.oracle.stretches import Start
+
+ROUNDS_OF_A_BUG = 7  # the first one, three without progress, a probe, and two around it
+
+
+class BrokenProgram(Exception):
+    """Without us, a sound program has failed, or one with a bug has not. This is a fault of its habits."""
+
+
+@dataclass
+class Verdict:
+    problems: list[Problem] = field(default_factory=list)
+    excuses: list[str] = field(default_factory=list)
+
+    @property
+    def rules(self):
+        return sorted({problem.rule for problem in self.problems})
+
+
+def evaluate(program, history, reference):
+    """`reference` returns the plain jobs for the script's argument and a list of starts. Raises BrokenProgram."""
+    [plain] = reference("0", (Start(),))
+    if plain.has_succeeded == program.has("bug"):
+        raise BrokenProgram(plain.console)
+    problems = [problem for job in history.jobs for problem in _problems_of_job(job, program)]
+    for run, argument in (("main", "0"), ("copy", "0"), ("sibling", "1")):
+        jobs = history.jobs_of(run)
+        if jobs and plain.has_succeeded:
+            problems += problems_of_progress(jobs, program)
+            if jobs[-1].has_succeeded:
+                problems += problems_of_results(jobs, program, functools.partial(reference, argument))
+    verdict = Verdict()
+    for problem in dict.fromkeys(problems):
+        if excuse := excuse_for(problem):
+            verdict.excuses.append(excuse.name)
+        else:
+            verdict.problems.append(problem)
+    return verdict
+
+
+def _problems_of_job(job, program):
+    def problem(rule, text):
+        return Problem(rule, f"a job of the run `{job.run}` {text}", job.console, frozenset(job.acts))
+
+    was_ended = any(happening.event.kind in ENDS for happening in job.happenings)
+    rounds = max((report.round for report in job.reports), default=0)
+    if job.foreign_changes:
+        yield problem("foreign files", f"has changed {job.foreign_changes[0]}")
+    if job.has_hung:
+        yield problem("hangs", "has neither trained nor ended")
+    elif job.run == "evaluation":
+        return
+    elif program.has("bug") and job.has_succeeded:
+        yield problem("hides a bug", "has succeeded, although the program fails without us")
+    elif program.has("bug") and rounds > len(job.happenings) + ROUNDS_OF_A_BUG:
+        yield problem("repeats a bug", f"has taken {rounds} rounds")
+    elif not program.has("bug") and not job.has_succeeded and not was_ended:
+        yield problem("fails", f"has ended with {job.codes}, after {job.acts}")

@@ -1,0 +1,22 @@
+"""The form of a habit."""
+
+DRIVERS = "loop trainer lightning"
+
+
+class Habit:
+    """`code` has the text for each slot. The other texts are lists of words.
+
+    share    the part of the programs that get it, if it fits them
+    groups   a program has at most one habit of each group
+    needs    habits or groups that the program must have
+    shuns    those with which the script would be wrong under torchrun too
+    """
+
+    def __init__(self, name, *, share=0.12, drivers=DRIVERS, groups="", needs="", shuns="", **code):
+        self.name = name
+        self.share = share
+        self.drivers = drivers.split()
+        self.groups = groups.split()
+        self.needs = needs.split()
+        self.shuns = shuns.split()
+        self.code = code
