@@ -19,6 +19,8 @@ LIMIT_S = 300
 
 def run_plainly(program, python, argument, starts):
     """Return the jobs in which the script trains to its end. It is stopped and started again at each of `starts`."""
+    if any(start.step for start in starts):
+        program = program.resuming()
     with tempfile.TemporaryDirectory(prefix="reference-") as name:
         folder = Path(name)
         (folder / "train.py").write_text(program.source())

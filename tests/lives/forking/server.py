@@ -19,6 +19,7 @@ import socket
 import sys
 import threading
 import types
+import weakref
 from typing import NamedTuple
 
 REQUEST_BYTES = 1 << 17
@@ -153,6 +154,8 @@ def main():
     del sys.path[0]
     gc.disable()
     import_all(sys.argv[2:])
+    for finalizer in weakref.finalize._registry:  # torch would unregister all its operators at each exit
+        finalizer.atexit = False
     gc.freeze()  # forks then copy fewer pages
     gc.enable()
     request, descriptors = serve(socket.socket(fileno=int(sys.argv[1])))

@@ -68,7 +68,10 @@ def kept_step(happening):
     if kind in PLANNED and happening.report.place != "finished":
         return step
     cost = stated.host if kind in OF_HOSTS else stated.worker
-    return 0 if cost is None else step - cost
+    if cost is None:
+        return 0
+    # The status counts a step from its vote on, and the script from its first line.
+    return step - cost - (0 if stated.written_step is None else 1)
 
 
 def _problems_of_start(stretch, training, program):
@@ -81,7 +84,7 @@ def _problems_of_start(stretch, training, program):
     # A trainer runs its saved step once more.
     resumed = stretch.first - (1 if program.driver == "loop" else 0)
     if resumed < training.kept:
-        has_lost_all = stretch.may_be_own_resume() and HARMLESS_ACTS & training.circumstances
+        has_lost_all = stretch.own_start() and HARMLESS_ACTS & training.circumstances
         yield problem("only copy" if has_lost_all else "repeats", f"although step {training.kept} was to stay")
     if stretch.first > training.furthest + 1:
         yield problem("skips", f"although the run had only got to step {training.furthest}")

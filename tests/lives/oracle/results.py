@@ -13,8 +13,11 @@ OWN_RESUMES = 8  # at most this many are tried
 def problems_of_results(jobs, program, reference):
     """`reference` returns the plain jobs for a list of starts. Each training may equal that of another list."""
     stretches = [stretch for job in jobs for stretch in stretches_of(job)]
+    own = list(filter(None, (stretch.own_start() for stretch in stretches)))
     is_resized = any(stretch.start.world != 2 for stretch in stretches)
-    own = _own_starts(stretches)
+    # Without us, Lightning begins the epoch's data again at such a checkpoint. So no plain run has these weights.
+    is_repaired = program.driver == "lightning" and any(start.step % EPOCH_STEPS for start in own)
+    is_exact = not is_resized and not is_repaired
     # Under torchrun too, a script that starts again leaves the files of its earlier tries.
     has_leftovers = len(own) > program.trainings or program.has("new_folder")
     console = "".join(job.console for job in jobs)
@@ -28,16 +31,14 @@ def problems_of_results(jobs, program, reference):
 
     differences = []
     for training in range(program.trainings):
-        differences += best_of(_of_training, training, is_resized)
-    if not is_resized and not differences:
+        differences += best_of(_of_training, training, is_exact)
+    # Its reference then has a folder for each training.
+    has_other_layout = program.resuming().has("own_folders") > program.has("own_folders") and any(it.step for it in own)
+    if is_exact and not has_other_layout and not differences:
         differences += best_of(_of_files, has_leftovers)
     return [
         Problem(rule, f"{text}, in the run `{jobs[-1].run}`", console, frozenset(acts)) for rule, text in differences
     ]
-
-
-def _own_starts(stretches):
-    return [stretch.start for stretch in stretches if stretch.may_be_own_resume()]
 
 
 def _ways_back(own, program):
@@ -61,7 +62,7 @@ def _ends(jobs, training):
     return {}
 
 
-def _of_training(plain, jobs, training, is_resized):
+def _of_training(plain, jobs, training, is_exact):
     wanted = _ends(plain, training)
     got = _ends(jobs, training)
     if not got or not wanted:
@@ -73,22 +74,22 @@ def _of_training(plain, jobs, training, is_resized):
         right = wanted.get(rank, wanted[0])
         names = [name for name in right.values if right.values[name] != report.values.get(name)]
         if report.uses != right.uses:
-            yield _of_samples(right, report, is_resized)
+            yield _of_samples(right, report, is_exact)
             return
-        if not is_resized and report.weights != right.weights:
+        if is_exact and report.weights != right.weights:
             yield "weights", f"rank {rank} ends training {training} with other weights"
             return
-        if not is_resized and names:
+        if is_exact and names:
             yield "values", f"rank {rank} ends training {training} with other {', '.join(names)}"
             return
 
 
-def _of_samples(right, report, is_resized):
+def _of_samples(right, report, is_exact):
     surplus = [got - wanted for wanted, got in zip(right.uses, report.uses, strict=True)]
     left_out = -sum(count for count in surplus if count < 0)
     repeated = sum(count for count in surplus if count > 0)
     batch = len(right.uses) // EPOCH_STEPS
-    rule = "other samples" if is_resized and abs(left_out - repeated) <= batch else "samples"
+    rule = "other samples" if not is_exact and abs(left_out - repeated) <= batch else "samples"
     return rule, f"training {report.training} has left out {left_out} samples and repeated {repeated}"
 
 

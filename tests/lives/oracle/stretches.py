@@ -4,6 +4,9 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from tests.lives.history import Job
+from tests.lives.programs.program import EPOCH_STEPS, EVERY
+
+GIVEN_CHECKPOINT = "the last checkpoint of this training"  # to a trainer that has asked for none
 
 
 class Start(NamedTuple):
@@ -24,11 +27,16 @@ class Stretch:
     last: int = 0  # that any rank has begun
     has_finished: bool = False
 
-    def may_be_own_resume(self):
-        """A snapshot of the checkpoint's step looks the same."""
+    def own_start(self):
+        """Return the start from which it may have trained without a saved step, or None.
+
+        A snapshot of the checkpoint's step looks the same.
+        """
         if self.first is None:
-            return self.has_finished and self.start.step > 0
-        return self.first == self.start.step + 1
+            return self.start if self.has_finished and self.start.step else None
+        step = self.first - 1
+        is_given = GIVEN_CHECKPOINT in self.job.console and 0 in (step % EVERY, step % EPOCH_STEPS)
+        return self.start._replace(step=step) if step == self.start.step or is_given else None
 
     def happenings(self):
         key = (self.start.round, self.start.training)

@@ -50,6 +50,13 @@ class Program:
     def minus(self, name):
         return replace(self, habits=tuple(habit for habit in self.habits if habit != name))
 
+    def resuming(self):
+        """Return the same training in a script that loads its newest checkpoint."""
+        if self.has("resume") or not self.has("checkpoints"):
+            return self
+        program = self.minus("dated_folder").minus("numbered_folder").plus("own_resume")
+        return program if program.is_valid() else program.plus("own_folders")
+
     def source(self):
         sizes = {"TRAININGS": self.trainings, "EPOCHS": EPOCHS, "EPOCH_STEPS": EPOCH_STEPS, "EVERY": EVERY}
         sizes |= {"BEST_STEP": BEST_STEP, "EARLY_END": EARLY_END}

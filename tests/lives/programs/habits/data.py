@@ -43,6 +43,7 @@ HABITS = [
             settings["max_steps"] = STEPS
         """,
         lightning_settings="""
+            from torchdata.stateful_dataloader import StatefulDataLoader as DataLoader
             data = Stream(data, RANK, WORLD)
             del options["shuffle"]
         """,
