@@ -13,7 +13,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: help day test-promises test-slice test-slow test-dependencies picture newest-torch test-newest-torch test-old-torches test-frameworks test-nfs demo test test-deep test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs bench-month lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: help day test-lives test-promises test-slice test-slow test-dependencies picture newest-torch test-newest-torch test-old-torches test-frameworks test-nfs demo test test-deep test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs bench-month lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -69,6 +69,9 @@ test-system: $(VENV)/.installed $(WEED)  ## run the tests that need root or the 
 	$(PYTEST) -n 4 -m 'system and not slow' --no-skips $(FOLDERS)
 	$(PYTEST) -n 2 -m 'system and not slow' --no-skips tests/chaos
 
+test-lives: $(VENV)/.installed  ## run fixed seeds of drawn programs and faults under --rescue, for five minutes
+	$(BIN)/python -m pytest tests/lives
+
 LAST_RELEASE = $(shell ls tests/releases | grep '^[0-9]' | sort --version-sort | tail -n 1)
 test-promises: $(VENV)/.installed  ## upgrade from the last release, and test the promises and features that have only slow cases; needs root
 	$(PYTEST) -n 4 --no-skips \
@@ -110,7 +113,7 @@ slow-packages: test-packages test-frameworks test-kept-wrappers test-cuda
 # Takes hours. New seeds, at least ten times as many simulated histories as `make test`, and all cases of failover.
 NEW_SEED := $(or $(SEED),$(shell date +%s))
 test-all lease-schedules stop-schedules: export SEED = $(NEW_SEED)
-test-all: $(VENV)/.installed-packages test-signals-ignored test-newest-torch test-old-torches test-cuda  ## run all tests, also the slow ones; chaos needs root
+test-all: $(VENV)/.installed-packages test-signals-ignored test-lives test-newest-torch test-old-torches test-cuda  ## run all tests, also the slow ones; chaos needs root
 	SEEDS=20000 HUNT=5000 SCHEDULES=200000 $(PYTEST) -n 3 --timeout=7200 -o faulthandler_timeout=0 $(FOLDERS)
 	$(PYTEST) -n 2 -o faulthandler_timeout=0 tests/chaos
 	$(MAKE) chaos MINUTES=10

@@ -1,20 +1,17 @@
 """Seeded trainings with faults under --rescue, each compared with the same training without either.
 
-python -m tests.e2e.rescue_plans FIRST COUNT [KIND...]
+They have what tests/lives lacks: over two ranks, low precision, `rescue_point()`, and faults inside our own threads.
 """
 
 from __future__ import annotations
 
-import io
 import json
 import random
 import re
 import signal
 import subprocess
-import sys
-import tempfile
 from collections.abc import Sequence
-from contextlib import ExitStack, redirect_stdout
+from contextlib import ExitStack
 from importlib.util import find_spec
 from itertools import count, groupby, pairwise, takewhile
 from pathlib import Path
@@ -22,25 +19,21 @@ from pathlib import Path
 from tests.e2e.checks import unchecked
 from tests.e2e.harness import JobHarness, until
 
-KINDS = ("trainer", "lightning", "trainer", "lightning", "loop")
-KINDS += (*KINDS[:4], "batches")
+KINDS = ("trainer", "lightning", "loop", "batches")
 PRELOADED = {"trainer": "transformers.trainer", "lightning": "pytorch_lightning", "loop": "torch._dynamo"}
 PRELOADED["batches"] = PRELOADED["loop"]
 PRELOADED |= {"sharded": "transformers.trainer", "titan": "torch._dynamo"}
 PRELOADED["sharded_lightning"] = "pytorch_lightning,torch._dynamo,torch.distributed.fsdp"
-SHAPES = ((2, 1), (3, 1), (2, 2))  # nodes, and workers on each
 PLACES = ("begin", "gradients", "update", "end", "evaluation", "save", "after")
 FAULTS = (*["kill"] * 8, "raise", "node", "node", "drain")  # a new node takes long for its imports
 GAP = 6
 STRETCH = 4
 
 
-def plan_of(seed: int, kind: str = "", shape: tuple[int, int] | None = None, **fixed) -> dict:
-    """Return a training and its faults. `fixed` overrides what the seed has chosen."""
+def plan_of(seed: int, kind: str, shape: tuple[int, int], **fixed) -> dict:
+    """Return a training and its faults. `shape`: nodes, and workers on each. `fixed` overrides the seed's choices."""
     chance = random.Random(seed)
-    kind = kind or KINDS[seed % len(KINDS)]
-    # A loop has no replayed step, so with over two workers DDP rounds the first sum of a round differently.
-    nodes, per_node = shape or (SHAPES[0] if kind == "loop" else chance.choice(SHAPES))
+    nodes, per_node = shape
     flags = ("batch_norm", "plateau", "by_epoch", "best", "average", "early")
     plan = {"seed": seed, "kind": kind, "nodes": nodes, "per_node": per_node}
     plan |= {name: chance.random() < 0.5 for name in flags}
@@ -237,28 +230,3 @@ def _repeats(of: list[dict], plan: dict) -> list[str]:
         for ((earlier, broken), last), ((call, number), now) in pairwise(rounds)
         if call == earlier and last[-1] - now[0] >= plan.get("repeats", {}).get(faults.get(broken, "kill"), 1)
     ]
-
-
-def main(first: int, seeds: int, kinds: Sequence[str]) -> int:
-    plans = [in_drawn_mode(plan_of(seed)) for seed in range(first, first + seeds)]
-    problems, faults = [], 0
-
-    def job_of(plan: dict) -> tuple:
-        return plan["kind"], plan["nodes"], plan["per_node"]
-
-    for key, group in groupby(sorted(plans, key=job_of), key=job_of):
-        if not kinds or key[0] in kinds:
-            folder = Path(tempfile.mkdtemp(prefix="rescue-"))
-            with redirect_stdout(io.StringIO()), JobHarness(folder) as jobs:
-                jobs.daemon()
-                problems += (found := differences(jobs, list(group)))
-            faults += sum(
-                "fault" in it for case in (folder / "faulty").glob("*/") if case.is_dir() for it in events(case)
-            )
-            print(key, folder, *found, sep="\n  ", flush=True)
-    print(f"{faults} faults, {len(problems)} problems")
-    return bool(problems)
-
-
-if __name__ == "__main__":
-    sys.exit(main(int(sys.argv[1]), int(sys.argv[2]), sys.argv[3:]))

@@ -6,7 +6,6 @@ import subprocess
 
 import pytest
 
-from tests.e2e import shard_plans
 from tests.e2e.harness import RDZVRUN
 from tests.e2e.rescue_plans import differences, plan_of, with_gaps
 
@@ -69,18 +68,6 @@ def test_the_status_shows_the_interval_and_a_stop_saves_its_own_step(jobs, kind)
 def status_of(daemon):
     command = [RDZVRUN.with_name("rdzvctl"), f"--endpoint={daemon.endpoint}", "status", "job"]
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("kind", ["batches", "trainer", "lightning", "fsdp2"])
-def test_seeded_faults_change_no_training_with_gaps(jobs, kind):
-    jobs.daemon()
-    if kind == "fsdp2":  # a later Trainer of the same process would use FSDP too
-        plans = [shard_plans.plan_of(5, kind, (1, 2), lora=False)]
-    else:
-        plans = [plan_of(seed, kind, (1, 2), compile=False) for seed in range(3)]
-    assert differences(jobs, list(map(with_gaps, plans))) == []
 
 
 @pytest.mark.slow

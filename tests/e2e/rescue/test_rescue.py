@@ -11,7 +11,7 @@ import pytest
 from tests import needs
 from tests.e2e.common import workers
 from tests.e2e.harness import RDZVRUN
-from tests.e2e.rescue_plans import SHAPES, differences, harm, in_drawn_mode, plan_of
+from tests.e2e.rescue_plans import differences, harm, in_drawn_mode, plan_of
 from tests.e2e.step_logs import reach, steps
 from tests.e2e.wrapped_commands import PARENT, TORCHRUN
 from tests.paths import ROOT
@@ -103,9 +103,10 @@ def test_the_end_of_a_loop_is_kept_for_later_ones_if_a_round_has_resumed_at_its_
 @SLOW
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
-    ("kind", "shape"), [*((it, to) for it in ("trainer", "lightning", "batches") for to in SHAPES), ("loop", (2, 1))]
+    ("kind", "shape"), [*itertools.product(("trainer", "lightning", "batches"), ((3, 1), (2, 2))), ("loop", (2, 1))]
 )
 def test_seeded_faults_on_several_nodes_change_no_training(jobs, kind, shape):
+    """`rescue_point()` replays no step, so with over two workers DDP would round its first sum differently."""
     jobs.daemon()
     assert differences(jobs, [in_drawn_mode(plan_of(SEED + it, kind, shape)) for it in range(3)]) == []
 
@@ -115,7 +116,9 @@ def test_seeded_faults_on_several_nodes_change_no_training(jobs, kind, shape):
 @pytest.mark.parametrize("seeds", [(11,), slow((12, 13, 14, 19)), slow(range(SEED, SEED + 15))])
 def test_seeded_trainings_on_small_disks_end_as_without_the_flag(jobs, seeds):
     jobs.daemon()
-    assert harm(jobs, [plan_of(it, shape=(1, 2), loaders=0, persistent=False, compile=False) for it in seeds]) == []
+    kinds = [kind for loop in ("loop", "batches") for kind in (*["trainer", "lightning"] * 2, loop)]
+    fixed = {"loaders": 0, "persistent": False, "compile": False}
+    assert harm(jobs, [plan_of(seed, kinds[seed % len(kinds)], (1, 2), **fixed) for seed in seeds]) == []
 
 
 def launch(jobs, kind, names, *words, nnodes="2", options=(), **more):

@@ -48,7 +48,9 @@ def test_ci_runs_each_stage_and_prints_its_time(ci):
     done = ci()
     assert done.returncode == 0, done.stderr
     assert re.findall(r"^(\w+) +\d+ min", done.stdout, re.MULTILINE) == ci("--list").stdout.split()
-    targets = {f"test-{name}" for name in ("deep", "frameworks", "system", "promises", "dependencies", "slice")}
+    targets = {
+        f"test-{name}" for name in ("deep", "frameworks", "system", "lives", "promises", "dependencies", "slice")
+    }
     assert {"test", *targets} <= set(re.findall(r"^make (\S+)", done.stdout, re.MULTILINE))
     assert "as a newcomer\nmake test\n" in done.stdout
 
