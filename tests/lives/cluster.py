@@ -13,6 +13,7 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.lives.history import Statement
 
 RDZVRUN = "import sys; from rdzv.run import main; sys.exit(main())"
+GET_JOB = "/rendezvousd.v1.Operator/GetJob"
 POLL_S = 0.1
 SETTLE_S = 1.0  # for the copies and votes of the last step
 ANSWER_S = 60
@@ -30,10 +31,6 @@ class Cluster(contextlib.ExitStack):
         self._run_id = run_id
         self.launchers = {}
         self._endpoint = self._start_daemon()
-        channel = self.enter_context(grpc.insecure_channel(self._endpoint, [("grpc.enable_http_proxy", 0)]))
-        self._get_job = channel.unary_unary(
-            "/rendezvousd.v1.Operator/GetJob", pb.GetJobRequest.SerializeToString, pb.JobView.FromString
-        )
 
     def _start(self, arguments, log, variables, **options):
         with log.open("ab") as output:
@@ -94,12 +91,14 @@ class Cluster(contextlib.ExitStack):
     def _views(self):
         """Yield the daemon's view of the job again and again, while its round runs."""
         deadline = time.monotonic() + ANSWER_S
-        while time.monotonic() < deadline:
-            view = self._get_job(pb.GetJobRequest(run_id=self._run_id), timeout=ANSWER_S)
-            if not view.world_size:
-                return
-            yield view
-            time.sleep(POLL_S)
+        with grpc.insecure_channel(self._endpoint, [("grpc.enable_http_proxy", 0)]) as channel:
+            get_job = channel.unary_unary(GET_JOB, pb.GetJobRequest.SerializeToString, pb.JobView.FromString)
+            while time.monotonic() < deadline:
+                view = get_job(pb.GetJobRequest(run_id=self._run_id), timeout=ANSWER_S)
+                if not view.world_size:
+                    return
+                yield view
+                time.sleep(POLL_S)
 
     def wait_for_spare(self, name):
         for view in self._views():

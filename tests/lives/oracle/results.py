@@ -3,6 +3,7 @@
 import itertools
 import re
 
+from tests.lives.history import History
 from tests.lives.oracle.problem import Problem
 from tests.lives.oracle.stretches import Start, stretches_of
 from tests.lives.programs.program import EPOCH_STEPS
@@ -11,34 +12,27 @@ OWN_RESUMES = 8  # at most this many are tried
 
 
 def problems_of_results(jobs, program, reference):
-    """`reference` returns the plain jobs for a list of starts. Each training may equal that of another list."""
+    """`reference` returns the plain jobs for a list of starts. Each training and each file may match another list."""
     stretches = [stretch for job in jobs for stretch in stretches_of(job)]
     own = list(filter(None, (stretch.own_start() for stretch in stretches)))
+    ways = list(_ways_back(own, program))
     is_resized = any(stretch.start.world != 2 for stretch in stretches)
     # Without us, Lightning begins the epoch's data again at such a checkpoint. So no plain run has these weights.
     is_repaired = program.driver == "lightning" and any(start.step % EPOCH_STEPS for start in own)
     is_exact = not is_resized and not is_repaired
-    # Under torchrun too, a script that starts again leaves the files of its earlier tries.
-    has_leftovers = len(own) > program.trainings or program.has("new_folder")
-    console = "".join(job.console for job in jobs)
-    acts = {kind for job in jobs for kind in (*job.acts, *(it.event.kind for it in job.happenings))}
-
-    def best_of(compare, *arguments):
-        """Return the differences from the first reference, unless there are none from one of them."""
-        found = (list(compare(reference(starts), jobs, *arguments)) for starts in _ways_back(own, program))
-        first = next(found)
-        return first if first and all(found) else []
-
     differences = []
     for training in range(program.trainings):
-        differences += best_of(_of_training, training, is_exact)
-    # Its reference then has a folder for each training.
-    has_other_layout = program.resuming().has("own_folders") > program.has("own_folders") and any(it.step for it in own)
-    if is_exact and not has_other_layout and not differences:
-        differences += best_of(_of_files, has_leftovers)
-    return [
-        Problem(rule, f"{text}, in the run `{jobs[-1].run}`", console, frozenset(acts)) for rule, text in differences
-    ]
+        by_way = (list(_of_training(reference(starts), jobs, training, is_exact)) for starts in ways)
+        from_plain_run = next(by_way)
+        if from_plain_run and all(by_way):
+            differences += from_plain_run
+    if is_exact and not differences:
+        # Under torchrun too, a script that starts again leaves the files of its earlier tries.
+        has_leftovers = len(own) > program.trainings or program.has("new_folder") or program.has("stop")
+        differences += _of_files(map(reference, ways), jobs, has_leftovers)
+    console = "".join(job.console for job in jobs)
+    kinds = frozenset(History(jobs).kinds())
+    return [Problem(rule, f"{text}, in the run `{jobs[-1].run}`", console, kinds) for rule, text in differences]
 
 
 def _ways_back(own, program):
@@ -102,13 +96,18 @@ def _files(jobs):
     return found
 
 
-def _of_files(plain, jobs, has_leftovers):
-    wanted = _files(plain)
+def _of_files(references, jobs, has_leftovers):
+    def differing(files):
+        return {name for name, contents in files.items() if not set(contents) <= set(got.get(name, ()))}
+
     got = _files(jobs)
-    if not wanted:
-        yield "files", "the plain run has left none"
-    if wrong := sorted(name for name, contents in wanted.items() if not set(contents) <= set(got.get(name, ()))):
-        yield "files", f"these are missing or differ: {', '.join(wrong)}"
+    wanted = _files(next(references))
+    wrong = differing(wanted)
+    while wrong and (resumed := next(references, None)):
+        if resumed[-1].has_succeeded:
+            wrong &= differing(_files(resumed))
+    if wrong:
+        yield "files", f"these are missing or differ: {', '.join(sorted(wrong))}"
     further = sorted(name for name, contents in got.items() if len(contents) > len(wanted.get(name, ())))
     if further and not has_leftovers:
         yield "further files", ", ".join(further)

@@ -1,0 +1,47 @@
+"""The fixed seeds of CI. Several lives run at a time, and each test waits for its own."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.lives import printing
+from tests.lives.forking.interpreters import Interpreters
+from tests.lives.life import draw
+from tests.lives.trial import try_life
+
+AT_A_TIME = 4
+RIGHT = (0,)
+# The rule that each seed breaks, and the fault behind that.
+WRONG = {}
+
+
+class KnownFault(Exception):
+    pass
+
+
+@pytest.fixture(scope="module")
+def trials(request):
+    seeds = [it.callspec.params["seed"] for it in request.session.items if it.module is request.module]
+    with Interpreters() as interpreters, ThreadPoolExecutor(AT_A_TIME) as pool:
+
+        def run(life):
+            return try_life(life, interpreters.python(life.program.driver))
+
+        yield {seed: pool.submit(run, draw(seed)) for seed in seeds}
+        pool.shutdown(cancel_futures=True)
+
+
+def expected_failure(seed):
+    _, fault = WRONG[seed]
+    return pytest.param(seed, marks=pytest.mark.xfail(reason=fault, raises=KnownFault, strict=True))
+
+
+@pytest.mark.parametrize("seed", [*map(expected_failure, WRONG), *RIGHT])
+def test_a_life_ends_as_its_program_does_without_us(trials, seed):
+    trial = trials[seed].result()
+    rule, _ = WRONG.get(seed, ("", ""))
+    if rule in trial.verdict.rules:
+        raise KnownFault(printing.headline(trial))
+    print(printing.consoles(trial), printing.reproduction(trial))
+    assert trial.history.kinds(), "no event has happened"
+    assert trial.verdict.rules == [], printing.headline(trial)
