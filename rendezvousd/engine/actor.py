@@ -45,6 +45,7 @@ from rendezvousd.engine.job_log import log_changes, log_overlap
 from rendezvousd.engine.namespaces import Lifetimes, Namespaces
 from rendezvousd.engine.node_leases import AFTERMATH_S, TICK_S, Clock, NodeLease, NodeLeases, Stream
 from rendezvousd.engine.pulse import PULSES_A_HEARTBEAT, take_pulse
+from rendezvousd.engine.resets import may_be_reset
 from rendezvousd.engine.successors import Successors
 from rendezvousd.engine.waiting import Waiter, WaitingNodes, gave_up
 
@@ -339,10 +340,11 @@ class Engine:
             now = self._clock.tick()
             if expired := self._leases.expire(now):
                 self.before_losses(expired)
+            reset = self._reset_jobs(expired)
             for row in expired:
                 row.stream.forget()
                 self._waiting.discard(row.run_id, row.uid)
-                self._post(row.run_id, Envelope(self._expiry(row, now)))
+                self._post(row.run_id, Envelope(self._expiry(row, now, is_reset=row.run_id in reset)))
             for run_id, job_entry in list(self.job_entries.items()):
                 self._take_pulse(job_entry, now)
                 if job_entry.wakes_at is not None and now >= job_entry.wakes_at:
@@ -358,7 +360,13 @@ class Engine:
                     except Exception as error:  # noqa: BLE001 -- it is logged there
                         self.fail(run_id, "was checked for waiting nodes", error)
 
-    def _expiry(self, row: NodeLease, now: float) -> NodeLost:
+    def _reset_jobs(self, expired: list[NodeLease]) -> set[str]:
+        """Return the run ids of the jobs in which a proxy may have closed the streams of these leases."""
+        closed_at = {row.run_id: row.broke_at for row in expired if row.was_closed and row.run_id in self.job_entries}
+        jobs = (self.job_entries[run_id].job for run_id in closed_at)
+        return {job.run_id for job in jobs if may_be_reset(job, self._leases, closed_at[job.run_id])}
+
+    def _expiry(self, row: NodeLease, now: float, *, is_reset: bool) -> NodeLost:
         """Return the event for an expired lease. Nodes also close their streams if this daemon has paused."""
         heartbeat_s = self.pace(row.run_id).heartbeat_s
         has_paused = self._clock.stalled_s(now - row.alive_at + AFTERMATH_S) >= heartbeat_s
@@ -368,7 +376,7 @@ class Engine:
             why=row.why(now),
             step=None if row.progress is None else row.progress.step,
             progress=row.progress,
-            is_silence=has_paused or row.is_only_silent(heartbeat_s, now),
+            is_silence=has_paused or (is_reset and row.was_closed) or row.is_only_silent(heartbeat_s, now),
         )
 
     def _take_pulse(self, job_entry: JobEntry, now: float) -> None:

@@ -34,6 +34,8 @@ HEARD_HEARTBEATS = 2.5
 PING_TIMEOUT_S = 3.0
 # For this long after a cut or a pause, streams end that a node has given up during it.
 AFTERMATH_S = 2.0
+# Streams that end within this time may have one reason.
+TOGETHER_S = 1.0
 
 # The longest pause of a node that may pause: longer than a launcher is ever stopped (Ctrl-Z, a debugger).
 PAUSE_S = 6 * 24 * 3600.0
@@ -104,9 +106,12 @@ class NodeLease:
         "alive_at",
         "attached",
         "away_at",
+        "began_at",
+        "broke_at",
         "broken",
         "confirmed",
         "has_sent_heartbeat",
+        "is_denied",
         "is_gone",
         "late_at",
         "lease_s",
@@ -137,7 +142,10 @@ class NodeLease:
         self.reported_at = now  # last message
         self.lease_s = lease_s
         self.broken = False  # its stream broke; it may return within its grace
+        self.began_at = now
+        self.broke_at = -math.inf  # when its last stream ended or was replaced
         self.is_gone = False  # its launcher has closed the stream without a reason, or may no longer connect
+        self.is_denied = False  # the latter
         self.away_at = -math.inf  # the last sign that its link or its process had stalled
         self.unanswered_since: float | None = None  # when its first message after the last answer was read
         self.late_at = -ROUND_TRIP_MAX_S  # when it was last answered late
@@ -221,6 +229,20 @@ class NodeLease:
         self.is_gone = not (was_late or may_be_keepalive or self._was_away(heartbeat_s, now))
         # from now on, because the open stream was a sign of life until now
         self.alive_at, self.broken, self.unanswered_since = now, not was_late, None
+        self.broke_at = now
+
+    def record_denied(self) -> None:
+        """Record that the node's token is no longer valid."""
+        self.is_gone = self.is_denied = True
+
+    @property
+    def was_closed(self) -> bool:
+        """Whether its launcher, or a proxy, has closed a healthy stream."""
+        return self.is_gone and not self.is_denied
+
+    def has_stayed(self, since_at: float) -> bool:
+        """Return whether its stream has outlived another one that ended at that instant."""
+        return not self.broken and self.began_at <= since_at and self.broke_at < since_at - TOGETHER_S
 
     def is_only_silent(self, heartbeat_s: float, now: float) -> bool:
         """Return whether a cut or a pause can explain why this lease has expired.
@@ -312,12 +334,14 @@ class NodeLeases:
             if stream.stream_no < row.stream.stream_no:
                 return None
             row.stream = stream
+            if not row.broken:
+                row.broke_at = now
             row.sent = row.confirmed  # it must confirm again what it receives on this stream
             row.unanswered_since = None
             row.alive_at = now  # a gap before this stream is no reason to leave it
             row.away_at = -math.inf
         row.record_message(pace.heartbeat_s, now)
-        row.broken = row.is_gone = False
+        row.broken = row.is_gone = row.is_denied = False
         self.grant(row, pace.lease_s)
         return row
 

@@ -111,7 +111,7 @@ class JoinStream:
     def deny(self) -> None:
         """Note that the node's token is no longer valid. It is lost after its lease, unless it gets a new one."""
         if self._row is not None and self._row.stream is self:
-            self._row.is_gone = True
+            self._row.record_denied()
         self.forget()
 
     async def abort(self, code: grpc.StatusCode, text: str) -> None:

@@ -256,6 +256,38 @@ async def test_closed_connection_of_a_killed_launcher_breaks_the_round_after_the
     assert await pair.breaks_after_s(pair.a, steps=True) == 1.5
 
 
+@pytest.mark.parametrize(("first_s", "second_s"), [(0, 3), (3, 0), (20, 2), (300, 0)])
+def test_reset_of_all_streams_keeps_the_round(first_s, second_s):
+    async def story(pair):
+        for node in (pair.a, pair.b):
+            pair.engine.stream_ended(node.row, node)
+        await pair.run(first_s)
+        pair.a.report()
+        await pair.run(second_s, pair.a)
+        pair.b.report()
+        await pair.run(30, pair.a, pair.b, steps=True)
+        assert (pair.job.running.number, pair.job.losses, len(pair.job.silence.nodes)) == (1, (), 0)
+
+    play(story)
+
+
+@with_pair()
+async def test_reset_is_not_assumed_if_enough_spares_stay_connected(pair):
+    spare = pair.newcomer("s")
+    await pair.run(1, pair.a, pair.b, spare)
+    for node in (pair.a, pair.b):
+        pair.engine.stream_ended(node.row, node)
+    assert await pair.breaks_after_s(spare) == 1.5
+
+
+@with_pair()
+async def test_reset_does_not_delay_the_successors_of_killed_launchers(pair):
+    for node in (pair.a, pair.b):
+        pair.engine.stream_ended(node.row, node)
+    await pair.run(3)
+    assert await pair.breaks_after_s(pair.newcomer("a")) == 0
+
+
 @pytest.mark.parametrize("cut_s", [3, 10])
 def test_closed_connection_that_arrives_with_a_delayed_heartbeat_is_only_silence(cut_s):
     async def story(pair):

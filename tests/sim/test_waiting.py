@@ -82,7 +82,7 @@ def test_it_starts_its_own_job_when_the_other_has_ended_without_a_new_report() -
             old = engine.job_entry("job").job.uid
             assert first.row is not None
             engine.stream_ended(first.row, first)
-            while engine.job_entry("job").job.lost_at is None:
+            while not engine.job_entry("job").job.is_wholly_silent:
                 await beating([other], 0.5)
             assert engine.job_entry("job").job.uid == old, "the workers of the other job may be alive"
             assert "a new job starts in 10 s" in other.reads().explain
