@@ -45,6 +45,7 @@ class Training:
         self.watches = [DefaultWatch(DEFAULT) for _ in self.nodes]
         self.step = 0
         self.alerts = []
+        self.waiting = lambda seconds: WAITING
         self._changed = 0
         self.train(5)
 
@@ -60,7 +61,7 @@ class Training:
         number = self.sim.round.number
         began_at = self.sim.now
         while (seconds := self.sim.now - began_at) < length_s:
-            self._poll(0, replace(reading, stage=fields.get("stage", Stage.STEPS)), WAITING)
+            self._poll(0, replace(reading, stage=fields.get("stage", Stage.STEPS)), self.waiting(seconds))
             self._poll(1, replace(reading, **fields), look(seconds))
             for node in self.nodes[: 1 if is_late(seconds) else 2]:
                 self._exchange(node)
@@ -120,10 +121,14 @@ def test_learnt_pauses_true_hangs_raise_no_limit_and_get_no_restart_back():
     ("look", "limit_s", "work"),
     [
         (writes(), 1800, "it reads or writes data"),
-        (writes(until_s=60), 1800, "it reads or writes data"),
+        (lambda seconds: Look(new_places=2, moves=int(seconds)), 1800, "it runs Python code"),
         (writes(group_timeout_s=2500), 2500, "it reads or writes data"),
         (lambda _: Look(new_places=2), 1800, "it runs Python code"),
-        (lambda seconds: Look(collectives={"0": int(min(seconds, 500))}), 2300, "its collectives finish"),
+        (
+            lambda seconds: Look(collectives={"0": int(min(seconds, 500))}, moved_bytes=int(seconds)),
+            2300,
+            "its collectives finish",
+        ),
     ],
 )
 def test_pause_with_work_gets_an_alert_and_the_long_limit(look, limit_s, work):
@@ -144,6 +149,26 @@ def test_pause_with_work_gets_an_alert_and_the_long_limit(look, limit_s, work):
 )
 def test_a_hang_is_not_taken_for_work(look):
     assert Training().pause(200, look) == about(122)
+
+
+@pytest.mark.parametrize(
+    "look",
+    [
+        lambda count: Look(moved_bytes=count),
+        lambda count: Look(collectives={"0": count}),
+        lambda count: Look(new_places=2, moves=count),
+    ],
+)
+def test_work_counts_only_while_it_goes_on(look):
+    assert 420 <= Training().pause(4000, lambda seconds: look(int(min(seconds, 300)))) <= 470
+
+
+@pytest.mark.parametrize(("prefetch_s", "latest_s"), [(20, 125), (50, 205)])
+def test_loaders_that_prefetch_for_a_waiting_rank_do_not_get_it_named(prefetch_s, latest_s):
+    training = Training()
+    training.waiting = lambda seconds: replace(WAITING, moved_bytes=int(min(seconds, prefetch_s)))
+    assert 120 <= training.pause(4000) <= latest_s
+    assert (training.alerts, training.sim.job.last_cause.failure.rank) == ([], 1)
 
 
 @pytest.mark.parametrize(("fields", "saves"), [(SAVE, False), ({}, True)], ids=["as a phase", "by its stack"])

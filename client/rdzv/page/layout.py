@@ -93,6 +93,7 @@ class Word(enum.IntEnum):
     COLLECTIVES = 103  # grows with those of the script's process groups
     GROUP_TIMEOUT = 104  # the longest of those groups (s)
     UNSAVED_STEPS = 105  # that --rescue-interval has allowed after the step from which this round resumes
+    MOVES = 106  # of the training thread from one place to another, in the sampled pause
 
 
 class Stage(enum.IntEnum):

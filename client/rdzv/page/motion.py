@@ -50,12 +50,12 @@ class Trail:
     def __init__(self) -> None:
         self._seen: set[int] = set()
         self._last: int | None = None
-        self._moves = 0
+        self.moves = 0
 
     def add(self, stack: Sequence[Line]) -> None:
         place = hash(tuple(itertools.dropwhile(lambda line: _is_in(line, _WAITS), stack)))
         if self._last not in (None, place):
-            self._moves += 1
+            self.moves += 1
         self._last = place
         if len(self._seen) < PLACES_MAX:
             self._seen.add(place)
@@ -63,7 +63,7 @@ class Trail:
     @property
     def new_places(self) -> int:
         """The number of places after the first one. It is 0 if the thread only goes back and forth."""
-        is_polling = len(self._seen) <= POLLING_PLACES and self._moves != 1
+        is_polling = len(self._seen) <= POLLING_PLACES and self.moves != 1
         return 0 if is_polling else len(self._seen) - 1
 
 
@@ -102,6 +102,7 @@ def _sample_pause(words: memoryview[int], number: int) -> None:
         except KeyError:
             return
         trail.add(stack)
+        words[Word.MOVES] = trail.moves
         words[Word.NEW_PLACES] = trail.new_places
         words[Word.PLACE] = _digest(stack)
         words[Word.SAVES] = any(line.function.startswith("save") and _is_in(line, _SAVERS) for line in stack)

@@ -21,6 +21,7 @@ LONG_MIN_S = 1800.0
 # Also before a true hang, the step goes on for a while, and the loaders fill their queues. So the looks begin later.
 SETTLE_S = 10.0
 SETTLE_STEPS = 3
+PREFETCH_SHARE = 0.25  # of the usual limit. Slow loaders need longer, so work that ends by then extends nothing
 LOOK_S = 2.0  # between the first looks. The interval grows, because each one reads the Flight Recorder
 LOOK_SHARE = 0.04  # of the pause so far
 LOOK_MAX_S = 30.0
@@ -33,6 +34,7 @@ class Look(Struct, frozen=True, kw_only=True):
     moved_bytes: int = 0
     collectives: Mapping[str, int] = field(default_factory=dict)  # by group; a group may be missing
     new_places: int = 0
+    moves: int = 0  # also back to an earlier place. Workers before 0.10 count none
     place: int = 0  # as in Pause
     saves: bool = False  # it is inside a library's function that writes a checkpoint
     group_timeout_s: float = 0.0
@@ -52,6 +54,8 @@ class PauseWatch:
         self._looks = 0
         self._looked_s = 0.0
         self._work = ""
+        self._worked_s = 0.0  # when `_work` was last seen
+        self._ran_s = 0.0  # when the training thread was last seen to move
         self._moved_s = 0.0
         self._long_from_s = 0.0
         self._alert_s = 0.0  # the earliest time for the alert
@@ -70,8 +74,15 @@ class PauseWatch:
 
     @property
     def work(self) -> str:
-        """What the worker has been seen to do, for people. Empty: nothing has moved."""
-        return self._work or ("it runs Python code" if self._seen.new_places else "")
+        """What the worker does, for people. Empty: nothing has moved, or that is too long ago."""
+        if self._work and self._goes_on(self._worked_s):
+            return self._work
+        return "it runs Python code" if self._seen.new_places and self._goes_on(self._ran_s) else ""
+
+    def _goes_on(self, seen_s: float) -> bool:
+        """Return whether work that was last seen at this time still counts."""
+        from_s = seen_s if seen_s > PREFETCH_SHARE * self.usual_s else 0.0
+        return not self.usual_s or self.idle_s < from_s + self.usual_s
 
     @property
     def saves(self) -> bool:
@@ -95,12 +106,14 @@ class PauseWatch:
         )
         if any(count > before.collectives.get(group, count) for group, count in look.collectives.items()):
             self._work = "its collectives finish"
-            self._moved_s = self._long_from_s = self.idle_s
+            self._worked_s = self._moved_s = self._long_from_s = self.idle_s
         elif look.moved_bytes > before.moved_bytes:
             self._work = "it reads or writes data"
-            self._moved_s = self.idle_s
+            self._worked_s = self._moved_s = self.idle_s
         elif look.new_places > before.new_places or (look.saves and not before.saves):
             self._moved_s = self.idle_s
+        if look.new_places and (look.moves > before.moves or not look.moves):
+            self._ran_s = self.idle_s
         if look.saves:
             self._long_from_s = self._moved_s
         # The worker's sampler begins at the first look, which therefore has no place.
@@ -114,9 +127,10 @@ class PauseWatch:
         """Return how long this pause may last, by the looks so far. 0: it has no limit.
 
         Rule "Pause with work": A pause in which a worker finishes collectives, reaches new places, or reads or writes
-        data gets an alert and the long limit. It is a hang only if no collective has finished for the timeout of the
-        process groups, and for at least 30 minutes. A save is a hang if nothing moves for 900 s. A pause at the step
-        and the place of the last hang gets the long limit too, or none if that hang has had it.
+        data gets an alert and the long limit. It is a hang if that work has stopped for the usual limit, or if no
+        collective has finished for the timeout of the process groups, and for at least 30 minutes. A save is a hang if
+        nothing moves for 900 s. A pause at the step and the place of the last hang gets the long limit too, or none if
+        that hang has had it.
         Why: No user has chosen this limit, and torchrun would wait. Load proves nothing, because NCCL spins in a wait.
         Checked in tests/sim/test_pauses.py.
         """
@@ -137,6 +151,8 @@ class PauseWatch:
         """Return the text of an alert once, when the pause outlasts its usual limit. Empty: none is due."""
         if not self._has_long_limit or not self.usual_s or self.idle_s < max(self.usual_s, self._alert_s):
             return ""
+        if self.repeats is None and self.idle_s > max(self._worked_s, self._ran_s) + self.usual_s / 2:
+            return ""  # its work may be over, and another rank may hang
         self._alert_s = math.inf
         return messages.long_pause(rank, self.idle_s, self.work, self.long_s if self.limit_s() else 0.0)
 

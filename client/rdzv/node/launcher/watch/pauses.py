@@ -39,6 +39,7 @@ class PauseProbe:
             look,
             collectives={**counts, "": words[Word.COLLECTIVES]},  # the Flight Recorder may be off
             new_places=words[Word.NEW_PLACES],
+            moves=words[Word.MOVES],
             place=words[Word.PLACE] & 0xFFFF_FFFF,
             saves=bool(words[Word.SAVES]),
             group_timeout_s=words[Word.GROUP_TIMEOUT],
