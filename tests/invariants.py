@@ -56,7 +56,7 @@ from rendezvousd.core.command import was_run
 from rendezvousd.core.events import Event, NodeReported, OptionsChanged, TimePassed
 from rendezvousd.core.explain import explain
 from rendezvousd.core.health import BUILT_IN
-from rendezvousd.core.ledger import Kind
+from rendezvousd.core.ledger import PASSING_NAN, Kind
 from rendezvousd.core.machine import step, wakes_at
 from rendezvousd.core.model import (
     CauseKind,
@@ -202,7 +202,10 @@ class InvariantChecker(ReportRecords):
         is_odd = {it.value for it in own.sums} - {it.value for other in vitals.values() for it in other.sums}
         probes = [it.probe_ns for other in vitals.values() for it in other.speeds]
         is_slow = any(it.probe_ns > min(probes) for it in own.speeds) and self._ready_strangers(self.record.uid)
-        has_erred = self._faults(after, cause.name, Kind.NUMBERS) > 1 and self._ready_strangers(self.record.uid)
+        passing = sum(fault.host.name == cause.name and fault.error == PASSING_NAN for fault in after.hosts.faults)
+        has_erred = self._faults(after, cause.name, Kind.NUMBERS) + passing > 1 and self._ready_strangers(
+            self.record.uid
+        )
         assert is_odd or is_slow or has_erred
         self._evidence(before, Evidence(False, now, CauseKind.HARDWARE, cause.uid))
 

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from rendezvousd.common.model import NOT_FINITE, PRELOAD, PROBED, SPAWN
+from rendezvousd.common.model import ALONE, NOT_FINITE, PRELOAD, PROBED, SPAWN
 from rendezvousd.common.resumes import may_follow_from_resume
 from rendezvousd.common.verdicts import HANG, Recap, error_of
-from rendezvousd.core.exit_text import OPTIONS
+from rendezvousd.core.exit_text import OPTIONS, timeout_in
 from rendezvousd.core.model import Cause, CauseKind, Job, MembershipEnd, NodeUid, Round
 
 # The most likely causes that are kept of one round. More cannot change the root cause, and 10,000 nodes may report
 # failures at once.
 CAUSES_MAX = 32
+ALONE_S = 1.0  # nodes that fail within this time have probably met the same fault of the network
 # Each has its own error, so that a dead host neither clears nor excuses another host whose workers are killed.
 _ERRORS_OF_HOSTS = {CauseKind.NODE_LOST: error_of("lost node"), CauseKind.HARDWARE: error_of("hardware")}
 
@@ -49,11 +50,44 @@ def to_blame(job: Job, round_: Round) -> dict[NodeUid, Cause]:
         return {root.uid: root} if root.uid in round_.index else {}
     if len(round_.causes) >= CAUSES_MAX and _is_own(round_.causes[-1]):
         return {}
+    if _has_lost_network_alone(job, round_):
+        return {root.uid: root}
     own = {cause.uid: cause for cause in reversed(round_.causes) if _is_own(cause)}
-    count = len(own.keys() | _late_raisers(job, round_))
+    count = len(failing(job, round_))
     if count == 1 or 2 * count < len(round_.seats):
         return own
     return {cause.uid: cause for cause in round_.causes if is_spawn(cause)}
+
+
+def _has_lost_network_alone(job: Job, round_: Round) -> bool:
+    """Return whether the root cause looks secondary, although no other node has failed before or with it.
+
+    Rule "First and alone": A node that fails first and alone with an error of the network has a fault. Such faults make
+    it a suspect, but lead neither to a verdict nor to a smaller job.
+    Why: Its link may be broken, but so may that of its peer, or a switch.
+    Checked in tests/sim/test_blame.py.
+    """
+    root = round_.causes[0]
+    failure = root.failure
+    if failure is None or not is_victim(root) or root.kind is not CauseKind.WORKER_FAILED or len(round_.seats) == 1:
+        return False
+    if timeout_in(failure.text) or failure.kind == ALONE or MembershipEnd.SUCCEEDED in round_.ends.values():
+        return False  # it has waited for a peer that was busy, or had finished
+    if any(cause.uid != root.uid and cause.at < root.at + ALONE_S for cause in round_.causes):
+        return False
+    recaps = (recap_of(job, round_, seat.uid) for seat in round_.seats)
+    return not any(recap is not None and recap.late_error for recap in recaps)
+
+
+def failing(job: Job, round_: Round) -> set[NodeUid]:
+    """Return the nodes whose workers have failed by themselves. All members: they are too many to be known."""
+    if len(round_.causes) >= CAUSES_MAX and _is_own(round_.causes[-1]):
+        return {seat.uid for seat in round_.seats}
+    return {cause.uid for cause in round_.causes if _is_own(cause)} | _late_raisers(job, round_)
+
+
+def is_victim(cause: Cause) -> bool:
+    return cause.failure is not None and cause.failure.likely_secondary and not is_spawn(cause)
 
 
 def is_spawn(cause: Cause) -> bool:
@@ -86,8 +120,7 @@ def is_stranded(job: Job, round_: Round, uid: NodeUid) -> bool:
 
 
 def _is_own(cause: Cause) -> bool:
-    is_victim = cause.failure is not None and cause.failure.likely_secondary and not is_spawn(cause)
-    return cause.kind.is_failure and bool(cause.uid) and not is_victim
+    return cause.kind.is_failure and bool(cause.uid) and not is_victim(cause)
 
 
 def _late_raisers(job: Job, round_: Round) -> set[NodeUid]:

@@ -14,10 +14,12 @@ from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
 
 from rendezvousd.common.hosts import BadHost
+from rendezvousd.common.verdicts import error_of
 from rendezvousd.core.streak import Count, Digest, Seconds
 
 BYTES_MAX = 10240  # each node gets the ledger in its memo. This is enough for 40 to 100 faults, by their texts
 HOST_FAULTS_MAX = 20  # a host that fails in a loop must not displace the others
+PASSING_NAN = error_of("passing NaN")  # the error of a NaN that has not returned
 
 
 class Host(Struct, frozen=True, array_like=True, order=True):
@@ -35,9 +37,9 @@ class Kind(enum.IntEnum):
 
     UNCLEAR = 0  # a failure that may have another reason, such as an outage
     ERROR = 1  # a failure that the work of its ranks could cause, such as an exception or a hang
-    CRASH = 2  # a signal, a lost launcher, or a proven fault of the hardware
+    CRASH = 2  # a signal, a lost launcher, a proven fault of the hardware, or a NaN that has not returned
     NO_START = 3
-    NUMBERS = 4
+    NUMBERS = 4  # a NaN that has returned on this host, and not on a spare
     SLOW = 5
     UNFIT = 6
 
@@ -75,6 +77,7 @@ class Fault(Struct, frozen=True, kw_only=True, array_like=True):
     is_in_row: bool = False  # no failure of another host, and no long round, has followed
     outlasted: Outlasted = Outlasted.NOWHERE
     tested_round: Count = 0  # the last one that has outlasted it
+    is_of_network: bool = False  # so another host or a switch may be the reason
 
 
 class Standing(Struct, frozen=True, kw_only=True):

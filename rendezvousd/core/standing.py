@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from rendezvousd.common.hosts import BREAKS, DAY_S, NO_START, NUMBERS, SLOW, UNFIT, BadHost
-from rendezvousd.core.ledger import Fault, Kind, Outlasted, Standing
+from rendezvousd.core.ledger import PASSING_NAN, Fault, Kind, Outlasted, Standing
 
 WEEK_S = 7 * DAY_S
 ROW_S = 600.0  # two failures within this time can make a node sit out
@@ -65,8 +65,8 @@ def standing(record: Sequence[Fault]) -> Standing | None:
     """Return the standing of the host with these faults, of which the newest is last. None: it is sound.
 
     Rule "Standing": A host with repeated faults may be bad, and rounds prefer a spare. That suspicion fades while the
-    host trains well. It is bad only by a check, a probe, wrong numbers, starts that fail only there, or more faults
-    than chance explains.
+    host trains well. It is bad only by a check, a probe, wrong numbers or failed starts that return only there, or
+    more faults than chance explains.
     Why: A spare costs nothing, but a verdict may drain the host for all users.
     Checked in tests/sim/test_blame.py.
     """
@@ -133,9 +133,7 @@ def _by_observation(faults: list[Fault]) -> Standing | None:
 
 def _by_chance(faults: list[Fault]) -> Standing | None:
     last = faults[-1]
-    independent = [
-        fault for fault in faults if fault.follows_progress and not (fault.follows_ranks or fault.was_common)
-    ]
+    independent = list(filter(_is_independent, faults))
     proof = next(filter(_is_convincing, _tails(independent)), None)
     if proof is not None:
         verdict = _verdict(proof, is_confirmed=True, text=last.text)
@@ -152,6 +150,11 @@ def _by_chance(faults: list[Fault]) -> Standing | None:
     )
 
 
+def _is_independent(fault: Fault) -> bool:
+    """Return whether the fault is new evidence about its host."""
+    return fault.follows_progress and not (fault.follows_ranks or fault.was_common or fault.is_of_network)
+
+
 def _tails(faults: list[Fault]) -> list[list[Fault]]:
     """Return each series of at least two faults that ends with the newest, the longest first."""
     return [faults[first:] for first in range(len(faults) - 1)]
@@ -165,7 +168,8 @@ def _outlasted_after_s(series: list[Fault]) -> float:
 def _is_suspicious(series: list[Fault]) -> bool:
     first = series[0]
     last = series[-1]
-    if len(series) == 2 and (first.error != last.error or last.was_common or first.seated_s - last.seated_s >= DAY_S):
+    are_far_apart = first.seated_s - last.seated_s >= DAY_S and last.error != PASSING_NAN  # a NaN is rarer than a crash
+    if len(series) == 2 and (first.error != last.error or last.was_common or are_far_apart):
         return False
     has_faded = last.seated_s >= _outlasted_after_s(series)
     return not has_faded and chance(series, min(last.share, SUSPICIOUS)) <= SUSPICIOUS

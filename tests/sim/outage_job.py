@@ -13,6 +13,7 @@ from rdzv.node.agent import events, facts, orders
 from rdzv.node.agent import step as agents
 from rdzv.node.cli.node_options import NodeOptions
 from rdzv.node.connection import convert
+from rdzv.secondary import looks_like_victim
 from rendezvousd.common.model import NO_RETRY, Outcome
 from rendezvousd.common.verdicts import Resume
 from rendezvousd.core import assignment, history, machine
@@ -67,7 +68,7 @@ class Round:
     step: int = 0  # the last finished one
     now: float = 0.0
     error: str = ""
-    culprit: str = ""  # the only node that fails; empty: all do
+    culprit: str = ""  # the nodes that fail, with commas between them; empty: all do
 
 
 @dataclass
@@ -236,7 +237,7 @@ class OutageJob:
             says("disarmed")
         if round_.is_probe and not round_.error:
             says("probed")
-        elif round_.culprit in ("", node.name):
+        elif not round_.culprit or node.name in round_.culprit.split(","):
             if round_.error == UNFIT:
                 says("unfit", "it has another shape")
             ended = facts.WorkerEnded(
@@ -247,6 +248,7 @@ class OutageJob:
                 exit_code=int(round_.error not in ("", *SIGNALS)),
                 signal=SIGNALS.get(round_.error, 0),
                 text=round_.error,
+                victim=looks_like_victim(round_.error),
                 kind=NO_RETRY if round_.error == NO_RETRY else "",
             )
             self._tell(node, ended)

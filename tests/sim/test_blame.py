@@ -11,6 +11,8 @@ from tests.sim.scheduled_month import ScheduledMonth
 from tests.slow import deep, slow
 
 OOM = "OutOfMemoryError: a long sample"
+NETWORK = "DistBackendError: ncclRemoteError"
+TIMEOUT = "Watchdog caught collective operation timeout"
 BUG = 'Traceback (most recent call last):\n  File "t.py", line 9\nValueError: no such step'
 
 
@@ -91,6 +93,27 @@ def test_more_faults_than_chance_explains_confirm_a_verdict(error, needs_control
     assert standings(job) == {"b": True}
     job.pass_time(DAY_S)
     assert standings(job) == {"b": False}
+
+
+@pytest.mark.parametrize(
+    ("names", "error", "roster"), [("b", NETWORK, "ascde"), ("b,c", NETWORK, "abcde"), ("b", TIMEOUT, "abcde")]
+)
+def test_first_and_alone_with_an_error_of_the_network_makes_a_suspect(names, error, roster):
+    job = cluster("abcdes", 5)
+    for _ in range(2):
+        job.fail(names, error, 10)
+    assert job.roster() == list(roster)
+
+
+def test_errors_of_the_network_neither_confirm_a_verdict_nor_shrink_the_job():
+    job = OutageJob("abcdefgh", (4, 8), restarts=50, steps=10**6, rescue=False)
+    for _ in range(9):
+        job.fail("b", NETWORK, 10)
+        assert len(job.roster()) == 8
+    job.add("s")
+    job.fail("b", NETWORK, 10)
+    job.pass_time(1000)
+    assert (job.roster()[1], standings(job)) == ("s", {"b": False})
 
 
 def test_a_fault_of_one_rank_makes_few_suspects_and_uses_restarts():

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from rendezvousd.common.model import DIVERGED, NOT_FINITE, RescueState
 from rendezvousd.common.vitals import BAD_NODE, GRADIENTS, HEALED, REPLICA, Alert, RefusedUpdate, ReplicaSum
-from rendezvousd.core.ledger import Host, Kind
+from rendezvousd.core.ledger import PASSING_NAN, Host, Kind
 from rendezvousd.core.model import Cause, Job, Node, Round
-from rendezvousd.core.rules import alerts, bad_hosts, health
+from rendezvousd.core.rules import alerts, bad_hosts, breaks, health
 from rendezvousd.core.vitals import Repair, Retry
 
 
@@ -21,8 +21,9 @@ def settle(job: Job, now: float) -> Job:
 
     Rule "Retry": A step whose gradients are not finite is tried again, which uses no restart. If that fails too, the
     job ends, unless one node was the origin both times and a spare can try. A fault counts for its node only
-    when a retry has passed, and a node with two faults gives its seat to a spare.
-    Why: A fault of the hardware rarely returns at the same step, and one of the data or the model always does.
+    when a retry has passed, and a suspect with two faults gives its seat to a spare. A fault that has not returned
+    leads to a verdict only beyond chance.
+    Why: A fault of the hardware rarely returns at the same step, and one of the data or the model mostly does.
     Checked in tests/unit/daemon/core/rules/test_vitals.py.
     """
     round_, retry = job.round, job.vitals.retry
@@ -100,11 +101,15 @@ def _only_node(job: Job, round_: Round, ranks: Iterable[int]) -> Node | None:
 
 def _count_faults(job: Job, host: Host, retry: Retry, now: float) -> Job:
     """Return the job in which this host is known to have computed bad numbers in each attempt of a step."""
-    for _ in range(retry.attempts):
-        job = bad_hosts.add(job, host, Kind.NUMBERS, f"step {retry.step}", now)
+    if retry.attempts == 1:
+        job = breaks.enter_passing_nan(job, host, retry.round, retry.step, now)
+    else:
+        for _ in range(retry.attempts):
+            job = bad_hosts.add(job, host, Kind.NUMBERS, f"step {retry.step}", now)
     case = job.hosts.case_of(host)
     node = next((member for member in job.nodes.values() if member.member and member.key == host), None)
-    if case is None or case.fault.kind is not Kind.NUMBERS or node is None or job.round is None or job.round.done:
+    count = sum(fault.kind is Kind.NUMBERS or fault.error == PASSING_NAN for fault in job.hosts.of(host))
+    if case is None or count < 2 or node is None or job.round is None or job.round.done:
         return job
     # Without a rescue, a swap would cost all steps since the last checkpoint.
     is_cheap = job.running is None or (node.work is not None and node.work.rescue.state is RescueState.ARMED)

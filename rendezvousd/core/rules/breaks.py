@@ -12,8 +12,8 @@ from rendezvousd.common.model import OOM
 from rendezvousd.common.text import headline
 from rendezvousd.core import culprits
 from rendezvousd.core.lease_math import pause_s
-from rendezvousd.core.ledger import MOST_NODES, Fault, Host, Kind, Ledger, Outlasted, Standing
-from rendezvousd.core.model import Cause, CauseKind, Job, NodeUid, Round
+from rendezvousd.core.ledger import MOST_NODES, PASSING_NAN, Fault, Host, Kind, Ledger, Outlasted, Standing
+from rendezvousd.core.model import Cause, CauseKind, Job, NodeUid, Round, Seat
 from rendezvousd.core.rules import alerts, bad_hosts
 from rendezvousd.core.standing import ROW_S, TABLE
 from rendezvousd.core.streak import RoundEnd
@@ -60,6 +60,36 @@ def enter(job: Job, round_: Round, end: RoundEnd, now: float, *, was_try: bool =
     return Entry(ledger, faults, refuted)
 
 
+def enter_passing_nan(job: Job, host: Host, round_number: int, step: int, now: float) -> Job:
+    """Return the job after a NaN of this host, which had broken that round, has not returned in the present one.
+
+    GPUs do not repeat their steps bit for bit, so the model may be the reason. The fault counts as a crash does.
+    """
+    round_ = job.round
+    if round_ is None or (len(round_.seats) == 1 and len(job.nodes) <= 1):
+        return job
+    seats = {_host_of(job, round_, seat.uid): seat for seat in round_.seats}
+    seat = seats.get(host, round_.master)
+    new = Fault(
+        host=host,
+        kind=Kind.CRASH,
+        round=round_number,
+        text=f"step {step} had gradients that were not finite",
+        error=PASSING_NAN,
+        group_rank=seat.group_rank,
+        share=_share(round_, seat),
+        follows_progress=True,
+    )
+    ledger = job.hosts.aged(now)
+    peers = seats.keys() - {host}
+    faults = (replace(fault, others=fault.others + 1) if fault.host in peers else fault for fault in ledger.faults)
+    return bad_hosts.review(job, replace(ledger, faults=tuple(faults)).append(new), now)
+
+
+def _share(round_: Round, seat: Seat) -> float:
+    return max(1 / len(round_.seats), seat.slots / round_.world_size)
+
+
 def _host_of(job: Job, round_: Round, uid: NodeUid) -> Host:
     node = job.nodes.get(uid) or next((loss.node for loss in job.losses if loss.node.uid == uid), None)
     return Host(round_.seats[round_.index[uid]].name) if node is None else node.key
@@ -76,12 +106,13 @@ def _fault(job: Job, round_: Round, end: RoundEnd, cause: Cause, now: float, *, 
         text=bad_hosts.shortened(f"{cause.text}: {exception}" if exception else cause.text),
         error=culprits.error_in(cause),
         group_rank=seat.group_rank,
-        share=max(1 / len(round_.seats), seat.slots / round_.world_size),
+        share=_share(round_, seat),
         ran_s=end.ran_s,
         follows_progress=end.is_new and end.has_recaps,
         is_spawn=culprits.is_spawn(cause),
         age_s=max(0.0, now - max(cause.at, round_.sealed_at)) if is_lost else 0.0,  # its successor may be there by now
-        is_in_row=not is_lost,
+        is_in_row=not is_lost and not culprits.is_victim(cause),
+        is_of_network=culprits.is_victim(cause),
     )
     before = [] if _has_returned(job.hosts, fault) else _with_same_ranks(job.hosts, fault)
     followed = sum(count > 1 for count in Counter(old.host for old in before if old.kind is Kind.UNCLEAR).values())
@@ -134,6 +165,8 @@ def _cannot_start(
         return False
     for uid, cause in blamed.items():
         if cause.failure is None or not cause.failure.at_start or not cause.kind.is_failure or uid not in job.nodes:
+            return False
+        if faults[uid].is_of_network:
             return False
         if was_try and culprits.is_stranded(job, round_, uid):
             return False  # a spare could not get its step

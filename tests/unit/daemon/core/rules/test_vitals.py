@@ -127,6 +127,18 @@ def test_retry_a_node_that_does_it_again_gives_its_seat_to_a_spare(second, roste
     assert (sim.roster(), "bad-node" in standing(sim)) == (list(roster), roster == "asc")
 
 
+@pytest.mark.parametrize(
+    ("origins", "bad"), [([1] * 6, []), ([1] * 7, ["b"]), ([1, 0, 2, 3, 1, 4, 5, 6, 7] * 4, [])], ids=str
+)
+def test_retry_that_passes_confirms_a_verdict_only_beyond_chance(origins, bad):
+    sim = running("abcdefgh")
+    for number, rank in enumerate(origins, 1):
+        sim.wait(60)
+        refuse(sim, 100 * number, {rank})
+        sums(sim, 100 * number + 1, *[1] * 8)
+    assert [case.verdict.node_name for case in sim.job.hosts.cases if case.verdict.is_confirmed] == bad
+
+
 def test_retry_on_a_spare_blames_the_node_only_if_it_passes():
     sim = running(spare=True)
     refuse(sim, 7, {1})
