@@ -35,6 +35,7 @@ class Recap(Struct, frozen=True, kw_only=True):
     is_stranded: bool = False  # the node has a saved step that it cannot hand over
     outage_timeout_s: float | None = None  # None: auto
     late_error: int = 0  # by `error_of`: a worker's own exception, if it has ended after the order to stop
+    no_progress_restarts: int = 0  # 0: no limit
 
 
 class Resume(enum.IntEnum):

@@ -63,6 +63,13 @@ class Trial(Struct, frozen=True, kw_only=True, omit_defaults=True):
     asides: Count = 0  # in a row, without another end of a round between them
 
 
+class Typo(Struct, frozen=True, omit_defaults=True):
+    """The mistake in the source that has ended the last rounds. See rules.typos."""
+
+    error: Digest = 0  # of its whole line; 0: the last round had another end
+    rounds: Count = 0
+
+
 class Streak(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state after a round whose root cause is known."""
 
@@ -75,6 +82,7 @@ class Streak(Struct, frozen=True, kw_only=True, omit_defaults=True):
     was_free: bool = False  # the same
     outage: Outage | None = None
     trial: Trial = Trial()
+    typo: Typo | None = None  # None: the job may have trained
 
 
 class RoundEnd(Struct, frozen=True, kw_only=True):

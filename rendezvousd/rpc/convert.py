@@ -471,6 +471,7 @@ def _recap(recap: pb.Recap) -> Recap:
         unfit=cut(recap.unfit, RESCUE_BYTES, one_line=True),
         is_stranded=recap.is_stranded,
         late_error=recap.late_error,
+        no_progress_restarts=recap.no_progress_restarts,
         outage_timeout_s=timeout_s if recap.HasField("outage_timeout_ms") else None,
     )
 

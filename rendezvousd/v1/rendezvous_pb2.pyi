@@ -1272,6 +1272,7 @@ class Recap(google.protobuf.message.Message):
     IS_STRANDED_FIELD_NUMBER: builtins.int
     OUTAGE_TIMEOUT_MS_FIELD_NUMBER: builtins.int
     LATE_ERROR_FIELD_NUMBER: builtins.int
+    NO_PROGRESS_RESTARTS_FIELD_NUMBER: builtins.int
     ran_ms: builtins.int
     step: builtins.int
     """the last finished one"""
@@ -1287,6 +1288,8 @@ class Recap(google.protobuf.message.Message):
     """--outage-timeout; unset: auto"""
     late_error: builtins.int
     """as `Verdict.error`: a worker's own exception, if it has ended after the order to stop"""
+    no_progress_restarts: builtins.int
+    """--no-progress-restarts; 0: no limit"""
     def __init__(
         self,
         *,
@@ -1298,9 +1301,10 @@ class Recap(google.protobuf.message.Message):
         is_stranded: builtins.bool = ...,
         outage_timeout_ms: builtins.int | None = ...,
         late_error: builtins.int = ...,
+        no_progress_restarts: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_outage_timeout_ms", b"_outage_timeout_ms", "_step", b"_step", "outage_timeout_ms", b"outage_timeout_ms", "step", b"step"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_outage_timeout_ms", b"_outage_timeout_ms", "_step", b"_step", "has_resumed", b"has_resumed", "is_stranded", b"is_stranded", "late_error", b"late_error", "outage_timeout_ms", b"outage_timeout_ms", "ran_ms", b"ran_ms", "step", b"step", "training", b"training", "unfit", b"unfit"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_outage_timeout_ms", b"_outage_timeout_ms", "_step", b"_step", "has_resumed", b"has_resumed", "is_stranded", b"is_stranded", "late_error", b"late_error", "no_progress_restarts", b"no_progress_restarts", "outage_timeout_ms", b"outage_timeout_ms", "ran_ms", b"ran_ms", "step", b"step", "training", b"training", "unfit", b"unfit"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_outage_timeout_ms", b"_outage_timeout_ms"]) -> typing.Literal["outage_timeout_ms"] | None: ...
     @typing.overload

@@ -14,7 +14,7 @@ from rendezvousd.core import culprits, shape
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.ledger import Host, Kind, Ledger
 from rendezvousd.core.model import Cause, CauseKind, Job, NodeUid, Round, SitOut
-from rendezvousd.core.rules import bad_hosts, breaks, health, verdicts
+from rendezvousd.core.rules import bad_hosts, breaks, health, typos, verdicts
 from rendezvousd.core.standing import must_sit_out, pauses_in_row, standing
 
 
@@ -78,7 +78,7 @@ def rule(job: Job, round_: Round, now: float) -> Ruling:
     ledger, pauses = _pauses(job, entry, out)
     why = _why(job, round_, entry, is_excused=is_excused, sits_out=cause.uid in out)
     is_last = job.watermark.restarts_used >= job.spec.max_restarts or culprits.hopeless(cause)
-    return Ruling(
+    ruling = Ruling(
         why=why,
         ledger=ledger,
         refuted=entry.refuted,
@@ -87,6 +87,21 @@ def rule(job: Job, round_: Round, now: float) -> Ruling:
         ending=cause if why is Why.FAILURE and is_last else None,
         note=_note(job, pauses) or (trying.note if trying is not None else ""),
     )
+    return _after_typo(job, round_, ruling) if why is Why.FAILURE and not is_last else ruling
+
+
+def _after_typo(job: Job, round_: Round, ruling: Ruling) -> Ruling:
+    """Return the ruling that ends the job or tries other hosts, if a mistake in the source has come too often."""
+    typo = None if ruling.trying is None else ruling.trying.streak.typo
+    ending = typos.ending(job, round_, typo)
+    if typo is None or ending is None:
+        return ruling
+    uids = typos.to_replace(job, round_, typo)
+    if not uids:
+        return replace(ruling, ending=ending)
+    seconds = pause_s(job.spec.timing, 0)
+    pauses = tuple(Pause(uid, seconds, SitOut.FAILING) for uid in uids if uid in job.nodes)
+    return replace(ruling, pauses=pauses, note=_note(job, pauses))
 
 
 def _why(job: Job, round_: Round, entry: breaks.Entry, *, is_excused: bool, sits_out: bool) -> Why:

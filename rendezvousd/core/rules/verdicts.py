@@ -15,7 +15,7 @@ from rendezvousd.core.culprits import error_in, has_own_rule, hopeless, is_stran
 from rendezvousd.core.differences import duration
 from rendezvousd.core.memo import Memo, to_memo
 from rendezvousd.core.model import Job, Round
-from rendezvousd.core.rules import bad_hosts, outages, resumes
+from rendezvousd.core.rules import bad_hosts, outages, resumes, typos
 from rendezvousd.core.streak import WHY_MAX, Position, RoundEnd, Streak
 
 EXCUSED = "this uses no restart, in case the resume has caused the error"
@@ -48,6 +48,7 @@ def decide(job: Job, round_: Round, end: RoundEnd, now: float) -> Trying | None:
         return None
     passed_s = end.ran_s if job.work.streak_at is None else now - job.work.streak_at
     streak = _with_progress(replace(before, round=round_.number, age_s=before.age_s + passed_s), end)
+    streak = replace(streak, typo=typos.count(before, round_.causes[0], end))
 
     own = recap_of(job, round_, round_.causes[0].uid or round_.master.uid)
     limit_s = 0.0

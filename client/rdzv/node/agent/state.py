@@ -315,6 +315,7 @@ def _recap(agent: Agent, group: WorkerGroup) -> Recap:
         unfit=agent.rescue.unfit,
         is_stranded=group.is_stranded,
         late_error=group.late_error,
+        no_progress_restarts=min(agent.config.no_progress_restarts, 2**32 - 1),
         outage_timeout_s=agent.config.outage_timeout_s,
     )
 
