@@ -1,4 +1,4 @@
-"""Remove passwords and tokens from text that leaves a job: events, reports and the file of `diagnose`. Pure."""
+"""Remove passwords and tokens from text that leaves a job: events, pages, reports and the file of `diagnose`. Pure."""
 
 from __future__ import annotations
 
@@ -9,38 +9,89 @@ from typing import Any
 HIDDEN = "[removed]"
 SECRET_MIN = 8  # characters; a shorter value would also match ordinary words
 KEY_MIN = 16  # the same for a variable such as SORT_KEY, which may be no secret
+EXAMINED_MAX = 256  # characters of a value
 
-# A tokenizer, its special tokens, a number of tokens and the path of a token file are no secrets.
-_TOKEN = r"""(?<!\b(?:eos|bos|pad|unk)[_-])token(?!i[sz]|[_-](?:file|len|length)\b|s\w*["']?\s*[=:]\s*\d+\b)"""
-_WORD = rf"(?:{_TOKEN}|secret|password|passwd|credential|(?:api|access|account)[_-]?key)"
+# A page of a large job has a hundred thousand texts, and hardly any has one of these.
+_MAY_HAVE_SECRET = re.compile(r"[=:/_-]|AKIA|(?i:bearer|basic) ")
 # Each pattern keeps its first group.
 _PATTERNS = (
     re.compile(r"(://)[^/\s]+(?=@)"),  # user and password of an address
-    re.compile(r"(?i)(\b(?:bearer|basic) )[\w.~+/=-]{8,}"),
-    re.compile(rf"""(?i)({_WORD}\w*["']?\s*[=:]\s*["']?)[^\s"',;]+"""),
-    re.compile(rf"""(?i)(--[\w-]{{0,40}}{_WORD}(?:["'],)? ["']?)[^\s"'-][^\s"']*"""),  # an option and its value
+    re.compile(r"(\b(?i:bearer) |\b(?i:basic) (?![a-z]+\b))[\w.~+/=-]{8,}"),
     re.compile(r"""(?i)([?&](?:sig|key|[\w-]{0,20}signature)=)[^\s"'&]+"""),
     re.compile(r"""(hooks\.slack\.com/|/api/webhooks/|webhook\.office\.com/)[^\s"']+"""),
-    re.compile(r"()\b(?:hf_|gh[a-z]_|github_pat_|glpat-|sk-|AKIA)[\w-]{12,}"),
+    # The name of a script or a folder may begin as a token does, but consists of short words.
+    re.compile(r"()\b(?:(?:hf|gh[a-z])_(?=[^\W_]{12})|github_pat_|glpat-|sk-|AKIA)(?![\w-]{0,80}\.py\b)[\w-]{12,}"),
 )
-_SECRET_NAME = re.compile(
-    r"(SECRET|TOKEN|PASSWORD|PASSWD|SAS|CREDENTIALS?|CONNECTION_STRING|WEBHOOK|(API|ACCESS|ACCOUNT)_?KEY)(?![A-Z])"
+# A name before its value: in an assignment, or as an option that may be an item of a list.
+_NAME = re.compile(r"""(?<![\w-])(?:([\w-]+)["']?\s*[=:]\s*|(--[\w.-]{1,80})(?:["'],)? (?!["']?-))["']?""")
+_ASSIGNED_VALUE = re.compile(r"""[^\s"',;]+""")
+_OPTION_VALUE = re.compile(r"""[^\s"']+""")
+
+# These apply to names in lower case, with underscores between their words.
+_TOPIC = re.compile(r"token|secret|pass|pwd|credential|key|wandb|sas|webhook|connection")
+_PLACE = re.compile(r"_(?:file|path|dir)$")
+_ALWAYS = re.compile(
+    r"secret|passw(?:or)?d|passphrase|credential|connection_string|webhook|(?:^|_)sas(?:_|$)|._pwd$"
+    r"|(?:api|access|account|private|auth|license|encryption|signing|wandb|comet|neptune|openai|hf|hub)_?key"
+    r"|(?:^|_)(?:api|access|auth|hf|hub)_?tokens?(?:_|$)"
 )
-_PLACES = ("_FILE", "_PATH", "_DIR")
+_PASS = re.compile(r"(?:._|^db|^pg)pass$")
+_PASS_OF_TRAINING = re.compile(r"(?:^|_)(?:forward|backward|first|second|single|one|two|multi|per|low|high|band)_pass$")
+_TOKEN = re.compile(r"token_?\d*$")
+_TOKEN_OF_TEXT = re.compile(
+    r"(?:^|_)(?:eos|bos|eod|eot|pad|unk|mask|sep|cls|start|end|stop|special|image|patch|per"
+    r"|placeholder|initializer)_token"
+)
+_MAYBE = re.compile(r"token(?!i[sz])|key$|^use_wandb$")
+
+_NO_SECRET = re.compile(r"(?i:true|false|none|null)\W*|\S+\.py|<\S*>")
+_QUANTITY = re.compile(r"-?\d{1,5}(?:\.\d+)?[kKMBT]?")
+# Unlike `eval_loss` or `10000000000`, a key has a long run without a separator, or many digits among its letters.
+_RANDOM = re.compile(r"(?=.{16})(?=.*[A-Za-z])(?:.*[^\W_]{16}|(?:\D*\d){6})")
 
 
 def secret_values(environ: Mapping[str, str]) -> list[str]:
     """Return the values of the variables whose names suggest a secret. The longest is first: it may contain another."""
-    found = {value.strip() for name, value in environ.items() if _is_secret(name.upper(), value.strip())}
+    found = {value.strip() for name, value in environ.items() if _is_secret_variable(name, value.strip())}
     return sorted(found, key=len, reverse=True)
 
 
+def _is_secret_variable(name: str, value: str) -> bool:
+    is_key = name.upper().endswith("KEY") and len(value) >= KEY_MIN
+    return is_key or (len(value) >= SECRET_MIN and _is_secret(name, value))
+
+
 def _is_secret(name: str, value: str) -> bool:
-    if name.endswith(_PLACES):
+    """Return whether a variable, an option or a field with this name and value probably is a secret."""
+    name = re.sub(r"[.-]", "_", name.lower()).strip("_")
+    if _PLACE.search(name) or _NO_SECRET.fullmatch(value):
         return False
-    if _SECRET_NAME.search(name):
-        return len(value) >= SECRET_MIN
-    return name.endswith("KEY") and len(value) >= KEY_MIN
+    if _ALWAYS.search(name) or (_PASS.search(name) and not _PASS_OF_TRAINING.search(name)):
+        return True
+    if _TOKEN_OF_TEXT.search(name):
+        return False
+    if _TOKEN.search(name):
+        return not _QUANTITY.fullmatch(value)
+    return bool(_MAYBE.search(name) and _RANDOM.match(value))
+
+
+def _without_forms(text: str) -> str:
+    """Return the text without the secrets that their form or their name shows."""
+    if not _MAY_HAVE_SECRET.search(text):
+        return text
+    for pattern in _PATTERNS:
+        text = pattern.sub(rf"\g<1>{HIDDEN}", text)
+    kept = []
+    kept_until = 0
+    for found in _NAME.finditer(text):
+        name = found[1] or found[2]
+        if found.start() < kept_until or not _TOPIC.search(name.lower()):
+            continue
+        value = (_ASSIGNED_VALUE if found[1] else _OPTION_VALUE).match(text, found.end())
+        if value is not None and _is_secret(name, value[0][:EXAMINED_MAX]):
+            kept.append(text[kept_until : value.start()])
+            kept_until = value.end()
+    return HIDDEN.join([*kept, text[kept_until:]])
 
 
 def without_values(text: str, secrets: Sequence[str]) -> str:
@@ -50,15 +101,13 @@ def without_values(text: str, secrets: Sequence[str]) -> str:
     return text
 
 
-def without_secrets(value: Any, secrets: Sequence[str] = ()) -> Any:
-    """Return a text or a JSON value without `secrets`, and without anything that looks like a password or a token."""
+def without_secrets(value: Any, secrets: Sequence[str] = (), keep: Sequence[str] = ()) -> Any:
+    """Return a text or a JSON value without `secrets`, and without anything that looks like a password or a token.
+    `keep`: the keys whose values stay as they are."""
     if isinstance(value, str):
-        value = without_values(value, secrets)
-        for pattern in _PATTERNS:
-            value = pattern.sub(rf"\g<1>{HIDDEN}", value)
-        return value
+        return _without_forms(without_values(value, secrets))
     if isinstance(value, list | tuple):
-        return [without_secrets(item, secrets) for item in value]
+        return [without_secrets(item, secrets, keep) for item in value]
     if isinstance(value, dict):
-        return {key: without_secrets(item, secrets) for key, item in value.items()}
+        return {key: item if key in keep else without_secrets(item, secrets, keep) for key, item in value.items()}
     return value

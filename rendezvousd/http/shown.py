@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from rendezvousd.common.redaction import without_secrets
 from rendezvousd.common.risk import interval_text, loss_text
 from rendezvousd.common.text import listed, snapshots
 from rendezvousd.core.goodput import Spent
@@ -193,4 +194,5 @@ def _cause(recorded: Recorded) -> str:
 
 
 def encode(value: object) -> bytes:
-    return msgspec.json.encode(value)
+    """Return JSON for the page, without secrets. Its links need the run ids."""
+    return msgspec.json.encode(without_secrets(value, keep=("id",)))
