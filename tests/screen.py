@@ -19,8 +19,10 @@ def shown(data: bytes, columns: int = 80) -> list[str]:
             column = 0
         elif text == "\n":
             row, column = row + 1, 0
-        elif token[2] == "K" and token[1] in ("", "0"):
-            rows[row] = rows[row][:column]
+        elif token[2] == "K" and token[1] in ("", "0", "2"):
+            rows[row] = "" if token[1] == "2" else rows[row][:column]
+        elif token[2] == "A":
+            row = max(0, row - int(token[1] or 1))
         elif token[2] not in (None, "m"):
             raise ValueError(f"unknown control sequence {text!r}")
         elif token[2] is None:

@@ -15,6 +15,7 @@ import pytest
 
 from tests.e2e.harness import RDZVRUN, JobHarness, LauncherProcess
 from tests.e2e.speaking import SPEAKER, out_of, read_all, start, wait_for_output
+from tests.screen import Screen
 from tests.slow import slow
 
 pytestmark = pytest.mark.torch(False)
@@ -184,6 +185,35 @@ def test_a_worker_knows_the_width_that_a_prefix_leaves_even_if_it_asks_stdin(job
     assert jobs.launchers[-1].ends() == 0
     screen.join()
     assert streams(jobs)["columns"] == str(120 - len("[host:0] "))
+
+
+BARS = """
+import os, time, tqdm
+if os.environ["RANK"] == "0":
+    for epoch in tqdm.trange(3, bar_format="epochs"):
+        for _ in tqdm.trange(2, bar_format="batches", leave=False, mininterval=0):
+            time.sleep(0.01)  # the launcher reads each state of the bar
+        tqdm.tqdm.write(f"loss {epoch}")
+"""
+
+
+@pytest.mark.parametrize("tee", [0, 3])
+def test_lines_under_nested_bars_stay_on_the_terminal(jobs: JobHarness, tee: int) -> None:
+    (script := jobs.directory / "bars.py").write_text(BARS)
+    console, end = pty.openpty()
+    termios.tcsetwinsize(end, (40, 80))
+    screen = Screen(console)
+    options = ("--nproc-per-node=2", f"--tee={tee}", f"--log-dir={jobs.directory}")
+    launcher = start(jobs, *options, str(script), stdout=end, stderr=end)
+    os.close(end)
+    assert launcher.ends() == 0
+    lines = [line.removeprefix("[host:0] ") for line in screen.end() if line.startswith("[host:0] ")]
+    if tee:
+        assert re.findall(r"loss (\d)", " ".join(lines)) == ["0", "1", "2"]
+        (log,) = jobs.directory.glob("*/attempt_0/0/stdout.log")
+        assert log.read_text() == "loss 0\nloss 1\nloss 2\n"
+    else:
+        assert lines == ["loss 0", "loss 1", "loss 2", "epochs"]
 
 
 def _look(console: int) -> None:

@@ -8,6 +8,7 @@ writer.py          writes to stdout or stderr in a thread
 stdio.py           decides where each worker's output goes
 relay.py           one thread that reads the output of all workers
 line_prefixer.py   merges the output of several workers into lines
+canvas.py          lets their progress bars share a terminal
 folding.py         holds back tracebacks of secondary failures
 log_files.py       log files in the layout of torchrun
 log_writer.py      the queue for log files, which drops lines if their disk fails

@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
 
 from rdzv.compat.swallowed import suppress
+from rdzv.node.output.canvas import ends_in_sequence, redraws
 from rdzv.node.output.folding import Folding
 from rdzv.node.output.line_prefixer import LinePrefixer
 from rdzv.node.output.log_writer import LogFile
@@ -34,6 +35,11 @@ READ_MAX = 256 << 10  # bytes of one read
 # Pause between two rounds of reading, so that fast output arrives in large pieces. 100,000 lines a second then need a
 # tenth of a core instead of half of one.
 NAP_S = 0.005
+# On a terminal, less output than this gets no pause, in which the lines of two workers could change their order.
+NAP_BYTES = 2048
+# A bar is redrawn in several writes, and no other worker may come between them. It is complete after this silence.
+REDRAW_S = 0.002
+REDRAW_WAITS = 16
 TICK_S = 0.05  # interval for lines that are shown while they grow
 # A line that is incomplete for this long is a progress bar or a prompt. Its current state is shown.
 LIVE_S = 1.0
@@ -99,7 +105,12 @@ class Stream:
         self.tail = Tail()
         self.ended = False
         self._writer = writer
-        self._lines = None if prefix is None else LinePrefixer(prefix, on_terminal=terminal is not None)
+        self._prefix = prefix or b""
+        self.is_drawn = prefix is not None and writer is not None and writer.is_terminal  # its writer adds the prefix
+        of_lines = b"" if self.is_drawn else prefix
+        self._lines = (
+            None if of_lines is None else LinePrefixer(of_lines, on_terminal=self.is_drawn or terminal is not None)
+        )
         self._through = Passthrough()
         self._copy, self._copied = copy, LinePrefixer(prefix or b"")
         self._terminal = terminal  # this pseudo-terminal gets its size
@@ -112,10 +123,14 @@ class Stream:
         """Read up to READ_MAX bytes. Return their number; 0 also at the end of the stream."""
         chunks: list[bytes] = []
         over = False
+        waits = 0
         for _ in range(1 if self._terminal is None else TERMINAL_READS):
             try:
                 chunk = os.read(self.fd, READ_MAX)
             except BlockingIOError:
+                waits += 1
+                if waits <= REDRAW_WAITS and self._redraw_goes_on(b"".join(chunks)):
+                    continue
                 break
             except OSError:  # the end of a pseudo-terminal
                 chunk = b""
@@ -128,6 +143,15 @@ class Stream:
         if over:
             self.end()
         return sum(map(len, chunks))
+
+    def _redraw_goes_on(self, data: bytes) -> bool:
+        """Wait a moment if this output is part of a bar, and return whether more has come."""
+        is_move_down = data == b"\n" and not self.grows
+        if not self.is_drawn or not (is_move_down or redraws(data)):
+            return False
+        waiter = select.poll()
+        waiter.register(self.fd, select.POLLIN)
+        return bool(waiter.poll(REDRAW_S * 1000))
 
     def drain(self) -> None:
         """Read everything that was written so far."""
@@ -152,7 +176,8 @@ class Stream:
 
     def rename(self, prefix: bytes) -> None:
         """Change the prefix of the next lines, because the worker has another rank now."""
-        if self._lines is not None:
+        self._prefix = prefix
+        if self._lines is not None and not self.is_drawn:
             self._lines.prefix = prefix
         self._copied.prefix = prefix
 
@@ -210,13 +235,19 @@ class Stream:
 
     def _pass_on(self, chunk: bytes) -> None:
         if self._lines is not None:
-            self._show(self._lines.feed(chunk))
+            lines = self._lines.feed(chunk)
+            is_bar = self.is_drawn and redraws(chunk) and not ends_in_sequence(chunk)
+            self._show(lines + self._lines.live() if is_bar else lines)
         elif self._writer is not None:
             self._through.show(chunk, self._writer)
 
     def _show(self, data: bytes) -> None:
-        if data and self._writer is not None:
-            self._writer.put(data, self, prefix=b"" if self._lines is None else self._lines.prefix)
+        if not data or self._writer is None:
+            return
+        if self.is_drawn:
+            self._writer.draw(data, self, self._prefix)
+        else:
+            self._writer.put(data, self, prefix=self._prefix)
 
 
 class Relay:
@@ -288,18 +319,18 @@ class Relay:
         nap = select.poll()
         nap.register(self._wake, select.POLLIN)
         while not self._over:
-            ready = {fd for fd, _ in self._epoll.poll(TICK_S if self._ticks() else None)}
+            ready = [fd for fd, _ in self._epoll.poll(TICK_S if self._ticks() else None)]  # in the order of arrival
             if self._wake in ready:
                 os.eventfd_read(self._wake)
                 while self._calls:
                     self._calls.popleft()()
-            size, now = 0, time.monotonic()
+            streams = [self._streams[fd] for fd in ready if fd in self._streams]
+            size = sum(stream.read() for stream in streams if not stream.ended)
+            now = time.monotonic()
             for stream in list(self._streams.values()):
-                if stream.fd in ready:
-                    size += stream.read()
                 stream.show_live(now)
                 self._forget(stream)
-            if size:
+            if size > (NAP_BYTES if any(stream.is_drawn for stream in streams) else 0):
                 nap.poll(NAP_S * 1000)
         # The loop closes the thread's descriptors, because a caller may still be writing to wake it.
 

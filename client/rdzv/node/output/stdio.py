@@ -8,6 +8,7 @@
 
 The end of stderr is always kept. For a worker without an error file it is the only error text. If a single worker has
 the same file as stdout and stderr (a terminal, or 2>&1), it writes both through one pipe, so that their order is kept.
+On a terminal, so does each of several workers, unless it has log files.
 
 A worker's error file is in its log directory, because scripts find that directory by this path. If the directory is
 full or hangs, the next workers get error files in the launcher's temporary directory, which are copied after the round.
@@ -177,9 +178,13 @@ class Stdio:
                         self._streams[key].rename(prefix)
                 continue
             out, err = plan[local_rank, OUT], plan[local_rank, ERR]
+            is_one_terminal = self._merged and self._writers[ERR].is_terminal
+            if prefix is None and is_one_terminal and out.logged and err.logged:
+                prefix = b""  # a bar in one pipe must not overwrite the lines of the other
             theirs = self._one(local_rank, ERR, files, prefix)
-            direct = alone and out == StreamRouting(shown=True, logged=False)
-            if direct and self._merged and err == out:
+            is_only_shown = out == StreamRouting(shown=True, logged=False)
+            direct = alone and is_only_shown
+            if is_only_shown and err == out and self._merged and (alone or is_one_terminal):
                 handed[local_rank] = (theirs, theirs)
             else:
                 handed[local_rank] = (1 if direct else self._one(local_rank, OUT, files, prefix), theirs)

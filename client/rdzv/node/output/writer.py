@@ -12,6 +12,8 @@ import select
 import threading
 from collections import deque
 
+from rdzv.node.output.canvas import Canvas
+
 # Limit of the queue in bytes: more than a second of output at 100,000 lines a second.
 PENDING_MAX = 16 << 20
 # Extra room for the launcher's own few lines, above all its last one.
@@ -31,6 +33,8 @@ class Writer:
 
     def __init__(self, fd: int, name: str, pending_max: int = PENDING_MAX) -> None:
         self._fd = fd
+        self.is_terminal = os.isatty(fd)
+        self._canvas = Canvas()
         self._note = f"[{name}] ... %d lines dropped here ...\n"
         self._pending_max = pending_max
         self.lines = 0  # queued so far
@@ -51,11 +55,9 @@ class Writer:
         """Queue a piece. Return False if there is no room; its lines are then counted as dropped. `own`: one of the
         launcher's own lines, which have extra room. `prefix`: for the rest of a line that was ended for others."""
         with self._changed:
-            if self._pending + len(data) > self._pending_max + OWN_MAX * own:
-                self._dropped += max(1, data.count(b"\n"))
+            if not self._admit(data, OWN_MAX if own else 0):
                 return False
-            self._note_dropped()
-            self.lines += data.count(b"\n")
+            self._canvas.note_lines(data)
             if self._open_line is not None and self._open_line is not source:
                 self._push(b"\n")
                 self._cut.add(self._open_line)
@@ -66,6 +68,14 @@ class Writer:
             self._open_line = None if data.endswith(b"\n") else source
             self._changed.notify()
         return True
+
+    def draw(self, data: bytes, source: object, prefix: bytes) -> None:
+        """Queue a piece for a terminal, which may move the cursor. Its lines still lack their prefix."""
+        with self._changed:
+            if self._admit(data, 0) and (drawn := self._canvas.draw(data, source, prefix)):
+                self._push(drawn)
+                self._open_line = source if self._canvas.is_in_line else None
+                self._changed.notify()
 
     def pin(self, line: bytes) -> None:
         """Show a line below all others, in place of the last one. It must fit the terminal, without a line end. Empty:
@@ -84,6 +94,15 @@ class Writer:
             seen = self._written
             self._thread.join(STALL_S)
 
+    def _admit(self, data: bytes, extra_room: int) -> bool:
+        """Count the lines of a piece, and return whether the queue has room for it."""
+        if self._pending + len(data) > self._pending_max + extra_room:
+            self._dropped += max(1, data.count(b"\n"))
+            return False
+        self._note_dropped()
+        self.lines += data.count(b"\n")
+        return True
+
     def _push(self, data: bytes) -> None:
         self._queue.append(data)
         self._pending += len(data)
@@ -92,6 +111,7 @@ class Writer:
         if self._dropped:
             note = (self._note % self._dropped).encode("utf-8", "backslashreplace")
             self._push(note if self._open_line is None else b"\n" + note)
+            self._canvas.note_lines(note)
             self._dropped, self._open_line = 0, None
 
     def _run(self) -> None:
