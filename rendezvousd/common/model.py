@@ -159,6 +159,9 @@ class Collective(Struct, frozen=True, kw_only=True):
     pending: bool = False
 
 
+UNNAMED = Collective(group="", number=0, name="", pending=True)  # it is only known that the worker has waited
+
+
 class WorkerEvidence(Struct, frozen=True, kw_only=True):
     """What one worker does. Everything but its ranks may be unknown."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
+from rendezvousd.common.host_memory import memory_in
 from rendezvousd.common.model import (
     ALONE,
     COLLECTIVE,
@@ -84,5 +85,5 @@ def describe_end(failure: Failure) -> str:
     if not failure.signal:
         return f"exited with code {failure.exit_code}{why}"
     if failure.kind == OOM:
-        return "was killed: out of memory"
+        return f"was killed: out of memory ({memory_in(failure.text)})"
     return f"was killed by {NAMES.get(failure.signal, f'signal {failure.signal}')}{why}"

@@ -39,7 +39,8 @@ def test_after_the_timeout_the_rank_that_has_not_entered_the_collective_is_named
     for node in run(jobs, each_node(gpus, names), "loader", "--timeout=3", "--silent", "--logs"):
         why = "others waited in a collective" if IS_NCCL2 else "3 others had entered it"
         assert re.fullmatch(
-            rf"job failed: rank 3 on {names[-1]} hangs at load_batch \(trains.py:\d+\): {TIMEOUT}; {why}",
+            rf"job failed: rank 3 on {names[-1]} hangs at load_batch \(trains.py:\d+\): {TIMEOUT}; {why}; "
+            r".*rank 3 is in load_batch at trains.py:\d+.*",
             node.summary()[0],
         )
 

@@ -9,7 +9,7 @@ The launcher names each hook as PLACE=MODULE:FUNCTION, in its worker_env.py and 
 
 `socket=VARIABLE` marks the descriptor in this variable as that of this process. For `unlisted=NAME`, see unlisted.py.
 `reader=PID` lets the children of that process read the stacks of this one and of its forks, which Yama would forbid.
-For `stale_keys`, see stale_keys.py.
+For `stale_keys`, see stale_keys.py. `crashes` adds nothing to crashes.py, which applies with any hook.
 
 The zygote calls `add_hooks` in the workers that it forks. For a new Python, the spawner puts this file in front of the
 worker's command:
@@ -38,7 +38,7 @@ if __name__ == "__main__":  # run by path: see __init__.py
     if not getattr(sys.flags, "safe_path", False):
         del sys.path[0]
 
-from . import proc_title, stale_keys, unlisted
+from . import crashes, proc_title, stale_keys, unlisted
 from .prctl import SET_PTRACER, prctl
 from .script import Command
 
@@ -75,7 +75,7 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
             command.before_end = functools.partial(_call_if_imported, target)
         elif place in ("before", "step"):
             hooks.append((OPTIMIZER, functools.partial(_call_at_steps, target, "pre" if place == "before" else "post")))
-        elif place != "start":
+        elif place not in ("start", "crashes"):
             name, _, path = place.partition(":")
             hooks.append((name, functools.partial(_wrap, path, target)))
     _add_to_modules(hooks, preloaded)
@@ -179,6 +179,7 @@ if __name__ == "__main__":
     for _name in [it for it in sys.modules if it.startswith("_rdzv_bare")]:  # the script must not find these modules
         del sys.modules[_name]
     proc_title.show([os.fsencode(word) for word in sys.argv[2:]], dict(os.environb))
+    crashes.print_stacks()
     COMMAND = Command(sys.argv[2:])
     add_hooks(sys.argv[1].split(","), sys.modules.get, COMMAND)
     call_start_hooks(sys.argv[1].split(","))

@@ -41,7 +41,7 @@ if __name__ == "__main__":  # run by path: see __init__.py
     if not getattr(sys.flags, "safe_path", False):
         del sys.path[0]
 
-from . import prctl, proc_title
+from . import crashes, prctl, proc_title
 from .hooks import add_hooks, call_start_hooks
 from .script import Command
 from .signal_state import Given, set_for_worker
@@ -385,5 +385,6 @@ def main() -> Command:
 
 
 if __name__ == "__main__":
+    crashes.print_stacks()
     COMMAND = main()
     COMMAND.run(PRISTINE)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from rendezvousd.common.model import HUNG, NO_PROGRESS, Hang, WorkerEvidence
 from rendezvousd.common.text import NAMES_MAX
 from rendezvousd.common.vitals import LOADER
-from rendezvousd.core import excuses
+from rendezvousd.core import excuses, places
 from rendezvousd.core.exit_text import OPTIONS
 from rendezvousd.core.hang import STOPPED, Culprit, find_culprit, is_complete
 from rendezvousd.core.model import (
@@ -114,6 +114,8 @@ def _end(job: Job, round_: Round, now: float) -> Job:
         return replace(job, round=replace(round_, hang_check=second))
     idle_s = max(it.idle_s for it in workers if it.limit_s)
     cause = hung(culprit, {rank: seat for rank, (_, seat) in found.items()}, f"no progress for {idle_s:.0f} s", now)
+    if places.differ(workers):
+        cause = replace(cause, note=places.describe(workers, round_.world_size))
     if cause.failure is not None and any(hang.no_progress for hang in _hangs(job, round_).values()):
         failure = replace(cause.failure, kind=NO_PROGRESS)
         cause = replace(cause, failure=failure, text=f"{cause.text}{OPTIONS[NO_PROGRESS]}")

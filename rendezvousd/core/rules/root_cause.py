@@ -121,7 +121,8 @@ def _apply(job: Job, round_: Round, ruling: Ruling, now: float) -> Job:
         job = replace(job, work=work)
         if trying.streak.was_free:
             backoff = replace(backoff, short_rounds=min(backoff.short_rounds, job.backoff.short_rounds))
-    final = replace(round_, final=True, causes=(replace(cause, note=ruling.note or cause.note), *others))
+    note = "; ".join(filter(None, (cause.note, ruling.note)))
+    final = replace(round_, final=True, causes=(replace(cause, note=note), *others))
     job = replace(job, round=final, backoff=backoff, apart_at=_apart_at(job, round_))
     job = bad_hosts.review(job, ruling.ledger, now, ruling.refuted)
     for pause in ruling.pauses:

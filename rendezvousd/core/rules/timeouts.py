@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rendezvousd.common.model import WorkerEvidence
+from rendezvousd.common.model import UNNAMED, WorkerEvidence
+from rendezvousd.common.stacks import raised_in
+from rendezvousd.core import places
 from rendezvousd.core.exit_text import timeout_in
 from rendezvousd.core.hang import Culprit
-from rendezvousd.core.model import Job
+from rendezvousd.core.model import Job, Round
 from rendezvousd.core.rules.hangs import hung
 
 UNASKED = 0
@@ -21,7 +23,7 @@ def blame(job: Job) -> Job:
     """Return the job with the cause of its broken round replaced, if the ends of all members show a better one.
 
     Rule "Timeout": If a timeout of NCCL, gloo or the store breaks a round, each node reports which workers had entered
-    the collective. The root cause is a worker that had not.
+    the collective. The root cause is a worker that had not, and it says where each rank was.
     Why: That worker is still alive, and only its victims fail.
     Checked in tests/unit/daemon/core/rules/test_health.py.
 
@@ -51,13 +53,25 @@ def blame(job: Job) -> Job:
         culprit = _by_stacks(workers)
     else:
         return job
+    workers = _with_victims(workers, round_)
+    where = places.describe(workers, round_.world_size)
     if not culprit.workers:
-        note = f"{lasted}; it is not known which worker is the reason"
+        unknown = "" if places.differ(workers) else "it is not known which worker is the reason"
+        note = "; ".join(filter(None, (lasted, unknown, where)))
         return replace(job, round=replace(round_, causes=(replace(round_.causes[0], note=note), *round_.causes[1:])))
     if not culprit.workers[0].stack and culprit.workers[0].no_stack:
         culprit = replace(culprit, why=f"{culprit.why}; {culprit.workers[0].no_stack}")
     cause = hung(culprit, {worker.rank: seat for worker, seat in found}, lasted, round_.causes[0].at)
-    return replace(job, round=replace(round_, causes=(cause,)))
+    return replace(job, round=replace(round_, causes=(replace(cause, note=where),)))
+
+
+def _with_victims(workers: list[WorkerEvidence], round_: Round) -> list[WorkerEvidence]:
+    """Add the tracebacks of the nodes whose workers have all ended before those nodes knew of the timeout."""
+    known = {worker.rank: worker for worker in workers}
+    for failure in (cause.failure for cause in round_.causes):
+        if failure is not None and failure.rank not in known and (stack := raised_in(failure.text)):
+            known[failure.rank] = WorkerEvidence(rank=failure.rank, stack=stack, collectives=(UNNAMED,))
+    return list(known.values())
 
 
 def _by_lines(workers: list[WorkerEvidence]) -> Culprit:

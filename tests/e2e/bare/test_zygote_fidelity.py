@@ -242,6 +242,7 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRe
     os.chdir(here)
     try:
         env = {**os.environ, "OMP_NUM_THREADS": "2", "ODD": "\udcff=\udce9", "PYTHONPATH": ""}
+        env["PYTHONFAULTHANDLER"] = ""  # otherwise a worker handles the signals of a crash, with either start method
         commands, names = _commands(here), _selected(request.session.items)
         yield {way: asyncio.run(Runs(here, env).all(commands, way, names[way])) for way in names}
     finally:

@@ -4,6 +4,8 @@ import re
 
 import pytest
 
+from tests.e2e.speaking import start
+
 TRAIN = """
 import datetime, os, sys, time, torch, torch.distributed as dist, rdzv
 
@@ -50,6 +52,28 @@ def test_the_rank_that_has_not_entered_the_collective_is_named(jobs, where, why)
     for node in nodes:
         node.ends()
         assert re.fullmatch(
-            rf"job failed: rank 3 on b hangs at load_batch \(train.py:6\): {why}; others waited in a collective",
+            rf"job failed: rank 3 on b hangs at load_batch \(train.py:6\): {why}; others waited in a collective; "
+            r"rank 3 is in load_batch at train.py:6; ranks 0-2 are in (all_reduce|init_process_group) at train.py:\d+",
             node.summary()[0],
         )
+
+
+TIMES_OUT = """
+import os
+library = {}
+source = "def all_gather(): raise RuntimeError('Timed out waiting 9ms for recv operation')"
+name = "barrier" if int(os.environ["RANK"]) else "all_gather"
+exec(compile(source.replace("all_gather", name), "/site-packages/distributed_c10d.py", "exec"), library)
+open(f"{__file__}.{os.environ['RANK']}", "w").close()
+while not all(os.path.exists(f"{__file__}.{rank}") for rank in range(3)):
+    os.sched_yield()
+library[name]()
+"""
+
+
+@pytest.mark.torch(False)
+def test_the_last_lines_say_where_each_rank_has_timed_out(jobs):
+    (script := jobs.directory / "train.py").write_text(TIMES_OUT)
+    launcher = start(jobs, "--nproc-per-node=3", str(script))
+    assert launcher.ends() == 1
+    assert "rank 0 is in all_gather at train.py:10; ranks 1-2 are in barrier at train.py:10" in launcher.summary()[0]

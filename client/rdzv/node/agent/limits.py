@@ -25,6 +25,7 @@ LEARNT_FACTOR = 3
 RESCUE_MIN_S = 120.0
 RESCUE_FACTOR = 5
 SAVE_S = 900.0  # for a save in which nothing moves
+NEARLY_S = 12.0  # before its limit, slow evidence of a worker is collected ahead
 STEPS = ""  # the name of what is no phase
 FIRST_STEPS_FACTOR = 5  # for steps that may still compile, tune kernels or fill caches
 LOOP_CALLS = 2  # a script that has called should_stop() this often calls it in a loop
@@ -86,6 +87,10 @@ class Idle(Struct, frozen=True, kw_only=True):
     @property
     def is_overdue(self) -> bool:
         return self.idle_s >= self.limit_s > 0
+
+    @property
+    def is_nearly_overdue(self) -> bool:
+        return self.idle_s >= max(self.limit_s / 2, self.limit_s - NEARLY_S) > 0
 
 
 class ProgressWatch(Struct):

@@ -454,6 +454,7 @@ def _gave_up(text: str, worker_group: WorkerGroup | None) -> Exit:
 
 
 NO_RESTART = "a failed worker will end this job after its rescue; with --max-restarts=N the job resumes by itself"
+NO_CRASH_STACK = "with --no-python, set PYTHONFAULTHANDLER=1 to see the Python stack of a crash"
 NO_ANSWER = "a worker did not answer"
 NO_NEW_STEP = "the workers had made no step since their last save"
 LEFT_AT_ONCE = "a node with the state had to stop its workers at once"

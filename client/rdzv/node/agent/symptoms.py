@@ -6,6 +6,7 @@ import re
 import signal
 
 from rdzv.node.agent.facts import Alerted, WorkerEnded
+from rendezvousd.common.host_memory import host_memory
 from rendezvousd.common.model import LIBRARIES
 from rendezvousd.common.text import headline
 from rendezvousd.common.vitals import CHECKPOINT, LOADER, SHARED_MEMORY
@@ -22,10 +23,10 @@ _NO_CHECKPOINT = re.compile(r"find a valid checkpoint at (\S+)|FileNotFoundError
 
 
 def of_failure(
-    it: WorkerEnded, who: str, *, shm: tuple[int, int], had_oom: bool, is_first_node: bool
+    it: WorkerEnded, who: str, *, shm: tuple[int, int], had_oom: bool, is_first_node: bool, memory_bytes: int = 0
 ) -> Alerted | None:
     """Return the alert that explains the end of a worker. `shm`: the used bytes of /dev/shm, and all. `had_oom`: the
-    kernel has killed a process for lack of memory."""
+    kernel has killed a process for lack of memory. `memory_bytes`: the limit of that memory; 0: unknown."""
     used, size = shm
     is_full = used >= FULL_SHARE * size
     if size and (it.signal == signal.SIGBUS or _NO_SHM.search(it.text)) and (is_full or size < SMALL_SHM_BYTES):
@@ -37,7 +38,8 @@ def of_failure(
         )
     if found := _LOADER.search(it.text):
         how = f"was ended by a signal ({found[2]})" if found[2] else "has exited"
-        how = "was killed for lack of memory: lower num_workers or prefetch_factor" if had_oom else how
+        if had_oom:
+            how = f"was killed for lack of memory ({host_memory(memory_bytes)}): lower num_workers or prefetch_factor"
         return Alerted(LOADER, f"the loader process {found[1]} of {who} {how}{_place(it.preceding)}")
     if not is_first_node and (found := _NO_CHECKPOINT.search(headline(it.text))):
         return Alerted(

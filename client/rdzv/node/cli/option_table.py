@@ -369,7 +369,8 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "no-progress-restarts",
             "N",
-            "end the job if workers fail or hang in N rounds in a row without reaching a new step; 0: never (3)",
+            "end the job if workers fail or hang in N rounds in a row without reaching a new step, or have the same "
+            "SyntaxError or NameError in N rounds before any training; 0: never (3)",
             whole(0),
             ours=True,
         ),

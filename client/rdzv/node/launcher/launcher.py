@@ -505,6 +505,7 @@ class Launcher(NodeDriver):
         is_failure = (ended.exit_code or ended.signal) and worker_group.stop_at is None
         if is_failure and (alert := self._workers.symptom(ended, worker_group.assignment)) is not None:
             self._apply(alert)
+        self._evidence.before_end(self._agent.desired_state, ended)
         self._apply(ended)
 
     # -------------------------------------------------------------------------------------------- orders

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Sequence
+from pathlib import Path
 
 from rdzv.compat.swallowed import log_swallowed
 
@@ -21,6 +22,17 @@ def oom_kills(root: str = _ROOT) -> tuple[int, ...]:
 def moved(before: Sequence[int], after: Sequence[int]) -> bool:
     """Return whether the OOM killer was active between the two counts."""
     return any(new > old for old, new in zip(before, after, strict=False))
+
+
+def limit_bytes(root: str = _ROOT) -> int:
+    """Return the least of the host's memory and the limits of the cgroups above this process. 0: unknown. Blocks."""
+    total = re.search(r"^MemTotal: +(\d+) kB", _read(os.path.join(root, "proc/meminfo")), re.MULTILINE)
+    limits = [int(total[1]) << 10] if total else []
+    top = Path(root, "sys/fs/cgroup")
+    folders = [folder for file in _cgroup_files(root) for folder in Path(file).parents if folder.is_relative_to(top)]
+    texts = (_read(f"{folder}/{name}") for folder in folders for name in ("memory.max", "memory.limit_in_bytes"))
+    limits += [int(text) for text in texts if text.strip().isdecimal()]
+    return min(limits, default=0)
 
 
 def _cgroup_files(root: str) -> list[str]:

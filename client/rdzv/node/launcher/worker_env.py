@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from rdzv.bare import crashes
 from rdzv.bare.wire import RESCUE_MOVER, RESCUE_RECORDS, RESCUE_SLOTS, RESCUE_SOCKET
 from rdzv.bare.wrapped.variables import ASKED_NODES
 from rdzv.net import credentials
@@ -117,6 +118,12 @@ def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...
     if can_seat_late(options, environ):
         hooks.append("start=rdzv.inprocess.before_loop:watch")
     return tuple(hooks)
+
+
+def crash_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the hooks with which a worker that has no others prints the stack of a crash."""
+    can_hook = options.is_source and is_python(environ) and is_recent(environ)
+    return ("crashes",) if can_hook and crashes.VARIABLE not in environ else ()
 
 
 # What a worker that calls rdzv.rounds() imports. While a new one does so, the survivors wait.

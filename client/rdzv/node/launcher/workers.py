@@ -16,13 +16,14 @@ from rdzv.net.run_blocking import SLOW_S, run_blocking
 from rdzv.node.agent import facts, messages, model, orders, symptoms
 from rdzv.node.cli.options import Options
 from rdzv.node.connection.worker_token import WorkerTokenFile
-from rdzv.node.launcher.oom import moved, oom_kills
+from rdzv.node.launcher.oom import limit_bytes, moved, oom_kills
 from rdzv.node.launcher.rescues import Rescues
 from rdzv.node.launcher.survivors import Survivors
 from rdzv.node.launcher.torch_events import TorchEvents
 from rdzv.node.launcher.watch.pages import BASE, Pages
 from rdzv.node.launcher.worker_env import (
     can_rescue,
+    crash_hooks,
     script_missing,
     torchruns_variables,
     worker_argv,
@@ -30,6 +31,8 @@ from rdzv.node.launcher.worker_env import (
     worker_hooks,
 )
 from rdzv.node.output.failure_report import (
+    CRASH,
+    CRASH_SIGNALS,
     last_output,
     last_words,
     preceding_output,
@@ -43,6 +46,7 @@ from rdzv.node.processes.facts import WorkerCommand, WorkerExited
 from rdzv.node.processes.interpreter import is_recent
 from rdzv.node.processes.scratch import Scratch, location
 from rdzv.secondary import looks_like_victim
+from rendezvousd.common.host_memory import with_limit
 from rendezvousd.common.model import NO_RETRY, OOM, SPAWN, Progress
 from rendezvousd.common.text import exception_at, was_cut
 from rendezvousd.common.verdicts import Verdict
@@ -122,7 +126,7 @@ class Workers:
         stdio = self._stdio.open(seat, files)
         self._continued = {}
         hooks = self.hooks()
-        # A worker that is started by exec stays as it is, unless it has other hooks.
+        # A worker that is started by exec gets these only beside other hooks.
         if hooks or (options.start_method == "zygote" and is_recent(self._environ)):
             needs_stacks = (hooks or seat.world_size > 1) and not options.isolate  # see also watch/joining.py
             hooks += (f"reader={os.getpid()}", "stale_keys") if needs_stacks else ("stale_keys",)
@@ -158,7 +162,7 @@ class Workers:
                     argv=argv,
                     env={**columns_variable(stdout), **env},
                     cpus=options.worker_cpus[local_rank] if options.worker_cpus else (),
-                    hooks=hooks,
+                    hooks=hooks or crash_hooks(options, self._environ),
                     stdout=stdout,
                     stderr=stderr,
                     pass_fds=pass_fds,
@@ -282,6 +286,10 @@ class Workers:
                 text, victim = self._text(fact, "")
                 kind = self._kind_of_exit(fact)
             self._explain(fact.local_rank, text)
+            if kind == OOM:
+                text = with_limit(text, limit_bytes())
+            elif fact.signal in CRASH_SIGNALS and self._options.no_python and CRASH not in text and not victim:
+                self._warn(messages.NO_CRASH_STACK)
             if fact.signal == signal.SIGKILL and (kind == OOM or not self.torch_events.stopping):
                 self.rescues.killed(is_for_memory=kind == OOM)
         self.torch_events.ended(fact, text)
@@ -309,7 +317,9 @@ class Workers:
             size, used, _ = shutil.disk_usage(BASE)
         who = f"rank {seat.first_rank + ended.local_rank} on {self._options.node_name}"
         had_oom = moved(self._oom_kills, oom_kills())
-        return symptoms.of_failure(ended, who, shm=(used, size), had_oom=had_oom, is_first_node=not seat.group_rank)
+        return symptoms.of_failure(
+            ended, who, shm=(used, size), had_oom=had_oom, memory_bytes=limit_bytes(), is_first_node=not seat.group_rank
+        )
 
     def last_errors(self) -> dict[int, str]:
         """Return the end of each worker's stderr by local rank."""

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from rdzv.compat import debug_log
 from rdzv.node.agent.model import WORKER_HUNG, Cause, Failure
 from rdzv.node.agent.orders import Exit, LogLine, Topic
+from rdzv.node.output.failure_report import crash_stack
 from rdzv.node.output.wait import CLOCK_S, Wait, substance
 from rdzv.node.output.writer import Writer
 from rendezvousd.common.backports import assert_never
@@ -201,7 +202,8 @@ class Console:
         if last not in line.text and (
             line.cause is None or line.cause.kind == WORKER_HUNG or (failure.rank, failure.pid) not in self._quoted
         ):
-            self._put(f"  {last}", quoted=True)
+            for quote in _crash_of(failure) or [last]:
+                self._put(f"  {quote}", quoted=True)
 
     def _print_folds(self, cause: Cause | None) -> None:
         """Print one line for each worker whose output is held back. Print the output itself if no earlier failure is
@@ -228,6 +230,8 @@ class Console:
         facts += [ended_at] if failure.ended_unix_s else []
         shown_at = self._quoted.get((failure.rank, failure.pid))
         near = shown_at is not None and self.writer.lines - shown_at <= NEAR_LINES and not hung
+        if near and (stack := _crash_of(failure)):
+            return [", ".join(facts), *stack]
         if failure.text and near:
             has_raised = not failure.signal and exception_at(failure.text) is not None
             facts.append(f"output above: {headline(failure.text)}" if has_raised else "output above")
@@ -267,6 +271,10 @@ class Console:
         else:
             lines = [f"{prefix}{line}" for line in lines]
         self.writer.put("".join(f"{line}\n" for line in lines).encode("utf-8", "backslashreplace"), own=True)
+
+
+def _crash_of(failure: Failure) -> list[str]:
+    return crash_stack(failure.text) if failure.signal else []
 
 
 def _with_text(line: LogLine, before: _Due | None) -> LogLine:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import signal
 import stat
 from dataclasses import dataclass
 from itertools import dropwhile, takewhile
@@ -14,6 +15,7 @@ from rdzv.compat import debug_log
 from rdzv.compat.swallowed import log_swallowed
 from rdzv.secondary import ESCAPE, RANK_PREFIX, looks_like_victim
 from rendezvousd.common.model import LIBRARIES
+from rendezvousd.common.stacks import innermost, without_ours
 from rendezvousd.common.text import TRACEBACK, cut, cut_note, exception_at, with_indented_notes
 
 # A worker may write a file of any size. Files up to this size are parsed as a whole. Of larger files, both ends are
@@ -130,9 +132,9 @@ _PRECEDING_LINES = 10
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
 _UNCAUGHT = "terminate called after throwing an instance of"  # an exception of C++
 _CPP_FRAME = re.compile(r"frame #\d+: |Exception raised from .*\(most recent call first\)")
-_CRASH = "Fatal Python error: "  # faulthandler's first line
+CRASH = "Fatal Python error: "  # faulthandler's first line
+CRASH_SIGNALS = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGILL, signal.SIGFPE)
 _OF_CRASH = re.compile(r"$|  |Extension modules: |.*\(most recent call first\):$")
-_CRASH_FRAMES = 12
 _CHAINED = ("During handling of the above exception", "The above exception was the direct cause")
 
 
@@ -155,7 +157,7 @@ def preceding_output(tail: bytes) -> str:
     if not any(TRACEBACK in line for line in lines):
         return ""
     shown = lines[:start][-_PRECEDING_LINES:]
-    if crashes := [at for at, line in enumerate(lines[:start]) if _CRASH in line]:
+    if crashes := [at for at, line in enumerate(lines[:start]) if CRASH in line]:
         frames = [line for line in lines[crashes[-1] : start] if line.startswith('  File "')]
         own = next((at for at, line in enumerate(frames) if not any(path in line for path in LIBRARIES)), 0)
         shown = [lines[crashes[-1]], *frames[: min(own, 2)], *frames[own : own + 2]]
@@ -185,16 +187,33 @@ def _with_short_crash(lines: list[str]) -> list[str]:
 
     faulthandler prints the reason first, then all threads, and last the names of all extension modules.
     """
-    at = max((at for at, line in enumerate(lines) if _CRASH in line or TRACEBACK in line), default=None)
-    if at is None or _CRASH not in lines[at]:
+    at = max((at for at, line in enumerate(lines) if CRASH in line or TRACEBACK in line), default=None)
+    if at is None or CRASH not in lines[at]:
         return lines
     dump = list(takewhile(_OF_CRASH.match, lines[at + 1 :]))
     later = lines[at + 1 + len(dump) :]
-    if any(_UNCAUGHT in line for line in lines[:at]):
-        return "\n".join(lines[:at]).rstrip().split("\n") + later  # the exception says more than "Aborted"
+    frames = _crashed_frames(dump)
+    if uncaught := [number for number, line in enumerate(lines[:at]) if _UNCAUGHT in line]:
+        after = uncaught[-1] + 1
+        message = "\n".join(lines[after:at]).rstrip().splitlines()  # it says more than "Aborted"
+        return [*lines[:after], *frames, *message, *later]
+    unfinished, _, reason = lines[at].partition(CRASH)  # such as a progress bar
+    return [*lines[:at], *filter(None, [unfinished]), *frames, CRASH + reason, *later]
+
+
+def _crashed_frames(dump: list[str]) -> list[str]:
+    """Return the innermost frames of the thread that has crashed, after the last one of the user's own code."""
     of_thread = list(dropwhile(lambda line: not line.startswith(("Current thread 0x", "Stack (")), dump))
-    frames = list(takewhile(lambda line: line.startswith("  "), of_thread[1:]))
-    return [*lines[:at], *reversed(frames[:_CRASH_FRAMES]), lines[at], *later]
+    frames = without_ours(takewhile(lambda line: line.startswith("  "), of_thread[1:]))
+    return list(reversed(innermost(frames)))
+
+
+def crash_stack(text: str) -> list[str]:
+    """Return the frames and the reason of a crash in a result of `last_output`. Empty: it has none."""
+    before, found, reason = text.rpartition(CRASH)
+    lines = (f"  {line.strip()}" for line in reversed(before.splitlines()))
+    frames = list(takewhile(lambda line: line.startswith('  File "'), lines))
+    return [*reversed(frames), found + reason.partition("\n")[0]] if frames else []
 
 
 def shortened(text: str) -> str:

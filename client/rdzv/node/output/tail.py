@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from rendezvousd.common.text import TRACEBACK, cut_note
 
 TAIL_BYTES = 16 << 10  # a usual traceback, and the lines around it
@@ -9,6 +11,8 @@ HEAD_BYTES = 64 << 10  # the deepest stack, and the beginning of the message
 # To print one exception. If output pushes a traceback out later, the worker has caught the exception and gone on.
 PRINT_S = 2.0
 _MARK = TRACEBACK.encode()
+# faulthandler's last line. With large libraries it is long enough to push the reason of a crash out.
+_MODULES = re.compile(rb"(?<=\nExtension modules: )[^\n]+")
 
 
 class Tail:
@@ -30,6 +34,8 @@ class Tail:
             self._since_mark += len(chunk)
             self._late += len(chunk) if now > self._marked_at + PRINT_S else 0
             self._head = b"" if self._late > TAIL_BYTES else self._head + chunk[: HEAD_BYTES - len(self._head)]
+        if b"\nExtension modules: " in data:
+            data = _MODULES.sub(b"...", data)
         self.last = data[-TAIL_BYTES:]
 
     def with_traceback(self) -> bytes:

@@ -7,12 +7,14 @@ import json
 import os
 import subprocess
 import sys
+import threading
+import types
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from rdzv.node.launcher.watch import evidence, joining, timeouts
+from rdzv.node.launcher.watch import evidence, joining, recorder, timeouts
 from rdzv.node.launcher.watch.debugging import DebuggedWorkers
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.node.output.failure_report import last_words
@@ -164,11 +166,11 @@ def test_the_last_collective_of_each_group_is_read() -> None:
             {**entry, "process_group": ["1", ""], "profiling_name": "gloo:barrier", "input_sizes": []},
         ]
     }
-    assert evidence.last_collectives(trace) == (
+    assert recorder.last_collectives(trace) == (
         Collective(group="0", number=5, name="all_reduce 3x4", pending=True),
         Collective(group="1", number=4, name="barrier", pending=False),
     )
-    assert evidence.last_collectives({"entries": []}) == ()
+    assert recorder.last_collectives({"entries": []}) == ()
 
 
 def test_nccl_and_gloo_count_apart_and_a_pending_receive_counts_as_waiting() -> None:
@@ -178,7 +180,7 @@ def test_nccl_and_gloo_count_apart_and_a_pending_receive_counts_as_waiting() -> 
         {**entry, "profiling_name": "nccl:recv 0<-1", "is_p2p": True, "state": "scheduled", "retired": False},
     ]
     gloo = [{**entry, "profiling_name": "gloo:barrier", "collective_seq_id": 9}]
-    found = evidence.last_collectives({"entries": nccl}, {"entries": gloo})
+    found = recorder.last_collectives({"entries": nccl}, {"entries": gloo})
     assert [(it.group, it.number, it.pending) for it in found] == [
         ("send or receive", 0, True),
         ("0 nccl", 4, False),
@@ -305,3 +307,30 @@ def test_a_worker_that_leaves_the_debugger_gets_its_limit_again() -> None:
     assert reported("R", 501, rank=1) == reported("R", 501, round_uid="second") == "R"
     assert reported("R", 619) == "t"
     assert reported("R", 621) == "R"
+
+
+def test_a_slow_dump_is_begun_ahead_and_made_once_in_a_pause(monkeypatch):
+    entry = {"process_group": ["0"], "collective_seq_id": 4, "state": "scheduled", "retired": False}
+    may_answer = threading.Event()
+    clock = types.SimpleNamespace(now=100.0, progress=1, dumps=0)
+
+    def trace(_, handler):
+        if not handler.startswith("fr_trace_json"):
+            return None
+        may_answer.wait()
+        clock.now += 1.0
+        clock.dumps += 1
+        return {"entries": [{**entry, "profiling_name": "gloo:barrier"}]}
+
+    monkeypatch.setattr(recorder, "_trace", trace)
+    monkeypatch.setattr(recorder, "time", types.SimpleNamespace(monotonic=lambda: clock.now))
+    reader = recorder.Recorder("", lambda: clock.progress)
+    reader.ask_ahead()
+    assert reader.ask().wait(0) is None
+    may_answer.set()
+    for passed_s, progress, dumps in (0, 1, 1), (12, 1, 1), (12, 1, 2), (0, 2, 3):
+        if passed_s:
+            clock.now += passed_s
+        clock.progress = progress
+        assert reader.ask().wait(60) == (Collective(group="0", number=4, name="barrier", pending=True),)
+        assert clock.dumps == dumps

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rdzv.node.launcher.oom import moved, oom_kills
+from rdzv.node.launcher.oom import limit_bytes, moved, oom_kills
 from rdzv.rescue.stores.slots.memory import is_killed_as_group
+from rendezvousd.common.host_memory import with_limit
+from rendezvousd.core.exit_text import describe_end
+from rendezvousd.core.model import Failure
 
 
 def tree(root: Path, files: dict[str, str]) -> str:
@@ -65,3 +68,16 @@ def test_a_mover_knows_whether_its_death_would_end_its_container(tmp_path):
     for value in (0, 1):
         (step / "memory.oom.group").write_text(f"{value}\n")
         assert is_killed_as_group(tmp_path) == value
+
+
+def test_the_cause_names_the_host_memory_with_its_lowest_limit(tmp_path: Path) -> None:
+    files = {
+        "proc/meminfo": "MemTotal:       8000000 kB\n",
+        "proc/self/cgroup": "0::/job/step\n",
+        "sys/fs/cgroup/job/step/memory.events": "oom_kill 1\n",
+        "sys/fs/cgroup/job/step/memory.max": "max\n",
+    }
+    assert limit_bytes(tree(tmp_path, files)) == 8_192_000_000
+    limit = limit_bytes(tree(tmp_path, {"sys/fs/cgroup/job/memory.max": "2000000000\n"}))
+    failure = Failure(rank=0, signal=9, kind="oom", text=with_limit("loading", limit))
+    assert describe_end(failure) == "was killed: out of memory (host memory, limit 2.0 GB)"

@@ -3,7 +3,8 @@
 import subprocess
 import sys
 
-from rdzv.node.output.failure_report import last_words
+from rdzv.node.output.failure_report import crash_stack, last_words
+from rdzv.node.output.tail import Tail
 from rendezvousd.common.text import headline
 
 CRASHING = """
@@ -35,3 +36,18 @@ def test_a_crash_ends_with_its_own_thread_and_keeps_the_lines_before_it():
 
 def test_an_exception_of_cpp_is_the_reason_of_its_abort():
     assert headline(last_words_after(UNCAUGHT)) == "what():  CUDA error: launch failure"
+
+
+def test_an_exception_of_cpp_keeps_the_stack():
+    assert "line 9 in load_batch" in last_words_after(UNCAUGHT)
+
+
+def test_neither_deep_libraries_nor_many_modules_hide_the_line_of_the_script():
+    frames = '  File "/site-packages/deep.py", line 1 in call\n' * 40 + '  File "train.py", line 7 in step\n'
+    tail = Tail()
+    tail.feed(f"\r 10%Fatal Python error: Bus error\n\nStack (most recent call first):\n{frames}".encode(), 0.0)
+    for piece in (b"\nExtension modules: ", *[b"scipy.module, " * 100] * 20, b"(total: 2000)\n"):
+        tail.feed(piece, 0.0)
+    stack = crash_stack(last_words(tail.last))
+    assert (stack[0], stack[-1]) == ('  File "train.py", line 7 in step', "Fatal Python error: Bus error")
+    assert headline(last_words(tail.last)) == stack[-1]

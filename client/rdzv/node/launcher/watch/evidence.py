@@ -5,14 +5,11 @@ Each part has its own time limit, because a worker that hangs may not answer. Al
 
 from __future__ import annotations
 
-import contextlib
-import http.client
 import json
 import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -23,32 +20,21 @@ from typing import Any
 
 from rdzv.bare.proc_tree import descendants
 from rdzv.compat.swallowed import log_swallowed, suppress
+from rdzv.node.launcher.watch.recorder import QUICK_S, Recorder
 from rdzv.page.evidence import STACK_SIGNAL
-from rdzv.page.layout import SOCKET, STACK
-from rendezvousd.common.model import LIBRARIES, Collective, WorkerEvidence
+from rdzv.page.layout import STACK
+from rendezvousd.common.model import WorkerEvidence
+from rendezvousd.common.stacks import frame, innermost, without_ours
 
 WATCH_S = 0.3  # how long a worker's input and output are watched
 # Less is what a progress bar or a log writes meanwhile.
 MOVED_BYTES = 64 << 10
-RECORDER_S = 0.5  # for torch's server to answer
 PYSPY_S = 0.8
 LOADERS_S = 2.2  # from the beginning until the last stack of a loader's process; the collector waits 2.5 s
 PYSPY_TRIES = 3  # a busy process may free a frame while py-spy reads it, which gives EFAULT
 HANDLER_S = 0.3  # for the signal handler to write the stack
 POLL_S = 0.01
-FRAMES_MAX = 12
-NAME_CHARS, PATH_CHARS = 60, 140
 LOADERS_MAX = 32
-GROUPS_MAX = 16  # process groups of one worker, those with a pending collective first
-# torch has one Flight Recorder for its older NCCL backend, which a build without CUDA lacks, and one for gloo. Since
-# 2.14 each other backend has its own. Earlier versions ignore its name, and return gloo's again.
-RECORDERS = (
-    "dump_nccl_trace_json",
-    "fr_trace_json",
-    *(f"fr_trace_json?backend={name}" for name in ("nccl", "nccl2", "nccl-lazy")),
-)
-P2P = "send or receive"
-ON_GPU = " nccl"  # after the name of a process group
 _NO_FRAMES: tuple[str, ...] = ()
 IN_DEBUGGER = "t"  # the process state under gdb, which the daemon does not count as a hang
 NO_ANSWER = ("T", "t", "Z", "X")  # process states in which no signal handler runs
@@ -60,17 +46,23 @@ _FRAME = re.compile(r'^\s*File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 
 
 def collect(
-    about: WorkerEvidence, page: str, *, may_signal: bool, save: Callable[[str], None] = lambda text: None
+    about: WorkerEvidence,
+    page: str,
+    *,
+    may_signal: bool,
+    recorder: Recorder | None = None,
+    recorder_s: float = QUICK_S,
+    save: Callable[[str], None] = lambda text: None,
 ) -> WorkerEvidence:
     """Return what this worker does. `about` has its ranks and the pid of the process that reports progress; `page` is
     the path of its page. `may_signal`: a signal may interrupt its system calls, because it will probably be stopped.
-    `save` gets the stacks of all its threads."""
+    `save` gets the stacks of all its threads. `recorder_s`: how long the dump of its `recorder` may take."""
     pid, began_at = about.pid, time.monotonic()
     processes = [pid, *descendants(pid)]
     before = _moved_bytes(processes)
     watched_until = time.monotonic() + WATCH_S
     states = [process_state(pid)]
-    calls = collectives(page + SOCKET) if states[0] not in NO_ANSWER else None
+    dump = recorder.ask() if recorder is not None and states[0] not in NO_ANSWER else None
     text, stack, no_stack = "", _NO_FRAMES, ""
     pool = ThreadPoolExecutor(1)  # on a busy host, even starting and killing py-spy takes long
     try:
@@ -89,6 +81,7 @@ def collect(
         found = _busy_loader(processes[1:], page + STACK if may_signal and not moves else "", began_at + LOADERS_S)
         if found is not None:
             loader_pid, text, stack = found[0], f"{text}\n\nloader process {found[0]}\n{found[1]}", found[2]
+    calls = None if dump is None else dump.wait(began_at + recorder_s - time.monotonic())
     if text:
         save(text)
     if _waits_in_debugger(text):
@@ -113,8 +106,8 @@ def collect(
 
 def _waits_in_debugger(text: str) -> bool:
     """Return whether a thread is at the prompt of a Python debugger. `text`: from `py_spy` or `stack_by_signal`."""
-    signalled = [_frame(name, file, line) for file, line, name in _FRAME.findall(text)]
-    return any(_AT_PROMPT.match(frame) for frame in (*text.splitlines(), *signalled))
+    signalled = [frame(name, file, line) for file, line, name in _FRAME.findall(text)]
+    return any(_AT_PROMPT.match(line) for line in (*text.splitlines(), *signalled))
 
 
 def _busy_loader(pids: list[int], path: str, until: float) -> tuple[int, str, tuple[str, ...]] | None:
@@ -226,17 +219,11 @@ def py_spy(pid: int, within_s: float = 0.0) -> tuple[str, tuple[str, ...]]:
     )
     if not threads:
         raise NoStack("the process runs no Python")
-    return text, _innermost(_frames(threads[0]))
+    return text, innermost(_frames(threads[0]))
 
 
 def _too_slow(limit_s: float) -> str:
     return f"py-spy takes longer than {limit_s:g} s"
-
-
-def _innermost(frames: list[str]) -> tuple[str, ...]:
-    """Return the first frames, and the first one of the user's own code, however deep the libraries are."""
-    own = next((at for at, it in enumerate(frames) if not any(path in it for path in LIBRARIES)), 0)
-    return (*frames[:FRAMES_MAX], *([frames[own]] if own >= FRAMES_MAX else []))
 
 
 def _last_line(data: bytes) -> str:
@@ -246,22 +233,7 @@ def _last_line(data: bytes) -> str:
 
 
 def _frames(thread: dict[str, Any]) -> list[str]:
-    return _without_ours(_frame(it["name"], it["filename"], it["line"]) for it in thread["frames"])
-
-
-def _without_ours(frames: Iterable[str]) -> list[str]:
-    """Leave out the frames of the zygote, which runs the script."""
-    return [it for it in frames if "/rdzv/bare/" not in it and "/rdzv/processes/bare/" not in it]  # 0.3
-
-
-def _frame(name: str, file: str, line: object) -> str:
-    """Return a frame as text. Of a long path the end is kept.
-
-    py-spy 0.4.4 prints `Class.method`, while 0.4.2 and faulthandler print `method`. Frames are matched by name and
-    compared between ranks, so all get the short name.
-    """
-    name = name.rpartition(".")[2]
-    return f"{name[:NAME_CHARS]} ({file if len(file) <= PATH_CHARS else '...' + file[-PATH_CHARS:]}:{line})"
+    return without_ours(frame(it["name"], it["filename"], it["line"]) for it in thread["frames"])
 
 
 def stack_by_signal(pid: int, path: str) -> tuple[str, tuple[str, ...]]:
@@ -285,8 +257,8 @@ def stack_by_signal(pid: int, path: str) -> tuple[str, tuple[str, ...]]:
     with open(path, errors="replace") as file:
         file.seek(size)
         text = file.read()
-    frames = _without_ours(_frame(name, file, line) for file, line, name in _FRAME.findall(text))
-    return text.strip(), _innermost(frames)
+    frames = without_ours(frame(name, file, line) for file, line, name in _FRAME.findall(text))
+    return text.strip(), innermost(frames)
 
 
 def _handles(pid: int, number: signal.Signals | int) -> bool:
@@ -298,66 +270,3 @@ def _handles(pid: int, number: signal.Signals | int) -> bool:
         log_swallowed()
         return False
     return bool(caught >> (int(number) - 1) & 1)
-
-
-# ------------------------------------------------------------------------------------------------ Flight Recorder
-
-
-class _Connection(http.client.HTTPConnection):
-    """HTTP over a Unix socket."""
-
-    def __init__(self, path: str) -> None:
-        super().__init__("localhost", timeout=RECORDER_S)
-        self._path = path
-
-    def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX)
-        self.sock.settimeout(self.timeout)
-        self.sock.connect(self._path)
-
-
-def collectives(path: str) -> tuple[Collective, ...] | None:
-    """Return the last collective of each process group from the worker's server. None: it does not answer."""
-    try:
-        traces = [trace for name in RECORDERS if (trace := _trace(path, name)) is not None]
-    except (OSError, ValueError, http.client.HTTPException):
-        log_swallowed()
-        return None  # a part of the collectives would make a worker that waits look like one that does not
-    return last_collectives(*traces) if traces else None
-
-
-def _trace(path: str, handler: str) -> Any:
-    """Return the trace of one recorder. None: this torch does not have it."""
-    with contextlib.closing(_Connection(path)) as connection:
-        connection.request("POST", f"/handler/{handler}", body=b"")
-        reply = connection.getresponse()
-        return json.loads(reply.read()) if reply.status == http.HTTPStatus.OK else None
-
-
-def last_collectives(*traces: dict[str, Any]) -> tuple[Collective, ...]:
-    """Return the last collective of each process group in traces of the Flight Recorder. Backends count separately, so
-    a group with two of them appears twice. A pending send or receive is a group of its own, without a number."""
-    last: dict[str, Collective] = {}
-    for trace in traces:
-        for entry in trace.get("entries", ()):
-            # gloo's entries stay "scheduled" for ever
-            pending = not entry["retired"] and entry["state"] != "completed"
-            group, backend = str(entry["process_group"][0]), str(entry["profiling_name"]).partition(":")[0]
-            if not group:  # the channel of `world.step()`, in which a rank that hangs takes part too
-                continue
-            if entry.get("is_p2p"):
-                if pending:
-                    last[P2P] = Collective(group=P2P, number=0, name=P2P, pending=True)
-                continue
-            group += ON_GPU if backend.startswith("nccl") else ""
-            if group not in last or entry["collective_seq_id"] >= last[group].number:
-                last[group] = Collective(
-                    group=group, number=entry["collective_seq_id"], name=_name(entry), pending=pending
-                )
-    return tuple(sorted(last.values(), key=lambda it: not it.pending)[:GROUPS_MAX])
-
-
-def _name(entry: dict[str, Any]) -> str:
-    """Return a name like "all_reduce 3x4"."""
-    sizes = ", ".join("x".join(map(str, size)) for size in entry.get("input_sizes", ())[:2])
-    return f"{str(entry['profiling_name']).partition(':')[2] or entry['profiling_name']} {sizes}".strip()

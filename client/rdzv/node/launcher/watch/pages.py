@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from rdzv.compat.swallowed import suppress
 from rdzv.node.agent.limits import Reading
+from rdzv.node.launcher.watch.recorder import Recorder
 from rdzv.node.processes.scratch import Scratch
 from rdzv.page.layout import (
     BYTES,
@@ -74,7 +75,8 @@ class WorkerPage:
             self._map = mmap.mmap(fd, BYTES)
         finally:
             os.close(fd)
-        self.words = memoryview(self._map).cast("q")
+        self.words = words = memoryview(self._map).cast("q")
+        self.recorder = Recorder(path + SOCKET, lambda: words[Word.CHANGED_AT])
         self.words[Word.STEP] = NO_STEP
         self.words[Word.EVIDENCE], self.words[Word.LAUNCHER] = int(evidence), os.getpid()
         self.words[Word.VERSION] = VERSION

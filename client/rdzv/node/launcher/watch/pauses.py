@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent.pauses import Look, PauseWatch
-from rdzv.node.launcher.watch.evidence import collectives
 from rdzv.node.launcher.watch.pages import WorkerPage
+from rdzv.node.launcher.watch.recorder import QUICK_S
 from rdzv.node.launcher.watch.traffic import Traffic
-from rdzv.page.layout import SOCKET, STACK, Word
+from rdzv.page.layout import STACK, Word
 
 
 class PauseProbe:
@@ -29,7 +29,7 @@ class PauseProbe:
 
     def look(self) -> Look:
         """Return what the worker has done so far. It blocks, and does not disturb the worker."""
-        calls = collectives(self._page.path + SOCKET) or ()
+        calls = self._page.recorder.ask().wait(QUICK_S) or ()
         counts = {call.group: call.number - call.pending for call in calls}
         look = Look(moved_bytes=self._traffic.moved_bytes(), collectives=counts)
         words = self._page.words

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 
-from rendezvousd.common.model import Collective
+from rendezvousd.common.model import UNNAMED, Collective
 from rendezvousd.common.torch_errors import GLOO_TIMEOUT, NCCL2_PEER_FAILED, NCCL2_TIMEOUT, NCCL_TIMEOUT, STORE_TIMEOUT
 
 _TIMED_OUT = re.compile(NCCL_TIMEOUT + r": WorkNCCL\(SeqNum=(\d+), OpType=(\w+)")
@@ -30,6 +30,10 @@ def was_raised(text: str) -> bool:
     return bool(re.search(f"{GLOO_TIMEOUT}|{STORE_TIMEOUT}", text))
 
 
+def has_timed_out(text: str) -> bool:
+    return of_nccl(text) or was_raised(text)
+
+
 def pending(text: str) -> tuple[Collective, ...]:
     """Return the collective that the worker has entered and not finished. Empty: there is none."""
     if timed_out := _TIMED_OUT.search(text):
@@ -37,5 +41,5 @@ def pending(text: str) -> tuple[Collective, ...]:
     if (counts := _NOTIFIED.search(text)) and int(counts[1]) > int(counts[2]):
         return (Collective(group="", number=int(counts[1]), name="", pending=True),)
     if of_nccl2(text) or re.search(NCCL2_PEER_FAILED, text):
-        return (Collective(group="", number=0, name="", pending=True),)
+        return (UNNAMED,)
     return ()

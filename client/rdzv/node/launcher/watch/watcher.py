@@ -99,10 +99,14 @@ class WorkerWatcher:
         pages = {rank: page for rank, page in self._pages.of_workers.items() if rank not in group.ended}
         is_left = self._agent().has_finished_peer
         readings = {rank: page.reading(sleeps=states.get(rank) == "D", is_left=is_left) for rank, page in pages.items()}
+        were_near = {rank for rank, idle in self.idle.items() if idle.is_nearly_overdue}
         if isinstance(self._progress, DefaultWatch):
             self._poll_pauses(self._progress, group, readings)
         else:
             self.idle = self._progress.update(readings, now)
+        for rank in (pages.keys() & self.idle.keys()) - were_near:
+            if self.idle[rank].is_nearly_overdue:
+                pages[rank].recorder.ask_ahead()
         seat = hangs.latest_seat(self._agent(), group)
         overdue = [rank for rank, it in self.idle.items() if it.is_overdue and rank in readings]
         if overdue and hangs.only_warns(limits, seat, readings[overdue[0]]):

@@ -219,7 +219,21 @@ def test_after_a_timeout_that_was_raised_the_worker_that_still_runs_is_the_cause
 
 @pytest.mark.parametrize("workers", [(None, None), (None, REDUCES), (SAVES, LOADS), (None, {}, {})])
 def test_after_a_timeout_of_gloo_no_worker_is_blamed_without_evidence(workers):
-    assert timed_out(*workers, text=GLOO).note == "gloo's timeout; it is not known which worker is the reason"
+    assert timed_out(*workers, text=GLOO).note.partition("; rank ")[0] == (
+        "gloo's timeout; it is not known which worker is the reason"
+    )
+
+
+def test_a_timeout_has_the_place_of_a_worker_that_has_left_only_its_traceback():
+    text = (
+        'Traceback (most recent call last):\n  File "/me/train.py", line 31, in main\n'
+        f'  File "/site-packages/torch/distributed/distributed_c10d.py", line 9, in all_gather\n{GLOO}'
+    )
+    waits = {"stack": ("barrier (/site-packages/torch/distributed/distributed_c10d.py:7)", "main (/me/train.py:32)")}
+    assert timed_out(None, waits, waits, text=text).note == (
+        "gloo's timeout; rank 0 is in all_gather at train.py:31; ranks 1-2 are in barrier at train.py:32; "
+        "only rank 0 calls this collective, so call it on all ranks"
+    )
 
 
 def test_a_timeout_comes_before_the_connections_that_it_has_closed():

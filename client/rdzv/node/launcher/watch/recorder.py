@@ -1,0 +1,166 @@
+"""Read a worker's last collectives from torch's Flight Recorder.
+
+torch's server returns all entries, and 20,000 of them take the worker a CPU second. So a dump runs in a thread, can
+begin before it is needed, and serves several readers if it was slow.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import math
+import socket
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, TypedDict
+
+import msgspec
+
+from rdzv.compat.swallowed import log_swallowed
+from rendezvousd.common.model import Collective
+
+QUICK_S = 0.5  # a dump of torch's default size takes less
+DUMP_S = 30.0  # for torch's server to answer
+REUSE_S = 20.0  # a slower dump serves for this time, which limits the load on the worker
+GROUPS_MAX = 16  # process groups of one worker, those with a pending collective first
+# torch has one Flight Recorder for its older NCCL backend, which a build without CUDA lacks, and one for gloo. Since
+# 2.14 each other backend has its own. Earlier versions ignore its name, and return gloo's, which is therefore last.
+RECORDERS = (
+    "dump_nccl_trace_json",
+    *(f"fr_trace_json?backend={name}" for name in ("nccl", "nccl2", "nccl-lazy")),
+    "fr_trace_json",
+)
+P2P = "send or receive"
+ON_GPU = " nccl"  # after the name of a process group
+
+
+class Entry(TypedDict, total=False):
+    """The fields that are read. All others would add to the time for which a dump blocks the launcher."""
+
+    process_group: Any
+    collective_seq_id: int
+    profiling_name: str
+    input_sizes: Any
+    is_p2p: bool
+    state: str
+    retired: bool
+
+
+class Trace(TypedDict, total=False):
+    entries: list[Entry]
+
+
+class Dump:
+    """One request to a worker, which begins at once."""
+
+    def __init__(self, path: str) -> None:
+        self._calls: tuple[Collective, ...] | None = None
+        self._done = threading.Event()
+        self.serves_until = math.inf
+        threading.Thread(target=self._run, args=(path,), name="recorder", daemon=True).start()
+
+    def wait(self, within_s: float) -> tuple[Collective, ...] | None:
+        """Return the last collective of each process group. None: the worker has not answered."""
+        self._done.wait(max(0.0, within_s))
+        return self._calls
+
+    def _run(self, path: str) -> None:
+        began_at = time.monotonic()
+        self._calls = _collectives(path)
+        took_s = time.monotonic() - began_at
+        is_costly = self._calls is not None and took_s > QUICK_S
+        self.serves_until = began_at + REUSE_S if is_costly else 0.0
+        self._done.set()
+
+
+class Recorder:
+    """The Flight Recorders of one worker. Any thread may use it."""
+
+    def __init__(self, path: str, progress: Callable[[], int]) -> None:
+        """`path`: of the worker's server. `progress` returns another value after each report of the worker."""
+        self._path = path
+        self._progress = progress
+        self._lock = threading.Lock()
+        self._dump: Dump | None = None
+        self._dumped_at: int | None = None  # by `progress`
+
+    def ask(self) -> Dump:
+        """Return a dump that has begun after the worker's last progress."""
+        with self._lock:
+            progress = self._progress()
+            if self._dump is None or progress != self._dumped_at or time.monotonic() >= self._dump.serves_until:
+                self._dump = Dump(self._path)
+                self._dumped_at = progress
+            return self._dump
+
+    def ask_ahead(self) -> None:
+        """Begin a new dump for a check that comes within REUSE_S."""
+        with self._lock:
+            self._dump = None
+        self.ask()
+
+
+class _Connection(http.client.HTTPConnection):
+    """HTTP over a Unix socket."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__("localhost", timeout=DUMP_S)
+        self._path = path
+
+    def connect(self) -> None:
+        self.sock = socket.socket(socket.AF_UNIX)
+        self.sock.settimeout(self.timeout)
+        self.sock.connect(self._path)
+
+
+def _collectives(path: str) -> tuple[Collective, ...] | None:
+    traces = []
+    try:
+        for handler in RECORDERS:
+            if (trace := _trace(path, handler)) is None:
+                continue
+            traces.append(trace)
+            if any(entry["profiling_name"].startswith("gloo:") for entry in trace.get("entries", [])[-1:]):
+                break
+        return last_collectives(*traces) if traces else None
+    except (OSError, KeyError, msgspec.DecodeError, http.client.HTTPException):
+        log_swallowed()
+        return None  # a part of the collectives would make a worker that waits look like one that does not
+
+
+def _trace(path: str, handler: str) -> Trace | None:
+    """Return the trace of one recorder. None: this torch does not have it."""
+    with contextlib.closing(_Connection(path)) as connection:
+        connection.request("POST", f"/handler/{handler}", body=b"")
+        reply = connection.getresponse()
+        return msgspec.json.decode(reply.read(), type=Trace) if reply.status == http.HTTPStatus.OK else None
+
+
+def last_collectives(*traces: Trace) -> tuple[Collective, ...]:
+    """Return the last collective of each process group in traces of the Flight Recorder. Backends count separately, so
+    a group with two of them appears twice. A pending send or receive is a group of its own, without a number."""
+    last: dict[str, Collective] = {}
+    for trace in traces:
+        for entry in trace.get("entries", ()):
+            # gloo's entries stay "scheduled" for ever
+            pending = not entry["retired"] and entry["state"] != "completed"
+            group, backend = str(entry["process_group"][0]), str(entry["profiling_name"]).partition(":")[0]
+            if not group:  # the channel of `world.step()`, in which a rank that hangs takes part too
+                continue
+            if entry.get("is_p2p"):
+                if pending:
+                    last[P2P] = Collective(group=P2P, number=0, name=P2P, pending=True)
+                continue
+            group += ON_GPU if backend.startswith("nccl") else ""
+            if group not in last or entry["collective_seq_id"] >= last[group].number:
+                last[group] = Collective(
+                    group=group, number=entry["collective_seq_id"], name=_name(entry), pending=pending
+                )
+    return tuple(sorted(last.values(), key=lambda it: not it.pending)[:GROUPS_MAX])
+
+
+def _name(entry: Entry) -> str:
+    """Return a name like "all_reduce 3x4"."""
+    sizes = ", ".join("x".join(map(str, size)) for size in entry.get("input_sizes", ())[:2])
+    return f"{str(entry['profiling_name']).partition(':')[2] or entry['profiling_name']} {sizes}".strip()

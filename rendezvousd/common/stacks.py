@@ -1,0 +1,60 @@
+"""Python stacks as the protocol has them: "load (/home/me/data.py:12)", with the innermost frame first. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from rendezvousd.common.model import LIBRARIES
+from rendezvousd.common.text import TRACEBACK
+
+FRAMES_MAX = 12
+NAME_CHARS = 60
+PATH_CHARS = 140
+
+_RAISED_AT = re.compile(r'File "([^"\n]*)", line (\d+), in (\S+)')
+# NCCL's watchdog prints where the collective was called, if the Flight Recorder is on.
+_RECORDED = "Stack trace of the failed collective:"
+_RECORDED_AT = re.compile(r"^#\d+ (\S+) from (.*):(\d+)$", re.MULTILINE)
+
+
+def frame(name: str, file: str, line: object) -> str:
+    """Return a frame as text. Of a long path the end is kept.
+
+    py-spy 0.4.4 prints `Class.method`, while 0.4.2 and faulthandler print `method`. Frames are matched by name and
+    compared between ranks, so all get the short name.
+    """
+    name = name.rpartition(".")[2]
+    return f"{name[:NAME_CHARS]} ({file if len(file) <= PATH_CHARS else '...' + file[-PATH_CHARS:]}:{line})"
+
+
+def function_of(text: str) -> str:
+    return text.partition(" (")[0]
+
+
+def is_own(text: str) -> bool:
+    """Return whether this frame is in the user's own code."""
+    return not any(path in text for path in LIBRARIES)
+
+
+def innermost(frames: list[str]) -> tuple[str, ...]:
+    """Return the first frames, and the first one of the user's own code, however deep the libraries are."""
+    own = next((at for at, text in enumerate(frames) if is_own(text)), 0)
+    return (*frames[:FRAMES_MAX], *([frames[own]] if own >= FRAMES_MAX else []))
+
+
+def without_ours(frames: Iterable[str]) -> list[str]:
+    """Leave out the frames of the zygote, which runs the script."""
+    return [text for text in frames if "/rdzv/bare/" not in text and "/rdzv/processes/bare/" not in text]  # 0.3
+
+
+def raised_in(text: str) -> tuple[str, ...]:
+    """Return the stack of the first exception of a chain. The later ones come from its handlers. Empty: none."""
+    first = text.partition(TRACEBACK)[2].partition(TRACEBACK)[0]
+    return innermost(without_ours(frame(name, file, line) for file, line, name in reversed(_RAISED_AT.findall(first))))
+
+
+def recorded_in(text: str) -> tuple[str, ...]:
+    """Return the stack of the first collective that NCCL's watchdog names in this output. Empty: none."""
+    first = text.partition(_RECORDED)[2].partition(_RECORDED)[0]
+    return innermost(without_ours(frame(name, file, line) for name, file, line in _RECORDED_AT.findall(first)))

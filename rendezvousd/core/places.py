@@ -1,0 +1,128 @@
+"""Say where each rank was when its round stalled, and which of the usual mistakes that shows."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from itertools import groupby, takewhile
+
+from msgspec import Struct
+
+from rendezvousd.common.model import COLLECTIVE_FILES, WorkerEvidence
+from rendezvousd.common.stacks import function_of, is_own
+from rendezvousd.common.text import first_few, listed
+
+PLACES_MAX = 4
+RANGES_MAX = 6
+
+BATCHES = "the ranks probably have different numbers of batches, so give each rank the same number"
+ONE_RANK = "only rank {rank} calls this collective, so call it on all ranks"
+EITHER = "rank {rank} has a different number of batches or an extra collective, so give all ranks the same"
+RANK_0 = "if rank 0 needs this long, raise the timeout of init_process_group, or do that work before the job"
+
+_BACKWARD = "backward"
+_IN_STEP = (_BACKWARD, "_engine_run_backward", "_pre_forward", "pre_forward", "_sync_buffers", "post_backward")
+_BARRIERS = ("barrier", "monitored_barrier")
+_PAIRED = ("send", "recv")  # their ranks are at different lines by design
+
+
+class Place(Struct, frozen=True):
+    call: str  # the collective, or else the function; empty: unknown
+    line: str  # in the user's own code, as "train.py:31"; empty: unknown
+    is_in_step: bool  # in the forward or backward pass of DDP or FSDP
+    waits: bool
+
+
+def describe(workers: Sequence[WorkerEvidence], world_size: int) -> str:
+    """Return the places of these workers, the rarest first, and a cure if they show one. Empty: none is known."""
+    groups = _by_place(workers)
+    if not any(place.line for place in groups) and len({place.call for place in groups} - {""}) < 2:
+        return ""
+    texts = first_few([_text(place, ranks) for place, ranks in groups.items()], "places", PLACES_MAX)
+    is_complete = sum(map(len, groups.values())) == world_size
+    if is_complete and not any(worker.loader_pid for worker in workers) and (cure := _cure(groups)):
+        texts.append(cure)
+    return "; ".join(texts)
+
+
+def differ(workers: Sequence[WorkerEvidence]) -> bool:
+    """Return whether workers are known to wait in different calls."""
+    return (
+        len({(place.call, place.line) for place in _by_place(workers) if place.waits and place.call and place.line}) > 1
+    )
+
+
+def _by_place(workers: Sequence[WorkerEvidence]) -> dict[Place, list[int]]:
+    """Return the ranks at each known place, the rarest first."""
+    groups = defaultdict(list)
+    for worker in sorted(workers, key=lambda worker: worker.rank):
+        if worker.stack or worker.waits:
+            groups[_place_of(worker)].append(worker.rank)
+    return dict(sorted(groups.items(), key=lambda group: len(group[1])))
+
+
+def _place_of(worker: WorkerEvidence) -> Place:
+    inner = list(takewhile(lambda frame: not is_own(frame) or _is_collective(frame), worker.stack))
+    functions = [function_of(frame) for frame in inner]
+    outside = (frame for frame in worker.stack if "/torch/" not in frame)  # the script may be an installed package
+    own = worker.stack[len(inner)] if len(inner) < len(worker.stack) else next(outside, "")
+    calls = [function_of(frame) for frame in reversed(inner) if _is_collective(frame)]
+    if _BACKWARD in functions:
+        calls.insert(0, _BACKWARD)
+    calls += [call.name.partition(" ")[0] for call in worker.collectives if call.pending and call.name]
+    is_in_step = any(function in _IN_STEP for function in functions)
+    if is_in_step:
+        calls.append("forward")
+    if not worker.waits and function_of(own) != "<module>":
+        calls.append(function_of(own))
+    line = own.partition(" (")[2].removesuffix(")").rpartition("/")[2]
+    return Place(calls[0] if calls else "", line, is_in_step, worker.waits or is_in_step)
+
+
+def _is_collective(frame: str) -> bool:
+    return any(file in frame for file in COLLECTIVE_FILES)
+
+
+def _text(place: Place, ranks: list[int]) -> str:
+    words = [f"rank {ranks[0]} is" if len(ranks) == 1 else f"ranks {_ranges(ranks)} are"]
+    if place.call or place.waits:
+        words.append(f"in {place.call or 'a collective'}")
+    if place.line or len(words) == 1:
+        words.append(f"at {place.line or 'an unknown line'}")
+    return " ".join(words)
+
+
+def _ranges(ranks: list[int]) -> str:
+    """Return "0, 2-7" for sorted ranks."""
+    runs = [[rank for _, rank in run] for _, run in groupby(enumerate(ranks), lambda pair: pair[1] - pair[0])]
+    texts = [str(run[0]) if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in runs[:RANGES_MAX]]
+    return listed(texts, len(texts), total=len(texts) + sum(map(len, runs[RANGES_MAX:])))
+
+
+def _cure(groups: dict[Place, list[int]]) -> str:
+    """Return one sentence about the usual mistake that the places of all ranks show. Empty: they show none."""
+    if absent := [ranks for place, ranks in groups.items() if not place.waits]:
+        return RANK_0 if absent == [[0]] and len(groups) > 1 else ""
+    if len(groups) != 2 or not all(place.call for place in groups):
+        return ""
+    if any(word in place.call for place in groups for word in _PAIRED):
+        return ""
+    outside = [place for place in groups if not place.is_in_step]
+    if len(outside) == 1:
+        return _beside_step(outside[0], groups[outside[0]])
+    if not all(place.line for place in outside):
+        return ""  # one collective may have two names
+    alone = sorted((place for place in outside if len(groups[place]) == 1), key=lambda place: place.call in _BARRIERS)
+    return _only(alone[0], groups[alone[0]][0]) if alone else ""
+
+
+def _beside_step(place: Place, ranks: list[int]) -> str:
+    """Return the cure if these ranks wait outside of a step, and all others in one. Scripts single out only rank 0."""
+    if not place.line:
+        return ""
+    return _only(place, 0) if ranks == [0] else BATCHES
+
+
+def _only(place: Place, rank: int) -> str:
+    """Any collective but a gather also ends steps and epochs."""
+    return (ONE_RANK if "gather" in place.call else EITHER).format(rank=rank)
