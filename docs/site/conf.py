@@ -25,7 +25,7 @@ NAVIGATION = {
         " worker-api elastic in-process"
     ),
     "Your cluster": "hosting daemon security daemon-loss gpu slurm kubernetes integrations/README",
-    "Trouble": "start operations silence outages bad-hosts rescue-messages alerts zygote",
+    "Trouble": "crashes start operations silence outages bad-hosts rescue-messages alerts zygote",
     "Reference": "limits versions rdzvrun rdzvctl cli api metrics benchmarks upgrading ../CHANGELOG ../SECURITY",
     "Project": "design glossary ../CONTRIBUTING adapters transcripts/README ../tests/README",
 }

@@ -109,7 +109,7 @@ def test_a_run_id_can_be_used_again_while_the_old_job_waits_without_live_nodes(j
     second = jobs.world(2, after=first)
     for node in old:
         node.kill()
-    until(lambda: not jobs.job().nodes, "the daemon knows that no node is alive")
+    until(lambda: all(node.state == "silent" for node in jobs.job().nodes), "no node has a lease")
     new = jobs.launch("c", "1", restarts=1)
     third = jobs.world(1, after=second)
     assert third.restart == 0

@@ -25,7 +25,7 @@ def test_a_launcher_that_is_restarted_after_its_lease_continues_its_job(jobs: Jo
     first = jobs.world(1)
     job = jobs.job()
     old.kill()
-    until(lambda: not jobs.job().nodes, "the daemon knows that the node is lost")
+    until(lambda: [node.state for node in jobs.job().nodes] == ["silent"], "its lease has ended")
     new = jobs.launch("a", restarts=1)
     jobs.world(1, after=first)
     new.prints("^round 2: 1 node, rank 0")

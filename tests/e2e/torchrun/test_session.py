@@ -75,7 +75,7 @@ def test_it_does_not_outlive_torchrun(jobs: JobHarness, number: signal.Signals) 
     for worker in workers:  # a killed torchrun leaves its workers behind
         with contextlib.suppress(psutil.NoSuchProcess):
             worker.kill()
-    until(lambda: not jobs.job().nodes, "the daemon knows that the node is gone")
+    until(lambda: all(view.state == "silent" for view in jobs.job().nodes), "the node has no lease")
 
 
 @pytest.mark.slow
