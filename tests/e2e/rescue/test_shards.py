@@ -87,6 +87,14 @@ def test_deepspeed_still_loads_its_best_checkpoint_after_it_has_resumed(jobs):
     assert differences(jobs, [plan_of(21, "zero3", (2, 2), early=False, lora=True, faults=faults)]) == []
 
 
+@SLOW
+def test_a_sharded_trainer_keeps_its_best_model_through_a_kill_after_its_end(jobs):
+    jobs.daemon()
+    faults = [{"kind": "kill", "call": 0, "step": 10**6, "place": "after", "rank": 1}]
+    plan = plan_of(5, "fsdp2", (1, 2), lora=False, faults=faults)
+    assert differences(jobs, [plan | {"best": True, "resumes": False, "early": False}]) == []
+
+
 @pytest.mark.parametrize(("size", "sharding"), [(2, "fsdp2"), slow(4, "hsdp")])
 @SLOW
 @needs_fsdp2
