@@ -35,6 +35,9 @@ class Collector:
     ) -> None:
         self._node, self._apply = current_node(), apply
 
+    def before_end(self, *_: object) -> None:
+        """No simulated worker prints a timeout."""
+
     async def after_timeout(self, desired_state: Any, survivors: frozenset[int]) -> None:
         """Do nothing, because no simulated collective times out."""
 
