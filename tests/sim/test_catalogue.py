@@ -34,6 +34,7 @@ FIRST_PROBE = 11  # the number of the call by which a worker first tries `--resc
 BEFORE_RECORD_OF_SHARDS = 44, 64  # calls of rank 0: before it writes the first record, and after that
 BEFORE_SECOND_RECORD = 238  # the same for the second of two trainings
 IN_FIRST_STEPS = 46  # a call of rank 1
+BEFORE_FIRST_END = 35  # the same in the first of two trainings
 NOTE_OF_SUCCESS = 105  # a call of the second launcher, while it writes that
 
 
@@ -128,6 +129,13 @@ def test_later_trainings_stay_while_a_training_without_its_end_is_repeated(monke
     assert History(stages, "folder").play().resumed[:2] == [0, 8]
     with mutated(later.vacate, "not later.keys", "True"), pytest.raises(AssertionError, match="Furthest step"):
         History(stages, "folder").play()
+
+
+def test_later_trainings_stay_on_own_disks_after_an_outage_has_cost_an_end():
+    stages = [job(Round(3, KILL), Round(1, NOTICE), trainings=2)]
+    history = History(stages, "folder", [Fault("job0-1", BEFORE_FIRST_END, SHORT_OUTAGE)], has_draws=False).play()
+    assert any("its end is not saved" in line for line in history.machines.lines)
+    assert history.resumed[:2] == [0, 3]
 
 
 def test_a_node_that_cannot_note_a_success_leaves_the_note_of_another_one():

@@ -131,7 +131,8 @@ def _drop_originals(found: Records) -> None:
     def closeness(stem: Path) -> tuple[bool, ...]:
         kin = found.kin_of(stem)
         is_named = kin is Kin.NAMED and stem in found.present.trainings
-        return bool(found.by_stem[stem]), kin is Kin.OWN, is_named, stem.parent in found.own_places
+        is_whole = "identity" in found.by_stem[stem]  # a place that the ranks have only tried may keep a stub
+        return is_whole, kin is Kin.OWN, is_named, stem.parent in found.own_places
 
     closest = {_name_in_all_copies(stem): stem for stem in sorted(found.by_stem, key=closeness)}
     found.by_stem = {stem: record for stem, record in found.by_stem.items() if stem in closest.values()}
