@@ -78,6 +78,7 @@ NAMES = {
     "group._get_sequence_number_for_group": (2, 4),
     "wrapper._delay_all_reduce_params": (2, 4),
     "wrapper.reducer._rebuild_buckets": (2, 4),
+    "wrapper.reducer._check_reducer_finalized": (2, 4),
     "wrapper.reducer.prepare_for_backward": (2, 4),
     "torch.distributed.checkpoint._async_process_executor:_CHECKPOINT_PROCESS": (2, 7),
     "scaler._per_optimizer_states": (2, 4),

@@ -151,10 +151,11 @@ class ReplicaVote:
         if is_excused or greatest == -least_negated:
             return
         differences = ranks.judged(("", marks), _differences)
+        self._name(sorted(differences), differences)
         if ranks.judged(own if saved is Replication.STRICT and may_heal() else None, _minority) is not None:
             self._has_restored_minority = True
+            self._alert(f"in the restored step {step}", "the majority will replace it within a few steps")
         else:
-            self._name(sorted(differences), differences)
             self._alert(f"in the restored step {step}")
 
     def count_shards(self, chunks: Checksums, mesh: str, seat: Seat, ranks: Exchange) -> None:
@@ -182,10 +183,10 @@ class ReplicaVote:
             rank = exchange.rank()
             report_step(finished + 1, rank, group=self._training, value=int(rank in odd), heals=bool(odd))
 
-    def _alert(self, when: str) -> None:
+    def _alert(self, when: str, outcome: str = "nothing is changed, as it may be intended") -> None:
         if difference := self._difference:
             self._difference = ""
-            launcher_link.alert(REPLICA, f"{when}, {difference}; nothing is changed, as it may be intended")
+            launcher_link.alert(REPLICA, f"{when}, {difference}; {outcome}")
 
     def _name(self, keys: list[Key], differences: Mapping[Key, str]) -> None:
         if keys and differences.get(keys[0]):
