@@ -55,6 +55,7 @@ class Interpreters(ExitStack):
                 source = f"#!{os.path.realpath(sys.executable)} -IS\n{(HERE / 'proxy.py').read_text()}"
                 subprocess.run(["tee", path], input=source, text=True, stdout=subprocess.DEVNULL, check=True)
                 path.chmod(0o755)
+                subprocess.run([path, os.devnull], check=True)  # the imports must not count as a job's silence
         return str(path)
 
     def _serve(self, path, modules):
