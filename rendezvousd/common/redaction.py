@@ -20,7 +20,10 @@ _PATTERNS = (
     re.compile(r"""(?i)([?&](?:sig|key|[\w-]{0,20}signature)=)[^\s"'&]+"""),
     re.compile(r"""(hooks\.slack\.com/|/api/webhooks/|webhook\.office\.com/)[^\s"']+"""),
     # The name of a script or a folder may begin as a token does, but consists of short words.
-    re.compile(r"()\b(?:(?:hf|gh[a-z])_(?=[^\W_]{12})|github_pat_|glpat-|sk-|AKIA)(?![\w-]{0,80}\.py\b)[\w-]{12,}"),
+    re.compile(
+        r"()\b(?<! -m )(?:(?:hf|gh[a-z])_(?=[^\W_]{12})|github_pat_|glpat-|sk-|AKIA)"
+        r"(?![\w-]{0,80}\.(?:py|sh)\b)[\w-]{12,}"
+    ),
 )
 # A name before its value: in an assignment, or as an option that may be an item of a list.
 _NAME = re.compile(r"""(?<![\w-])(?:([\w-]+)["']?\s*[=:]\s*|(--[\w.-]{1,80})(?:["'],)? (?!["']?-))["']?""")

@@ -100,6 +100,7 @@ def test_a_public_script_keeps_its_arguments_and_loses_its_secrets(project, form
 def test_settings_and_the_name_of_the_script_stay():
     text = (
         "--use-token hf_finetune_llama.py hf_pretrainingscript.py --mask_token_id=103 --total_tokens=10B "
+        "-m hf_classification --no-python hf_classification.sh "
         "--tokens_per_batch=4M --out=hf_checkpoints_llama --second_pass=beam, a basic training, the forward pass: slow"
     )
     assert without_secrets(text) == text
