@@ -216,6 +216,35 @@ def test_lines_under_nested_bars_stay_on_the_terminal(jobs: JobHarness, tee: int
         assert lines == ["loss 0", "loss 1", "loss 2", "epochs"]
 
 
+PRINTS_AFTER_TRACEBACK = """
+import os, pathlib, time, traceback
+printed = pathlib.Path(__file__).with_suffix(".printed")
+if os.environ["RANK"] == "0":
+    try:
+        raise {error}
+    except BaseException:
+        traceback.print_exc()
+    print("saved", flush=True)
+    printed.touch()
+    time.sleep(600)
+while not printed.exists():
+    time.sleep(0.01)
+raise KeyError
+"""
+
+
+@pytest.mark.parametrize("error", ["KeyboardInterrupt", "RuntimeError('ncclRemoteError')"])
+def test_stdout_after_a_hidden_traceback_stays_on_the_terminal(jobs: JobHarness, error: str) -> None:
+    (script := jobs.directory / "saves.py").write_text(PRINTS_AFTER_TRACEBACK.format(error=error))
+    console, end = pty.openpty()
+    termios.tcsetwinsize(end, (40, 80))
+    screen = Screen(console)
+    launcher = start(jobs, "--nproc-per-node=2", str(script), stdout=end, stderr=end)
+    os.close(end)
+    assert launcher.ends() == 1
+    assert [line for line in screen.end() if line.startswith("[host:0] ")] == ["[host:0] saved"]
+
+
 def _look(console: int) -> None:
     try:
         while os.read(console, 4096):

@@ -60,6 +60,9 @@ class Foldable(Protocol):
     def unfold(self) -> None:
         """Show the output."""
 
+    def unfold_other_lines(self) -> None:
+        """Show the lines that must not be hidden with the traceback."""
+
 
 class Console:
     """Prints lines with a prefix, in order. `close` must be called to write the last ones.
@@ -213,10 +216,12 @@ class Console:
         interrupted = 0
         for rank, stream in folds:
             if stream.interrupted and not (failure is not None and failure.rank == rank and failure.signal == SIGINT):
+                stream.unfold_other_lines()
                 interrupted += stream.folded
             elif stream.repeated or (failure is not None and (failure.victim or failure.rank == rank)):
                 stream.unfold()
             else:
+                stream.unfold_other_lines()
                 self._put(f"rank {rank} lost its peers, {stream.folded} lines hidden (see --console=all)")
         if interrupted:
             self._put(f"the workers were interrupted, {interrupted} lines hidden (see --console=all)")

@@ -12,7 +12,8 @@ from __future__ import annotations
 import re
 
 from rdzv.node.output.failure_report import last_output
-from rdzv.secondary import looks_like_victim
+from rdzv.secondary import ESCAPE, looks_like_victim
+from rendezvousd.common.text import TRACEBACK
 from rendezvousd.common.verdicts import error_of
 
 HELD_MAX = 256 << 10  # bytes; longer output is not a traceback, and is shown
@@ -24,6 +25,12 @@ _MARKS = (b"Traceback (most recent call last)", b"terminate called after throwin
 _INTERRUPT = re.compile(rb"^(?:\x1b\[[0-9;]*m|\[rank\d+\]: )*KeyboardInterrupt\b", re.MULTILINE)
 # Inside a traceback, after the colours and the rank prefix of torch.
 _CONTINUED = re.compile(rb"(?:\x1b\[[0-9;]*m|\[rank\d+\]: )*(?:\s|$)")
+# The lines that Python, torch and faulthandler print around a traceback.
+_AROUND_TRACEBACK = re.compile(
+    r"\s*$|\[rank\d+\]:|During handling of the above|The above exception was|Exception (?:raised from|ignored) "
+    r'|frame #\d+: |#\d+ \S+ from |  File "|Fatal Python error: |Extension modules: |.*most recent call first'
+    r"|terminate called |  what\(\): |.*ProcessGroupNCCL\.cpp|nccl\w+Error: |Last error:$"
+)
 
 
 class Folding:
@@ -79,6 +86,22 @@ class Folding:
         """Return all held output."""
         held, self.held, self._victim = self.held, b"", False
         return held
+
+    def release_other_lines(self) -> bytes:
+        """Return the held lines that belong to no error, such as those of an exit handler. The errors stay held."""
+        errors = []
+        others = []
+        is_in_traceback = False
+        for line in self.held.splitlines(keepends=True):
+            text = ESCAPE.sub("", line.decode("utf-8", "replace"))
+            begins_traceback = TRACEBACK in text
+            if begins_traceback or is_in_traceback or _AROUND_TRACEBACK.match(text):
+                errors.append(line)
+            else:
+                others.append(line)
+            is_in_traceback = begins_traceback or (is_in_traceback and _CONTINUED.match(line) is not None)
+        self.held = b"".join(errors)
+        return b"".join(others)
 
     def _is_folded(self) -> bool:
         if not self._known_error:

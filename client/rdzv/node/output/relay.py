@@ -203,9 +203,17 @@ class Stream:
     def unfold(self) -> None:
         """Show the held-back output."""
         if self._folding is not None and self._folding.held:
-            self._pass_on(self._folding.release())
-            if self.ended and self._lines is not None:
-                self._show(self._lines.end())
+            self._show_released(self._folding.release())
+
+    def unfold_other_lines(self) -> None:
+        """Show the held-back lines that belong to no error. On a terminal, they include the worker's stdout."""
+        if self._folding is not None and self._terminal is not None:
+            self._show_released(self._folding.release_other_lines())
+
+    def _show_released(self, data: bytes) -> None:
+        self._pass_on(data)
+        if self.ended and self._lines is not None:
+            self._show(self._lines.end())
 
     @property
     def grows(self) -> bool:

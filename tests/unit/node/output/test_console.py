@@ -180,6 +180,9 @@ class HeldBack:
     def __init__(self) -> None:
         self.shown = False
 
+    def unfold_other_lines(self) -> None:
+        """It has only a traceback."""
+
     def unfold(self) -> None:
         self.shown = True
 

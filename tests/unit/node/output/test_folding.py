@@ -61,6 +61,14 @@ def test_the_last_output_of_a_secondary_failure_is_held_back(last_words: str, si
     assert folding.interrupted == (last_words is INTERRUPTED)
 
 
+@pytest.mark.parametrize("error", [VICTIM, WATCHDOG, INTERRUPTED, VICTIM.replace("[rank0]: ", "")])
+def test_lines_between_and_after_errors_are_released_without_them(error: str) -> None:
+    folding = Folding()
+    folding.feed(f"{error}saving\n{error}  loss 0.5\nsaved".encode(), 0)
+    assert folding.release_other_lines() == b"saving\n  loss 0.5\nsaved"
+    assert folding.held.decode() == 2 * error
+
+
 def test_the_output_is_shown_if_the_worker_continues() -> None:
     folding = Folding()
     assert folding.feed(VICTIM.encode(), 5) == b""
