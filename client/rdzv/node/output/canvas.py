@@ -54,7 +54,8 @@ class Canvas:
     def draw(self, data: bytes, source: object, prefix: bytes) -> bytes:
         """Return what to write for this piece of a worker's output."""
         drawn = []
-        has_lines = _ENDS_TEXT.search(data) is not None and _UP.search(data) is None
+        moves_up = _UP.search(data) is not None
+        has_lines = _ENDS_TEXT.search(data) is not None and not moves_up
         if self._author not in (None, source) and not self._is_bar:
             drawn.append(self._end_line())
         for number, token in enumerate(_TOKEN.split(data)):
@@ -64,6 +65,8 @@ class Canvas:
                 drawn.append(self._text(token, source, prefix))
             if token == b"\n" and has_lines:
                 self._protect(source)
+        if moves_up and self._author is source:
+            self._is_bar = True  # rich begins the last of several rows with only a newline
         return b"".join(drawn)
 
     def _text(self, text: bytes, source: object, prefix: bytes) -> bytes:

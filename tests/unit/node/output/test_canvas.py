@@ -38,3 +38,9 @@ def test_no_bar_overwrites_the_lines_of_another_worker(moves):
     pieces = [(0, move) if move else (1, b"line number %d\n" % number) for number, move in enumerate(moves)]
     expected = [f"[1] {data.decode().strip()}" for rank, data in pieces if rank]
     assert [line for line in screen(*pieces) if "[1]" in line] == expected
+
+
+def test_bars_of_two_rows_do_not_scroll_if_workers_draw_in_turn():
+    logs = TWO_ROWS.replace(b"first", b"loss\nfirst")
+    turns = [(0, TWO_ROWS), (1, TWO_ROWS)] * 3
+    assert screen(*turns, (0, logs), *turns) == ["[0] loss", "[1] first", "[1] second"]
