@@ -61,10 +61,10 @@ def search(options, run, pool):
             print(f"seed {seeds[future]}: {printing.headline(future.result())}")
     rate = 3600 * len(seeds) / (time.monotonic() - began)
     failed = sorted(seed for seed, trial in trials.items() if trial.verdict.problems)
+    print("", printing.meetings(trials.values()), "", printing.excuses(trials.values()), sep="\n")
     if not options.no_shrink:
         for seed, small in zip(failed, pool.map(lambda seed: shrink(trials[seed], run), failed), strict=True):
             print(f"\n# seed {seed}, shrunk\n{printing.reproduction(small)}")
-    print("", printing.meetings(trials.values()), "", printing.excuses(trials.values()), sep="\n")
     print(f"\n{len(trials) - len(failed)} of {len(seeds)} lives are right, at {rate:.0f} an hour; wrong: {failed}")
     return not failed and len(trials) == len(seeds)
 

@@ -1,5 +1,6 @@
 """Texts about trials."""
 
+import re
 import shlex
 from collections import Counter
 
@@ -25,10 +26,10 @@ def reproduction(trial):
     return "\n".join(
         [
             f"cat > train.py <<'END'\n{trial.life.program.source()}END",
-            *trial.history.commands,
+            *(re.sub(r"(--rescue-from=)\.\./\S+", r"\1PRINTED_PATH", command) for command in trial.history.commands),
             *(f"# {problem}" for problem in trial.verdict.problems),
             "# To run these commands with their events, and to see the consoles:",
-            f"# python -m tests.lives --life {life}",
+            f"python -m tests.lives --life {life}",
         ]
     )
 
@@ -40,9 +41,10 @@ def consoles(trial):
 def meetings(trials):
     """Return a table of how often each habit has met each kind of event."""
     met = Counter((habit, kind) for it in trials for kind in it.history.kinds() for habit in it.life.program.habits)
+    drawn = [habit for habit in HABITS if any(met[habit, kind] for kind in KINDS)]
     lines = [f"{number:3} {kind}" for number, kind in enumerate(KINDS, 1)]
     lines.append(" " * 24 + "".join(f"{number:4}" for number in range(1, len(KINDS) + 1)))
-    lines += [f"{habit:24}" + "".join(f"{met[habit, kind] or '.':>4}" for kind in KINDS) for habit in HABITS]
+    lines += [f"{habit:24}" + "".join(f"{met[habit, kind] or '.':>4}" for kind in KINDS) for habit in drawn]
     lines.append(f"{len(met)} of {len(HABITS) * len(KINDS)} pairs of a habit and an event have met")
     return "\n".join(lines)
 

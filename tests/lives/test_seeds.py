@@ -53,7 +53,7 @@ def expected_failure(seed):
 def test_a_life_ends_as_its_program_does_without_us(trials, seed):
     trial = trials[seed].result()
     rule, _ = WRONG.get(seed, ("", ""))
-    if rule in trial.verdict.rules:
+    if trial.verdict.rules == [rule]:
         raise KnownFault(printing.headline(trial))
     print(printing.consoles(trial), printing.reproduction(trial))
     assert trial.history.kinds(), "no event has happened"

@@ -17,7 +17,13 @@ EXCUSES = (
     Excuse("no survivor", LOSS, "no survivor", "went back", "rescue.md#what-a-failure-costs"),
     Excuse("lost files", LOSS, "empty_rescue_folder", "went back", "rescue.md#the-files"),
     Excuse("damaged file", LOSS, "damage_rescue", "cannot read|is not used", "rescue.md#the-files"),
-    Excuse("resized epoch", ("other samples",), "", "may repeat or leave out some samples", "elastic.md"),
+    Excuse(
+        "resized epoch",
+        ("other samples",),
+        "",
+        "may repeat or leave out some samples",
+        "elastic.md#jobs-that-change-their-size",
+    ),
 )
 
 

@@ -8,6 +8,7 @@ from tests.lives.oracle.stretches import stretches_of
 
 PLANNED = ("sigterm_launchers", "sigterm_all", "replace_warned_host", "lose_warned_host", GROWTH)
 OF_HOSTS = ("replace_killed_host", "lose_host")
+FIRST_STEPS = 5
 HARMLESS_ACTS = {"copy_folder", "move_folder", "run_sibling", "evaluate", "edit_script"}
 
 
@@ -69,7 +70,8 @@ def kept_step(happening):
         return step
     cost = stated.host if kind in OF_HOSTS else stated.worker
     if cost is None:
-        return 0
+        # The status may be empty. The manual still promises that a worker's death leaves one of the first steps.
+        return 2 if kind not in OF_HOSTS and step > FIRST_STEPS else 0
     # The status counts a step from its vote on, and the script from its first line.
     return step - cost - (0 if stated.written_step is None else 1)
 

@@ -49,10 +49,13 @@ def _ways_back(own, program):
 
 
 def _ends(jobs, training):
-    """Return the reports of the last round that has finished a training, by rank."""
+    """Return the reports of the last round in which all ranks have finished a training, by rank."""
     for job in reversed(jobs):
-        if ends := [report for report in job.reports if (report.place, report.training) == ("finished", training)]:
-            return {report.rank: report for report in ends if report.round == ends[-1].round}
+        ends = [report for report in job.reports if (report.place, report.training) == ("finished", training)]
+        for last in reversed(ends):
+            by_rank = {report.rank: report for report in ends if report.round == last.round}
+            if len(by_rank) == last.world:
+                return by_rank
     return {}
 
 
@@ -83,7 +86,8 @@ def _of_samples(right, report, is_exact):
     left_out = -sum(count for count in surplus if count < 0)
     repeated = sum(count for count in surplus if count > 0)
     batch = len(right.uses) // EPOCH_STEPS
-    rule = "other samples" if not is_exact and abs(left_out - repeated) <= batch else "samples"
+    is_one_epoch_mixed = abs(left_out - repeated) <= batch and min(surplus) >= -1
+    rule = "other samples" if not is_exact and is_one_epoch_mixed else "samples"
     return rule, f"training {report.training} has left out {left_out} samples and repeated {repeated}"
 
 

@@ -11,6 +11,7 @@ from tests.lives.oracle.results import problems_of_results
 from tests.lives.oracle.stretches import Start
 
 ROUNDS_OF_A_BUG = 7  # the first one, three without progress, a probe, and two around it
+ROUNDS_WITHOUT_EVENTS = 2  # the first one, and one that refuses its saved step
 
 
 class BrokenProgram(Exception):
@@ -59,10 +60,13 @@ def _problems_of_job(job, program):
     if job.has_hung:
         yield problem("hangs", "has neither trained nor ended")
     elif job.run == "evaluation":
-        return
+        if not job.has_succeeded and job.reports:  # a damaged rescue may be refused before the script starts
+            yield problem("fails", f"has ended with {job.codes}")
     elif program.has("bug") and job.has_succeeded:
         yield problem("hides a bug", "has succeeded, although the program fails without us")
     elif program.has("bug") and rounds > len(job.happenings) + ROUNDS_OF_A_BUG:
         yield problem("repeats a bug", f"has taken {rounds} rounds")
     elif not program.has("bug") and not job.has_succeeded and not was_ended:
         yield problem("fails", f"has ended with {job.codes}, after {job.acts}")
+    elif not program.has("bug") and rounds > len(job.happenings) + ROUNDS_WITHOUT_EVENTS:
+        yield problem("restarts", f"has taken {rounds} rounds for {len(job.happenings)} events")

@@ -54,6 +54,7 @@ def verdict_of(reports, kind="last_restart_fails", stated=STATED, **fields):
         (end(files={"final.pt": ["other"]}), ["files"]),
         (end(files={"final.pt": ["right"], "step10.pt": ["old"]}), ["further files"]),
         ([], ["no result"]),
+        (end(("right",)), ["no result"]),
     ],
 )
 def test_a_success_has_the_result_of_the_plain_run(result, rules):
@@ -64,11 +65,12 @@ def test_after_a_resize_the_samples_count_and_the_weights_do_not():
     line = "This epoch may repeat or leave out some samples"
 
     def resized(uses, console=""):
-        return verdict_of(steps(13, 36, world=1) + end(("other",), uses), console=console)
+        return verdict_of(steps(13, 36, world=1) + end(("other",), uses, world=1), console=console)
 
     assert resized(USES).rules == []
     assert resized([1, 3, *USES[2:]]).rules == ["other samples"]
     assert resized([1, 3, *USES[2:]], line).excuses == ["resized epoch"]
+    assert resized([0, 4] * 36, line).rules == ["samples"]
     assert resized([1] * 72, line).rules == ["samples"]
 
 
@@ -82,6 +84,14 @@ def test_the_own_resume_is_a_reference_only_for_a_job_that_went_back_to_it():
 def test_no_more_steps_are_repeated_than_stated(kind, first):
     assert verdict_of(steps(first, 36) + end(), kind).rules == []
     assert verdict_of(steps(first - 1, 36) + end(), kind).rules == ["repeats"]
+
+
+def test_an_empty_status_does_not_excuse_the_loss_of_all_steps():
+    assert verdict_of(steps(1, 36) + end(), stated=Statement()).rules == ["repeats"]
+
+
+def test_each_restart_needs_an_event():
+    assert verdict_of(steps(13, 36, round=3) + end(round=3)).rules == ["restarts"]
 
 
 def test_a_run_does_not_get_steps_that_it_has_not_trained():
