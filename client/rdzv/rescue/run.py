@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -43,7 +43,7 @@ from rdzv.rescue.guards.reductions import Reductions, Replication
 from rdzv.rescue.guards.replicas import ReplicaVote
 from rdzv.rescue.identity import fingerprints
 from rdzv.rescue.identity.record import Record
-from rdzv.rescue.process import dated_folders, parameters, removals, signal_flags
+from rdzv.rescue.process import dated_folders, parameters, signal_flags
 from rdzv.rescue.process.watch import ProcessWatch
 from rdzv.rescue.replica_groups import Ballot
 from rdzv.rescue.restore import ResumedStep
@@ -120,7 +120,6 @@ class Run:
         self._is_apart = False
         self._vote = ReplicaVote()
         self._reductions = Reductions()
-        self._repeats = ExitStack()  # the hooks for repeated steps
         self._saved_replication = Replication.UNKNOWN
         self._dated: list[dated_folders.Dated] = []
         self._processes, self._job = ProcessStates(), job.present()
@@ -281,8 +280,6 @@ class Run:
             is_after_gap=self.resumed is not None and self.resumed.unsaved_steps > 0,
         )
         self._guard = NonFiniteGuard(guarded)
-        if (saved := self.resumed) is not None and not saved.has_old_format:
-            removals.allow_repeats(self._repeats, step, saved.step + saved.unsaved_steps, saved.row.state or b"")
         return self._guard
 
     def check_weights(self) -> None:
@@ -414,7 +411,6 @@ class Run:
             self.record.end(SHARDED if shards.is_sharded(found) else fingerprints.of_weights(found.values()))
 
     def close(self) -> None:
-        self._repeats.close()
         self._set_resting(False)
         self.compare_skipped()
         self.check.close()

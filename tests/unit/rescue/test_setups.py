@@ -1,8 +1,6 @@
 """A restart whose set-up differs a little continues its training, with all that the steps have changed."""
 
 import importlib
-import os
-import shutil
 import sys
 from itertools import count
 from pathlib import Path
@@ -214,23 +212,9 @@ def test_an_error_of_the_data_during_a_restore_keeps_the_rescue(job):
     assert not job.said("unfit")
 
 
-@pytest.mark.parametrize(
-    ("train", "make", "remove"),
-    [
-        (loop, Path.touch, lambda path: path.unlink()),
-        (trainer, Path.mkdir, lambda path: shutil.rmtree(str(path))),
-        (lightning, Path.touch, lambda path: os.remove(str(path))),
-    ],
-)
-def test_only_a_repeated_step_may_remove_a_file_that_is_gone(job, caplog, train, make, remove):
-    def rotate(script):
-        if script.state.step == 2:
-            make(Path("old-weights"))
-        if script.state.step in (8, 25):
-            remove(Path("old-weights" if script.state.step == 8 else "misspelt"))
+def test_a_resumed_script_finds_no_trigger_file_that_was_never_there(job):
+    def poll(_):
+        with pytest.raises(FileNotFoundError):
+            Path("STOP").unlink()
 
-    job.fail(lambda script: train(script, rotate), Script(("begin", 10)))
-    with pytest.raises(FileNotFoundError, match="misspelt"):
-        train(Script(), rotate)
-    assert resumed_steps(caplog) == [4]
-    assert "a file that is gone already" in caplog.text
+    job.resume(lambda script: loop(script, poll), ("begin", 10))

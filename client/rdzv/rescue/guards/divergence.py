@@ -16,7 +16,6 @@ import torch
 from rdzv.compat import audit, frames, library_private
 from rdzv.rescue import launcher_link
 from rdzv.rescue.guards import last_weights, late_checks
-from rdzv.rescue.process import removals
 from rdzv.rescue.torch_hooks import AllThreadHooks
 from rdzv.state import finite, tensors
 from rendezvousd.common.vitals import GRADIENTS
@@ -113,7 +112,7 @@ def _is_mask(weight: torch.Tensor) -> bool:
 def _is_of_script() -> bool:
     """Return whether the script or one of its libraries has begun the present write."""
     for frame in frames.stack():
-        if (module := str(frames.module_of(frame))) not in (__name__, removals.__name__, AllThreadHooks.__module__):
+        if (module := str(frames.module_of(frame))) not in (__name__, AllThreadHooks.__module__):
             if (package := module.partition(".")[0]) in _NO_CHECKPOINTS:
                 return False
             if package not in sys.stdlib_module_names:

@@ -1,4 +1,4 @@
-"""Name or repair what belongs to one process and goes wrong in the next.
+"""Name what belongs to one process and goes wrong in the next. Only dated folders are put back.
 
 watch.py        when to look, and the lines, each once in a job
 open_files.py   flushes the files that the script keeps open, and finds those that it has emptied
@@ -6,7 +6,6 @@ sources.py      the source code of the script's running functions
 headers.py      finds files that the script empties at its start, and opens again for each row
 timers.py       finds readings of a monotonic clock on which the script's decisions depend
 parameters.py   finds parameters that a step has replaced
-removals.py     lets a repeated step remove a file again
 dated_folders.py  gives a resumed script its first output folder
 signal_flags.py finds the flags of its handler of SIGTERM, which a resume clears
 

@@ -336,7 +336,6 @@ class LoopRun(run.Run):
         """The script has left its loop. Its last boundary stays in the slots until another training needs them."""
         self._set_resting(False)
         self._guard = None  # it has the model
-        self._repeats.close()
         if not has_run_out and self._leaves_for_stop():
             self.record = Record(None)  # the training has not ended
         self._flags = []
