@@ -25,6 +25,7 @@ from rdzv.page.layout import Sigterm, Word
 F = TypeVar("F", bound=Callable[[], object])
 
 NAP_S = 0.0005  # while the launchers agree, which takes some milliseconds
+REGULAR_STEPS = 3  # in a row with a call, after which the next step is expected to have one too
 
 # plain numbers, because an enum's members take longer to use as an index
 _CALL: Final = int(Word.CALL)
@@ -138,6 +139,22 @@ class StopCaller:
     def __init__(self, earlier: int) -> None:
         """`earlier`: the calls that are not of this training."""
         self._made = earlier
+        self._step: int | None = None
+        self._script_calls = 0  # up to that step
+        self._steps_with_call = 0  # in a row
+
+    @property
+    def script_asks_each_step(self) -> bool:
+        """Whether a stop that is put off would come within one step. It is the same on all ranks."""
+        return self._steps_with_call >= REGULAR_STEPS
+
+    def note_step(self, step: int) -> None:
+        """Record whether the script has made a call since the last step. All ranks call this at the same place."""
+        if step != self._step:
+            script_calls = calls() - self._made
+            self._steps_with_call = self._steps_with_call + 1 if script_calls > self._script_calls else 0
+            self._script_calls = script_calls
+            self._step = step
 
     def should_stop(self) -> bool:
         if calls() != self._made:

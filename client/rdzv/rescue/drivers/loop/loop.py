@@ -599,7 +599,7 @@ class ResumableLoop:
             if steps.has_stepped:
                 self._save_after_body()
                 return False
-            return self.run.save_for_script(may_put_off=True)
+            return self.run.save_for_script(may_put_off=self.run.stops.script_asks_each_step)
 
     def _save_at_exit(self) -> None:
         """The same when the script leaves its pass for its own handler of SIGTERM."""
@@ -645,6 +645,7 @@ class ResumableLoop:
             self.run.submit()
 
     def _end_body(self, present: Pass) -> None:
+        self.run.stops.note_step(self.steps.count)
         self.steps.is_in_body = False
         if isinstance(resumer := self.resumer, V05LoopResumer) and resumer.end_body(present.index - 1):
             self._arrive()

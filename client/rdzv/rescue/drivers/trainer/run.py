@@ -125,6 +125,7 @@ class TrainerRun(Run):
         self._has_tried_slots = False
         self._is_unreduced = False  # DDP has not finished the reduction of a step
         self._put_off_calls = 0
+        self._stop_due_at: int | None = None  # the last finished step when the script's stop was first due
         self._finished = 0  # the step of the last update
         self._step, self._batch = 0, ""  # as `begin_step` has got them
         self._guards, self._skipping = ExitStack(), ExitStack()  # until the end; until the first step
@@ -263,6 +264,7 @@ class TrainerRun(Run):
         self._has_skipped = self._is_in_gap
         self._uncompared += 1
         self._finished = step
+        self.stops.note_step(step)
         self.files.note_update(step)
         if self._is_in_gap:
             self._end_skipped_update(step)
@@ -402,6 +404,10 @@ class TrainerRun(Run):
         if not (isinstance(store, SlotStore) and store.is_armed and self._has_skipped):
             return False
         self._is_requested = True
+        if self._stop_due_at is None:
+            self._stop_due_at = self._finished
+        if self._finished != self._stop_due_at or not self.stops.script_asks_each_step:
+            return False
         self._put_off_calls += 1
         return store.keeper.voter.plan.has_short_steps and self._put_off_calls <= PUT_OFF_CALLS
 

@@ -1,5 +1,6 @@
 """A script stops by itself, and resumes from its own checkpoint. Weights and data come from one step."""
 
+import importlib
 import os
 import signal
 import sys
@@ -141,6 +142,31 @@ def in_callback(script):
 def test_an_own_stop_saves_its_step_if_that_is_finished(job, caplog, train, stop, saved):
     job.resume(as_round(train), stop)
     assert resumed_steps(caplog) == [saved]
+
+
+def before_each_step(script, ask):
+    for _ in rdzv.batches(script.state, range(STEPS)):
+        ask(script)
+        script.learn(torch.rand(2, 4))
+
+
+@pytest.mark.parametrize(
+    ("train", "has_our_call", "last"),
+    [(before_each_step, False, 18), (lightning, False, 18), (lightning, True, 19), (trainer, True, 19)],
+)
+@pytest.mark.parametrize("period", [2, 18])
+def test_a_script_that_seldom_asks_stops_within_one_step(job, monkeypatch, train, has_our_call, last, period):
+    if train is lightning and not has_our_call:
+        importlib.import_module("pytorch_lightning")  # the integration uses the package that is loaded
+        monkeypatch.setattr("rdzv.integrations.lightning.should_stop", lambda: False)
+
+    def ask(script):
+        if script.state.step % period == 0:
+            in_callback(script)
+
+    stopped = Script(("notice", 18))
+    job.fail(as_round(lambda script: train(script, ask)), stopped)
+    assert stopped.state.step == last
 
 
 def test_a_survivor_writes_the_step_of_a_callback_that_leaves(job, caplog):
