@@ -1,19 +1,21 @@
 """A script with several trainings in one folder keeps the result of each, and the newest step of the last one."""
 
+import errno
 import os
 import shutil
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
 
 import rdzv
-from rdzv.rescue.drivers.trainer import files
+from rdzv.rescue.drivers.trainer import checkpoints, files
 from rdzv.rescue.drivers.trainer.run import TrainerRun
 from rdzv.rescue.identity import proofs
 from tests.unit.rescue.gaps import Model, resumed_steps, rows
-from tests.unit.rescue.loop_job import Notes
+from tests.unit.rescue.loop_job import Notes, Script
 
 pytestmark = [
     pytest.mark.xdist_group("optimizers"),
@@ -135,6 +137,35 @@ def test_a_path_is_no_proof_after_a_stage_has_been_trained_again(job, caplog, st
     resume_stages(job, with_best, between=partial(remove_kept, "*.end"), starts_afresh=True)
     assert caplog.text.count("checkpoint-8, has been replaced since") == 2
     assert "resuming from" not in caplog.text
+
+
+@pytest.mark.parametrize("why", ["would take the room", "No space left"])
+def test_an_end_that_does_not_fit_leaves_no_file(job, caplog, monkeypatch, why):
+    if why == "No space left":
+        monkeypatch.setattr(files, "flush", Mock(side_effect=OSError(errno.ENOSPC, why)))
+    else:
+        monkeypatch.setattr(checkpoints, "room_needed", lambda size: size << 60)
+
+    def stages(script):
+        for stage in range(2):
+            lightning(script, stage, lambda step: step == STEPS)
+
+    job.fail(stages, Script(("begin", STEPS + 2)))
+    assert why in caplog.text
+    assert not list(Path().rglob("*.end*"))
+
+
+@pytest.mark.parametrize("has_all_weights", [False, True])
+@pytest.mark.parametrize("loaded", [None, "checkpoint-8"])
+def test_a_rank_waits_for_the_end_of_rank_0_whatever_it_has_loaded(monkeypatch, has_all_weights, loaded):
+    writing = [True, True, False]
+    votes = writing if has_all_weights else [True, False, *writing]  # rank 0 has loaded a model, which is small
+    ranks = Mock(any=Mock(side_effect=votes))
+    monkeypatch.setattr(files, "Exchange", lambda: ranks)
+    own = files.TrainerFiles(Mock(record=Mock(is_kept=False)), ranks)
+    own.note_finish(STEPS, has_all_weights=has_all_weights)
+    own.keep_end({}, loaded=loaded)
+    assert ranks.any.call_count == len(votes)
 
 
 def test_a_proof_outlives_a_copy_and_a_removed_file_but_no_other_content(tmp_path):

@@ -6,9 +6,11 @@ import os
 import shutil
 import threading
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from rdzv.compat.swallowed import suppress
 from rdzv.publishing import flush
 from rdzv.rescue import launcher_link
 from rdzv.rescue.catalogue.core.retention import room_needed
@@ -18,6 +20,7 @@ from rdzv.rescue.identity.record import Best, Record, best_in
 from rdzv.state import meanwhile
 from rdzv.state.errors import Refused, reason
 
+END_NOT_SAVED = "cannot save the end of this training: {}"
 _NO_WEIGHTS = ("optimizer", "rng_state")  # these begin the names of entries in a checkpoint
 
 
@@ -62,19 +65,31 @@ def weight_bytes(checkpoint: str) -> int:
 
 def copy_best(best: Best, folder: Folder) -> None:
     """Copy the weights of a checkpoint to NAME.best, or print why not. Call this inside `meanwhile.voting`."""
-    temporary = folder.file(".best.new")
+    write_end(folder, ".best", partial(_copy, best))
 
-    def copy() -> None:
+
+def write_end(folder: Folder, ending: str, write: Callable[[Path], None]) -> None:
+    """Publish the file or folder that `write` makes, or print why not. Call this inside `meanwhile.voting`."""
+    temporary = folder.file(f"{ending}.new")
+
+    def publish() -> None:
         try:
-            _copy(best, temporary)
-            temporary.replace(folder.file(".best"))
-        except (OSError, Refused) as error:
-            shutil.rmtree(temporary, ignore_errors=True)
-            launcher_link.log_on_rank_0(f"cannot save the end of this training: {reason(error)}")
+            write(temporary)
+            temporary.replace(folder.file(ending))
+        except (OSError, RuntimeError, Refused) as error:
+            with suppress(OSError):
+                remove(temporary)
+            launcher_link.log_on_rank_0(END_NOT_SAVED.format(reason(error)))
 
-    thread = threading.Thread(target=copy, name="rdzv-best-model", daemon=True)
+    thread = threading.Thread(target=publish, name="rdzv-end", daemon=True)
     thread.start()
     meanwhile.join(thread)
+
+
+def require_room(target: Path, size: int, subject: str) -> None:
+    """Raises Refused if this many bytes would leave too few for the script."""
+    if shutil.disk_usage(target.parent).free < room_needed(size):
+        raise Refused(f"a copy of {subject} would take the room of checkpoints")
 
 
 def _copy(best: Best, target: Path) -> None:
@@ -82,8 +97,7 @@ def _copy(best: Best, target: Path) -> None:
     files = _weights_in(Path(best.path))
     if not files or proofs.is_replaced(best.path, best.proof):
         raise Refused(f"{best.path} has been replaced")
-    if shutil.disk_usage(target.parent).free < room_needed(weight_bytes(best.path)):
-        raise Refused(f"a copy of {best.path} would take the room of checkpoints")
+    require_room(target, weight_bytes(best.path), best.path)
     for file in files:
         copied = target / file.relative_to(best.path)
         copied.parent.mkdir(parents=True, exist_ok=True)

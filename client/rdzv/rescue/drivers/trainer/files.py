@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -42,6 +43,7 @@ class TrainerFiles:
         self._run = run
         self._ranks = ranks
         self._was_copied = False
+        self._was_armed = False
         self._has_all_weights = True  # each rank
         self._has_ended_in_gap = False
         # While this round repeats a training that had ended:
@@ -86,7 +88,7 @@ class TrainerFiles:
         return self._run.record.begun_since(step)
 
     def keep_end(self, results: dict[str, Any], *, loaded: str | None) -> None:
-        """The loaded weights are kept, because a later training may replace their checkpoint."""
+        """All ranks call this. The loaded weights are kept, because a later training may replace their checkpoint."""
         run = self._run
         if loaded is not None and self._end is None and run.record.is_kept:
             run.record.update(loaded=[os.path.abspath(loaded), candidates.written_ns_of(loaded)], results=results)
@@ -94,16 +96,19 @@ class TrainerFiles:
             run.record_end()
         if not run.is_shared:
             return
-        if loaded is not None and not self._has_all_weights:
+        if not self._has_all_weights and self._ranks.any(loaded is not None):
             self._keep_best()
             return
+        if not self._was_armed:
+            return
         has_other_weights = loaded is not None or (self._has_ended_in_gap and self._has_all_weights)
-        if self.has_last_step and self._end is None and run.record.is_kept and (results or has_other_weights):
-            try:
-                self._write_end({"values": results, "weights": self._carried_weights() if has_other_weights else {}})
-            except (OSError, RuntimeError) as error:
-                launcher_link.log_on_rank_0(f"cannot save the end of this training: {reason(error)}")
-            run.make_room()
+        with meanwhile.voting(self._ranks.any):
+            if self.has_last_step and self._end is None and run.record.is_kept and (results or has_other_weights):
+                try:
+                    self._write_end(results, self._carried_weights() if has_other_weights else {})
+                except (OSError, RuntimeError) as error:
+                    launcher_link.log_on_rank_0(checkpoints.END_NOT_SAVED.format(reason(error)))
+                run.make_room()
 
     def restore_end(self, load: Callable[[str], None] | None = None) -> dict[str, Any]:
         assert self._end is not None
@@ -138,6 +143,7 @@ class TrainerFiles:
         self.checkpoints.settle(record)
         self.has_last_step = False
         self._was_copied = self._run.is_copied
+        self._was_armed = self._run.is_armed
         self._has_all_weights = has_all_weights
         self._run.record_end()
         record.update(last_step=step)
@@ -171,13 +177,17 @@ class TrainerFiles:
         else:
             copy()
 
-    def _write_end(self, end: dict[str, Any]) -> None:
+    def _write_end(self, results: dict[str, Any], weights: dict[str, Tensor]) -> None:
+        def write(target: Path) -> None:
+            size = sum(weight.numel() * weight.element_size() for weight in weights.values() if not weight.is_sparse)
+            checkpoints.require_room(target, size, "its weights")
+            torch.save({"values": results, "weights": weights}, target)
+            flush(target)
+
         folder = self.folder
         has_step = job.present().bucket or folder.file(".shards" if self._was_copied else ".pt").exists()
         if folder.is_of_this_round() and has_step:
-            torch.save(end, new := folder.file(".end.new"))
-            flush(new)
-            new.replace(folder.file(".end"))
+            checkpoints.write_end(folder, ".end", write)
 
     def _carried_weights(self) -> dict[str, Tensor]:
         model, graph = ModuleTensors(self._run.model), self._run.state.graph
