@@ -6,24 +6,49 @@ from collections.abc import Mapping
 from types import FrameType
 from typing import Any, TypeAlias
 
+from torch.utils import data
 from torch.utils.data import DataLoader, IterableDataset
 
 from rdzv.compat import frames
 from rdzv.compat.swallowed import suppress
 
-Outlines: TypeAlias = dict[str, list[Any]]  # the numbers of samples and of batches of each loader, by its name
+Outlines: TypeAlias = dict[str, list[Any]]  # the number of samples and `_batches_of` each loader, by its name
+
+_STOCK_SAMPLERS: tuple[type, ...] = (
+    list,
+    tuple,
+    range,
+    data.DistributedSampler,
+    data.RandomSampler,
+    data.SequentialSampler,
+    data.SubsetRandomSampler,
+    data.WeightedRandomSampler,
+)
 
 
 def outlines(frame: FrameType, iterable: object) -> Outlines:
     """Describe the outermost iterable, the loaders among the variables of the loop's function, and those of `self`."""
-    variables = dict(frames.locals_of(frame))
-    members = {f"self.{name}": value for name, value in getattr(variables.get("self"), "__dict__", {}).items()}
+    local = frames.locals_of(frame)
+    variables = dict(local)
+    if frames.is_function(frame):
+        frames.release_locals(local)
+    with suppress(Exception):  # a proxy may raise for any attribute
+        variables |= {f"self.{name}": value for name, value in getattr(variables.get("self"), "__dict__", {}).items()}
     found: Outlines = {"": [None, len(iterable)]} if isinstance(iterable, list | tuple) else {}
-    for name, value in (variables | members | {"": iterable}).items():
-        if isinstance(value, DataLoader) and not isinstance(value.dataset, IterableDataset):
-            with suppress(Exception):  # a data set may have any `__len__`
-                found[name] = [len(value.dataset), len(value)]
+    for name, value in (variables | {"": iterable}).items():
+        with suppress(Exception):  # also in `isinstance`, and a data set may have any `__len__`
+            if isinstance(value, DataLoader) and not isinstance(value.dataset, IterableDataset):
+                found[name] = [len(value.dataset), _batches_of(value)]
     return found
+
+
+def _batches_of(loader: DataLoader[Any]) -> int | str:
+    """Return the number of batches, or the class of a custom sampler: its `__len__` may shuffle or communicate."""
+    batches: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    sampler: object = batches
+    while type(sampler) is data.BatchSampler:
+        sampler = sampler.sampler
+    return len(batches) if type(sampler) in _STOCK_SAMPLERS else type(sampler).__name__
 
 
 def differ(saved: Mapping[str, list[Any]], present: Outlines, *, is_resized: bool) -> bool:

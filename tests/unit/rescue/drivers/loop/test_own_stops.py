@@ -4,6 +4,7 @@ import importlib
 import os
 import signal
 import sys
+import weakref
 from collections import defaultdict
 from functools import partial
 from types import SimpleNamespace
@@ -17,6 +18,7 @@ from rdzv import stopping
 from rdzv.page.layout import Sigterm, Word
 from rdzv.rescue.catalogue.core import requests
 from rdzv.rescue.drivers import meeting
+from rdzv.rescue.drivers.loop import loaders
 from rdzv.rescue.drivers.loop.place import Cut, Loaded, LoopPlace, Repetition, is_later
 from rdzv.rescue.process import signal_flags
 from rdzv.rescue.stores.slots import plan
@@ -265,3 +267,21 @@ def test_the_same_holds_for_the_checkpoint_of_a_trainer(is_exact, is_finite, win
 @pytest.mark.parametrize(("length", "steps", "index"), [(200, 10, 160), (60, 10, 20), (40, 0, 0), (30, 10, 10)])
 def test_a_resized_pass_that_begins_at_the_checkpoint_leaves_out_no_batch(length, steps, index):
     assert LoopPlace(index=80, length=100).index_at(length, (2, 1), Cut(steps, has_other_data=False)) == index
+
+
+def test_an_outline_calls_no_custom_sampler_and_keeps_no_variable():
+    class Shuffling(torch.utils.data.SequentialSampler):
+        def __len__(self):
+            pytest.fail("the script has not asked for this length")
+
+    def train(self, custom, stock):
+        weights = torch.zeros(1)
+        reference = weakref.ref(weights)
+        found = loaders.outlines(sys._getframe(), range(3))
+        del weights
+        assert reference() is None or sys.gettrace()
+        return found
+
+    dead = weakref.proxy(set())
+    found = train(dead, DataLoader(range(8), 2, sampler=Shuffling(range(8))), DataLoader(range(8), 2, shuffle=True))
+    assert found == {"custom": [8, "Shuffling"], "stock": [8, 4]}
