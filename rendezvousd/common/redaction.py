@@ -39,8 +39,10 @@ _ALWAYS = re.compile(
     r"|(?:^|_)(?:api|access|auth|hf|hub)_?tokens?(?:_|$)"
 )
 _PASS = re.compile(r"(?:._|^db|^pg)pass$")
-_PASS_OF_TRAINING = re.compile(r"(?:^|_)(?:forward|backward|first|second|single|one|two|multi|per|low|high|band)_pass$")
-_TOKEN = re.compile(r"token_?\d*$")
+_PASS_OF_TRAINING = re.compile(
+    r"(?:^|_)(?:forward|backward|first|second|single|one|two|multi|num|per|low|high|band)_pass$"
+)
+_TOKEN = re.compile(r"token_?(?:\d*|value|str|string)$|(?:github|gitlab|gh|slack|bot|session)_token_")
 _TOKEN_OF_TEXT = re.compile(
     r"(?:^|_)(?:eos|bos|eod|eot|pad|unk|mask|sep|cls|start|end|stop|special|image|patch|per"
     r"|placeholder|initializer)_token"

@@ -114,3 +114,8 @@ def test_variables_are_known_by_the_same_names():
 def test_the_page_has_no_secret_and_keeps_its_links():
     page = shown.encode({"job": {"id": "hf_llama3finetune", "cause": "403 for https://me:made-up@data.invalid"}})
     assert page == b'{"job":{"id":"hf_llama3finetune","cause":"403 for https://[removed]@data.invalid"}}'
+
+
+def test_a_token_whose_name_goes_on_is_removed():
+    assert without_secrets("--token_value=abcdefgh12 --num_pass 3") == "--token_value=[removed] --num_pass 3"
+    assert secret_values({"GITHUB_TOKEN_RO": "abc-def-ghi"}) == ["abc-def-ghi"]
