@@ -45,6 +45,7 @@ OTHERS |= {"only", "profile", "program", "side", "period", "plot", "sharding", "
 OTHERS |= {"release", "scale", "steps", "short", "seed"}
 OTHERS |= {"torchft", "min-replicas", "join-timeout-ms"}  # the last two are of its Lighthouse
 OTHERS |= {"resume", "config-path"}  # of detectron2 and lerobot
+OTHERS |= {"shm-size"}  # of Docker
 OPTION = re.compile(r"(?<![\w#-])--([a-z][a-z_-]*[a-z])")
 TEXTS = (*PAGES, "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "tests/README.md")
 LINK = re.compile(r"\]\(([^)#]*)(?:#([^)]*))?\)")

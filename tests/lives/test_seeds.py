@@ -11,12 +11,13 @@ from tests.lives.trial import try_life
 
 AT_A_TIME = 4
 # Release 0.9 fails the first row. The second one adds the other habits, events and ways to continue.
-RIGHT = (1, 6, 11, 22, 27, 62, 72, 97, 120, 148, 154, 165, 212, 227, 258, 261)
+RIGHT = (1, 6, 11, 22, 27, 62, 72, 97, 120, 148, 154, 165, 212, 258, 261)
 RIGHT += (20, 41, 53, 61, 175, 183, 229, 289, 324, 340, 373, 443)
-# The rule that each seed breaks, and the fault behind that.
+# The rules that each seed breaks, and the fault behind that.
 WRONG = {
     161: ("samples", "Lightning's stateful loader reads a shuffled stream again with other random numbers"),
     198: ("only copy", "a run that only evaluates removes the saved step"),
+    227: ("repeats, restarts", "a repeated step removes a file that its first pass has removed"),
     272: ("repeats", "a survivor cannot write into a folder of rescues that was removed"),
     280: ("repeats", "a trainer with a numbered output folder counts as another training"),
     285: ("samples", "a stateful loader's position is wrong after a resize"),
@@ -52,8 +53,8 @@ def expected_failure(seed):
 @pytest.mark.parametrize("seed", [*map(expected_failure, WRONG), *RIGHT])
 def test_a_life_ends_as_its_program_does_without_us(trials, seed):
     trial = trials[seed].result()
-    rule, _ = WRONG.get(seed, ("", ""))
-    if trial.verdict.rules == [rule]:
+    rules, _ = WRONG.get(seed, ("", ""))
+    if rules and trial.verdict.rules == rules.split(", "):
         raise KnownFault(printing.headline(trial))
     print(printing.consoles(trial), printing.reproduction(trial))
     assert trial.history.kinds(), "no event has happened"

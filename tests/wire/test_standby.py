@@ -20,6 +20,7 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon import DaemonProcess, daemon
 from tests.e2e.harness import until
 from tests.etcd import STEADY_LEADER, connected, etcd
+from tests.in_thread import in_thread
 from tests.wire.ctl import started
 from tests.wire.node import cast
 
@@ -101,14 +102,17 @@ def test_only_the_leader_serves_and_a_standby_is_alive(tmp_path: Path) -> None:
 
 def test_a_leader_whose_late_write_is_refused_ends_its_streams_and_leads_again(tmp_path: Path) -> None:
     async def watch_and_depose(stack: contextlib.ExitStack) -> tuple[Any, Any]:
-        """The node stays until the key is removed, so that the write of its loss is late."""
+        """The node stays until the key is removed, so the write of its loss is late. Its peer rules out a reset."""
         async with cast(served.endpoint) as make:
-            await started(make("job", "a", "1"))
+            leaving = make("job", "a", "2")
+            await started(leaving, make("job", "b", "2"))
             follow, job = pb.WatchEventsRequest(follow=True), pb.GetJobRequest(run_id="job")
             following = stack.enter_context(stream(served, "WatchEvents", follow, pb.JobEvent))
             watching = stack.enter_context(stream(served, "WatchJob", job, pb.JobView))
             next(following), next(watching)
             await depose(cluster.access())
+            await leaving.close()
+            await in_thread(until, lambda: "its late write was refused" in served.text(), "the lost node was written")
         return following, watching
 
     with etcd(tmp_path) as cluster:
@@ -117,7 +121,6 @@ def test_a_leader_whose_late_write_is_refused_ends_its_streams_and_leads_again(t
             until(lambda: health(served)[0] == SERVING, "the daemon leads")
             with contextlib.ExitStack() as stack:
                 following, watching = asyncio.run(watch_and_depose(stack))
-                until(lambda: "its late write was refused" in served.text(), "the lost node was written")
                 assert "has stopped serving" in why_it_ends(following)
                 assert why_it_ends(watching)
             until(lambda: served.text().count("serves on") == 2, "it is elected again")

@@ -212,7 +212,7 @@ class Run:
 
     def _resume_setup(self) -> None:
         """Take over what the saved step knows of the set-up, before any object is followed."""
-        if (saved := self.resumed) is not None and not saved.has_old_format:
+        if (saved := self.resumed) is not None and not saved.has_old_format and saved.row.state is not None:
             with self.restoring():
                 small = saved.row.small()
                 self._saved_replication = Replication(small.get("replication", Replication.UNKNOWN))

@@ -42,7 +42,7 @@ def test_a_table_that_is_too_large_without_them_is_refused(monkeypatch):
 
 @pytest.mark.parametrize(
     ("byte", "error", "text"),
-    [(8, Refused, "versions 5 to 6"), (11, dist.DistBackendError, "aborted"), (30, Refused, "not arrived whole")],
+    [(8, Refused, "versions 6 to 7"), (11, dist.DistBackendError, "aborted"), (30, Refused, "not arrived whole")],
 )
 def test_a_row_of_another_version_or_exchange_is_not_used(monkeypatch, byte, error, text):
     Crowd(monkeypatch, 3, lambda table: table[2, byte].add_(1))

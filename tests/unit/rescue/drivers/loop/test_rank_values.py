@@ -11,7 +11,7 @@ import rdzv
 from rdzv.declared import State
 from rdzv.inprocess import channel, meeting
 from rdzv.inprocess.tracked_state import tracker_of
-from rdzv.node.launcher.watch import evidence
+from rdzv.node.launcher.watch import recorder
 from rdzv.secondary import looks_like_victim
 from rendezvousd.common.model import COLLECTIVE_FILES
 from tests.unit.inprocess.thread_ranks import Threads
@@ -139,7 +139,7 @@ def test_a_rank_that_is_late_for_a_step_keeps_its_copies(monkeypatch, caplog):
 
 def test_the_report_of_a_hang_ignores_the_channel_and_counts_a_wait_in_it():
     beat = {"process_group": ["", ""], "collective_seq_id": 9, "profiling_name": "gloo:all_gather", "retired": False}
-    assert evidence.last_collectives({"entries": [{**beat, "state": "scheduled"}]}) == ()
+    assert recorder.last_collectives({"entries": [{**beat, "state": "scheduled"}]}) == ()
     assert any(file in f"{channel.__file__}:1" for file in COLLECTIVE_FILES)
 
 
