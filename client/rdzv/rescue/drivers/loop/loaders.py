@@ -45,7 +45,7 @@ def outlines(frame: FrameType, iterable: object) -> Outlines:
 def _batches_of(loader: DataLoader[Any]) -> int | str:
     """Return the number of batches, or the class of a custom sampler: its `__len__` may shuffle or communicate."""
     batches: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-    sampler: object = batches
+    sampler: Any = batches
     while type(sampler) is data.BatchSampler:
         sampler = sampler.sampler
     return len(batches) if type(sampler) in _STOCK_SAMPLERS else type(sampler).__name__
