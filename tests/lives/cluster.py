@@ -119,4 +119,5 @@ def _statement(progress):
     if not progress.HasField("risk"):
         return Statement()
     worker, host = (None if loss.to_checkpoint else loss.steps for loss in (progress.risk.worker, progress.risk.host))
-    return Statement(worker, host, progress.snapshots.in_folder if progress.HasField("snapshots") else None)
+    written_step = progress.snapshots.in_folder if progress.HasField("snapshots") else None
+    return Statement(worker, host, written_step, progress.snapshots.in_memory)

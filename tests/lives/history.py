@@ -30,6 +30,7 @@ class Statement:
     worker: int | None = None
     host: int | None = None
     written_step: int | None = None  # None: the job makes no snapshots
+    memory_step: int = 0  # of the snapshot that the status names
 
 
 @dataclass

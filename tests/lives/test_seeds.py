@@ -11,7 +11,7 @@ from tests.lives.trial import try_life
 
 AT_A_TIME = 4
 # Release 0.9 fails the first row. The second one adds the other habits, events and ways to continue.
-RIGHT = (1, 6, 11, 22, 27, 62, 72, 97, 120, 148, 154, 165, 212, 258, 261)
+RIGHT = (1, 6, 11, 22, 27, 62, 72, 97, 120, 148, 154, 165, 212, 258, 261, 335)
 RIGHT += (20, 41, 53, 61, 175, 183, 229, 289, 324, 340, 373, 443)
 # The rules that each seed breaks, and the fault behind that.
 WRONG = {
@@ -23,7 +23,6 @@ WRONG = {
     285: ("samples", "a stateful loader's position is wrong after a resize"),
     294: ("repeats", "a finished stage of FSDP2 counts as another training after a resize"),
     329: ("values", "a loop's finished fold loads the best model of the next fold"),
-    335: ("samples", "a resize skips batches of a loader that the script has made over the rest of its data"),
     389: ("samples", "a stateful loader counts the batches twice that it has read again"),
     402: ("no result", "a run that only evaluates finishes the chain"),
 }

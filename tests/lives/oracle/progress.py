@@ -72,6 +72,9 @@ def kept_step(happening):
     if cost is None:
         # The status may be empty. The manual still promises that a worker's death leaves one of the first steps.
         return 2 if kind not in OF_HOSTS and step > FIRST_STEPS else 0
+    if stated.memory_step and stated.worker:
+        # The status names its snapshot exactly, and only estimates the steps since then.
+        step = min(step, stated.memory_step + stated.worker + 1)
     # The status counts a step from its vote on, and the script from its first line.
     return step - cost - (0 if stated.written_step is None else 1)
 

@@ -86,6 +86,12 @@ def test_no_more_steps_are_repeated_than_stated(kind, first):
     assert verdict_of(steps(first - 1, 36) + end(), kind).rules == ["repeats"]
 
 
+def test_a_job_may_go_back_to_the_snapshot_that_its_status_names():
+    stated = Statement(worker=3, written_step=2, memory_step=8)
+    assert verdict_of(steps(9, 36) + end(), stated=stated).rules == []
+    assert verdict_of(steps(8, 36) + end(), stated=stated).rules == ["repeats"]
+
+
 def test_an_empty_status_does_not_excuse_the_loss_of_all_steps():
     assert verdict_of(steps(1, 36) + end(), stated=Statement()).rules == ["repeats"]
 
