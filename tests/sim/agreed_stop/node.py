@@ -46,7 +46,9 @@ class Worker:
         self.view, self.launchers_view = View(page, world.give_way), View(page, world.give_way)
         self._world, self._node = world, node
         space = {**vars(stopping), "time": SimpleNamespace(sleep=self._nap)}
-        space["_state"] = SimpleNamespace(words=self.view, has_handed_over=False, stopped=False, callbacks=[])
+        space["_state"] = stopping._State()
+        space["_state"].words = self.view
+        space["_stop"] = with_globals(stopping._stop, space)
         space["_answer"] = with_globals(stopping._answer, space)
         self._should_stop: Callable[[], bool] = with_globals(stopping.should_stop, space)
         self._process = greenlet(self._train)
