@@ -145,7 +145,8 @@ def last_collectives(*traces: Trace) -> tuple[Collective, ...]:
         for entry in trace.get("entries", ()):
             # gloo's entries stay "scheduled" for ever
             pending = not entry["retired"] and entry["state"] != "completed"
-            group, backend = str(entry["process_group"][0]), str(entry["profiling_name"]).partition(":")[0]
+            group = str(entry["process_group"][0])
+            backend = str(entry["profiling_name"]).partition(":")[0]
             if not group:  # the channel of `world.step()`, in which a rank that hangs takes part too
                 continue
             if entry.get("is_p2p"):
