@@ -10,7 +10,7 @@ from rendezvousd.common.exit_codes import USAGE
 from rendezvousd.common.model import NO_ROUND, Grow, RoundUid, WaitReason
 from rendezvousd.core.command import NOT_RUN, was_run
 from rendezvousd.core.model import Departure, Ending, Job, Node, NodeUid, Round, Seat
-from rendezvousd.core.rules import ending, growth, peers, recover, sealing, silence, worker_lease
+from rendezvousd.core.rules import ending, growth, peers, recover, rescue, sealing, silence, worker_lease
 from rendezvousd.core.rules.admit import DAEMON
 
 
@@ -85,11 +85,15 @@ def _until(reason: WaitReason, due_at: float | None, now: float) -> Waiting:
     return Waiting(reason, None if due_at is None else max(0.0, due_at - now))
 
 
-def urgent(job: Job) -> object:
+def urgent(job: Job, *, is_large: bool = False) -> object:
     """Return a value that changes whenever all nodes must be notified at once.
 
-    Other changes (a countdown, the explanation, a root cause) are sent with the next answer to a heartbeat.
+    Other changes (a countdown, the explanation, a root cause) are sent with the next answer to a heartbeat. In a large
+    job, so is the choice of a rescue's writer, for which only that node waits.
     """
+    plan = job.work.rescue
+    if is_large:
+        plan = plan if plan is not None and plan.outcome and plan is rescue.plan_of(job) else None
     failure = job.round.cause.failure if job.round is not None and job.round.cause is not None else None
     return (
         job.uid,
@@ -98,7 +102,7 @@ def urgent(job: Job) -> object:
         hang_check(job),
         peers.wanted(job),
         job.work.change is not None,
-        job.work.rescue,
+        plan,
         job.work.retry_at,
         job.work.decisions.number,
         failure is not None and failure.likely_secondary,  # nodes delay their stop until a better cause is known

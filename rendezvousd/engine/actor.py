@@ -21,7 +21,7 @@ from rendezvousd.backends.base import Backend, Shared
 from rendezvousd.common import aio
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN, USAGE
 from rendezvousd.common.model import NO_ROUND, JobUid, Progress
-from rendezvousd.core.assignment import active_round_uid, urgent
+from rendezvousd.core.assignment import active_round_uid
 from rendezvousd.core.command import OTHER_COMMAND
 from rendezvousd.core.errors import BadRequest, NoRoom, NoSuchJob, NotLeader, RoundOver, StillLearning, StoreLost
 from rendezvousd.core.events import Event, NodeLost, NodeReported, StreamBroke, TimePassed
@@ -584,8 +584,7 @@ class Engine:
         self._lifetimes.job_changed(before, job)
         log_changes(job_entry, self._record(before, job, envelopes), self._clock.now())
         self._delivery.answer(job_entry, envelopes)
-        if before is None or urgent(before) != urgent(job):
-            self._delivery.send_to_all(job_entry)
+        self._delivery.announce(job_entry, before)
         for watcher in job_entry.watchers:
             watcher.set()
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
+from rendezvousd.core.assignment import urgent, waits_like_all
 from rendezvousd.core.events import Event, NodeReported
 from rendezvousd.core.explain import explain
 from rendezvousd.core.lease_math import Pace, pace
-from rendezvousd.core.model import Job
+from rendezvousd.core.model import Job, NodeUid
 from rendezvousd.core.rules import worker_lease
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.engine.node_leases import Clock, NodeLease, NodeLeases, Stream
@@ -97,14 +98,14 @@ class Envelope:
 
 
 def _is_up_to_date(job_entry: JobEntry, row: NodeLease, since: float) -> bool:
-    """Return whether a report needs no answer of its own: a member of a large job has confirmed the seat that it was
+    """Return whether a report needs no answer of its own: a member of a large job has confirmed the state that it was
     sent after `since`. Its next heartbeat is answered before it takes the daemon for silent."""
     job = job_entry.job
     if row.sent_on is not row.stream or row.sent_at < since or row.confirmed < job_entry.revision:
         return False
     node = job.nodes.get(row.uid)
-    trains = node is not None and node.member and node.drain is None and job.running is not None
-    return trains and job_entry.is_large and not worker_lease.stops(job)
+    is_usual = node is not None and node.member and waits_like_all(job, node)
+    return is_usual and job_entry.is_large and not worker_lease.stops(job)
 
 
 class Delivery:
@@ -146,6 +147,16 @@ class Delivery:
             row.record_unanswered(now)
         else:
             row.record_answered(job_pace.heartbeat_s, now)
+
+    def announce(self, job_entry: JobEntry, before: Job | None) -> None:
+        """Notify the nodes that wait for the change from `before` to the present job."""
+        job, is_large = job_entry.job, job_entry.is_large
+        if before is None or urgent(before, is_large=is_large) != urgent(job, is_large=is_large):
+            self.send_to_all(job_entry)
+        elif before.work.rescue != job.work.rescue:
+            writers = {NodeUid(plan.writer) for plan in (before.work.rescue, job.work.rescue) if plan is not None}
+            for row in self._table.of(job.run_id, writers):
+                row.stream.notify()
 
     def send_to_all(self, job_entry: JobEntry) -> None:
         """Send every node of the job its new desired state."""

@@ -9,6 +9,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError
 from immutables import Map
 from msgspec import Struct
+from msgspec.structs import replace
 
 from rendezvousd.common import trainings
 from rendezvousd.common.model import (
@@ -99,6 +100,7 @@ FACT_BYTES = 256  # of a name, and of a value
 TRAITS_MAX = 64
 TRAIT_BYTES = 128  # of a name, and of a value
 DESCRIPTION_BYTES = 4096  # a longer one is not cached
+WORK_BYTES = 4096  # the same
 
 _UNKNOWN: Description = frozenset()
 _FOR_PEOPLE = frozenset(("startup", "progress"))
@@ -419,6 +421,25 @@ def _work(it: pb.Work) -> Work:
     """Return the values of a message. Numbers that no worker can report are cut, not refused."""
     if not it.ByteSize():
         return _IDLE
+    common = pb.Work()
+    common.CopyFrom(it)
+    common.ClearField("recap")
+    common.ClearField("vitals")
+    data = common.SerializeToString()
+    return replace(
+        _cached_work(data) if len(data) <= WORK_BYTES else _common_work(common),
+        recap=_recap(it.recap) if it.HasField("recap") else None,
+        vitals=_vitals(it.vitals) if it.vitals.ByteSize() else _IDLE.vitals,
+    )
+
+
+@functools.lru_cache(maxsize=256)
+def _cached_work(data: bytes) -> Work:
+    return _common_work(pb.Work.FromString(data))
+
+
+def _common_work(it: pb.Work) -> Work:
+    """Return the work without its recap and its vitals. The rest is mostly the same on all nodes of a job."""
     reached = Reached(min(it.reached.round, NUMBER_MAX), True, min(it.reached.step, NUMBER_MAX))
     back = min(it.went_back.from_step, NUMBER_MAX), min(it.went_back.to_step, NUMBER_MAX)
     sizes = it.world_sizes.multiple_of, it.world_sizes.divisor_of, it.world_sizes.refused
@@ -450,7 +471,6 @@ def _work(it: pb.Work) -> Work:
         ),
         not_resumed=cut(it.not_resumed, RESCUE_BYTES, one_line=True),
         has_resumed=it.has_resumed,
-        recap=_recap(it.recap) if it.HasField("recap") else None,
         memo=from_memo(it.memo),
         begun_round=min(it.begun_round, NUMBER_MAX),
         duties=it.duties,
@@ -460,7 +480,6 @@ def _work(it: pb.Work) -> Work:
         pauses=read_pauses(it.pauses) if it.HasField("pauses") else _IDLE.pauses,
         ended_round=min(it.ended_round, NUMBER_MAX),
         alerts=tuple(_bounded(Alert, alert) for alert in it.alerts[:ALERTS_MAX]),
-        vitals=_vitals(it.vitals) if it.HasField("vitals") else _IDLE.vitals,
     )
 
 
@@ -486,9 +505,14 @@ def _vitals(vitals: pb.Vitals) -> Vitals:
         quiet=_bounded(Quiet, vitals.quiet) if vitals.HasField("quiet") else None,
         speeds=tuple(_bounded(RankSpeed, it) for it in vitals.speeds[:SLOTS_MAX]),
         refused=tuple(_bounded(RefusedUpdate, it) for it in vitals.refused[:SLOTS_MAX]),
-        sums=tuple(_bounded(ReplicaSum, it) for it in vitals.sums[:SLOTS_MAX]),
+        sums=tuple(map(_replica_sum, vitals.sums[:SLOTS_MAX])),
         is_at_risk=vitals.is_at_risk,
     )
+
+
+def _replica_sum(it: pb.ReplicaSum) -> ReplicaSum:
+    """Each worker has one after each start, and `_bounded` would take several times as long."""
+    return ReplicaSum(rank=it.rank, step=min(it.step, NUMBER_MAX), group=it.group, value=it.value, heals=it.heals)
 
 
 def _bounded(kind: type[S], message: object) -> S:

@@ -1,6 +1,6 @@
 """Record what a launcher with `--rescue` and a health check sends in two rounds, for the nodes of swarm.py.
 
-    python tests/bench/recording.py
+    python tests/bench/recording.py NODES
 
 The agent and the session are real, and may be those of another release. The workers and the daemon's replies are
 scripted. Prints a `Recording` as JSON.
@@ -9,6 +9,7 @@ scripted. Prints a `Recording` as JSON.
 from __future__ import annotations
 
 import copy
+import sys
 import time
 from collections.abc import Iterable
 
@@ -47,7 +48,8 @@ class Recording(msgspec.Struct):
 class ScriptedNode:
     """One launcher. With `in_bursts`, the facts of its workers arrive together, so that one report has them all."""
 
-    def __init__(self, *, in_bursts: bool = True) -> None:
+    def __init__(self, *, in_bursts: bool = True, nodes: int = 2) -> None:
+        self._nodes = nodes
         self._in_bursts = in_bursts
         self._reports: list[bytes] = []
         self._is_due = False
@@ -99,7 +101,7 @@ class ScriptedNode:
     def end_stage(self) -> Stage:
         """Return the reports since the last call. The session does not count the heartbeat as sent."""
         session = copy.copy(self._session)
-        session._tracebacks = copy.deepcopy(getattr(session, "_tracebacks", None))  # 0.7 has none
+        session._tracebacks = copy.deepcopy(session._tracebacks)
         stage = Stage(self._reports, session._message())
         self._reports = []
         return stage
@@ -130,8 +132,8 @@ class ScriptedNode:
     def start(self, *, has_shards: bool = False) -> None:
         """Take a seat, start the workers, and let them make their first steps."""
         self._round += 1
-        seat = pb.Assigned(round=self._round, round_uid=self.round_uid, group_rank=1, group_size=2, slots=WORKERS)
-        seat.MergeFrom(pb.Assigned(world_size=2 * WORKERS, max_restarts=100))
+        seat = pb.Assigned(round=self._round, round_uid=self.round_uid, group_rank=1, slots=WORKERS)
+        seat.MergeFrom(pb.Assigned(group_size=self._nodes, world_size=self._nodes * WORKERS, max_restarts=100))
         self.reply(pb.DesiredState(assigned=seat, active_round_uid=self.round_uid))
         self.apply(facts.MasterReached(round_uid=self.round_uid))
         self.apply(facts.WorkersStarted(round_uid=self.round_uid))
@@ -168,9 +170,9 @@ class ScriptedNode:
         self.offer()
 
 
-def record(*, writes: bool, in_bursts: bool = True) -> dict[str, Stage]:
+def record(*, writes: bool, in_bursts: bool = True, nodes: int = 2) -> dict[str, Stage]:
     """Return the stages of one node."""
-    node = ScriptedNode(in_bursts=in_bursts)
+    node = ScriptedNode(in_bursts=in_bursts, nodes=nodes)
     node.join()
     stages = {"joins": node.end_stage()}
     node.start()
@@ -202,4 +204,6 @@ def restart_of(stages: dict[str, Stage]) -> list[bytes]:
 
 
 if __name__ == "__main__":
-    print(msgspec.json.encode(Recording(survivor=record(writes=False), writer=record(writes=True))).decode())
+    size = int(sys.argv[1])
+    recording = Recording(survivor=record(writes=False, nodes=size), writer=record(writes=True, nodes=size))
+    print(msgspec.json.encode(recording).decode())

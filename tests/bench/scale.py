@@ -14,7 +14,7 @@ from tests.ports import free_port
 from tests.releases import check_out
 
 SWARM_BOUND_S = 600.0
-RELEASE = "0.7"  # measured only if --side names it
+RELEASE = "0.10"  # measured only if --side names it
 
 Figures = dict[str, float]  # swarm.Figures
 
@@ -50,7 +50,7 @@ def measure(kind: str, nodes: int, idle_s: float, options: Sequence[str] = (), h
         variables = check_out(RELEASE, scene.folder / "release") if kind == RELEASE else {"PYTHONSAFEPATH": "1"}
         python = ["env", f"--chdir={scene.folder}", *(f"{name}={value}" for name, value in variables.items())]
         python.append(sys.executable)
-        recording = subprocess.check_output([*python, ROOT / "tests/bench/recording.py"], text=True)
+        recording = subprocess.check_output([*python, ROOT / "tests/bench/recording.py", str(nodes)], text=True)
         if kind == "daemon":
             server = start_daemon(scene, port, *options)
         elif kind == RELEASE:

@@ -29,6 +29,7 @@ import msgspec
 import psutil
 import uvloop
 
+from rdzv.node.agent.urgency import victim_wait_s
 from rendezvousd.common import aio
 from rendezvousd.common.releases import RESCUE_WIRE
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -247,6 +248,16 @@ class SwarmNode(SwarmStream):
             self.send_state()
         self.body = self._filled(self._stages[stage].heartbeat)
 
+    def fail(self) -> None:
+        """Lose the peers. A launcher that does not report this at once does so after its wait."""
+        self.play("fails")
+        if not self._stages["fails"].reports:
+            asyncio.get_running_loop().call_later(victim_wait_s(self.swarm.size), self._report_failure, self.seq)
+
+    def _report_failure(self, seq_at_failure: int) -> None:
+        if self.seq == seq_at_failure:
+            self.send_state()
+
     def _follow(self, desired: pb.DesiredState) -> None:
         plan = desired.work.rescue
         if desired.HasField("assigned") and desired.assigned.round_uid != self._seat.round_uid:
@@ -394,7 +405,7 @@ async def play_rounds(swarm: Swarm, nodes: list[Any], meter: Meter, figures: Fig
     figures.first_cpu_us, figures.first_up, figures.first_down = meter.read()
     began = time.perf_counter()
     for node in nodes:
-        node.play("fails")
+        node.fail()
     figures.stop_received_s = await swarm.milestones.wait("asked to stop round 1") - began
     figures.next_s = await swarm.milestones.wait("assigned to round 2") - began
     await swarm.milestones.wait("running in round 2")

@@ -7,14 +7,16 @@ import asyncio
 
 import pytest
 
-from rendezvousd.common.model import OnDaemonLoss
+from rendezvousd.common.model import OnDaemonLoss, Rescue, RescueState, WorkerGroupPhase
 from rendezvousd.core.events import RestartRequested
-from rendezvousd.core.model import JobSpec
+from rendezvousd.core.model import JobSpec, WorkerGroupStatus
+from rendezvousd.core.work import Work
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import ANSWER_A_NODE_S, SMALL_MAX
 from tests.sim.engine_sim import SimNode, beating, engine_running
 from tests.simloop import simulate
 
+STOPPING = WorkerGroupPhase.STOPPING
 LARGE = 4 * SMALL_MAX
 SOON_S = LARGE * ANSWER_A_NODE_S
 
@@ -115,5 +117,34 @@ def test_a_node_of_a_large_job_receives_two_messages_for_the_next_round() -> Non
             assert nodes[0].notified - before[0] == 3, (
                 "a later report is answered, or the node would give up its stream"
             )
+
+    simulate(story())
+
+
+def test_in_a_large_job_only_the_writer_of_a_rescue_is_notified_before_the_outcome() -> None:
+    async def story() -> None:
+        async with engine_running() as (engine, _):
+            spec = JobSpec(min_nodes=LARGE, max_nodes=LARGE)
+            nodes = [SimNode(engine, f"n{number}", spec=spec) for number in range(LARGE)]
+            for node in nodes:
+                node.offers()
+            await beating(nodes, 1.0)
+            broken = nodes[0].job().running.uid
+            for node in nodes:
+                node.worker_group = WorkerGroupStatus(round_uid=broken, round=1, phase=STOPPING, alive=1)
+                node.work = Work(rescue=Rescue(state=RescueState.HOLDS, step=7))
+            writer = nodes[5]
+            writer.work = Work(rescue=Rescue(state=RescueState.HOLDS, step=8))
+            await engine.apply("job", RestartRequested(by="op", reason=""))
+            before = [node.notified for node in nodes]
+            for node in nodes:
+                node.report()
+            await asyncio.sleep(0.05)
+            assert writer.job().work.rescue.writer == writer.uid
+            assert [node for node, count in zip(nodes, before, strict=True) if node.notified > count] == [writer]
+            writer.work = Work(rescue=Rescue(state=RescueState.SAVED, text="saved"))
+            writer.report()
+            await asyncio.sleep(0.05)
+            assert all(node.notified > count for node, count in zip(nodes, before, strict=True))
 
     simulate(story())

@@ -270,3 +270,24 @@ def test_the_end_does_not_wait_for_a_silent_peer() -> None:
         await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
 
     run(story)
+
+
+def test_a_victim_in_a_large_round_reports_without_a_heartbeat_if_the_round_does_not_break() -> None:
+    async def story() -> None:
+        def assigned(state: pb.NodeReport) -> pb.DesiredState:
+            desired_state = waiting(state)
+            desired_state.heartbeat_ms = 3_600_000
+            desired_state.assigned.CopyFrom(pb.Assigned(round=1, round_uid="r1", group_size=100, slots=1))
+            return desired_state
+
+        daemon = ScriptedDaemon()
+        daemon.answer = assigned
+        async with daemon.serving(), attending(daemon.port) as (ours, received):
+            await until(lambda: received.places)
+            victim = Failure(rank=0, local_rank=0, exit_code=1, signal=0, text="closed", ended_at=0.0, victim=True)
+            group = WorkerGroup(assignment=received.places[0].status, phase=WorkerGroupPhase.FAILED, failures=(victim,))
+            ours.send(NodeReport(worker_group=group), at_once=False)
+            await until(lambda: daemon.messages[-1].worker_group.failures)
+            assert [failure.text for failure in daemon.messages[-1].worker_group.failures] == ["closed"]
+
+    run(story)

@@ -11,6 +11,10 @@ from rendezvousd.common.model import JobWatermark, Rescue, Rescued, RescueState,
 from rendezvousd.common.vitals import ReplicaSum
 
 _NO_WORK = Work()
+# In a round with more nodes, the victims of a failure are many more than the causes that the daemon keeps.
+SMALL_ROUND_MAX = 64
+VICTIM_WAIT_A_NODE_S = 0.0005  # the daemon needs less to notify one node of a break
+VICTIM_WAIT_MAX_S = 2.0
 
 
 def is_urgent(agent: Agent, before: NodeReport, after: NodeReport) -> bool:
@@ -34,6 +38,17 @@ def is_urgent(agent: Agent, before: NodeReport, after: NodeReport) -> bool:
     if _prepares_offer(agent, before, after):
         return False
     return _is_group_urgent(agent, before.worker_group, after.worker_group) or _rest(before) != _rest(after)
+
+
+def victim_wait_s(nodes: int) -> float:
+    """Return how long a node of a round of this size may delay the report that its workers have lost their peers.
+
+    Rule "Victims wait": In a large round, a secondary failure goes with the next report or heartbeat. The node reports
+    it by itself only if the round has not broken within 2 s at most.
+    Why: Thousands of nodes fail together, and the first heartbeat of any of them breaks the round.
+    Checked in tests/unit/node/agent/test_urgency.py.
+    """
+    return 0.0 if nodes <= SMALL_ROUND_MAX else min(VICTIM_WAIT_A_NODE_S * nodes, VICTIM_WAIT_MAX_S)
 
 
 def _takes_another_seat(before: WorkerGroup | None, after: WorkerGroup | None) -> bool:
@@ -78,7 +93,7 @@ def _may_change_cause(agent: Agent, before: WorkerGroup, after: WorkerGroup) -> 
     new = [failure for failure in after.failures if failure not in before.failures]
     cause = agent.desired_state.cause if agent.desired_state is not None and agent.break_kind else None
     is_explained = cause is not None and (cause.failure is None or not cause.failure.victim)
-    if is_explained or before.failures:
+    if is_explained or before.failures or victim_wait_s(after.assignment.group_size):
         new = [failure for failure in new if not failure.victim]
     reported = {failure.kind for failure in before.failures if not failure.victim}
     return any(failure.kind not in reported for failure in new)

@@ -31,6 +31,7 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.node.agent.lease import SentHeartbeats
 from rdzv.node.agent.model import Assignment, DesiredState, Failure, NodeReport, Startup
+from rdzv.node.agent.urgency import victim_wait_s
 from rdzv.node.connection import convert
 from rdzv.node.connection.convert import Identity
 from rdzv.node.connection.leader_watch import LeaderWatch
@@ -175,9 +176,18 @@ class Session:
 
     def send(self, report: NodeReport, *, at_once: bool = True) -> None:
         """Send this report to the daemon, at once or with the next heartbeat."""
+        was_news = self._tracebacks.is_news(self._report.worker_group)
         self._report = report
         self._version += 1
+        group = report.worker_group
         if at_once:
+            self._send_now()
+        elif self._open and group is not None and not was_news and self._tracebacks.is_news(group):
+            asyncio.get_running_loop().call_later(victim_wait_s(group.assignment.group_size), self._send_failure)
+
+    def _send_failure(self) -> None:
+        """Report a secondary failure, unless a message has had it or the round has broken since."""
+        if self._tracebacks.is_news(self._report.worker_group):
             self._send_now()
 
     async def flush(self, within_s: float) -> bool:

@@ -3,14 +3,15 @@
 import pytest
 
 from rdzv.node.agent import facts
+from rdzv.node.agent.urgency import SMALL_ROUND_MAX
 from rdzv.node.connection.tracebacks import SentTracebacks
 from rendezvousd.common.vitals import ReplicaSum
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.bench.recording import TRACEBACK, WORKERS, ScriptedNode, record, restart_of
 
 
-def training(**options):
-    node = ScriptedNode(in_bursts=False)
+def training(nodes=2, **options):
+    node = ScriptedNode(in_bursts=False, nodes=nodes)
     node.join()
     node.start(**options)
     node.end_stage()
@@ -90,3 +91,26 @@ def test_checksums_are_urgent_from_an_odd_replica_until_all_are_equal():
     for step, heals in enumerate([False, True, False, False], 200):
         node.apply(*(facts.Measured("r1", ReplicaSum(rank=rank, step=step, heals=heals)) for rank in range(WORKERS)))
     assert [report.work.vitals.sums[0].step for report in sent(node)] == [201, 202]
+
+
+def test_victims_wait_in_a_large_round_and_send_one_traceback():
+    stages = record(writes=False, in_bursts=False, nodes=SMALL_ROUND_MAX + 1)
+    holds, offers, _ = map(pb.NodeReport.FromString, restart_of(stages))
+    assert [(failure.local_rank, failure.text) for failure in holds.worker_group.failures] == [(0, TRACEBACK)]
+    assert [(failure.local_rank, failure.text) for failure in offers.worker_group.failures] == [(0, "")]
+    assert pb.NodeReport.FromString(stages["fails"].heartbeat).worker_group.failures[0].text == TRACEBACK
+
+
+def test_in_a_large_round_each_failure_that_may_be_the_root_cause_is_sent():
+    node = training(nodes=SMALL_ROUND_MAX + 1)
+    lost = TRACEBACK + " [10.0.0.{}]:4000"
+    timeout = TRACEBACK.replace("Connection closed by peer", "Timed out waiting 600000ms for recv operation")
+    for rank, text in {1: lost.format(1), 2: lost.format(2), 3: timeout}.items():
+        node.apply(facts.CollectiveFailed(round_uid="r1", local_rank=rank, text=text, kind=""))
+    node.kill([0])
+    (report,) = sent(node)
+    assert {failure.local_rank: failure.text for failure in report.worker_group.failures} == {
+        0: "",
+        1: lost.format(1),
+        3: timeout,
+    }
