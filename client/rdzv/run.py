@@ -17,16 +17,24 @@ if TYPE_CHECKING:
     from rdzv.node.launcher.launcher import Launcher
     from rdzv.node.output.console import Console
     from rdzv.node.output.terminal import Terminal
+    from rdzv.node.ssh.plan import Plan
     from rdzv.node.wrap.settings import Settings
     from rdzv.node.wrap.translation import Request
 
 OUTCOME_FILE_S = 10.0  # to write it; the file system may hang
-STOPPED_BY = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+# Windows lacks two of them, and must get as far as the line about Linux.
+STOPPED_BY = tuple(
+    getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT") if hasattr(signal, name)
+)
+NEEDS_LINUX = "the launcher needs Linux; on this system use torchrun, or run rdzvrun in a container or in WSL 2"
 
 
 def main() -> int:
     """Run the launcher and exit with one of the codes in docs/rdzvrun.md. Return only if it cannot start, or with
     --wrap."""
+    if sys.platform != "linux":
+        print(f"rdzvrun: error: {NEEDS_LINUX}", file=sys.stderr)
+        return USAGE
     return _run(sys.argv[1:])
 
 
@@ -49,6 +57,11 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
     outer = nesting.leave_outer_job(os.environ)
     try:
         line = read(argv, os.environ)
+        if line.given.keys() & {"hosts", "hostfile", "env"}:
+            from rdzv.node.ssh.plan import make_plan
+            from rendezvousd.common import aio
+
+            aio.run(_run_hosts(make_plan(line, os.environ)))
         if line.flag("wrap"):
             from rdzv.node.wrap.wrapper import wrap
 
@@ -74,12 +87,17 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
     if text := problem(options, os.environ):
         print(f"rdzvrun: error: {text}", file=sys.stderr)
         return USAGE
+    return _run_launcher(options, () if replaces else argv, began_at)
+
+
+def _run_launcher(options: Options, argv: Sequence[str], began_at: float) -> int:
+    """Run the kind of launcher that the options ask for. Return only if it cannot start."""
     from functools import partial
 
     from rdzv.node.launcher.launcher import Launcher
     from rendezvousd.common import aio
 
-    make: Callable[..., Launcher] = partial(Launcher, argv=() if replaces else argv)
+    make: Callable[..., Launcher] = partial(Launcher, argv=argv)
     if options.self_test:
         from rdzv.node.launcher.self_test.node import SelfTestNode, for_self_test
 
@@ -235,6 +253,24 @@ async def run_node(
     # Exit here, where signals still have handlers. The event loop restores the default actions when it closes, and a
     # late SIGTERM would then replace the exit code.
     os._exit(in_style(code, options.exit_codes))
+
+
+async def _run_hosts(plan: Plan) -> NoReturn:
+    """Run a whole job through ssh, and exit."""
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+    from rdzv.node.hosting.own_daemon import NotServing
+    from rdzv.node.ssh.command import SshJob
+    from rdzv.node.ssh.screen import Screen
+
+    screen = Screen(plan, _terminal if os.isatty(2) else None)
+    try:
+        code = await SshJob(plan, screen).run()
+    except NotServing as error:
+        screen.warn(str(error))
+        code = RUN_AGAIN
+    finally:
+        screen.close()
+    os._exit(in_style(code, plan.options.exit_codes))
 
 
 async def _has_finished(options: Options, console: Console) -> bool:

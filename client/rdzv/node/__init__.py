@@ -7,6 +7,7 @@ connection/  the stream to the daemon
 hosting/     a daemon that this node hosts
 processes/   the launcher's side of keeper, spawner, zygote and store server
 output/      console and log files
+ssh/         --hosts: runs the daemon, and starts a launcher on each host
 wrap/        --wrap: runs another tool's command, and starts launchers for it
 
 A worker dies, file by file:

@@ -78,6 +78,7 @@ def read(argv: Sequence[str], environ: Mapping[str, str]) -> CommandLine:
     --version and --print-completion."""
     head, script, tail = _split(argv)
     parsed = vars(parser().parse_args(head))
+    parsed.update({dest: ",".join(texts) for dest, texts in parsed.items() if ARGUMENTS[dest].is_list})
     if "print_completion" in parsed:
         _print_completion(Given(parsed["print_completion"], "--print-completion"))
     if "wrap" in parsed and script is None:
@@ -217,6 +218,8 @@ def parser() -> argparse.ArgumentParser:
             flags = [argument.short] if argument.short else []
             flags.append(f"--{argument.name}")
             kind: dict[str, Any] = {"metavar": argument.value} if argument.value else _FLAG
+            if argument.is_list:
+                kind["action"] = "append"
             group.add_argument(*flags, dest=argument.dest, help=argument.help, **kind)
             for spelling in argument.spellings[1:]:  # with underscores, and without a line in the help
                 group.add_argument(spelling, dest=argument.dest, help=argparse.SUPPRESS, **kind)

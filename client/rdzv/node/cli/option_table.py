@@ -38,6 +38,7 @@ class Argument:
     short: str | None = None
     variable: bool = True  # PET_NAME sets its default
     ours: bool = False  # torchrun does not have it
+    is_list: bool = False  # if it is given several times, its values are joined with commas
 
     @property
     def field(self) -> str:
@@ -97,6 +98,32 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         ),
         Argument("module", None, "run a module, like python -m", short="-m"),
         Argument("log-dir", "DIR", "directory for log files of the workers", as_text),
+    ),
+    "hosts with ssh": (
+        Argument(
+            "hosts",
+            "[USER@]HOST,...",
+            "run the whole job from this command: the daemon here, and a node on each host through ssh; "
+            "--nnodes defaults to all hosts, and further ones are spares",
+            variable=False,
+            ours=True,
+            is_list=True,
+        ),
+        Argument(
+            "hostfile",
+            "FILE",
+            "the same as --hosts, with one host on each line; slots=N after a host sets its number of workers",
+            variable=False,
+            ours=True,
+        ),
+        Argument(
+            "env",
+            "NAME,...",
+            "variables that the hosts get besides NCCL_*, GLOO_*, TORCH*, PYTHONPATH and PYTHON_EXEC",
+            variable=False,
+            ours=True,
+            is_list=True,
+        ),
     ),
     "rescue": (
         Argument(
