@@ -25,7 +25,7 @@ NAVIGATION = {
         "scripts integrations/trainers loops shards integrations/README rehearsal checkpoints saved-steps curves"
         " worker-api"
     ),
-    "Clusters": "slurm kubernetes spot hosting daemon security daemon-loss gpu bad-hosts",
+    "Clusters": "ssh slurm kubernetes spot hosting daemon security daemon-loss gpu bad-hosts",
     "Concepts": "elastic rescue overhead interval dead-hosts silence outages in-process zygote",
     "Troubleshooting": "start crashes operations alerts rescue-messages",
     "Reference": "rdzvrun rdzvctl cli api metrics limits versions benchmarks upgrading glossary ../CHANGELOG",
