@@ -21,17 +21,18 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from typing import Final
 
 from rdzv.compat import loaded_torch
-from rdzv.page import compiling, mine, motion, own_time, tally
+from rdzv.page import compiling, counting, mine, motion, own_time, tally
 from rdzv.page.layout import (
     CHECKPOINT,
+    COUNTED,
     FACTS,
     FACTS_BYTES,
+    FIRST_STEPS,
     NO_STEP,
     PACED,
     PHASE_NAME,
     PHASE_NAME_BYTES,
     SAVE,
-    STEPS,
     WAITS,
     Stage,
     Word,
@@ -43,7 +44,7 @@ from rdzv.worker import StateLostError
 __all__ = ["WAITS", "enter_round", "note_check", "note_state", "paced_phase", "phase", "progress"]
 
 FACTS_NS = 1_000_000_000  # facts are written at most this often
-FIRST_STEPS = 3  # of each round; DDP and torch.compile still change their plans in the second one
+TOTAL_MAX = 2**63
 COMPILE_S = 3600.0
 GATE_NAP_S = 0.02
 
@@ -51,8 +52,6 @@ GATE_NAP_S = 0.02
 _CHANGED_AT: Final = int(Word.CHANGED_AT)
 _STEP: Final = int(Word.STEP)
 _BEGAN: Final = int(Word.BEGAN)
-_TIMED: Final = int(Word.TIMED)
-_TIMES: Final = int(Word.STEP_TIMES)
 
 
 class _Reporter:
@@ -108,9 +107,7 @@ class _Reporter:
             raise TypeError(f"step: need an integer, got {step!r}") from None
         took = int(seconds * 1e9) if seconds is not None else now - self.step_at if self.step_at else 0
         if took:
-            count = words[_TIMED]
-            words[_TIMES + count % STEPS] = took
-            words[_TIMED] = count + 1
+            tally.add_time(words, took)
         if not self.step_at and not words[Word.FIRST_STEP_AT]:
             words[Word.FIRST_STEP_AT] = now
             words[Word.COMPILED] = loaded_torch.compiled_ns() - self.compiled_ns
@@ -142,7 +139,8 @@ class _Reporter:
             words[Word.PHASE_LIMIT] = phase[1]
         words[Word.PHASE] = (words[Word.PHASE] | 1) + (2 if phase is not None else 1)
         words[_CHANGED_AT] = now = time.monotonic_ns()
-        tally.turn_to(words, None if phase is None else phase[0], now)
+        for tallied in (words, words[COUNTED:]):
+            tally.turn_to(tallied, None if phase is None else phase[0], now)
         self.step_at = 0
 
 
@@ -236,7 +234,7 @@ def progress(
     time that it waited for others (default: the time since the last call). `done`: this worker will report no more
     steps, for example because it waits for the others; this holds until another step, or `done=False`. `facts`:
     short values to show, like `loss`. They are read at most once a second, so a tensor may be passed. `total`, the
-    number of all steps, is also for Kubeflow Trainer.
+    number of all steps, ends the limit of `--hang-timeout` at the last step, and is also for Kubeflow Trainer.
 
     Raises TypeError if `step` is not an integer. With `--on-step-loss=fail`, raises StateLostError if the first step of
     a round repeats earlier ones.
@@ -255,6 +253,8 @@ def progress(
         reporter.step(words, step, seconds, now)
         if not words[_BEGAN]:
             _begin(words, words[_STEP] - 1)
+    if facts and isinstance(total := facts.get("total"), int) and 0 < total < TOTAL_MAX:
+        words[Word.TOTAL] = total
     if facts and now - reporter.facts_at >= FACTS_NS:
         reporter.facts_at = now
         page.write_text(FACTS, "\n".join(f"{name}={_short(value)}" for name, value in facts.items()), FACTS_BYTES)
@@ -279,7 +279,7 @@ def report_step(step: int | None, *, done: bool | None = None) -> None:
             reporter.called = False
 
 
-def report_optimizer_step(_optimizer: object = None) -> None:
+def report_optimizer_step(optimizer: object = None) -> None:
     """Report a step for a script that does not call `progress`. See `rdzvrun --progress=optimizer`.
 
     The step gets no number. It would begin at 0 in each round, as if the job made no progress.
@@ -292,6 +292,7 @@ def report_optimizer_step(_optimizer: object = None) -> None:
             reporter.early_report(words, None)
         reporter.step(words, words[_STEP], None, now)
         words[_CHANGED_AT] = now
+        counting.count_step(optimizer)
 
 
 @contextmanager

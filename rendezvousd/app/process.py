@@ -39,6 +39,7 @@ from rendezvousd.rpc.call_times import CallTimes
 from rendezvousd.rpc.daemon_info import About
 from rendezvousd.rpc.events import EventStreams
 from rendezvousd.rpc.join import RendezvousStreams
+from rendezvousd.rpc.logs import LogCalls
 from rendezvousd.rpc.operator import OperatorService
 from rendezvousd.rpc.other_daemon import describe_listener
 from rendezvousd.rpc.permissions import LocalOperators, Permissions
@@ -118,7 +119,14 @@ async def running(
     server = grpc.aio.server(interceptors=interceptors, options=server_options(config.limits, connections))
     server.add_generic_rpc_handlers(
         (
-            *handlers(streams, OperatorService(leader_gate), about, EventStreams(leader_gate), ended_jobs.claim_report),
+            *handlers(
+                streams,
+                OperatorService(leader_gate),
+                about,
+                EventStreams(leader_gate),
+                ended_jobs.claim_report,
+                LogCalls(leader_gate),
+            ),
             store.handler(),
         )
     )

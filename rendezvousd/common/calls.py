@@ -11,6 +11,7 @@ STORE = "rendezvousd.v1.Store"
 JOIN = f"/{RENDEZVOUS}/Join"
 GET_DAEMON = f"/{RENDEZVOUS}/GetDaemon"
 CLAIM_REPORT = f"/{RENDEZVOUS}/ClaimReport"
+SEND_LOGS = f"/{RENDEZVOUS}/SendLogs"
 REPORT_AFTER_S = 300.0  # a shorter job leaves no report, because its user is still at the console
 
 # Trailing metadata with the name of the refusal. Some refusals share a code (a lost store, a value that is not a

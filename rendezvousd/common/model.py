@@ -291,6 +291,7 @@ class Progress(Struct, frozen=True, kw_only=True):
     tally: Tally | None = None  # only as the daemon has read it
     snapshots: Snapshots | None = None  # None: the model is not sharded
     risk: Risk | None = None  # only from the first node of a round
+    counted_steps: int = 0  # in this round, if there is no `step`. Only for people
 
 
 class Finding(Struct, frozen=True):

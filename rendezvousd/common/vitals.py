@@ -33,11 +33,14 @@ LONG_PAUSE = "long-pause"
 MEMORY_GROWTH = "memory-growth"
 SILENCE = "silence"
 SILENCE_OVER = "silence-over"
+STALL = "stall"
+STALL_OVER = "stall-over"
 KINDS = (
     *(NO_FIRST_STEP, NO_EXIT, LOADER, SHARED_MEMORY, CHECKPOINT, JOB_SIZE, SET_UP, RESUME_DIFFERS, AT_RISK),
     *(GRADIENTS, HEALED, WEIGHTS, SCALER, REPLICA, SLOW_RANK, BAD_NODE, NETWORK, NODES_DIFFER, LONG_PAUSE),
-    *(SILENCE, SILENCE_OVER, MEMORY_GROWTH),
+    *(SILENCE, SILENCE_OVER, MEMORY_GROWTH, STALL, STALL_OVER),
 )
+BY_CHAOS = " (after a fault of --chaos)"  # the end of the text of a root cause
 ALERTS_MAX = 4  # in one message between a node and the daemon
 ALERT_BYTES = 1024
 
@@ -64,6 +67,14 @@ class Quiet(Struct, frozen=True):
     kind: str  # NO_FIRST_STEP or NO_EXIT
     seconds: int  # it doubles from one report to the next
     note: str = ""  # for people
+
+
+class Stall(Struct, frozen=True, kw_only=True):
+    """A node's workers have made no step, printed nothing and finished no collective for long."""
+
+    seconds: int  # when the node first reported it
+    has_steps: bool = False  # in this round
+    note: str = ""  # for people: what would restart the job
 
 
 class RankSpeed(Struct, frozen=True, kw_only=True):
@@ -105,3 +116,5 @@ class Vitals(Struct, frozen=True, kw_only=True):
     refused: tuple[RefusedUpdate, ...] = ()
     sums: tuple[ReplicaSum, ...] = ()  # all of one step
     is_at_risk: bool = False  # the alert AT_RISK of this node applies
+    stall: Stall | None = None
+    has_chaos: bool = False  # the node has caused a fault of --chaos in this round, or is about to

@@ -95,8 +95,11 @@ def add_tally(ledger: Ledger, tally: Tally, now: float) -> Ledger:
     last = ledger.round
     if last is None or last.uid != tally.round_uid:
         return ledger
+    if tally.last_step is None and ledger.is_measured:
+        return ledger  # other workers report their steps, and a count would hide those numbers
     first_at = now - tally.age_s
-    if last.tally is not None and last.tally.round_uid:
+    replaces_count = tally.last_step is not None and not ledger.is_measured
+    if last.tally is not None and last.tally.round_uid and not replaces_count:
         tally, first_at = last.tally.merge(tally), min(first_at, last.first_at)
     is_measured = ledger.is_measured or tally.last_step is not None
     return replace(ledger, has_steps=True, is_measured=is_measured, round=replace(last, tally=tally, first_at=first_at))

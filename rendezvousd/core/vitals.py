@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import enum
+
 from immutables import Map
 from msgspec import Struct
 
-from rendezvousd.common.vitals import Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum
+from rendezvousd.common.vitals import Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum, Stall
 from rendezvousd.core.ledger import Host
 
 
@@ -15,6 +17,15 @@ class Repair(Struct, frozen=True):
     uid: str  # of the node
     text: str  # for people
     needs_spare: bool = False
+
+
+class StallState(enum.Enum):
+    """What has come of the present stall of a round."""
+
+    NONE = enum.auto()
+    FOUND = enum.auto()  # the next hang check ends with its alert
+    NAMED = enum.auto()
+    EXCUSED = enum.auto()
 
 
 class RoundVitals(Struct, frozen=True, kw_only=True):
@@ -30,6 +41,11 @@ class RoundVitals(Struct, frozen=True, kw_only=True):
     were_equal: bool | None = None  # all replicas, at the last comparison; None: there was none
     odd_replicas: tuple[int, ...] = ()  # their ranks, at that comparison
     repair: Repair | None = None
+    stalls: Map[str, Stall] = Map()  # as long as their nodes report them
+    stall_state: StallState = StallState.NONE
+    stalled_at: float = 0.0  # the last sign of life before that stall
+    has_named_stall: bool = False
+    has_chaos: bool = False  # a member has caused a fault of --chaos
 
 
 class Retry(Struct, frozen=True, kw_only=True):

@@ -158,13 +158,15 @@ class History:
             self._add(job, history, event)
         return found
 
-    def progress(self, run_id: str, step: int | None, tally: Tally | None) -> None:
-        """Note the step that the workers of a node have finished, and their tally."""
+    def progress(self, run_id: str, step: int | None, tally: Tally | None, counted_steps: int = 0) -> None:
+        """Note the step that the workers of a node have finished, or how many they have counted, and their tally."""
         if (history := self._jobs.get(run_id)) is None:
             return
         age_s = sum(history.by_state(self.now()).values())
         if step is not None:
             history.timeline.add_step(step, self.unix())
+        elif counted_steps and not history.ledger.is_measured:  # a count does not fit among numbered steps
+            history.timeline.add_step(counted_steps, self.unix())
         if tally is not None:
             history.ledger = goodput.add_tally(history.ledger, tally, age_s)
         elif step is not None:

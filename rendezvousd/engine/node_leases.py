@@ -291,9 +291,9 @@ class NodeLease:
         return f"silent for {self.lease_s:g} s"
 
 
-def _steps_of(progress: Progress | None) -> tuple[int | None, int] | None:
-    """Return a value that changes with each step, also if steps have no numbers. None: no step has ended."""
-    if progress is None or (progress.step is None and progress.tally is None):
+def _steps_of(progress: Progress | None) -> tuple[int, int] | None:
+    """Return a value that changes with each reported step. None: no step has ended, or steps are only counted."""
+    if progress is None or progress.step is None:
         return None
     return progress.step, 0 if progress.tally is None else progress.tally.intervals
 

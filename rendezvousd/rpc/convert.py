@@ -42,6 +42,7 @@ from rendezvousd.common.vitals import (
     RankSpeed,
     RefusedUpdate,
     ReplicaSum,
+    Stall,
     Vitals,
 )
 from rendezvousd.core import model
@@ -507,6 +508,8 @@ def _vitals(vitals: pb.Vitals) -> Vitals:
         refused=tuple(_bounded(RefusedUpdate, it) for it in vitals.refused[:SLOTS_MAX]),
         sums=tuple(map(_replica_sum, vitals.sums[:SLOTS_MAX])),
         is_at_risk=vitals.is_at_risk,
+        stall=_bounded(Stall, vitals.stall) if vitals.HasField("stall") else None,
+        has_chaos=vitals.has_chaos,
     )
 
 
@@ -572,6 +575,7 @@ def read_progress(it: pb.Progress) -> Progress:
         tally=read_tally(it.tally) if it.HasField("tally") else None,
         snapshots=_snapshots(it.snapshots) if it.HasField("snapshots") else None,
         risk=_risk(it.risk) if it.HasField("risk") else None,
+        counted_steps=min(it.counted_steps, NUMBER_MAX),
     )
 
 

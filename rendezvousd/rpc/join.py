@@ -7,7 +7,9 @@ not parsed.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+from collections.abc import Iterator
 from typing import Any
 
 import grpc
@@ -59,6 +61,7 @@ class JoinStream:
         self._host = peer_host(context.peer())
         self._writer: asyncio.Task[None] | None = None
         self._wanted = False
+        self._extras: tuple[bytes, ...] = ()  # further fields for the next DesiredState
         self._refused: tuple[str, int] | None = None  # the reason, and the exit code for the launcher
         self._over = False
         # the last message that was parsed, without its seq; None: the next one is parsed too
@@ -142,7 +145,7 @@ class JoinStream:
             row.restart_s = restart_s(startup)
             note_startup(self._engine, self.run_id, startup)
         if progress is not None:
-            self._engine.history.progress(self.run_id, progress.step, progress.tally)
+            self._engine.history.progress(self.run_id, progress.step, progress.tally, progress.counted_steps)
         self.notify()
         return True
 
@@ -239,6 +242,16 @@ class JoinStream:
         if self._writer is None or self._writer.done():
             self._writer = asyncio.get_running_loop().create_task(self._write())
 
+    @contextlib.contextmanager
+    def sending(self, fields: bytes) -> Iterator[None]:
+        """Add these serialised fields to the next DesiredState, if that is sent within this block."""
+        self._extras += (fields,)
+        self.notify()
+        try:
+            yield
+        finally:
+            self._extras = tuple(extra for extra in self._extras if extra is not fields)
+
     def forget(self) -> None:
         self._row = self._last = None
 
@@ -269,6 +282,8 @@ class JoinStream:
                 self._engine.fail(self.run_id, "was sent to its nodes", error)
                 return
             if data:
+                data = b"".join((*self._extras, data))
+                self._extras = ()
                 try:  # the reader handles the end of the stream, not the writer
                     await self._context.write(data)
                 except (grpc.RpcError, grpc.aio.UsageError, grpc.aio.InternalError, asyncio.InvalidStateError):

@@ -16,6 +16,7 @@ from rendezvousd.engine.node_leases import PING_TIMEOUT_S
 from rendezvousd.rpc.daemon_info import About
 from rendezvousd.rpc.events import EventStreams
 from rendezvousd.rpc.join import RendezvousStreams
+from rendezvousd.rpc.logs import LogCalls
 from rendezvousd.rpc.operator import OperatorService
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
@@ -60,6 +61,7 @@ def handlers(
     about: About,
     events: EventStreams,
     claim_report: Callable[..., Awaitable[pb.ClaimReportReply]],
+    logs: LogCalls,
 ) -> tuple[grpc.GenericRpcHandler, ...]:
     """Return the Rendezvous and Operator services. Join moves raw bytes, and views are sent as bytes."""
 
@@ -72,6 +74,7 @@ def handlers(
         "Leave": unary(operator.leave, pb.LeaveRequest, pb.LeaveReply),
         "GetDaemon": unary(about.get_daemon, pb.GetDaemonRequest, pb.DaemonView),
         "ClaimReport": unary(claim_report, pb.ClaimReportRequest, pb.ClaimReportReply),
+        "SendLogs": unary(logs.send_logs, pb.SendLogsRequest, pb.SendLogsReply),
     }
     operators = {
         "RemoveNode": unary(operator.remove_node, pb.RemoveNodeRequest, pb.RemoveNodeReply),
@@ -81,6 +84,7 @@ def handlers(
         "Cordon": unary(operator.cordon, pb.CordonRequest, pb.CordonReply),
         "GetStartups": unary(operator.get_startups, pb.GetJobRequest, pb.GetStartupsReply),
         "GetStacks": unary(operator.get_stacks, pb.GetStacksRequest, pb.GetStacksReply),
+        "GetLogs": unary(logs.get_logs, pb.GetLogsRequest, pb.GetLogsReply),
         "GetJob": unary(operator.get_job, pb.GetJobRequest),
         "ListJobs": unary(operator.list_jobs, pb.ListJobsRequest),
         "GetAccounts": unary(operator.get_accounts, pb.GetAccountsRequest, pb.GetAccountsReply),

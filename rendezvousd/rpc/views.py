@@ -202,7 +202,7 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         left_over=job.counts.usable - shape.usable(job) // job.spec.unit * job.spec.unit,
         went_back=job.work.went_back,
         rescue_from=trainings.rescue_from(job),
-        outage=verdicts.describe_outage(job, now, engine.history.timeline(job).running_step()),
+        outage=verdicts.describe_outage(job, now, _reported_step(engine, job)),
         alerts=alerts_pb(alerts.standing(job)),
         steps_measured=engine.history.is_measured(job),
         advice=avoidable.advice(engine.history.costs(job), sum(spent.values())),
@@ -227,6 +227,11 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         number = CAUSES[kind] if kind is not None else pb.CAUSE_KIND_UNSPECIFIED
         view.time_spent.add(activity=ACTIVITY_NUMBERS[activity], cause=number, ms=int(seconds * 1000))
     return view
+
+
+def _reported_step(engine: Engine, job: Job) -> int | None:
+    """Return a recent step of the running round. A count that began again with the round says nothing of progress."""
+    return engine.history.timeline(job).running_step() if engine.history.is_measured(job) else None
 
 
 def _nodes_view(

@@ -812,6 +812,7 @@ class Progress(google.protobuf.message.Message):
     OWN_FIELD_NUMBER: builtins.int
     BUSIEST_OWN_FIELD_NUMBER: builtins.int
     BUSIEST_LOCAL_RANK_FIELD_NUMBER: builtins.int
+    COUNTED_STEPS_FIELD_NUMBER: builtins.int
     SNAPSHOTS_FIELD_NUMBER: builtins.int
     RISK_FIELD_NUMBER: builtins.int
     workers: builtins.int
@@ -832,6 +833,8 @@ class Progress(google.protobuf.message.Message):
     """The share of its time in which a worker does not wait for others: the median, and the greatest with its local rank."""
     busiest_own: builtins.float
     busiest_local_rank: builtins.int
+    counted_steps: builtins.int
+    """in this round, if `step` is absent. Only for people, because each round begins at 0"""
     @property
     def facts(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """such as "loss" """
@@ -863,11 +866,12 @@ class Progress(google.protobuf.message.Message):
         own: builtins.float = ...,
         busiest_own: builtins.float = ...,
         busiest_local_rank: builtins.int = ...,
+        counted_steps: builtins.int = ...,
         snapshots: global___Snapshots | None = ...,
         risk: global___Risk | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_step", b"_step", "risk", b"risk", "snapshots", b"snapshots", "step", b"step", "tally", b"tally"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_step", b"_step", "busiest_local_rank", b"busiest_local_rank", "busiest_own", b"busiest_own", "facts", b"facts", "idle_ms", b"idle_ms", "own", b"own", "phase", b"phase", "risk", b"risk", "slowest_local_rank", b"slowest_local_rank", "slowest_step_us", b"slowest_step_us", "snapshots", b"snapshots", "step", b"step", "step_us", b"step_us", "tally", b"tally", "workers", b"workers"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_step", b"_step", "busiest_local_rank", b"busiest_local_rank", "busiest_own", b"busiest_own", "counted_steps", b"counted_steps", "facts", b"facts", "idle_ms", b"idle_ms", "own", b"own", "phase", b"phase", "risk", b"risk", "slowest_local_rank", b"slowest_local_rank", "slowest_step_us", b"slowest_step_us", "snapshots", b"snapshots", "step", b"step", "step_us", b"step_us", "tally", b"tally", "workers", b"workers"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
 
 global___Progress = Progress
@@ -1419,8 +1423,12 @@ class Vitals(google.protobuf.message.Message):
     REFUSED_FIELD_NUMBER: builtins.int
     SUMS_FIELD_NUMBER: builtins.int
     IS_AT_RISK_FIELD_NUMBER: builtins.int
+    STALL_FIELD_NUMBER: builtins.int
+    HAS_CHAOS_FIELD_NUMBER: builtins.int
     is_at_risk: builtins.bool
     """the alert "at-risk" of this node applies"""
+    has_chaos: builtins.bool
+    """the node has caused a fault of --chaos in this round, or is about to"""
     @property
     def quiet(self) -> global___Quiet: ...
     @property
@@ -1433,6 +1441,8 @@ class Vitals(google.protobuf.message.Message):
     def sums(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ReplicaSum]:
         """all of one step"""
 
+    @property
+    def stall(self) -> global___Stall: ...
     def __init__(
         self,
         *,
@@ -1441,11 +1451,41 @@ class Vitals(google.protobuf.message.Message):
         refused: collections.abc.Iterable[global___RefusedUpdate] | None = ...,
         sums: collections.abc.Iterable[global___ReplicaSum] | None = ...,
         is_at_risk: builtins.bool = ...,
+        stall: global___Stall | None = ...,
+        has_chaos: builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["quiet", b"quiet"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["is_at_risk", b"is_at_risk", "quiet", b"quiet", "refused", b"refused", "speeds", b"speeds", "sums", b"sums"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["quiet", b"quiet", "stall", b"stall"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["has_chaos", b"has_chaos", "is_at_risk", b"is_at_risk", "quiet", b"quiet", "refused", b"refused", "speeds", b"speeds", "stall", b"stall", "sums", b"sums"]) -> None: ...
 
 global___Vitals = Vitals
+
+@typing.final
+class Stall(google.protobuf.message.Message):
+    """A node's workers have made no step, printed nothing and finished no collective for long. If all members report this,
+    the daemon begins a hang check, and names the places of the workers.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SECONDS_FIELD_NUMBER: builtins.int
+    HAS_STEPS_FIELD_NUMBER: builtins.int
+    NOTE_FIELD_NUMBER: builtins.int
+    seconds: builtins.int
+    """when the node first reported it"""
+    has_steps: builtins.bool
+    """they have made a step in this round"""
+    note: builtins.str
+    """for people: what would restart the job"""
+    def __init__(
+        self,
+        *,
+        seconds: builtins.int = ...,
+        has_steps: builtins.bool = ...,
+        note: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_steps", b"has_steps", "note", b"note", "seconds", b"seconds"]) -> None: ...
+
+global___Stall = Stall
 
 @typing.final
 class Quiet(google.protobuf.message.Message):
@@ -2242,7 +2282,7 @@ class WorkerEvidence(google.protobuf.message.Message):
 
     @property
     def pause(self) -> global___Pause:
-        """set if `limit_ms` is the default of --rescue"""
+        """set if `limit_ms` depends on whether anything moves"""
 
     def __init__(
         self,
@@ -2571,6 +2611,7 @@ class DesiredState(google.protobuf.message.Message):
     NEIGHBOURS_FIELD_NUMBER: builtins.int
     PARTNERS_FIELD_NUMBER: builtins.int
     WRITE_TROUBLE_FIELD_NUMBER: builtins.int
+    LOGS_WANTED_FIELD_NUMBER: builtins.int
     ACK_SEQ_FIELD_NUMBER: builtins.int
     term: builtins.str
     """identifies one period in which this daemon leads; revisions of two terms cannot be compared"""
@@ -2651,6 +2692,10 @@ class DesiredState(google.protobuf.message.Message):
         the leader that has sealed the round sends it, so a node keeps the first one.
         """
 
+    @property
+    def logs_wanted(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LogsWanted]:
+        """each is sent once. Reply with SendLogs"""
+
     def __init__(
         self,
         *,
@@ -2681,10 +2726,11 @@ class DesiredState(google.protobuf.message.Message):
         neighbours: collections.abc.Iterable[global___Paths] | None = ...,
         partners: global___Partners | None = ...,
         write_trouble: builtins.str = ...,
+        logs_wanted: collections.abc.Iterable[global___LogsWanted] | None = ...,
         ack_seq: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "drain", b"drain", "ended", b"ended", "partners", b"partners", "peer_check", b"peer_check", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark", "work", b"work"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "neighbours", b"neighbours", "partners", b"partners", "peer_check", b"peer_check", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work", "write_trouble", b"write_trouble"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "logs_wanted", b"logs_wanted", "neighbours", b"neighbours", "partners", b"partners", "peer_check", b"peer_check", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work", "write_trouble", b"write_trouble"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["status", b"status"]) -> typing.Literal["assigned", "waiting", "ended", "removed"] | None: ...
 
 global___DesiredState = DesiredState
@@ -3806,6 +3852,188 @@ class WorkerStack(google.protobuf.message.Message):
 global___WorkerStack = WorkerStack
 
 @typing.final
+class GetLogsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RUN_ID_FIELD_NUMBER: builtins.int
+    RANK_FIELD_NUMBER: builtins.int
+    AFTER_FIELD_NUMBER: builtins.int
+    run_id: builtins.str
+    rank: builtins.int
+    """absent: all"""
+    @property
+    def after(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LogCursor]:
+        """only later lines of these logs are returned"""
+
+    def __init__(
+        self,
+        *,
+        run_id: builtins.str = ...,
+        rank: builtins.int | None = ...,
+        after: collections.abc.Iterable[global___LogCursor] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_rank", b"_rank", "rank", b"rank"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_rank", b"_rank", "after", b"after", "rank", b"rank", "run_id", b"run_id"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_rank", b"_rank"]) -> typing.Literal["rank"] | None: ...
+
+global___GetLogsRequest = GetLogsRequest
+
+@typing.final
+class LogCursor(google.protobuf.message.Message):
+    """As in an earlier WorkerLog."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    END_FIELD_NUMBER: builtins.int
+    id: builtins.str
+    end: builtins.int
+    def __init__(
+        self,
+        *,
+        id: builtins.str = ...,
+        end: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["end", b"end", "id", b"id"]) -> None: ...
+
+global___LogCursor = LogCursor
+
+@typing.final
+class GetLogsReply(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODES_FIELD_NUMBER: builtins.int
+    @property
+    def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeLogs]: ...
+    def __init__(
+        self,
+        *,
+        nodes: collections.abc.Iterable[global___NodeLogs] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["nodes", b"nodes"]) -> None: ...
+
+global___GetLogsReply = GetLogsReply
+
+@typing.final
+class NodeLogs(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_NAME_FIELD_NUMBER: builtins.int
+    HAS_REPLIED_FIELD_NUMBER: builtins.int
+    WORKERS_FIELD_NUMBER: builtins.int
+    node_name: builtins.str
+    has_replied: builtins.bool
+    @property
+    def workers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___WorkerLog]: ...
+    def __init__(
+        self,
+        *,
+        node_name: builtins.str = ...,
+        has_replied: builtins.bool = ...,
+        workers: collections.abc.Iterable[global___WorkerLog] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_replied", b"has_replied", "node_name", b"node_name", "workers", b"workers"]) -> None: ...
+
+global___NodeLogs = NodeLogs
+
+@typing.final
+class WorkerLog(google.protobuf.message.Message):
+    """The last lines of one worker in one round, from stdout and stderr, without secrets."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    ROUND_FIELD_NUMBER: builtins.int
+    RANK_FIELD_NUMBER: builtins.int
+    LINES_FIELD_NUMBER: builtins.int
+    END_FIELD_NUMBER: builtins.int
+    UNFINISHED_FIELD_NUMBER: builtins.int
+    LACKS_STDOUT_FIELD_NUMBER: builtins.int
+    id: builtins.str
+    round: builtins.int
+    rank: builtins.int
+    end: builtins.int
+    """the number of all its lines so far"""
+    lacks_stdout: builtins.bool
+    """its launcher does not read that stream"""
+    @property
+    def lines(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def unfinished(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """lines without an end, such as a progress bar"""
+
+    def __init__(
+        self,
+        *,
+        id: builtins.str = ...,
+        round: builtins.int = ...,
+        rank: builtins.int = ...,
+        lines: collections.abc.Iterable[builtins.str] | None = ...,
+        end: builtins.int = ...,
+        unfinished: collections.abc.Iterable[builtins.str] | None = ...,
+        lacks_stdout: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["end", b"end", "id", b"id", "lacks_stdout", b"lacks_stdout", "lines", b"lines", "rank", b"rank", "round", b"round", "unfinished", b"unfinished"]) -> None: ...
+
+global___WorkerLog = WorkerLog
+
+@typing.final
+class LogsWanted(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: builtins.int
+    REQUEST_FIELD_NUMBER: builtins.int
+    BYTES_MAX_FIELD_NUMBER: builtins.int
+    request_id: builtins.str
+    bytes_max: builtins.int
+    """of all lines in the reply"""
+    @property
+    def request(self) -> global___GetLogsRequest: ...
+    def __init__(
+        self,
+        *,
+        request_id: builtins.str = ...,
+        request: global___GetLogsRequest | None = ...,
+        bytes_max: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["request", b"request"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["bytes_max", b"bytes_max", "request", b"request", "request_id", b"request_id"]) -> None: ...
+
+global___LogsWanted = LogsWanted
+
+@typing.final
+class SendLogsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RUN_ID_FIELD_NUMBER: builtins.int
+    REQUEST_ID_FIELD_NUMBER: builtins.int
+    WORKERS_FIELD_NUMBER: builtins.int
+    run_id: builtins.str
+    request_id: builtins.str
+    @property
+    def workers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___WorkerLog]: ...
+    def __init__(
+        self,
+        *,
+        run_id: builtins.str = ...,
+        request_id: builtins.str = ...,
+        workers: collections.abc.Iterable[global___WorkerLog] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["request_id", b"request_id", "run_id", b"run_id", "workers", b"workers"]) -> None: ...
+
+global___SendLogsRequest = SendLogsRequest
+
+@typing.final
+class SendLogsReply(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___SendLogsReply = SendLogsReply
+
+@typing.final
 class GetStartupsReply(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -4075,7 +4303,7 @@ class JobView(google.protobuf.message.Message):
     left_over: builtins.int
     """fit nodes that complete no multiple and no segment, even if the round had room for all"""
     steps_measured: builtins.bool
-    """its workers have timed steps with numbers; otherwise ACTIVITY_TRAINING is an upper bound"""
+    """steps are timed, and repeated ones are known; otherwise ACTIVITY_TRAINING is an upper bound"""
     outage: builtins.str
     """for people: the failed tries of an outage, until a round has trained; empty: there are none"""
     rescue_from: builtins.str

@@ -63,6 +63,7 @@ def progress_pb(it: Progress, age_s: float = 0.0) -> pb.Progress:
         busiest_local_rank=it.busiest,
         phase=it.phase,
         facts=it.facts,
+        counted_steps=it.counted_steps,
         snapshots=None if kept is None else pb.Snapshots(in_memory=kept.in_memory, in_folder=kept.in_folder),
         risk=None if it.risk is None else pb.Risk(**to_builtins(it.risk)),
     )
@@ -135,6 +136,8 @@ def vitals_pb(vitals: Vitals) -> pb.Vitals:
         refused=[pb.RefusedUpdate(**asdict(it)) for it in vitals.refused],
         sums=[pb.ReplicaSum(**asdict(it)) for it in vitals.sums],
         is_at_risk=vitals.is_at_risk,
+        stall=None if vitals.stall is None else pb.Stall(**asdict(vitals.stall)),
+        has_chaos=vitals.has_chaos,
     )
 
 

@@ -15,6 +15,7 @@ STACK, SOCKET = ".stack", ".socket"
 BYTES = 4096
 NO_STEP = -1
 STEPS = 20  # steps whose times are kept
+FIRST_STEPS = 3  # of each round; DDP and torch.compile still change their plans in the second one
 LOOP_CALLS = 2  # a script that has called should_stop() this often calls it in a loop
 WAITS = "waiting for the other workers"  # the name of the only phase that does no work
 RESCUE = "rescue"  # the name of the phase in which workers write a rescue
@@ -105,6 +106,10 @@ class Word(enum.IntEnum):
     GROUP_TIMEOUT = 104  # the longest of those groups (s)
     UNSAVED_STEPS = 105  # that --rescue-interval has allowed after the step from which this round resumes
     MOVES = 106  # of the training thread from one place to another, in the sampled pause
+    TOTAL = 107  # the number of all steps, as the script has reported it; 0: unknown
+    RETURNED_AT = 108  # CLOCK_MONOTONIC when the script returned (ns); 0: it has not
+    COUNT = 109  # of rdzv.page.counting
+    WATCHES_COUNT = 110  # 1 from the launcher: the counted steps have a limit for hangs
 
 
 class Stage(enum.IntEnum):
@@ -137,3 +142,5 @@ PHASE_NAME = 1024
 PHASE_NAME_BYTES = 120
 FACTS = 2048  # lines of "name=value"
 FACTS_BYTES = 1016
+# The index at which a second set of words begins. It has only the times and the tally of rdzv.page.counting.
+COUNTED = 384

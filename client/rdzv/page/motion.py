@@ -69,8 +69,14 @@ class Trail:
 
 def follow(words: memoryview[int]) -> None:
     """Take the calling thread for the one that trains, if this worker has the default limit for hangs."""
+    if words[Word.WATCHES_PAUSES]:
+        start(words)
+
+
+def start(words: memoryview[int]) -> None:
+    """Take the calling thread for the one that trains, unless another process of this worker gives the evidence."""
     global _training_thread
-    if words[Word.WATCHES_PAUSES] and words[Word.PID] == os.getpid():
+    if words[Word.PID] == os.getpid():
         _training_thread = threading.get_ident()
         if not words[Word.THREAD]:
             words[Word.GROUP_TIMEOUT] = round(loaded_torch.longest_group_timeout_s())
@@ -80,7 +86,8 @@ def follow(words: memoryview[int]) -> None:
 
 
 def is_followed(words: memoryview[int]) -> bool:
-    return words[Word.THREAD] == threading.get_native_id()
+    """Return whether the calling thread trains under the default limit for hangs."""
+    return bool(words[Word.WATCHES_PAUSES]) and words[Word.THREAD] == threading.get_native_id()
 
 
 def _run(words: memoryview[int]) -> None:

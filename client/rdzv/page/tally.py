@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from rdzv.page.layout import CHECKPOINT, RESCUE, WAITS, Word
+from rdzv.page.layout import CHECKPOINT, RESCUE, STEPS, WAITS, Word
 
 # A step is stalled if it takes this many times the usual time, and STALL_NS more. Only the usual time is then work.
 STALL_RATIO = 5
@@ -26,6 +26,15 @@ _USUAL: Final = int(Word.USUAL)
 _INTERVALS: Final = int(Word.INTERVALS)
 _ADVANCED: Final = int(Word.ADVANCED)
 _LAST_STEP: Final = int(Word.LAST_STEP)
+_TIMED: Final = int(Word.TIMED)
+_TIMES: Final = int(Word.STEP_TIMES)
+
+
+def add_time(words: memoryview[int], took_ns: int) -> None:
+    """Add the time of a step to the ring of the last ones."""
+    count = words[_TIMED]
+    words[_TIMES + count % STEPS] = took_ns
+    words[_TIMED] = count + 1
 
 
 def add_step(words: memoryview[int], step: int, now: int) -> None:

@@ -19,13 +19,14 @@ from rendezvousd.common.vitals import (
     SET_UP,
     SILENCE,
     SLOW_RANK,
+    STALL,
     Alert,
 )
 from rendezvousd.core.model import Job, Round, Seat
 from rendezvousd.core.vitals import RoundVitals
 
 KEPT = 32
-_OF_RUNNING_ROUND = (NO_FIRST_STEP, NO_EXIT, SET_UP, SLOW_RANK, AT_RISK, SILENCE, LONG_PAUSE, MEMORY_GROWTH)
+_OF_RUNNING_ROUND = (NO_FIRST_STEP, NO_EXIT, SET_UP, SLOW_RANK, AT_RISK, SILENCE, LONG_PAUSE, MEMORY_GROWTH, STALL)
 _UNMEASURED = RoundVitals()
 
 
@@ -76,8 +77,8 @@ def standing(job: Job) -> list[Alert]:
 def to_print(job: Job) -> list[Alert]:
     """Return the alerts for the nodes. A node may see no desired state between two rounds."""
     recent = (alert for alert in job.vitals.alerts[-ALERTS_MAX:] if alert.round >= job.watermark.round - 1)
-    # A node that returns or joins must not report a silence that is over.
-    return [alert for alert in recent if alert.kind != SILENCE or alert in standing(job)]
+    # A node that returns or joins must not report a silence or a stall that is over.
+    return [alert for alert in recent if alert.kind not in (SILENCE, STALL) or alert in standing(job)]
 
 
 def remember(job: Job, **changes: object) -> Job:

@@ -28,7 +28,7 @@ from rendezvousd.core.model import (
     Seat,
     WorkerGroupStatus,
 )
-from rendezvousd.core.rules import alerts, pauses, quiet
+from rendezvousd.core.rules import alerts, pauses, quiet, stalls
 from rendezvousd.core.rules.root_cause import add_cause
 
 REPLIES_S = 3.0  # for all replies. A node needs about a second.
@@ -102,6 +102,7 @@ def _end(job: Job, round_: Round, now: float) -> Job:
     found = evidence(job, round_)
     workers = [worker for worker, _ in found.values()]
     job = quiet.name_places(job, round_, workers)
+    job = stalls.name_places(job, round_, workers, now)
     overdue = max((it.idle_s / it.limit_s for it in workers if it.limit_s), default=0.0)
     if overdue >= 1 and (excused := _excused(check, workers, now)) is not None:
         return replace(job, round=replace(round_, hang_check=excused))

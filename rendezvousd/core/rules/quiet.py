@@ -9,8 +9,11 @@ from rendezvousd.common.model import WorkerEvidence
 from rendezvousd.common.text import first_few
 from rendezvousd.common.vitals import NO_FIRST_STEP, Quiet
 from rendezvousd.core.differences import duration
+from rendezvousd.core.hang import STOPPED, UNINTERRUPTIBLE
 from rendezvousd.core.model import Job, Node, Round
 from rendezvousd.core.rules import alerts
+
+_STATES = {STOPPED: ", stopped by a signal", UNINTERRUPTIBLE: ", in uninterruptible sleep"}
 
 
 def note(job: Job, node: Node, quiet: Quiet | None) -> Job:
@@ -43,13 +46,15 @@ def name_places(job: Job, round_: Round, workers: Sequence[WorkerEvidence]) -> J
     else:
         what, option = f"the workers still run {duration(quiet.seconds)} after their last step", ""
     last = quiet.note or "the job goes on" + f" ({option} sets a limit)" * bool(option)
-    return alerts.add(job, quiet.kind, f"{what}: {_places(round_, workers)}; {last}") if workers else job
+    return alerts.add(job, quiet.kind, f"{what}: {places(round_, workers)}; {last}") if workers else job
 
 
-def _places(round_: Round, workers: Sequence[WorkerEvidence]) -> str:
+def places(round_: Round, workers: Sequence[WorkerEvidence]) -> str:
+    """Return where these workers are, grouped by their lines, the odd ones first."""
     groups = defaultdict(list)
     for it in workers:
-        groups[it.place or f"an unknown place ({it.no_stack or 'no reply'})"].append(it)
+        place = it.place or f"an unknown place ({it.no_stack or 'no reply'})"
+        groups[place + _STATES.get(it.process_state, "")].append(it)
     odd_first = sorted(groups.items(), key=lambda item: (all(it.waits for it in item[1]), len(item[1])))
     texts = [f"{alerts.named(round_, (it.rank for it in group))} at {place}" for place, group in odd_first]
     return "; ".join(first_few(texts, "places"))

@@ -10,11 +10,12 @@ from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import BAD_NUMBERS, DO_NOT_RUN_AGAIN, RUN_AGAIN
 from rendezvousd.common.model import DIVERGED, HOPELESS, SPAWN, Outcome, WorkerGroupPhase
+from rendezvousd.common.vitals import BY_CHAOS
 from rendezvousd.core.counts import recompute, update_node
 from rendezvousd.core.culprits import CAUSES_MAX, hopeless
 from rendezvousd.core.exit_text import timeout_in
 from rendezvousd.core.model import Cause, CauseKind, Ending, Job, MembershipEnd, Node, NodeUid, PeerCheck, Round, SitOut
-from rendezvousd.core.rules import bad_hosts, pauses
+from rendezvousd.core.rules import alerts, bad_hosts, pauses
 from rendezvousd.core.rules.growth import backoff_after
 from rendezvousd.core.rules.ruling import Ruling, Why, rule
 
@@ -26,6 +27,8 @@ def add_cause(job: Job, cause: Cause, now: float) -> Job:
         return job
     if len(round_.causes) >= CAUSES_MAX and _order(cause) >= _order(round_.causes[-1]):
         return job  # thousands of victims must not sort the causes again
+    if (cause.kind.is_failure or cause.kind is CauseKind.NODE_LOST) and alerts.of_round(job).has_chaos:
+        cause = replace(cause, text=cause.text + BY_CHAOS)
     causes = tuple(sorted((*round_.causes, cause), key=_order)[:CAUSES_MAX])
     if round_.broken_at is not None:
         return replace(job, round=replace(round_, causes=causes))

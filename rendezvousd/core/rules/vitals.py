@@ -1,10 +1,11 @@
-"""Pass what is new in a node's alerts and vitals to the rules that read it (Alert, Quiet, Slow rank, Odd replica)."""
+"""Pass what is new in a node's alerts and vitals to the rules that read it (Alert, Quiet, Stall, and others)."""
 
 from __future__ import annotations
 
 from rendezvousd.common.vitals import AT_RISK
 from rendezvousd.core.model import Job, Node
-from rendezvousd.core.rules import alerts, bad_numbers, hangs, quiet, slow_ranks
+from rendezvousd.core.rules import alerts, bad_numbers, hangs, quiet, slow_ranks, stalls
+from rendezvousd.core.vitals import StallState
 from rendezvousd.core.work import Work
 
 _NOTHING = Work()
@@ -22,6 +23,11 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
     if new.quiet != old.quiet:
         job = quiet.note(job, node, new.quiet)
         job = hangs.request(job, now) if alerts.of_round(job).wants_places else job
+    if new.stall != old.stall:
+        job = stalls.note(job, round_, node, new.stall, now)
+        job = hangs.request(job, now) if alerts.of_round(job).stall_state is StallState.FOUND else job
+    if new.has_chaos and not old.has_chaos:
+        job = alerts.measured(job, has_chaos=True)
     if new.is_at_risk != old.is_at_risk:
         job = alerts.renew(job, AT_RISK) if new.is_at_risk else alerts.end(job, AT_RISK)
     if new.speeds and new.speeds != old.speeds:

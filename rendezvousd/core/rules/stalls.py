@@ -1,0 +1,52 @@
+"""Say where the workers are if nothing happens on any node for long (Stall)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rendezvousd.common.model import WorkerEvidence
+from rendezvousd.common.vitals import LONG_PAUSE, STALL, STALL_OVER, Stall
+from rendezvousd.core.differences import duration
+from rendezvousd.core.hang import TRACED
+from rendezvousd.core.model import Job, Node, Round
+from rendezvousd.core.rules import alerts, quiet
+from rendezvousd.core.vitals import StallState
+
+
+def note(job: Job, round_: Round, node: Node, stall: Stall | None, now: float) -> Job:
+    """Return the job after this member has reported a stall, or its end.
+
+    Rule "Stall": If all members report a stall, one alert says where the workers are, and another one when the job goes
+    on. A round without steps gets only one. No alert comes while a worker is in a debugger. No round breaks.
+    Why: A hang is otherwise silent until torch's timeout. While one node works, the others may rightly wait for it.
+    Checked in tests/unit/daemon/core/rules/test_stalls.py.
+    """
+    known = alerts.of_round(job)
+    if stall is None:
+        if known.stall_state is StallState.NAMED:
+            job = alerts.add(job, STALL_OVER, f"the job goes on after a stall of {duration(now - known.stalled_at)}")
+            job = alerts.end(alerts.end(job, STALL), STALL_OVER)
+        stalls = known.stalls.delete(node.uid) if node.uid in known.stalls else known.stalls
+        return alerts.measured(job, stalls=stalls, stall_state=StallState.NONE)
+    stalls = known.stalls.set(node.uid, stall)
+    job = alerts.measured(job, stalls=stalls)
+    if len(stalls) < len(round_.seats) or known.stall_state is not StallState.NONE:
+        return job
+    if known.has_named_stall and not any(other.has_steps for other in stalls.values()):
+        return job
+    return alerts.measured(job, stall_state=StallState.FOUND, stalled_at=now - stall.seconds)
+
+
+def name_places(job: Job, round_: Round, workers: Sequence[WorkerEvidence], now: float) -> Job:
+    """Return the job after a hang check has found these workers, with the alert that has waited for it."""
+    known = alerts.of_round(job)
+    if known.stall_state is not StallState.FOUND:
+        return job
+    is_debugged = any(worker.process_state == TRACED for worker in workers)
+    is_named = any(alert.kind == LONG_PAUSE for alert in alerts.standing(job))
+    if is_debugged or is_named:
+        return alerts.measured(job, stall_state=StallState.EXCUSED)
+    note = max(known.stalls.values(), key=lambda stall: (stall.has_steps, stall.note)).note
+    what = f"no step, output or collective for {duration(now - known.stalled_at)}"
+    job = alerts.measured(job, stall_state=StallState.NAMED, has_named_stall=True)
+    return alerts.add(job, STALL, f"{what}: {quiet.places(round_, workers)}; {note}")
