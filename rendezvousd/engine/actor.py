@@ -112,8 +112,7 @@ class Engine:
         Why: A failover must not break a round.
         Checked in tests/sim/test_engine_takeover.py.
         """
-        if age_s := sum(self.history.time_spent(job).values()):
-            job = replace(job, age_s=age_s)
+        job = self.history.recall(job)
         self.job_entries[job.run_id] = JobEntry(job=job, stored=stored, revision=self.revision, wakes_at=now)
         try:
             believed = self.pace(job.run_id)

@@ -12,11 +12,13 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from rendezvousd.common.model import JobUid, Resumed, Tally
 from rendezvousd.core import goodput
 from rendezvousd.core.avoidable import Costs
 from rendezvousd.core.events import Event
+from rendezvousd.core.findings import Findings, findings_of, with_findings
 from rendezvousd.core.goodput import Doing, Ledger, Spent
 from rendezvousd.core.history import Activity, JobEvent, JobEventKind, activity, what_happened
 from rendezvousd.core.model import Job
@@ -82,6 +84,8 @@ class JobHistory:
     since_training: deque[tuple[Activity, float, float]] = field(default_factory=lambda: deque(maxlen=STEPS_MAX))
     ledger: Ledger = field(default_factory=Ledger)
     timeline: Timeline = field(default_factory=Timeline)
+    findings: Findings = field(default_factory=Findings)
+    token: str = ""  # the name of that of the job's first node; empty: the daemon requires none
 
     def time_spent(self, now: float) -> Spent:
         """Return what the time of the job was spent on, up to now."""
@@ -149,6 +153,7 @@ class History:
         """Record what these events have changed, and return it."""
         found = what_happened(before, job, events)
         history = self._of(job)
+        history.findings = findings_of(job)
         history.timeline.follow(job, self.unix())
         cause = job.last_cause if job.running is not None or job.round is None else job.round.cause
         doing = activity(job)
@@ -179,9 +184,16 @@ class History:
             history.timeline.add_resume(number, resumed)
 
     def timeline(self, job: Job) -> Timeline:
-        """Return what this daemon has seen of a job's steps and rounds."""
+        """Return the steps and the rounds of a job."""
         history = self._jobs.get(job.run_id)
         return Timeline() if history is None or history.job_uid != job.uid else history.timeline
+
+    def recall(self, job: Job) -> Job:
+        """Return a stored job with what only its history has."""
+        history = self._jobs.get(job.run_id)
+        if history is None or history.job_uid != job.uid:
+            return job
+        return replace(with_findings(job, history.findings), age_s=sum(history.time_spent(self.now()).values()))
 
     def takes_over(self, job: Job, text: str) -> None:
         """Record that this daemon serves a job that another one has served."""
@@ -235,8 +247,10 @@ class History:
         return self._doing_s(job, (Activity.WAITING,))
 
     def round_s(self, job: Job) -> float:
-        """Return how long the workers of the round have been starting or training. 0: no round runs."""
-        return self._doing_s(job, IN_ROUND)
+        """Return how long ago the last round was formed, also under an earlier leader. 0: it is not known."""
+        record = self.timeline(job).rounds.get(job.watermark.round)
+        formed_s = 0.0 if job.timed or record is None else self.unix() - record.formed_at
+        return max(formed_s, self._doing_s(job, IN_ROUND))
 
     def _doing_s(self, job: Job, activities: tuple[Activity, ...]) -> float:
         history = self._jobs.get(job.run_id)

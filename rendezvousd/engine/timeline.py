@@ -1,6 +1,6 @@
 """What the page draws of a job: its step over time, and how each round began and ended.
 
-It is kept in the leader's memory only, and its size is bounded. Instants are seconds of Unix time.
+Its size is bounded. Instants are seconds of Unix time.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class RoundRecord:
 class Timeline:
     points: list[tuple[float, int, int]] = field(default_factory=list)  # instant, round, step
     rounds: dict[int, RoundRecord] = field(default_factory=dict)  # by number, oldest first
-    _gap_s: float = GAP_S
+    gap_s: float = GAP_S
     _running: int = 0  # the number of the round; 0: none
 
     def follow(self, job: Job, now: float) -> None:
@@ -56,7 +56,7 @@ class Timeline:
         if round_.number not in self.rounds:
             if self.rounds and (last := self.rounds[max(self.rounds)]) is not None:
                 last.broke_at, last.cause = last.broke_at or now, job.last_cause or last.cause
-                last.rescue = rescued.describe(job, max(self.rounds))
+                last.rescue = rescued.describe(job, max(self.rounds)) or last.rescue
             self.rounds[round_.number] = RoundRecord(formed_at=now)
             if len(self.rounds) > ROUNDS_MAX:
                 del self.rounds[min(self.rounds)]
@@ -67,7 +67,7 @@ class Timeline:
                 record.places = _places(job, round_)
         record.cause = round_.cause
         if (round_.final and job.ending is None) or (job.ending and job.ending.outcome is not Outcome.SUCCEEDED):
-            record.rescue = rescued.describe(job, round_.number)
+            record.rescue = rescued.describe(job, round_.number) or record.rescue
         if job.work.went_back_round == round_.number:
             record.went_back = job.work.went_back_steps
         self._note_last_step(job)
@@ -75,7 +75,7 @@ class Timeline:
     def add_step(self, step: int, now: float) -> None:
         """Note the step of one node. Most calls change nothing."""
         points = self.points
-        if self._running and (not points or points[-1][1] != self._running or now >= points[-1][0] + self._gap_s):
+        if self._running and (not points or points[-1][1] != self._running or now >= points[-1][0] + self.gap_s):
             self._add((now, self._running, step))
 
     def running_step(self) -> int | None:
@@ -108,7 +108,7 @@ class Timeline:
         points = self.points
         points.append(point)
         if len(points) > POINTS_MAX:
-            self._gap_s = max(self._gap_s, 2 * (point[0] - points[0][0]) / POINTS_MAX)
+            self.gap_s = max(self.gap_s, 2 * (point[0] - points[0][0]) / POINTS_MAX)
             ends = {it[1]: it for it in points if it[1] in self.rounds}
             self.points = [it for at, it in enumerate(points) if at % 2 == 0 or ends.get(it[1]) is it]
 

@@ -2,8 +2,10 @@
 
     <prefix>/history/<job uid>/state        numbers, and what the time was spent on
     <prefix>/history/<job uid>/<number>     the events from this number on
+    <prefix>/timelines/<job uid>/...        its rounds and steps (timeline_records.py)
 
-Jobs never wait for this. Changes are written once a second, so a failover can lose the events of the last second.
+Jobs never wait for this. Changes are written once a second, and steps once a minute. If a leader dies, that much is
+lost.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import zlib
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping
 from itertools import groupby
@@ -28,6 +31,8 @@ from rendezvousd.core.goodput import Doing, Ledger
 from rendezvousd.core.history import Activity, JobEvent
 from rendezvousd.core.model import Job
 from rendezvousd.engine.history import History, JobHistory, Recorded
+from rendezvousd.leader import timeline_records
+from rendezvousd.leader.timeline_records import STATE, Versioned
 
 log = logging.getLogger("rendezvousd.kept_history")
 
@@ -39,16 +44,9 @@ CHUNK = 32  # events in a record; the last one is written again with each event
 # Numbers that are left out after a failover. Events that were lost have had some of them, and a reader that has seen
 # those events resumes after them.
 SKIPPED = 1000
-STATE = "state"
 VERSION = (1, 5)  # major and minor, by the rules of core/records.py
 
 Events: TypeAlias = list[tuple[int, float, JobEvent]]  # number, unix time, event
-
-
-class Versioned(msgspec.Struct, frozen=True, kw_only=True):
-    """The part of the state that every version has."""
-
-    version: tuple[int, int] = (1, 0)
 
 
 class State(Versioned, frozen=True, kw_only=True):
@@ -68,37 +66,44 @@ class State(Versioned, frozen=True, kw_only=True):
 class KeptHistories:
     """Writes the histories of a term, and loads those of the last one."""
 
-    def __init__(self, history: History, stores: DurableStores) -> None:
+    def __init__(self, history: History, stores: DurableStores, timelines: DurableStores) -> None:
         self._history = history
         self._stores = stores
-        self._versions: dict[JobUid, tuple[int, float, float]] = {}  # of the histories that are written
+        self._timelines = timelines
+        self._versions: dict[JobUid, object] = {}  # of the histories that are written
+        self._checksums: dict[JobUid, dict[str, int]] = {}  # of the records of their timelines
         self._chunks: dict[JobUid, dict[str, tuple[int, int]]] = {}  # by record: number of events, last number
         self._newer: set[JobUid] = set()  # histories that only a newer daemon can read; they stay unchanged
         self._failed = False
 
     async def load(self, jobs: Iterable[Job]) -> None:
         """Load the histories of these jobs. Without them, histories begin again. Only before the term serves."""
-        try:
-            async with aio.timeout(LOAD_S):
-                found = await self._stores.load_all()
-        except (TimeoutError, EtcdError) as error:
-            log.warning("the histories of jobs cannot be read: %s", str(error) or "it takes too long")
-            return
+        found, timelines = await asyncio.gather(_load("histories", self._stores), _load("timelines", self._timelines))
         for job in jobs:
-            if STATE in (records := found.get(job.uid, {})):
-                try:
-                    self._history.restore(job, self._read(job, records))
-                    self._newer.discard(job.uid)
-                except ValueError as error:
-                    log.warning("the history cannot be read: %s", error, extra={"run_id": job.run_id})
+            if STATE not in (records := found.get(job.uid, {})):
+                continue
+            try:
+                history = self._read(job, records)
+                self._history.restore(job, history)
+                if STATE in (records := timelines.get(job.uid, {})):
+                    self._check_version(job, records, timeline_records.VERSION)
+                    self._checksums[job.uid] = _checksums(records)
+                    timeline_records.load(records, history)
+                self._newer.discard(job.uid)
+            except ValueError as error:
+                log.warning("the history cannot be read: %s", error, extra={"run_id": job.run_id})
+
+    def _check_version(self, job: Job, records: Mapping[str, bytes], known: tuple[int, int]) -> None:
+        """Note whether a newer daemon has written these records. Raises ValueError for another major version."""
+        major, minor = msgspec.json.decode(records[STATE], type=Versioned).version
+        if (major, minor) > known:
+            self._newer.add(job.uid)
+        if major != known[0]:
+            raise ValueError(f"its version is {major}.{minor}, and this daemon reads {known[0]}.x")
 
     def _read(self, job: Job, records: Mapping[str, bytes]) -> JobHistory:
         """Return a history. Raises ValueError."""
-        major, minor = msgspec.json.decode(records[STATE], type=Versioned).version
-        if (major, minor) > VERSION:
-            self._newer.add(job.uid)
-        if major != VERSION[0]:
-            raise ValueError(f"its version is {major}.{minor}, and this daemon reads {VERSION[0]}.x")
+        self._check_version(job, records, VERSION)
         state = msgspec.json.decode(records[STATE], type=State)
         events = deque[Recorded]()
         chunks = {}
@@ -106,7 +111,7 @@ class KeptHistories:
             found = msgspec.json.decode(records[name], type=Events)
             events += [Recorded(job.run_id, job.uid, seq, unix_s, event) for seq, unix_s, event in found]
             chunks[name] = (len(found), found[-1][0])
-        self._chunks[job.uid], self._versions[job.uid] = chunks, (state.seq, 0.0, 0.0)
+        self._chunks[job.uid], self._versions[job.uid] = chunks, None
         now, gap_s = self._history.now(), max(0.0, self._history.unix() - state.unix_s)
         spent = dict(state.spent)
         if (current := state.current) is not None:
@@ -137,26 +142,31 @@ class KeptHistories:
             with contextlib.suppress(TimeoutError, NotLeader):
                 async with aio.timeout(END_S):
                     await self._write_changes()
+                    await self._write_changes(with_steps=True)
 
     async def _keep(self, uids: Iterable[JobUid] | None) -> None:
         with contextlib.suppress(NotLeader):  # the term ends
             if uids is not None:
-                await self._attempt(self._stores.sweep(uids))
+                kept = list(uids)
+                await self._attempt(self._stores.sweep(kept))
+                await self._attempt(self._timelines.sweep(kept))
             while True:
                 await asyncio.sleep(INTERVAL_S)
                 await self._write_changes()
 
-    async def _write_changes(self) -> None:
-        """Write the histories that have changed, and remove those of jobs that are gone. Raises NotLeader."""
+    async def _write_changes(self, *, with_steps: bool = False) -> None:
+        """Write the histories that have changed, and remove those of jobs that are gone. `with_steps`: new steps count
+        as a change. Raises NotLeader."""
         histories = {history.job_uid: history for history in self._history.all()}
         for uid in self._versions.keys() - histories.keys():
+            await self._attempt(self._timelines.drop(uid))
             await self._attempt(self._stores.drop(uid))
             del self._versions[uid]
             self._chunks.pop(uid, None)
+            self._checksums.pop(uid, None)
         for uid, history in histories.items():
-            tally = None if history.ledger.round is None else history.ledger.round.tally
-            version = (history.seq, history.since, -1.0 if tally is None else tally.span_s // TALLY_S)
-            if self._versions.get(uid) != version:
+            version = _version(history)
+            if self._versions.get(uid) != version or (with_steps and history.timeline.running_step() is not None):
                 if uid not in self._newer:
                     await self._attempt(self._write(history))
                 self._versions[uid] = version
@@ -183,13 +193,19 @@ class KeptHistories:
         records: dict[str, bytes | None] = dict.fromkeys(before.keys() - after.keys())
         records |= {name: _events(events) for name, events in chunks.items() if before.get(name) != after[name]}
         records[STATE] = self._state(history)
-        size = sum(len(data or b"") for data in records.values())
-        if size <= self._stores.bytes_max and len(records) <= self._stores.records_max:
-            await self._stores.write(history.job_uid, records)
-        else:
-            for name, data in records.items():
-                await self._stores.write(history.job_uid, {name: data})
+        await self._write_timeline(history)  # first, so that the next leader does not repeat a stored event
+        await _write_records(self._stores, history.job_uid, records)
         self._chunks[history.job_uid] = after
+
+    async def _write_timeline(self, history: JobHistory) -> None:
+        """Write what has changed in the timeline of a history. Raises NotLeader, EtcdError."""
+        dumped = timeline_records.dump(history)
+        before, after = self._checksums.get(history.job_uid, {}), _checksums(dumped)
+        records: dict[str, bytes | None] = dict.fromkeys(filter(str.isdigit, before.keys() - after.keys()))
+        records |= {name: data for name, data in dumped.items() if before.get(name) != after[name]}
+        if records:
+            await _write_records(self._timelines, history.job_uid, records)
+        self._checksums[history.job_uid] = after
 
     def _state(self, history: JobHistory) -> bytes:
         now = self._history.now()
@@ -204,6 +220,37 @@ class KeptHistories:
             ledger=history.ledger,
         )
         return msgspec.json.encode(state)
+
+
+async def _load(what: str, stores: DurableStores) -> dict[JobUid, dict[str, bytes]]:
+    """Return the records of all jobs, or none if they cannot be read in time."""
+    try:
+        async with aio.timeout(LOAD_S):
+            return await stores.load_all()
+    except (TimeoutError, EtcdError) as error:
+        log.warning("the %s of jobs cannot be read: %s", what, str(error) or "it takes too long")
+        return {}
+
+
+async def _write_records(stores: DurableStores, uid: JobUid, records: Mapping[str, bytes | None]) -> None:
+    """Write the records at once if they fit into one request. Raises NotLeader, EtcdError."""
+    size = sum(len(data or b"") for data in records.values())
+    if size <= stores.bytes_max and len(records) <= stores.records_max:
+        await stores.write(uid, records)
+    else:
+        for name, data in records.items():
+            await stores.write(uid, {name: data})
+
+
+def _version(history: JobHistory) -> object:
+    """Return a value that changes whenever a history must be written."""
+    tally = None if history.ledger.round is None else history.ledger.round.tally
+    minutes = None if tally is None else tally.span_s // TALLY_S
+    return history.seq, history.since, minutes, _checksums(timeline_records.newest(history))
+
+
+def _checksums(records: Mapping[str, bytes]) -> dict[str, int]:
+    return {name: zlib.crc32(data) for name, data in records.items()}
 
 
 def _events(events: Iterable[Recorded]) -> bytes:

@@ -97,7 +97,7 @@ async def _serve_term(config: Config, services: Services, arbiter: Arbiter, addr
         )
         backend, stores = storage.backend, storage.stores("stores")
         engine = Engine(backend, config.timing, config.limits, shared)
-        histories = KeptHistories(engine.history, storage.stores("history"))
+        histories = KeptHistories(engine.history, storage.stores("history"), storage.stores("timelines"))
         tenure = Tenure(config, engine, storage, arbiter.ttl_s, address)
         now = engine.now()
         found = await tenure.begin(await backend.load(now, arbiter.overlap_s))

@@ -35,7 +35,8 @@ class Clocks:
 
 async def next_leader(client: EtcdClient, clocks: Clocks, *jobs: Job) -> tuple[History, KeptHistories]:
     history = clocks.history()
-    kept = KeptHistories(history, EtcdStores(client, await lead(client), name="history"))
+    key = await lead(client)
+    kept = KeptHistories(history, EtcdStores(client, key, name="history"), EtcdStores(client, key, name="timelines"))
     await kept.load(jobs)
     return history, kept
 

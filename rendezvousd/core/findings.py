@@ -1,0 +1,55 @@
+"""What a leader has told people about a job, and the job's record lacks. It is stored with the job's history."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from immutables import Map
+from msgspec import Struct
+from msgspec.structs import replace
+
+from rendezvousd.common.vitals import AT_RISK, GRADIENTS, NO_EXIT, NO_FIRST_STEP, SILENCE, Alert
+from rendezvousd.core.model import Job
+
+ODD_MAX = 64  # nodes whose differences are kept
+# Only the leader that has raised one of these would notice its end. The next one raises it again if it still applies.
+_FOLLOWED = frozenset({NO_FIRST_STEP, NO_EXIT, AT_RISK, SILENCE, GRADIENTS})
+
+
+class Findings(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The fields of JobWork and JobVitals with the same names."""
+
+    went_back: str = ""
+    went_back_round: int = 0
+    went_back_steps: tuple[int, int] | None = None
+    rescue_from: str = ""
+    alerts: tuple[Alert, ...] = ()
+    over: tuple[str, ...] = ()
+    odd: tuple[tuple[str, str], ...] = ()
+
+
+def findings_of(job: Job) -> Findings:
+    """Return what the next leader needs to show this job alike."""
+    return Findings(
+        went_back=job.work.went_back,
+        went_back_round=job.work.went_back_round,
+        went_back_steps=job.work.went_back_steps,
+        rescue_from=job.work.rescue_from,
+        alerts=job.vitals.alerts,
+        over=tuple(sorted(job.vitals.over)),
+        odd=tuple(islice(job.vitals.odd.items(), ODD_MAX)),
+    )
+
+
+def with_findings(job: Job, findings: Findings) -> Job:
+    """Return a stored job with the findings of the last leader. If nodes report one again, it makes no second event."""
+    work = replace(
+        job.work,
+        went_back=findings.went_back,
+        went_back_round=findings.went_back_round,
+        went_back_steps=findings.went_back_steps,
+        rescue_from=findings.rescue_from,
+    )
+    over = _FOLLOWED.intersection(alert.kind for alert in findings.alerts).union(findings.over)
+    vitals = replace(job.vitals, alerts=findings.alerts, over=over, odd=Map(findings.odd))
+    return replace(job, work=work, vitals=vitals)
