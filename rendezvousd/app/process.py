@@ -111,7 +111,7 @@ async def running(
     interceptors: list[Any] = [Admission(shares, permissions)]
     if metrics is not None:
         interceptors = [Admission(shares, permissions, metrics.count_refusal), CallTimes(metrics.rpc.observe)]
-    about = About(leader_gate, config.backend, hosting, interceptors[0].refused_nodes)
+    about = About(leader_gate, config.backend, hosting, shares.refused_nodes)
     if permissions is not None:
         interceptors.append(permissions)
     elif config.only_job and not config.tls_client_ca:

@@ -8,12 +8,12 @@ from immutables import Map
 from msgspec import Struct
 from msgspec.structs import replace
 
-from rendezvousd.common.vitals import AT_RISK, GRADIENTS, NO_EXIT, NO_FIRST_STEP, SILENCE, Alert
+from rendezvousd.common.vitals import AT_RISK, GRADIENTS, NO_EXIT, NO_FIRST_STEP, SILENCE, STALL, Alert
 from rendezvousd.core.model import Job
 
 ODD_MAX = 64  # nodes whose differences are kept
 # Only the leader that has raised one of these would notice its end. The next one raises it again if it still applies.
-_FOLLOWED = frozenset({NO_FIRST_STEP, NO_EXIT, AT_RISK, SILENCE, GRADIENTS})
+_FOLLOWED = frozenset({NO_FIRST_STEP, NO_EXIT, AT_RISK, SILENCE, STALL, GRADIENTS})
 
 
 class Findings(Struct, frozen=True, kw_only=True, omit_defaults=True):

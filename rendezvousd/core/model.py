@@ -175,6 +175,7 @@ class NodeReport(Struct, frozen=True, kw_only=True, gc=False):
     rescue_wire: int = 0  # see Spec in rendezvous.proto
     in_process: bool = False  # the same
     host: str = ""  # the address that it connects from; empty: unknown
+    token: str = ""  # the name of its token; empty: the daemon requires none
     machine: str = ""  # the name of its host for a scheduler; empty: unknown
     resumed: bool = False  # a daemon served it before
     uptime_s: float = 0.0  # how long its launcher has been running

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from msgspec import Struct
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from rendezvousd.common.model import JobUid, Resumed, Tally
 from rendezvousd.core import goodput
 from rendezvousd.core.avoidable import Costs
-from rendezvousd.core.events import Event
+from rendezvousd.core.events import Event, NodeReported
 from rendezvousd.core.findings import Findings, findings_of, with_findings
 from rendezvousd.core.goodput import Doing, Ledger, Spent
 from rendezvousd.core.history import Activity, JobEvent, JobEventKind, activity, what_happened
@@ -149,11 +149,13 @@ class History:
         self.on_activity: list[Callable[[Activity, float], None]] = []
         self.on_recovered: list[Callable[[Recovery], None]] = []
 
-    def record(self, before: Job | None, job: Job, events: Iterable[Event]) -> list[JobEvent]:
+    def record(self, before: Job | None, job: Job, events: Sequence[Event]) -> list[JobEvent]:
         """Record what these events have changed, and return it."""
         found = what_happened(before, job, events)
         history = self._of(job)
         history.findings = findings_of(job)
+        tokens = (event.report.token for event in events if isinstance(event, NodeReported) and event.uid in job.nodes)
+        history.token = history.token or next(tokens, "")
         history.timeline.follow(job, self.unix())
         cause = job.last_cause if job.running is not None or job.round is None else job.round.cause
         doing = activity(job)
@@ -187,6 +189,11 @@ class History:
         """Return the steps and the rounds of a job."""
         history = self._jobs.get(job.run_id)
         return Timeline() if history is None or history.job_uid != job.uid else history.timeline
+
+    def token(self, job: Job) -> str:
+        """Return the name of the token with which a job has begun. Empty: it has had none."""
+        history = self._jobs.get(job.run_id)
+        return "" if history is None or history.job_uid != job.uid else history.token
 
     def recall(self, job: Job) -> Job:
         """Return a stored job with what only its history has."""

@@ -53,7 +53,7 @@ def _find(tokens: Tokens, given: str) -> Grant | None:
 
 
 def _covers(request: web.Request, grant: Grant) -> bool:
-    """Return whether the token is for the job that is asked for. Lists are filtered, and metrics name no job."""
+    """Return whether the token is for the job that is asked for. Lists and metrics are filtered."""
     run_id = request.query.get("id", "")
     return not request.path.startswith("/api/") or not run_id or grant.covers(run_id)
 

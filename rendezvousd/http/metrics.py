@@ -1,4 +1,4 @@
-"""Prometheus metrics. No label has the name of a job or a node, so the number of series is bounded."""
+"""Prometheus metrics. Only the series of job_metrics.py name a job, and none names a node, so they are bounded."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ from rendezvousd.core.rules import alerts
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import LeaderGate
+from rendezvousd.http import job_metrics
 
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 LAG_S = 0.5  # interval at which the event loop's lag is measured
@@ -49,6 +50,7 @@ class Metrics:
         self._registry = CollectorRegistry()
         self._leader_gate = leader_gate
         self._streams = streams
+        self._pattern = "*"  # of the run ids that the present reader may see
         self._past: goodput.Spent = {}  # what jobs have spent their time on in earlier terms
         self._counted: goodput.Spent = {}  # as it was last shown
         self._breaks = self._counter("round_breaks", "Rounds that broke, by the kind of the cause.", "cause")
@@ -88,8 +90,9 @@ class Metrics:
     def _histogram(self, name: str, text: str, *labels: str, buckets: tuple[float, ...] = JOB_BUCKETS) -> Histogram:
         return Histogram(f"{PREFIX}_{name}", text, labels, registry=self._registry, buckets=buckets)
 
-    def render(self) -> bytes:
-        """Return all metrics in the text format of Prometheus."""
+    def render(self, pattern: str = "*") -> bytes:
+        """Return all metrics in the text format of Prometheus. Only jobs that match the pattern have own series."""
+        self._pattern = pattern
         found: bytes = generate_latest(self._registry)
         return found
 
@@ -138,6 +141,7 @@ class Metrics:
         yield _steps_at_risk(reports)
         at_risk = sum(alert.kind == AT_RISK for job in jobs for alert in alerts.standing(job))
         yield _gauge("jobs_at_risk", "Jobs in which a failure would cost more than --rescue has promised.", at_risk)
+        yield from job_metrics.collect(engine, self._pattern)
 
     def _time_spent(self, engine: Engine | None) -> Metric:
         text = "Time that jobs have spent on each activity, by the kind of the cause that broke the round before."

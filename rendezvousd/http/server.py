@@ -154,8 +154,8 @@ class Pages:
             raise web.HTTPNotFound
         return web.FileResponse(STATIC / name)
 
-    async def metrics(self, _: web.Request) -> web.StreamResponse:
-        return web.Response(body=self._metrics.render(), headers={"Content-Type": CONTENT_TYPE})
+    async def metrics(self, request: web.Request) -> web.StreamResponse:
+        return web.Response(body=self._metrics.render(request.get(JOBS, "*")), headers={"Content-Type": CONTENT_TYPE})
 
     async def healthz(self, _: web.Request) -> web.StreamResponse:
         """Reply 200 while the event loop turns."""

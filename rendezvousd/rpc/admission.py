@@ -21,7 +21,7 @@ from rendezvousd.common import aio
 from rendezvousd.core.errors import NoRoom
 from rendezvousd.core.settings import Limits
 from rendezvousd.logging_setup import LineLimit
-from rendezvousd.rpc.permissions import Permissions
+from rendezvousd.rpc.permissions import CALL, Permissions
 from rendezvousd.rpc.refused_nodes import RefusedNodes
 from rendezvousd.rpc.shared_port import peer_host, real_peer
 from rendezvousd.rpc.status import Context, status_text
@@ -47,7 +47,7 @@ UNWELCOME = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
 
 
 class Shares:
-    """The open calls and the jobs of each token."""
+    """The open calls and the jobs of each token, and the launchers that had no fitting one."""
 
     def __init__(self, limits: Limits, tokens: Sized = ()) -> None:
         self._limits = limits
@@ -55,6 +55,7 @@ class Shares:
         self._open = 0
         self._calls: Counter[str] = Counter()  # by token; as few as the file has had
         self._owners: dict[str, str] = {}  # by run id: the token of the node that came first
+        self.refused_nodes = RefusedNodes()
 
     def begin_call(self, token: str) -> None:
         """Count an open call. Raises NoRoom."""
@@ -97,7 +98,6 @@ class Admission(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         self._shares = shares
         self._permissions = permissions
         self._on_refusal = on_refusal
-        self.refused_nodes = RefusedNodes()
         self._refused = 0  # in this second
         self._second = 0
         self._delayed = 0
@@ -191,7 +191,8 @@ class Admission(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
     def _record_node(self, method: str, code: grpc.StatusCode, text: str, context: Context) -> None:
         if method.endswith("/Join"):
-            self.refused_nodes.add(peer_host(context.peer()), code, text)
+            call = CALL.get()
+            self._shares.refused_nodes.add(peer_host(context.peer()), code, text, None if call is None else call.run_id)
 
     def _record(self, code: grpc.StatusCode, text: str, context: Context) -> None:
         self._on_refusal(code.name)

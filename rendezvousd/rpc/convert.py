@@ -108,9 +108,11 @@ _FOR_PEOPLE = frozenset(("startup", "progress"))
 _IDLE = Work()
 
 
-def read_report(state: pb.NodeReport, specs: Specs, limits: Limits, host: str = "") -> model.NodeReport:
-    """Return the node's report, with texts cut to their limits. `host`: the address that the node connects from. Raises
-    BadRequest if a value is invalid."""
+def read_report(
+    state: pb.NodeReport, specs: Specs, limits: Limits, host: str = "", token: str = ""
+) -> model.NodeReport:
+    """Return the node's report, with texts cut to their limits. `host`: the address that the node connects from.
+    `token`: the name of its token. Raises BadRequest if a value is invalid."""
     uid, name, submission, outcome_seen = state.node_uid, state.node_name, state.submission, state.outcome_seen
     _check_report(state, limits, f"{name}{submission}{outcome_seen}")
     return model.NodeReport(
@@ -126,6 +128,7 @@ def read_report(state: pb.NodeReport, specs: Specs, limits: Limits, host: str = 
         rescue_wire=specs.rescue_wire,
         in_process=specs.in_process,
         host=host,
+        token=token,
         machine=specs.machine,
         resumed=state.resumed,
         uptime_s=state.uptime_ms / 1000,

@@ -59,6 +59,7 @@ class JoinStream:
         self._renderer = renderer
         self._context = context
         self._host = peer_host(context.peer())
+        self._token = token_name()
         self._writer: asyncio.Task[None] | None = None
         self._wanted = False
         self._extras: tuple[bytes, ...] = ()  # further fields for the next DesiredState
@@ -161,7 +162,7 @@ class JoinStream:
             self._specs = read_spec(state.spec, engine.timing, engine.limits, engine.takeover_s)
         if self._specs is None:
             raise BadRequest("the first message of a stream must have a spec")
-        report = read_report(state, self._specs, engine.limits, self._host)
+        report = read_report(state, self._specs, engine.limits, self._host, self._token)
         if state.HasField("spec"):
             self._meet(report, may_host=state.spec.may_host)
         if self._renderer.hosting.stays_with(report):
@@ -223,8 +224,9 @@ class JoinStream:
         state.run_id = self._renderer.hosting.job_of(state.run_id)
         if not self.run_id:
             check_job(state.run_id)
+            self._shares.refused_nodes.overcome(self._host, state.run_id)
             try:
-                self._shares.begin_job(state.run_id, token_name(), self._engine.job_entries)
+                self._shares.begin_job(state.run_id, self._token, self._engine.job_entries)
             except NoRoom as full:
                 self._passing = True
                 raise NotServed(str(full)) from None

@@ -7,18 +7,20 @@ A node is one launcher process. It opens one Join stream and sends its whole act
 daemon replies with the node's whole desired state every time. No message says what happened. So a lost, repeated or
 late message does no harm: the next one has everything again, and the receiver compares.
 
-How to write a client in another language:
+How to write a client in another language (docs/protocol.md has an overview, the token and an example):
 
   1. Choose a random `node_uid` for the life of the process. Open Join. Send a NodeReport with `spec`. Then send the
      same NodeReport with the next `seq` at least every `heartbeat_ms` of the last DesiredState, and at once when
      anything in it changes that other nodes may wait for. `stream_no` grows by one with each stream that you open,
      `seq` with each message of a stream.
-  2. Open a new bootstrap store that the peers of the node can reach, and put it into `offer`. The offer names the
-     last round that you know to be over (empty at first). An offer is a promise that no process on this node acts in
-     that round or an earlier one. After a stream has ended, repeat its offer on a new stream only when you have
-     received a DesiredState with the same `daemon_id`. For another daemon, open a new store, because the previous
-     daemon may have assigned the old one to a round.
-  3. Apply every DesiredState:
+  2. Open a new bootstrap store that the peers of the node can reach, and put it into `offer`. The store is
+     torch's TCPStore. The offer counts only if it names `watermark.round_uid` of the last DesiredState (empty at
+     first), even if that round still runs on other nodes. So make a new offer whenever that value changes, unless
+     you have a seat. An offer is a promise that no process on this node acts in that round or an earlier one.
+     After a stream has ended, repeat its offer on a new stream only when you have received a DesiredState with the
+     same `daemon_id`. For another daemon, open a new store, because the previous daemon may have assigned the old
+     one to a round.
+  3. Apply every DesiredState, and return its `watermark`, and its `term` and `revision` in `observed`:
        - `active_round_uid` names the only round in which processes may act: train, write to the job's store, or take
          the round for the current one. Stop all others at once. They may also wait for the next round, if they do
          nothing until then.
@@ -2541,7 +2543,7 @@ class Offer(google.protobuf.message.Message):
     offer_id: builtins.str
     """random, never used again"""
     after_round_uid: builtins.str
-    """the last round that the node knows to be over; empty: there was none"""
+    """the last `watermark.round_uid` that the node has received; empty: there was none"""
     address: builtins.str
     """where peers reach the bootstrap store: host name or literal IP, without brackets"""
     port: builtins.int

@@ -129,7 +129,9 @@ def metrics() -> str:
     return (
         f"# Metrics\n\n{MADE}\n\n"
         "[`rendezvousd --http`](daemon.md#dashboard-and-metrics) serves these at `/metrics`,"
-        " with the usual `process_*` metrics.\n\n| name | type | labels | meaning |\n| --- | --- | --- | --- |\n"
+        " with the usual `process_*` metrics. Those with the label `run_id` belong to"
+        " [single jobs](daemon.md#metrics-of-each-job).\n\n"
+        "| name | type | labels | meaning |\n| --- | --- | --- | --- |\n"
     ) + "".join(rows)
 
 

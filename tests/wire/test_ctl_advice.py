@@ -154,6 +154,22 @@ def test_a_node_with_a_wrong_token_is_named_and_joins_with_the_right_one(tmp_pat
         play(served, story)
 
 
+def test_a_refusal_that_its_host_has_overcome_is_no_advice(tmp_path, monkeypatch):
+    (tokens := tmp_path / "tokens").write_text(f"all:node,operator,reader:*:{'a' * 32}\n")
+    tokens.chmod(0o600)
+
+    async def story(rdzvctl, make):
+        monkeypatch.setenv("RENDEZVOUSD_TOKEN", "")
+        await (forgetful := make("job", "a", "1:2")).open()
+        await forgetful.ended()
+        monkeypatch.setenv("RENDEZVOUSD_TOKEN", "a" * 32)
+        await started(make("job", "a", "1:2"))
+        assert "refused" not in await rdzvctl.shows("job runs", "why", "job")
+
+    with daemon(tmp_path, LEASE, f"--token-file={tokens}") as served:
+        play(served, story)
+
+
 def test_a_job_stops_waiting_for_a_busy_worker(served):
     async def story(rdzvctl, make):
         node, spare = make("busy (1)", "saver"), make("busy (1)", "spare")

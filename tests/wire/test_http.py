@@ -79,7 +79,10 @@ def _look(port: int) -> None:
     assert found["rendezvousd_activity_seconds_count{activity=starting}"] == 2
     assert found["rendezvousd_job_time_seconds_total{activity=training,cause=worker failed}"] >= 0
     assert found["rendezvousd_rpc_calls_total{code=NOT_FOUND,method=Operator/GetJob}"] == 1
-    assert not any("job" in re.findall(r"=([^,}]*)", name) for name in found), "no label has the name of a job"
+    assert found["rendezvousd_job_state{run_id=job,state=running,token=}"] == 1
+    numbers = [found[f"rendezvousd_job_{name}{{run_id=job,token=}}"] for name in ("nodes", "round", "restarts_used")]
+    assert numbers == [2, 2, 1]
+    assert not any({"a", "b"} & set(re.findall(r"=([^,}]*)", name)) for name in found), "no label names a node"
 
 
 def first_event(port: int, path: str) -> Any:
