@@ -16,6 +16,7 @@ COUNT_MAX = 2**31 - 1  # sent as 32 bits
 SECONDS_MAX = (2**32 - 1) // 1000  # sent as 32 bits of milliseconds
 HEARTBEAT_MIN_S = 0.05  # more frequent reports are a load, and the pauses of a busy interpreter look like lost ones
 LEASE_INTERVALS_MIN = 2  # heartbeats; with fewer, one late message makes a node lost
+_UNITS_S = {"s": 1, "min": 60, "m": 60, "h": 3600, "d": 86400}
 _WORDS = {**dict.fromkeys(("true", "t", "yes", "y"), True), **dict.fromkeys(("false", "f", "no", "n"), False)}
 
 
@@ -43,6 +44,21 @@ def seconds(low: float = 0.0) -> Callable[[str], float]:
         return value
 
     return read
+
+
+def parse_duration(text: str) -> float:
+    """Return the seconds of "90", "90s", "10min" or "2h". Raises ValueError."""
+    digits = text.rstrip("abcdefghijklmnopqrstuvwxyz ")
+    unit = text[len(digits) :].strip() or "s"
+    if unit not in _UNITS_S:
+        raise ValueError(f"'{text}' has an unknown unit: expected s, min, h or d")
+    try:
+        value_s = float(digits) * _UNITS_S[unit]
+    except ValueError:
+        raise ValueError(f"'{text}' is not a duration: expected a number, such as 90, 90s, 10min or 2h") from None
+    if not 0 <= value_s < float("inf"):
+        raise ValueError(f"'{text}' is not a duration: expected 0 or more")
+    return value_s
 
 
 def number(text: str) -> float:

@@ -84,7 +84,7 @@ def load(argv: Sequence[str], environ: Mapping[str, str]) -> Config:
     flags, path = _from_flags(argv)
     variables = _from_variables(environ)
     path = path or environ.get(CONFIG_VARIABLE, "")
-    given, warnings = _merged(_from_file(path) if path else {}, variables, flags)
+    given, warnings = _merged(_from_file(os.path.expanduser(path)) if path else {}, variables, flags)
     values: dict[str, dict[str, Any]] = {"": {}, "timing": {}, "limits": {}, "etcd": {}}
     for name, found in given.items():
         option = _BY_NAME[name]
@@ -138,7 +138,7 @@ def _read(option: Option, given: _Given) -> Any:
     found = []
     for text in given.texts:
         try:
-            found.append(option.read(text))
+            found.append(option.parse(text))
         except ValueError as error:
             raise ConfigError(f"{given.source}={text}: {error}") from None
     return tuple(found) if option.repeatable else found[-1]
@@ -210,9 +210,11 @@ def _toml_texts(path: str, option: Option, value: object) -> list[str]:
         return ["yes" if value else "no"]
     items = value if option.repeatable and isinstance(value, list) else [value]
     wanted: tuple[type, ...] = (int, float) if option.number else (str,)
+    kind = "a number" if option.number else "texts in quotes" if option.repeatable else "a text in quotes"
+    if option.value == "SECONDS":
+        wanted, kind = (int, float, str), 'seconds, or a duration such as "10min"'
     for item in items:
         if not isinstance(item, wanted) or isinstance(item, bool):
-            kind = "a number" if option.number else "texts in quotes" if option.repeatable else "a text in quotes"
             raise ConfigError(f"{path}: {option.name} = {item!r}: expected {kind}")
     if not items:
         raise ConfigError(f"{path}: {option.name} = []: expected at least one {option.value}")

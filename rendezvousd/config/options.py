@@ -12,7 +12,16 @@ from typing import Any, Literal
 
 import msgspec
 
-from rendezvousd.common.values import COUNT_MAX, HEARTBEAT_MIN_S, LEASE_INTERVALS_MIN, boolean, choice, seconds, whole
+from rendezvousd.common.values import (
+    COUNT_MAX,
+    HEARTBEAT_MIN_S,
+    LEASE_INTERVALS_MIN,
+    boolean,
+    choice,
+    parse_duration,
+    seconds,
+    whole,
+)
 from rendezvousd.core.command import Command
 from rendezvousd.core.hosting import Hosting
 from rendezvousd.core.settings import ACCOUNT_S, Limits, Timing
@@ -145,6 +154,16 @@ class Option:
     number: bool = False  # it is a number in TOML
     in_file: bool = True
     internal: bool = False  # only a launcher gives it to the daemon that it hosts, so --help omits it
+
+    def parse(self, text: str) -> Any:
+        """Return the value of a text as people type it: "10min", "~/state" or "INFO". Raises ValueError."""
+        if self.value == "SECONDS" and re.fullmatch(r" *[0-9.]+ *[A-Za-z]+ *", text):
+            text = f"{parse_duration(text.lower()):.3f}".removesuffix(".000")
+        elif self.value == "FILE" or self.name == "folder":
+            text = os.path.expanduser(text)
+        elif self.value in ("LEVEL", "FORMAT", "NAME") and self.part != "etcd":
+            text = text.lower()
+        return self.read(text)
 
     @property
     def flag(self) -> str:

@@ -9,10 +9,10 @@ from functools import partial
 from typing import Any, NoReturn
 
 from rdzv.net.arbiters import parse_place
-from rdzv.operator.durations import parse_duration
 from rdzv.operator.failures import ExitCode, Failure
 from rendezvousd.common.command_line import ArgumentParser, closest
 from rendezvousd.common.manual import page_path
+from rendezvousd.common.values import parse_duration
 
 _Add = Callable[..., argparse.ArgumentParser]  # `_add` without its first argument
 

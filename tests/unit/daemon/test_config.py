@@ -93,6 +93,20 @@ def test_a_flag_overrides_a_variable_and_both_override_the_file(tmp_path: Path) 
     assert load(["--insecure"], {"RENDEZVOUSD_LISTEN": "a:1, [::1]:0"}).listen == (Address("a", 1), Address("::1", 0))
 
 
+def test_values_are_read_as_people_type_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", "/home/me")
+    lines = ['log-level = "INFO"', 'backend = "Folder"', 'folder = "~/state"', 'event-log = "~/events.json"']
+    lines += ['join-timeout = "10min"', 'heartbeat = "1.5"', 'ended-job-ttl = "1.5 H"', 'recovery = "0.25s"']
+    config = load(in_file(tmp_path, "\n".join(lines)), {})
+    assert (config.log_level, config.backend) == ("info", "folder")
+    assert (config.folder, config.event_log) == ("/home/me/state", "/home/me/events.json")
+    timing = config.timing
+    assert (timing.join_s, timing.heartbeat_s, timing.ended_job_ttl_s, timing.recovery_s) == (600, 1.5, 5400, 0.25)
+    etcd = ["--backend=etcd", "--etcd-endpoints=e:1", "--leader-ttl=1m", "--etcd-user=Root"]
+    options = load([*etcd, f"--etcd-password-file={__file__}"], {}).etcd
+    assert (options.leader_ttl_s, options.user) == (60, "Root")
+
+
 def test_a_variable_may_name_the_file(tmp_path: Path) -> None:
     path = in_file(tmp_path, "max-jobs = 7")[1]
     assert load([], {"RENDEZVOUSD_CONFIG": path}).limits.jobs == 7
@@ -207,7 +221,11 @@ def test_options_that_contradict_each_other_are_refused(argv: list[str], expecte
         ("ready-fd = 1", "unknown key ready-fd"),
         ("config = 'a'", "unknown key config"),
         ("[timing]\nsettle = 3", "unknown key timing"),
-        ("last-call-timeout = '3'", "last-call-timeout = '3': expected a number"),
+        ("last-call-timeout = true", "last-call-timeout = True: expected seconds, or a duration"),
+        ("last-call-timeout = '3 weeks'", "'3 weeks' has an unknown unit: expected s, min, h or d"),
+        ("last-call-timeout = '1,5'", "last-call-timeout=1,5: expected seconds from 0 to"),
+        ("join-timeout = '100d'", "join-timeout=100d: expected seconds from 1 to"),
+        ("max-jobs = '3'", "max-jobs = '3': expected a number"),
         ("max-jobs = true", "max-jobs = True: expected a number"),
         ("max-jobs = 1.5", "max-jobs=1.5: expected a whole number"),
         ("log-level = 3", "log-level = 3: expected a text"),

@@ -15,11 +15,12 @@ from rdzv.net.endpoints import Endpoint, parse_endpoint
 from rdzv.operator import follow, records
 from rdzv.operator.client import Answer, no_leader
 from rdzv.operator.command_line import parse, parser
-from rdzv.operator.durations import duration, parse_duration
+from rdzv.operator.durations import duration
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer, fitted
 from rdzv.operator.topics import CAUSES, REMEDIES, Topic, remedy
 from rdzv.saved.listing import Rescue
+from rendezvousd.common.values import parse_duration
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.paths import ROOT
 
