@@ -16,11 +16,10 @@ from dataclasses import dataclass
 
 from rendezvousd.backends.folder_files import Files
 from rendezvousd.common import aio
-from rendezvousd.common.folder_tree import FolderError, hangs
+from rendezvousd.common.folder_tree import NO_STATE, FolderError, hangs
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.lease_math import CLOCK_RATE
 
-NO_STATE = "none"
 # Marks of a baton that no daemon holds. After ENDED, the tree may be removed. REMOVED: it is being removed.
 FREE, ENDED, REMOVED = "free", "ended", "removed"
 SLOW = "; if it is always this slow, raise leader_ttl in --rdzv-conf, or the daemon's --folder-ttl"

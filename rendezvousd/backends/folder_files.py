@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, TypeVar
 
-from rendezvousd.common import folder_tree
+from rendezvousd.common import folder_repair, folder_tree
 from rendezvousd.common.hints import Hint
 
 T = TypeVar("T")
@@ -47,14 +47,15 @@ class Lane:
 class Files:
     """One tree. All calls raise OSError.
 
-    Each kind of call has its own lane. A large write must not delay a renewal. Nor must a removal: on NFS 4, it waits
-    for over a minute if a dead host has read the file.
+    Each kind of call has its own lane. A large write must not delay a renewal. Nor must a removal or a touch: on
+    NFS 4, they wait for over a minute if a dead host has read the file.
     """
 
     def __init__(self, tree: str) -> None:
         self.tree = tree
         self._head, self._data = Path(tree, "head"), Path(tree, "data")
-        self._lanes = self._moves, self._states, self._hints, self._removals = Lane(), Lane(), Lane(), Lane()
+        self._lanes = [Lane() for _ in range(5)]
+        self._moves, self._states, self._hints, self._removals, self._touches = self._lanes
 
     def close(self) -> None:
         for lane in self._lanes:
@@ -106,6 +107,10 @@ class Files:
                 (self._data / name).unlink(missing_ok=True)
 
         await self._removals.run(remove)
+
+    async def refresh(self) -> None:
+        """Give the tree's files the present time."""
+        await self._touches.run(lambda: folder_repair.refresh(self.tree))
 
     async def beside(self, call: Callable[[str], None]) -> None:
         """Call a function that removes other trees, with the path of the folder."""

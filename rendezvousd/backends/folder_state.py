@@ -17,9 +17,9 @@ from typing import TypeAlias
 
 import msgspec
 
-from rendezvousd.backends.baton import NO_STATE, Baton
+from rendezvousd.backends.baton import Baton
 from rendezvousd.backends.folder_files import Files
-from rendezvousd.common.folder_tree import MAJOR, MINOR, FolderError, describe
+from rendezvousd.common.folder_tree import MAJOR, MINOR, NO_STATE, FolderError, describe
 
 log = logging.getLogger(__name__)
 

@@ -27,7 +27,9 @@ from collections.abc import Callable, Iterator
 from rendezvousd.common.hints import Hint, escaped, parse_hint
 
 MAJOR, MINOR = 1, 0  # of the tree and of its state files, by the rules of core/records.py
-FIRST_BATON = "0.0.none.free"
+NO_STATE = "none"
+FIRST_BATON = f"0.0.{NO_STATE}.free"
+FOLDERS = ("head", "data", "hint")
 PRIVATE = ".x"  # no escaped run id begins with it
 TTL_S = 5.0
 LUSTRE_TTL_S = 20.0  # before Lustre 2.15, each rename takes a lock of the whole file system
@@ -37,7 +39,7 @@ MOUNTS = "/proc/self/mountinfo"
 NOBODY = 65534  # the owner of root's files on an NFS export with root_squash
 USE_TOKEN = "set the same RENDEZVOUSD_TOKEN on all nodes"
 # With these errors the same command may work later.
-_PASSING = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE, errno.ETIMEDOUT)
+_PASSING = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EBUSY)
 
 _ADVICE = {
     errno.ENOENT: "check the path, and that its file system is mounted",
@@ -130,7 +132,7 @@ def secret(folder: str, *, make: bool, warn: Callable[[str], None] = lambda _: N
     """Return the token of this user's jobs. `warn` is called if others may know it. Raises FolderError."""
     if make:
         make_secret(folder)
-    path, remedy = _secret_path(folder), f"{USE_TOKEN}, or remove this file while no job runs"
+    path, remedy = secret_path(folder), f"{USE_TOKEN}, or remove this file while no job runs"
     with explained(folder), open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), errors="replace") as file:
         status, found = os.fstat(file.fileno()), file.read(256).strip()
         if not _is_ours(path, status):
@@ -154,14 +156,15 @@ def make_secret(folder: str) -> None:
     """Make this user's secret unless there is one. This also checks that the folder can be written and has hard links,
     which object stores lack. Raises FolderError."""
     with explained(folder):
-        _link_new(folder, _secret_path(folder), f"{secrets.token_hex()}\n")
+        link_new(folder, secret_path(folder), f"{secrets.token_hex()}\n")
 
 
-def _secret_path(folder: str) -> str:
+def secret_path(folder: str) -> str:
     return os.path.join(folder, f"{PRIVATE}secret-{os.geteuid()}")
 
 
-def _link_new(folder: str, path: str, text: str) -> None:
+def link_new(folder: str, path: str, text: str) -> None:
+    """Make a file appear whole, unless there is one. Raises OSError."""
     new = os.path.join(folder, f"{PRIVATE}new-{secrets.token_hex(8)}")
     try:
         write_file(new, text.encode())
@@ -209,10 +212,15 @@ def found(tree: str, stays_open: Callable[[str], None] | None = None) -> str:
     return tree_id
 
 
+def new_format() -> str:
+    """Return the content of `format`, with a new id."""
+    return f"{MAJOR}.{MINOR} {secrets.token_hex(6)}\n"
+
+
 def _build(tree: str) -> None:
-    for name in ("", "head", "data", "hint"):
+    for name in ("", *FOLDERS):
         os.mkdir(os.path.join(tree, name), 0o700)
-    write_file(os.path.join(tree, "format"), f"{MAJOR}.{MINOR} {secrets.token_hex(6)}\n".encode())
+    write_file(os.path.join(tree, "format"), new_format().encode())
     write_file(os.path.join(tree, "head", FIRST_BATON), b"")
     sync_directory(os.path.join(tree, "head"))
     sync_directory(tree)
@@ -282,7 +290,7 @@ def check_takeover(tree: str, tree_id: str) -> None:
     """Return if a daemon of this host could take over in this tree. Raises FolderError."""
     if identity(tree) != tree_id:
         raise FolderError(f"{tree} was removed and made again")
-    for name in ("head", "data", "hint"):
+    for name in FOLDERS:
         if not os.access(path := os.path.join(tree, name), os.R_OK | os.W_OK | os.X_OK):
             raise FolderError(f"{path} is missing, or this user may not write there")
     with contextlib.suppress(OSError):  # Kubernetes opens them each time that a pod mounts the volume

@@ -14,7 +14,7 @@ from rendezvousd.backends.folder import FolderBackend, FolderStores
 from rendezvousd.backends.folder_files import Files, Lane
 from rendezvousd.backends.folder_state import Tables
 from rendezvousd.backends.folder_sweep import sweep
-from rendezvousd.common import aio, folder_tree
+from rendezvousd.common import aio, folder_repair, folder_tree
 from rendezvousd.common.clock import boottime
 from rendezvousd.common.hints import Hint
 from rendezvousd.config.load import Config, ConfigError
@@ -29,6 +29,7 @@ LOOK_S = 0.1  # between two looks of a candidate
 RETRY_S = 0.5
 RESIGN_S = 1.0  # it only spares the next daemon a wait
 HANG_S = 3.0  # a call that takes longer is reported
+REFRESH_S = 5.0  # between two touches of the files; it costs less than the renewals
 ENDED_TABLE = "ended"
 
 
@@ -56,6 +57,8 @@ class FolderArbiter:
             if config.moves:  # its launcher has made the tree, and a new one would have lost the job
                 return folder_tree.identity(tree), ttl_s
             folder_tree.prepare(folder, shared=False, vouch="" if config.trust_folder else "--trust-folder")
+            if added := folder_repair.complete(tree, ttl_s):
+                log.warning("%s", folder_repair.describe(tree, added))
             return folder_tree.found(tree), ttl_s
 
         with contextlib.closing(Lane()) as lane:
@@ -81,6 +84,7 @@ class FolderArbiter:
             async with aio.TaskGroup() as group:
                 duties = [self._renew_for_ever(), self._expire(storage), storage.publish_for_ever(self.ttl_s)]
                 duties += [tables.write_for_ever(), tables.clean_for_ever(), tables.repair_for_ever(self.ttl_s)]
+                duties.append(self._refresh_for_ever())
                 tasks = [group.create_task(duty) for duty in duties]
                 try:
                     await tables.load()
@@ -132,6 +136,12 @@ class FolderArbiter:
         while True:
             due_in_s = self._baton.valid_until - self.ttl_s * (1 - 1 / RENEWALS) - self._clock()
             await (asyncio.sleep(due_in_s + 0.001) if due_in_s > 0 else self._baton.renew())
+
+    async def _refresh_for_ever(self) -> None:
+        """Keep cleaners of old files away. The baton is only renamed, and most other files are written once."""
+        while True:
+            await self._files.refresh()
+            await asyncio.sleep(REFRESH_S)
 
     async def _expire(self, storage: _FolderStorage) -> None:
         """Raises NotLeader when the term has ended, also while a renewal hangs."""

@@ -108,6 +108,9 @@ class SimFiles:
         await self._call("states", lambda: None)
         await asyncio.sleep(self._server.sync_s)
 
+    async def refresh(self):
+        """Do nothing, because simulated files have no times."""
+
     async def states(self):
         return await self._call("removals", lambda: list(self._server.data))
 

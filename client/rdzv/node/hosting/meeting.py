@@ -18,7 +18,7 @@ from rdzv.node.hosting.host_rule import CannotHost
 from rdzv.node.hosting.hosting import SERVER_CERT, SERVER_KEY, lacks_certificate
 from rdzv.node.hosting.moving import Meeting
 from rdzv.node.hosting.own_daemon import NotServing
-from rendezvousd.common import folder_tree
+from rendezvousd.common import folder_repair, folder_tree
 
 ETCD_TTL_S = 2  # etcd's minimum
 LOOPBACK = "127.0.0.1"
@@ -36,6 +36,9 @@ def meet(options: NodeOptions, environ: MutableMapping[str, str] | None = None) 
         try:
             vouch = "" if conf.trusts_folder else "--rdzv-conf=trust_folder=1"
             folder_tree.prepare(arbiter.path, shared=options.max_nodes > 1, vouch=vouch)
+            tree = folder_tree.tree_of(arbiter.path, options.run_id)
+            if added := folder_repair.complete(tree, ttl_s):
+                warnings.append(folder_repair.describe(tree, added))
             tree_id = _enter(arbiter.path, options.run_id, environ, warnings.append)
         except folder_tree.FolderError as error:
             raise (NotServing if error.is_passing else CannotHost)(str(error)) from None
