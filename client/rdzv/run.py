@@ -26,6 +26,7 @@ OUTCOME_FILE_S = 10.0  # to write it; the file system may hang
 STOPPED_BY = tuple(
     getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT") if hasattr(signal, name)
 )
+UNDER_DEBUGGER = "under a debugger, workers start as with --start-method=exec, and no pause counts as a hang"
 NEEDS_LINUX = "the launcher needs Linux; on this system use torchrun, or run rdzvrun in a container or in WSL 2"
 
 
@@ -52,6 +53,7 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
     from rdzv.node.cli.arguments import read
     from rdzv.node.cli.devices import BrokenHost
     from rdzv.node.cli.options import UsageError, interpret
+    from rdzv.node.processes import debugger
 
     variables.remove(os.environ)  # a launcher below a worker is not wrapped
     outer = nesting.leave_outer_job(os.environ)
@@ -66,7 +68,9 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
             from rdzv.node.wrap.wrapper import wrap
 
             return in_style(wrap(line, os.environ, _warn, _end_launches), line.fields().get("exit_codes", "rdzvrun"))
+        is_debugged = debugger.take_over()
         options = replace(interpret(line, os.environ), replaces=replaces, ended_launches=ended_launches)
+        options = _for_debugger(options) if is_debugged else options
         nesting.check_own_job(options, outer, os.environ)
     except UsageError as error:
         print(f"rdzvrun: error: {error}", file=sys.stderr)
@@ -88,6 +92,16 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
         print(f"rdzvrun: error: {text}", file=sys.stderr)
         return USAGE
     return _run_launcher(options, () if replaces else argv, began_at)
+
+
+def _for_debugger(options: Options) -> Options:
+    """Return the options for workers that a debugger attaches to, and that may stand at a breakpoint for hours."""
+    from dataclasses import replace
+
+    from rdzv.node.agent.limits import Limits
+
+    warnings = (*options.warnings, UNDER_DEBUGGER)
+    return replace(options, start_method="exec", hang_limits=Limits(), warn_after_s=0.0, warnings=warnings)
 
 
 def _run_launcher(options: Options, argv: Sequence[str], began_at: float) -> int:
@@ -121,8 +135,10 @@ def run_joined() -> None:
 
     from rdzv.node.cli.options import parse
     from rdzv.node.launcher.joined import JoinedNode
+    from rdzv.node.processes import debugger
     from rendezvousd.common import aio
 
+    debugger.take_over()
     began_at = time.monotonic()
     fd, pid, *argv = sys.argv[1:]
     make = partial(JoinedNode, sock=socket.socket(fileno=int(fd)), pid=int(pid))

@@ -15,6 +15,7 @@ hooks.py               what --progress=optimizer and --rescue add to a script
 crashes.py             prints the stack of a worker that crashes
 unlisted.py            hides the folder of rescues from a script's listings
 stale_keys.py          warns a script that makes its process group again
+own_port.py            warns a script that waits for a store at its own port
 store_server.py        serves the bootstrap stores
 scribe.py              writes the log files
 bare_torch.py          imports torch's TCPStore without the rest of torch, and serves one

@@ -9,7 +9,8 @@ The launcher names each hook as PLACE=MODULE:FUNCTION, in its worker_env.py and 
 
 `socket=VARIABLE` marks the descriptor in this variable as that of this process. For `unlisted=NAME`, see unlisted.py.
 `reader=PID` lets the children of that process read the stacks of this one and of its forks, which Yama would forbid.
-For `stale_keys`, see stale_keys.py. `crashes` adds nothing to crashes.py, which applies with any hook.
+`stale_keys` adds the warnings of stale_keys.py and own_port.py.
+`crashes` adds nothing to crashes.py, which applies with any hook.
 
 The zygote calls `add_hooks` in the workers that it forks. For a new Python, the spawner puts this file in front of the
 worker's command:
@@ -35,10 +36,11 @@ if __name__ == "__main__":  # run by path: see __init__.py
     sys.modules["_rdzv_bare"] = type(sys)("_rdzv_bare")
     sys.modules["_rdzv_bare"].__path__ = [os.path.dirname(os.path.abspath(__file__))]
     __spec__ = importlib.machinery.ModuleSpec("_rdzv_bare.hooks", None)
+    __package__ = "_rdzv_bare"  # a debugger has set it, and it overrides the spec
     if not getattr(sys.flags, "safe_path", False):
         del sys.path[0]
 
-from . import crashes, proc_title, stale_keys, unlisted
+from . import crashes, own_port, proc_title, stale_keys, unlisted
 from .prctl import SET_PTRACER, prctl
 from .script import Command
 
@@ -66,7 +68,8 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
         elif place == "stale_keys":
             # a warning alone is no reason for a finder that the script could notice
             is_free = len(wanted) > 1 or preloaded(stale_keys.MODULE) is not None
-            hooks += [(stale_keys.MODULE, stale_keys.watch)] * is_free
+            if is_free:
+                hooks += [(stale_keys.MODULE, stale_keys.watch), (own_port.MODULE, own_port.watcher())]
         elif place == "reader":
             allow = functools.partial(prctl, SET_PTRACER, ctypes.c_ulong(int(target)))
             allow()

@@ -38,12 +38,16 @@ class Order:
         self.fds = []
 
 
+def with_hooks(argv: Sequence[str], hooks: Sequence[str]) -> list[str]:
+    """Return the command that runs a Python command with these hooks."""
+    return [argv[0], "-u", _WITH_HOOKS, ",".join(hooks), *argv] if hooks else list(argv)
+
+
 def start(order: Order, given: Given) -> tuple[int, int]:
     """Fork and exec. Return the pid and a descriptor. It ends after a successful exec; otherwise it has an error text
     first. `given`: signal settings for the process. Raises OSError."""
-    argv = [to_bytes(word) for word in order.body["argv"]]
-    if hooks := order.body.get("hooks"):
-        argv = [argv[0], b"-u", os.fsencode(_WITH_HOOKS), ",".join(hooks).encode(), *argv]
+    words = [os.fsdecode(to_bytes(word)) for word in order.body["argv"]]
+    argv = [os.fsencode(word) for word in with_hooks(words, order.body.get("hooks", ()))]
     env = {to_bytes(name): to_bytes(value) for name, value in order.body["env"].items()}
     own_pid = os.getpid()
     exec_fd, child_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)

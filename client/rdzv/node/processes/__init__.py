@@ -16,6 +16,7 @@
     stores.py             the node's bootstrap stores
     ports.py              the ports of bootstrap stores
     interpreter.py        checks the workers' Python
+    debugger.py           lets a debugger attach to the workers, and to no helper
     facts.py              commands to the supervisor, and the facts that it reports
     exits.py              texts for exit codes and signals
     scratch.py            temporary directory for error files and the workers' token

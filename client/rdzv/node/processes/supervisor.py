@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from rdzv import bare
 from rdzv.bare.wire import to_text
+from rdzv.node.processes import debugger
 from rdzv.node.processes.children import Batch, HelperProcess, NotStarted, WorkerProcess
 from rdzv.node.processes.exits import about_import, what_ended_it
 from rdzv.node.processes.facts import (
@@ -114,16 +115,8 @@ class Supervisor:
             )
             workers.append(worker)
             stdio = (command.stdin, command.stdout, command.stderr, *command.pass_fds)
-            self._order(
-                spawner,
-                worker,
-                command.argv,
-                command.env,
-                stdio,
-                fork=command.fork,
-                cpus=command.cpus,
-                hooks=command.hooks,
-            )
+            argv, hooks = debugger.worker_command(command.argv, command.hooks)
+            self._order(spawner, worker, argv, command.env, stdio, fork=command.fork, cpus=command.cpus, hooks=hooks)
         try:
             results = await asyncio.gather(*(worker.started for worker in workers), return_exceptions=True)
         except asyncio.CancelledError:
