@@ -13,6 +13,8 @@ GET_DAEMON = f"/{RENDEZVOUS}/GetDaemon"
 CLAIM_REPORT = f"/{RENDEZVOUS}/ClaimReport"
 SEND_LOGS = f"/{RENDEZVOUS}/SendLogs"
 REPORT_AFTER_S = 300.0  # a shorter job leaves no report, because its user is still at the console
+# Why a hosted daemon does not serve a node of an earlier job.
+OTHER_HOST = "the host of the rendezvous now runs another command"
 
 # Trailing metadata with the name of the refusal. Some refusals share a code (a lost store, a value that is not a
 # number), and programs should not parse the text.

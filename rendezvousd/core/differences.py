@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from rendezvousd.common.paths import HOST_NETWORK, may_be_docker
 from rendezvousd.common.text import NAMES_MAX, listed
 from rendezvousd.common.vitals import OF_COMMANDS, OF_SUBMISSIONS
+from rendezvousd.core.command import continues, is_same, or_entry
 from rendezvousd.core.model import Job, MembershipEnd, Node
 
 
@@ -15,6 +16,27 @@ def differences(nodes: Iterable[Node]) -> str:
     different."""
     ordered = sorted(nodes, key=lambda node: node.arrival)
     return "\n".join(filter(None, (_submissions(ordered), _entries(ordered), _addresses(ordered))))
+
+
+def is_stranger(job: Job, node: Node) -> bool:
+    """Return whether a node without a seat has a command that no member has. Between two rounds, the commands of lost
+    members count too. Unknown commands do not differ.
+
+    Rule "Strangers last": A spare whose command no member has is told so, and gets a seat only if no other spare can.
+    Why: It is mostly a new job or an evaluation that has inherited the job's options.
+    Checked in tests/unit/daemon/core/rules/test_command.py.
+    """
+    if node.member or job.round is None or not node.entry:
+        return False
+    if job.running is None and continues(or_entry(node.command, node.entry), job.commands):
+        return False
+    return not any(other.member and _runs_the_same(node, other) for other in job.nodes.values())
+
+
+def _runs_the_same(node: Node, other: Node) -> bool:
+    if other.entry in ("", node.entry):
+        return True
+    return node.command is not None and other.command is not None and is_same(node.command, other.command)
 
 
 def continuation(job: Job, members: Iterable[Node], now: float) -> str:

@@ -10,7 +10,7 @@ from rendezvousd.common.model import Outcome
 from rendezvousd.common.text import NAMES_MAX, first_few, listed
 from rendezvousd.common.verdicts import OUTAGE
 from rendezvousd.core import shape
-from rendezvousd.core.differences import duration
+from rendezvousd.core.differences import duration, is_stranger
 from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Recovery, Round
 from rendezvousd.core.rules import (
     awaited,
@@ -78,9 +78,9 @@ def explain(job: Job, now: float) -> str:
     return _gathering(job, now)
 
 
-def explain_spare(job: Job, now: float, *, moves: bool = False) -> str:
+def explain_spare(job: Job, now: float, *, moves: bool = False, node: Node | None = None) -> str:
     """Return why a spare waits, in one line for its own user, who may have wanted a new job. `moves`: the
-    daemon does."""
+    daemon does. `node`: the spare; None: any."""
     round_ = job.running
     if round_ is None or silence.is_taken_over(job):
         return explain(job, now)
@@ -100,11 +100,11 @@ def explain_spare(job: Job, now: float, *, moves: bool = False) -> str:
             if round_.done
             else "and lets in no more nodes (grow=never)"
         )
-    other = "port" if round_.host_seat and not moves else "--rdzv-id"  # a hosted daemon serves one job
-    return (
-        f"job {job.run_id!r} has been running for {lasted} {why}; it runs on {hosts}; "
-        f"this node waits as a spare; a new job needs another {other}"
-    )
+    text = f"job {job.run_id!r} has been running for {lasted} {why}; it runs on {hosts}; this node waits as a spare"
+    if node is not None and is_stranger(job, node):
+        text += ", and comes last, because no member runs its script with its arguments"
+    is_only_job = round_.host_seat and not moves  # a second job on another port would use the same GPUs
+    return text if is_only_job else f"{text}; a new job needs another --rdzv-id"
 
 
 def busy_worker(job: Job) -> str:

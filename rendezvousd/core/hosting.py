@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import hashlib
+
 from msgspec import Struct
 
+from rendezvousd.common.calls import OTHER_HOST
+from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core.command import Command, is_other_user, is_same
 from rendezvousd.core.errors import BadRequest, NotServed
 from rendezvousd.core.model import NodeReport
 
 NO_RUN_ID = "--rdzv-id is missing: name this job, with the same name on all of its nodes"
 OTHER_PORT = "choose another one (--master-port, --rdzv-endpoint)"
+LEFTOVER = f"{OTHER_HOST}, so this node's job is over; to continue a job with another command, give it a --rdzv-id"
 
 
 class Hosting(Struct, frozen=True, kw_only=True):
@@ -19,6 +24,31 @@ class Hosting(Struct, frozen=True, kw_only=True):
     node: str = ""  # name of the node whose launcher started it
     command: Command | None = None  # of that node; None: unknown
     moves: bool = False  # the daemon of another node can take over
+
+    @property
+    def command_digest(self) -> str:
+        """Return `host_command` of the protocol. Empty: the command is unknown."""
+        return _digest(self.command)
+
+    def is_leftover(self, earlier_digest: str, report: NodeReport) -> bool:
+        """Return whether the node belongs to the job of an earlier command, and has to exit. `earlier_digest`: of the
+        host of its last daemon; empty: it has had none, or its user has named the job. Raises NotServed if it has to
+        stay away, but has workers that can still finish.
+
+        Rule "No leftover": A node with a derived run id does not join a daemon whose host has another command than
+        that of its last one. It exits, unless it trains in a round without that host.
+        Why: After Ctrl-C and a new command, ranks of the old and the new one would train together.
+        Checked in tests/unit/daemon/core/rules/test_command.py.
+        """
+        # A node with the host's own command is of the new job. It has reached the old daemon before that one ended.
+        if not earlier_digest or self.command_digest in ("", earlier_digest, _digest(report.command)):
+            return False
+        group = report.worker_group
+        if group is not None and group.assignment is not None:
+            trains = group.phase is WorkerGroupPhase.RUNNING and not group.assignment.host_seat
+            if trains or group.phase is WorkerGroupPhase.SUCCEEDED:
+                raise NotServed(OTHER_HOST)
+        return True
 
     def stays_with(self, report: NodeReport) -> bool:
         """Return whether the reporting node hosts this daemon, and no other node can replace it."""
@@ -48,6 +78,13 @@ class Hosting(Struct, frozen=True, kw_only=True):
             whose = f"node {self.node} hosts this daemon for" if self.node else "this daemon serves only"
             raise NotServed(f"{whose} job {self.run_id!r}: use another port for job {run_id!r}")
         return run_id or self.run_id
+
+
+def _digest(command: Command | None) -> str:
+    if command is None:
+        return ""
+    text = f"{command.script} {command.arguments} {command.directory}"
+    return hashlib.blake2b(text.encode(), digest_size=6).hexdigest()
 
 
 STANDING = Hosting()

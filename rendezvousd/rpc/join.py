@@ -15,10 +15,10 @@ from typing import Any
 import grpc
 from msgspec.structs import replace
 
-from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
-from rendezvousd.core.command import OTHER_COMMAND, Command
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN, USAGE
+from rendezvousd.core.command import OTHER_COMMAND
 from rendezvousd.core.errors import BadRequest, Forbidden, NoRoom, NotLeader, NotServed
-from rendezvousd.core.hosting import STANDING, Hosting
+from rendezvousd.core.hosting import LEFTOVER, STANDING, Hosting
 from rendezvousd.core.model import NodeReport, NodeUid
 from rendezvousd.core.settings import Limits
 from rendezvousd.engine.actor import Engine
@@ -70,6 +70,7 @@ class JoinStream:
         self._seq = bytes(SEQ_BYTES)
         self._row: NodeLease | None = None
         self._specs: Specs | None = None
+        self._earlier_host = ""  # Spec.host_command
         self.run_id = ""
         self.uid = NodeUid("")
         self.stream_no = 0
@@ -164,6 +165,7 @@ class JoinStream:
             raise BadRequest("the first message of a stream must have a spec")
         report = read_report(state, self._specs, engine.limits, self._host, self._token)
         if state.HasField("spec"):
+            self._earlier_host = state.spec.host_command
             self._meet(report, may_host=state.spec.may_host)
         if self._renderer.hosting.stays_with(report):
             report = replace(report, hosts_daemon=True)
@@ -180,7 +182,7 @@ class JoinStream:
             log.info("node %s is refused: %s", report.name, why, extra={"run_id": self.run_id})
             self.refuse(why, RUN_AGAIN)
             return
-        if not self.was_served and not self._check_command(report.command):
+        if not self._check_command(report):
             return
         seen = (state.observed.term, state.observed.revision)
         self._row = self._engine.report(self.run_id, report, self, seen)
@@ -207,9 +209,14 @@ class JoinStream:
         elif hosting.moves and may_host:
             engine.successors.add(self.uid, self)
 
-    def _check_command(self, command: Command | None) -> bool:
-        """Return whether a new node with this command may report to the job of its run id. Raises NotServed."""
-        jobs = self._engine.job_entries
+    def _check_command(self, report: NodeReport) -> bool:
+        """Return whether a node with this command may report to the job of its run id. Raises NotServed."""
+        if self._renderer.hosting.is_leftover(self._earlier_host, report):
+            self.refuse(LEFTOVER, DO_NOT_RUN_AGAIN)
+            return False
+        if self.was_served:
+            return True
+        command, jobs = report.command, self._engine.job_entries
         if why := self._renderer.hosting.refusal(command):
             # A hosted daemon ends with its job, and the next command then gets the port.
             self._passing = self.run_id in jobs and jobs[self.run_id].job.ending is not None

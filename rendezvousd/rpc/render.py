@@ -134,6 +134,7 @@ class Renderer:
             up_ms=int(engine.up_s() * 1000),
             run_id=self.hosting.run_id,
             hosted_by=self.hosting.node,
+            host_command=self.hosting.command_digest,
         )
 
     def refusal(self, text: str, exit_code: int, seq: bytes) -> bytes:
@@ -214,7 +215,7 @@ class Renderer:
             message = status_pb(it, job.spec.max_restarts, engine.term)
         if isinstance(it, Waiting) and it.reason is WaitReason.SPARE:
             # replaces the explanation for all nodes
-            message.explain = explain_spare(job, engine.now(), moves=self.hosting.moves)
+            message.explain = explain_spare(job, engine.now(), moves=self.hosting.moves, node=node)
         if node is not None and node.drain is not None and node.drain.removed and node.leaving is None:
             grace_s = agreed_stop.grace_left_s(job, engine.now())
             message.drain.CopyFrom(pb.Drain(reason=node.drain.reason, grace_ms=max(1, int(grace_s * 1000))))

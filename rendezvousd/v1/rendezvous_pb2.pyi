@@ -1971,6 +1971,7 @@ class Spec(google.protobuf.message.Message):
     VERSION_FIELD_NUMBER: builtins.int
     OPTIONS_FIELD_NUMBER: builtins.int
     COMMAND_FIELD_NUMBER: builtins.int
+    HOST_COMMAND_FIELD_NUMBER: builtins.int
     RESCUE_WIRE_FIELD_NUMBER: builtins.int
     IN_PROCESS_FIELD_NUMBER: builtins.int
     MAY_HOST_FIELD_NUMBER: builtins.int
@@ -2004,6 +2005,10 @@ class Spec(google.protobuf.message.Message):
     """the name of the host for its scheduler, also in a pod; empty: the same as `host`"""
     version: builtins.str
     """of rendezvousd on this node; may differ"""
+    host_command: builtins.str
+    """DesiredState.host_command of the last daemon that served this node. A daemon with another one does not admit it.
+    Empty: there was none, or the user has named the job.
+    """
     rescue_wire: builtins.int
     """The version of the messages between its workers under --rescue. 0: it has no --rescue, or a release before 0.5.
     Nodes with different values above 0 cannot share a job, nor can one of them with a node whose `version` is before 0.5.
@@ -2050,6 +2055,7 @@ class Spec(google.protobuf.message.Message):
         version: builtins.str = ...,
         options: collections.abc.Iterable[builtins.str] | None = ...,
         command: global___Command | None = ...,
+        host_command: builtins.str = ...,
         rescue_wire: builtins.int = ...,
         in_process: builtins.bool = ...,
         may_host: builtins.bool = ...,
@@ -2057,7 +2063,7 @@ class Spec(google.protobuf.message.Message):
         segment_size: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "node_rank", b"node_rank", "timeouts", b"timeouts"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "entry_digest", b"entry_digest", "grow", b"grow", "host", b"host", "in_process", b"in_process", "machine", b"machine", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "may_host", b"may_host", "min_nodes", b"min_nodes", "node_multiple", b"node_multiple", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "rescue_wire", b"rescue_wire", "role", b"role", "segment_size", b"segment_size", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "entry_digest", b"entry_digest", "grow", b"grow", "host", b"host", "host_command", b"host_command", "in_process", b"in_process", "machine", b"machine", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "may_host", b"may_host", "min_nodes", b"min_nodes", "node_multiple", b"node_multiple", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "rescue_wire", b"rescue_wire", "role", b"role", "segment_size", b"segment_size", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_node_rank", b"_node_rank"]) -> typing.Literal["node_rank"] | None: ...
 
 global___Spec = Spec
@@ -2604,6 +2610,7 @@ class DesiredState(google.protobuf.message.Message):
     REMOVED_FIELD_NUMBER: builtins.int
     RUN_ID_FIELD_NUMBER: builtins.int
     HOSTED_BY_FIELD_NUMBER: builtins.int
+    HOST_COMMAND_FIELD_NUMBER: builtins.int
     HANG_CHECK_FIELD_NUMBER: builtins.int
     AGREED_STOP_FIELD_NUMBER: builtins.int
     DRAIN_FIELD_NUMBER: builtins.int
@@ -2643,6 +2650,8 @@ class DesiredState(google.protobuf.message.Message):
     """
     hosted_by: builtins.str
     """the name of that launcher's node"""
+    host_command: builtins.str
+    """a digest of that launcher's script and arguments; empty: unknown"""
     hang_check: builtins.int
     """If it differs from the node's own `worker_group.hang.check`, workers of the active round may hang. The node then
     finds out what its workers do, and replies with `worker_group.hang` within about a second. 0: no check.
@@ -2719,6 +2728,7 @@ class DesiredState(google.protobuf.message.Message):
         removed: global___Removed | None = ...,
         run_id: builtins.str = ...,
         hosted_by: builtins.str = ...,
+        host_command: builtins.str = ...,
         hang_check: builtins.int = ...,
         agreed_stop: global___AgreedStop | None = ...,
         drain: global___Drain | None = ...,
@@ -2732,7 +2742,7 @@ class DesiredState(google.protobuf.message.Message):
         ack_seq: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "drain", b"drain", "ended", b"ended", "partners", b"partners", "peer_check", b"peer_check", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark", "work", b"work"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "logs_wanted", b"logs_wanted", "neighbours", b"neighbours", "partners", b"partners", "peer_check", b"peer_check", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work", "write_trouble", b"write_trouble"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "host_command", b"host_command", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "logs_wanted", b"logs_wanted", "neighbours", b"neighbours", "partners", b"partners", "peer_check", b"peer_check", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work", "write_trouble", b"write_trouble"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["status", b"status"]) -> typing.Literal["assigned", "waiting", "ended", "removed"] | None: ...
 
 global___DesiredState = DesiredState

@@ -17,6 +17,7 @@ from rendezvousd.common.model import NO_RETRY
 from rendezvousd.common.text import NAMES_MAX, first_few
 from rendezvousd.core import shape
 from rendezvousd.core.counts import update_node
+from rendezvousd.core.differences import is_stranger
 from rendezvousd.core.health import CONSEQUENCES
 from rendezvousd.core.model import Cause, CauseKind, Job, Node, OfferState, Round
 
@@ -72,9 +73,9 @@ def without_degraded(job: Job, able: list[Node], size: int, doubted: str = "") -
     return [it for it in able if it.uid not in out]
 
 
-def _flaws(job: Job, able: list[Node], doubted: str) -> dict[str, tuple[bool, float, bool, int]]:
-    """Return for each node whether it has another size, how unsound it is, whether it has another description, and for
-    a spare how often it has failed again. The worst flaw is first.
+def _flaws(job: Job, able: list[Node], doubted: str) -> dict[str, tuple[bool, bool, float, bool, int]]:
+    """Return for each node whether it has another command or size, how unsound it is, whether it has another
+    description, and for a spare how often it has failed again. The worst flaw is first.
 
     Rule "Like spares": A spare with the workers, the role and the description of the members gets a seat before others.
     Why: A script may need its number of ranks.
@@ -87,12 +88,12 @@ def _flaws(job: Job, able: list[Node], doubted: str) -> dict[str, tuple[bool, fl
     free = [seat for seat in seats if seat.uid not in staying] or seats
     sizes = {(seat.slots, seat.role) for seat in free}
     descriptions = {node.description for node in able if node.member and node.description}
-    flaws: dict[str, tuple[bool, float, bool, int]] = {}
+    flaws: dict[str, tuple[bool, bool, float, bool, int]] = {}
     for node in able:
         has_other_size = bool(sizes) and not node.member and (node.spec.slots, node.spec.role) not in sizes
         differs = bool(descriptions and node.description) and node.description not in descriptions
         repeats = 0 if node.member else len(records.get(node.key, [])[1:])
-        flaws[node.uid] = (has_other_size, severities[node.uid], differs, repeats)
+        flaws[node.uid] = (is_stranger(job, node), has_other_size, severities[node.uid], differs, repeats)
     return flaws
 
 

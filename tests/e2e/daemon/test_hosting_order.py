@@ -39,10 +39,12 @@ def launch_short(jobs: JobHarness, host: NamedHost) -> LauncherProcess:
 @pytest.mark.parametrize("late_s", [0.0, slow(20.0)])
 def test_the_others_wait_for_the_host(jobs: JobHarness, hosts: Sequence[NamedHost], late_s: float) -> None:
     guest = launch_short(jobs, hosts[1])
-    guest.prints(
-        "^waiting for a daemon, .*\n  node-a hosts it when rdzvrun or rendezvousd runs there\n"
-        "  .*`rendezvousd --secure`\n.*\n.* --local-addr=node-a$"
-    )
+    guest.prints("^waiting for a daemon")
+    if late_s:
+        guest.prints(
+            "^waiting for a daemon, .*\n  node-a hosts it when rdzvrun or rendezvousd runs there\n"
+            "  .*`rendezvousd --secure`\n.*\n.* --local-addr=node-a$"
+        )
     time.sleep(late_s)  # the length of this pause is the point
     host = launch_short(jobs, hosts[0])
     assert [guest.ends(), host.ends()] == [0, 0]

@@ -146,7 +146,7 @@ def test_instance_a_rerun_beside_the_live_job_prints_why_it_waits_and_ends_on_re
     world = jobs.world(1)
     second = jobs.launch("b", conf={"spare_timeout": "3"})
     why = r"job 'job' has been running for \d+ s and is full; it runs on a; this node waits as a spare"
-    second.prints(rf"^waiting: {why}; a new job needs another --rdzv-id$")
+    second.prints(rf"^waiting: {why}; a new job needs another --rdzv-id; to end that job: rdzvctl close .* job$")
     assert second.ends() == RUN_AGAIN
     assert second.printed(rf"^left the job: no seat became free within 3 s \(spare_timeout\): {why}")
     jobs.goes_on(world)

@@ -33,6 +33,12 @@ def waiting(status: Waiting, explain: str, *, cause_known: bool) -> str:
     return text if text.startswith("waiting") else f"waiting: {text}"
 
 
+def how_to_end_job(run_id: str, endpoints: str, host: str) -> str:
+    """Return the end of the line of a node that waits behind a job. `host`: the node of its daemon; empty: none."""
+    command = shlex.join(["rdzvctl", "close", f"--endpoint={endpoints.replace(', ', ',')}", run_id])
+    return f"; to end that job{f', run on {host}' if host else ''}: {command}"
+
+
 def passed_over(*, is_confirmed: bool) -> str:
     return f"waiting: this node is a spare, because its host {'is' if is_confirmed else 'may be'} bad"
 

@@ -82,6 +82,7 @@ from rdzv.node.agent.rules import (
 )
 from rdzv.node.agent.state import Agent, Away, Config, StoreTrouble, report
 from rendezvousd.common.backports import assert_never
+from rendezvousd.common.calls import OTHER_HOST
 from rendezvousd.common.model import HOPELESS, NOT_FINITE, SPAWN, JobWatermark, WaitReason, WorkerGroupPhase
 
 __all__ = [
@@ -310,7 +311,8 @@ def _apply_daemon_away(agent: Agent, fact: DaemonAway, now: float) -> Step:
     if agent.offer is not None and agent.offer.port is not None:
         agent = replace(agent, offer=replace(agent.offer, unconfirmed=True))
     away = agent.away or Away(since=now, text=fact.text)
-    away = replace(away, text=fact.text)
+    is_news = OTHER_HOST in fact.text and OTHER_HOST not in away.text
+    away = replace(away, text=fact.text, reported=away.reported and not is_news)
     if away.reported or now < away.since + AWAY_QUIET_S or agent.leaving_for_good:
         return replace(agent, away=away), []
     if agent.no_processes and not agent.succeeded:

@@ -13,12 +13,14 @@ from rendezvousd.common.model import WaitReason
 from rendezvousd.common.verdicts import OUTAGE
 
 ROUTINE_S = 10.0  # for workers to stop or to save, and for nodes to get ready
+EARLY_S = 15.0  # a node may be this much earlier than the host of its daemon
 BYSTANDER_S = 60.0  # for what a spare sees of the job's faults
 
 # The beginnings of the daemon's explanations.
 _ROUTINE = "waiting for "
 _NO_ROOM = "job "
 _RUNS = "round "
+_BEHIND_JOB = "; this node waits until its "
 _ALL_LOST = "this job's nodes were lost"
 
 
@@ -43,8 +45,10 @@ def for_workers(agent: Agent, now: float) -> LogLine | None:
 
 
 def for_daemon(agent: Agent, error: str, left_s: float) -> LogLine:
-    """Return the line of an idle node without a daemon. A node that has had one needs no advice on the set-up."""
-    hint = agent.config.host_hint if agent.desired_state is None else ""
+    """Return the line of an idle node without a daemon. A node that has had one, or is only early, needs no advice
+    on the set-up."""
+    is_late = agent.config.join_timeout_s - left_s >= min(EARLY_S, agent.config.join_timeout_s / 2)
+    hint = agent.config.host_hint if agent.desired_state is None and is_late else ""
     return LogLine(Topic.WAIT, messages.no_daemon(error, left_s, hint), after_s=BYSTANDER_S if agent.stands_by else 0.0)
 
 
@@ -56,6 +60,8 @@ def for_seat(agent: Agent, status: Waiting, explain: str, now: float) -> LogLine
     group = agent.worker_group
     cause_known = group is not None and agent.cause_printed[0] == group.round_uid
     text = messages.waiting(status, explain, cause_known=cause_known)
+    if agent.worker_group is None and (_has_no_room(status, explain) or _BEHIND_JOB in explain):
+        text += _how_to_end_job(agent)
     if _has_no_room(status, explain):
         return _of_spare(agent, text)
     if explain.startswith(_RUNS) and f"; {agent.config.node_name} is unfit" in explain:
@@ -67,6 +73,14 @@ def for_seat(agent: Agent, status: Waiting, explain: str, now: float) -> LogLine
 
 def _has_no_room(status: Waiting, explain: str) -> bool:
     return status.reason is WaitReason.SPARE and explain.startswith(_NO_ROOM)
+
+
+def _how_to_end_job(agent: Agent) -> str:
+    desired, config = agent.desired_state, agent.config
+    if desired is None:
+        return ""
+    host = "" if config.daemon_moves else desired.hosted_by
+    return messages.how_to_end_job(desired.run_id or config.run_id, config.endpoints, host)
 
 
 def _of_spare(agent: Agent, text: str) -> LogLine:

@@ -108,6 +108,7 @@ class Identity:
     spec: pb.Spec
     submission: str = ""
     exclusive: bool = False  # do not join a job of another submission while it is live
+    is_named: bool = True  # the user has given the run id
 
 
 def identity(options: NodeOptions, node_uid: str) -> Identity:
@@ -142,6 +143,7 @@ def identity(options: NodeOptions, node_uid: str) -> Identity:
         node_name=options.node_name,
         submission=options.submission,
         exclusive=conf.submission is not None or not options.run_id_given,
+        is_named=options.run_id_given,
         spec=spec,
     )
 

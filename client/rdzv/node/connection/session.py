@@ -420,8 +420,7 @@ class Session:
         if problem := self._leader.check(endpoint, message.daemon_id, message.up_ms / 1000, boottime(), sent_at):
             raise _Left(problem)
         first, self._answered = not self._answered, True
-        if message.run_id and not self._identity.run_id:
-            self._identity = replace(self._identity, run_id=message.run_id)  # the daemon serves only this job
+        self._note_host(message)
         if message.heartbeat_ms:
             faster = message.heartbeat_ms / 1000 < self._heartbeat_s
             self._heartbeat_s = message.heartbeat_ms / 1000
@@ -440,6 +439,13 @@ class Session:
         desired_state = convert.desired_state(message, time.monotonic(), sent_at if self._has_worker_lease else None)
         if desired_state is not None:
             self._serve(desired_state)
+
+    def _note_host(self, message: pb.DesiredState) -> None:
+        """Remember which job a hosted daemon serves, and for which command."""
+        if message.run_id and not self._identity.run_id:
+            self._identity = replace(self._identity, run_id=message.run_id)
+        if message.host_command and message.job_uid and not self._identity.is_named:
+            self._identity.spec.host_command = message.host_command
 
     def _serve(self, desired_state: DesiredState) -> None:
         self._tracebacks.received(desired_state, self._report.worker_group)

@@ -31,6 +31,7 @@ LINES: dict[str, list[str]] = {
     "waiting": [
         messages.waiting(Waiting(reason=WaitReason.GATHERING), "31 of 32 nodes joined, 595 s left", cause_known=True)
     ],
+    "how_to_end_job": ["this node waits as a spare" + messages.how_to_end_job("myjob", HEAD, "node-a")],
     "stopping": [messages.stopping(30)],
     "killed_after_grace": [WARNINGS + messages.killed_after_grace(1234, 300)],
     "formed": [messages.formed(SEAT), messages.formed(SEAT, "node-abd gets ready while the others train")],

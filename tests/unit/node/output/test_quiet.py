@@ -16,6 +16,7 @@ from tests.unit.node.agent.agent_node import AgentSim
 from tests.unit.node.output.printed import read
 
 FULL = "job 'j' has been running for {} and is full; it runs on {}; this node waits as a spare"
+HOW_TO_END = "; to end that job: rdzvctl close --endpoint=head:29400 j"
 STOPPING = "waiting for workers to stop on a"
 RESTARTED = "the daemon was restarted: 1 of 2 nodes of round 1 came back, 9 s left for the others"
 SUSPICION = "host b may be bad: it alone has broken 2 rounds"
@@ -24,7 +25,7 @@ ALERT = Alert("bad-node", f"{SUSPICION}; in the last one, rank 1 on b exited wit
 
 class LoggedNode(AgentSim):
     def __init__(self, **config):
-        super().__init__(node_name="b", machine="b", host_hint="start a daemon", **config)
+        super().__init__(node_name="b", machine="b", host_hint="start a daemon", run_id="j", **config)
         self.timed_lines = []
 
     def receive(self, fact):
@@ -64,7 +65,7 @@ def test_a_planned_spare_prints_one_line_through_the_faults_of_others(spare):
     spare.lacks_daemon(20)
     spare.waits(9, WaitReason.RECOVERING, RESTARTED)
     spare.waits(40, WaitReason.SPARE, FULL.format("more than 9 s", "a, d"))
-    assert spare.log() == ["waiting: " + FULL.format("5 s", "a, c")]
+    assert spare.log() == ["waiting: " + FULL.format("5 s", "a, c") + HOW_TO_END]
 
 
 def test_a_spare_prints_a_lasting_loss_of_the_daemon_without_advice_and_then_its_end(spare):
@@ -72,7 +73,20 @@ def test_a_spare_prints_a_lasting_loss_of_the_daemon_without_advice_and_then_its
     spare.waits(3, WaitReason.SPARE, FULL.format("4 min", "a, c"))
     _, lost, back = spare.log()
     assert lost.startswith("waiting for a daemon")
-    assert back.endswith("waits as a spare")
+    assert back.endswith(f"waits as a spare{HOW_TO_END}")
+
+
+@pytest.mark.parametrize(("seconds", "advice"), [(10, []), (20, ["  start a daemon"])])
+def test_a_node_that_is_only_early_prints_no_advice(seconds, advice):
+    node = LoggedNode()
+    node.lacks_daemon(seconds)
+    assert [line for line in node.log() if not line.startswith("waiting for a daemon")] == advice
+
+
+def test_a_node_behind_another_submission_learns_how_to_end_that_job():
+    node, why = LoggedNode(), "job 'j' ran another command; this node waits until its 2 nodes are gone"
+    node.waits(3, WaitReason.GATHERING, why)
+    assert node.log() == [f"waiting: {why}{HOW_TO_END}"]
 
 
 def test_a_suspect_prints_why_it_has_no_seat_and_not_its_error_again():

@@ -76,7 +76,7 @@ def test_admit_a_surplus_node_becomes_a_spare_and_breaks_no_round() -> None:
     )
     assert sim.job.running is not None
     hosted = replace(sim.job, round=replace(sim.job.running, host_seat=1))
-    assert explain_spare(hosted, sim.now).endswith("; a new job needs another port")
+    assert explain_spare(hosted, sim.now).endswith("; this node waits as a spare")
     assert sim.round.number == 1
 
 

@@ -11,7 +11,11 @@ from msgspec.structs import replace
 from rdzv.node.cli import nesting
 from rdzv.node.cli.options import UsageError, parse
 from rdzv.node.cli.rdzv_conf import parse_rdzv_conf
+from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core.command import NOT_RUN, Command
+from rendezvousd.core.differences import is_stranger
+from rendezvousd.core.errors import NotServed
+from rendezvousd.core.explain import explain_spare
 from rendezvousd.core.hosting import Hosting
 from tests.job_sim import JobSim
 
@@ -120,3 +124,54 @@ def test_a_nested_launcher_keeps_only_the_variables_that_its_worker_has_changed(
     nesting.check_own_job(options("--rdzv-endpoint=head --rdzv-id=inner a", env), "outer", env)
     with pytest.raises(UsageError, match="nested in a worker of job 'outer'"):
         nesting.check_own_job(options("--rdzv-endpoint=10.0.0.1 --rdzv-id=outer a", env), "outer", env)
+
+
+def runs(line):
+    return {"command": command(f"--rdzv-id=x {line}"), "entry": line}
+
+
+def test_strangers_last_a_spare_with_another_command_is_told_and_gets_the_last_seat():
+    sim = JobSim("2")
+    a, b = sim.run("a", "b", **runs("train"))
+    (stranger,), (spare,) = sim.join("stranger", **runs("eval")), sim.join("spare", **runs("train"))
+    lines = [explain_spare(sim.job, sim.now, node=sim.job.nodes[it.uid]) for it in (stranger, spare)]
+    assert ["comes last, because no member runs its script" in line for line in lines] == [True, False]
+    for lost, members in ((b, {"a", "spare"}), (a, {"spare", "stranger"})):
+        sim.kill(lost)
+        sim.exchange()
+        sim.wait(sim.spec.timing.last_call_s)
+        sim.exchange()
+        assert {seat.name for seat in sim.job.running.seats} == members
+
+
+def test_a_spare_for_one_of_several_commands_is_no_stranger():
+    sim = JobSim("2")
+    sim.join("a", **runs("actor"))
+    sim.run("b", **runs("learner"))
+    (spare,) = sim.join("spare", **runs("learner"))
+    assert not is_stranger(sim.job, sim.job.nodes[spare.uid])
+
+
+def report_of_member(host_seat, phase=WorkerGroupPhase.RUNNING):
+    sim = JobSim("1")
+    (node,) = sim.run("b")
+    report = node.state(sim.now)
+    group = report.worker_group
+    return replace(
+        report, worker_group=replace(group, phase=phase, assignment=replace(group.assignment, host_seat=host_seat))
+    )
+
+
+def test_no_leftover_joins_the_daemon_of_another_command():
+    old, report = Hosting(command=command("a lr=1")).command_digest, report_of_member(host_seat=1)
+    assert Hosting(command=command("a lr=2")).is_leftover(old, report)
+    assert not Hosting(command=command("./a lr=1")).is_leftover(old, report)
+    assert not Hosting(command=command("a lr=2")).is_leftover("", report)
+    assert not Hosting().is_leftover(old, report)
+    assert not Hosting(command=command("a lr=2")).is_leftover(old, replace(report, command=command("a lr=2")))
+
+
+@pytest.mark.parametrize(("host_seat", "phase"), [(0, WorkerGroupPhase.RUNNING), (1, WorkerGroupPhase.SUCCEEDED)])
+def test_a_new_command_ends_no_workers_that_can_finish_without_their_host(host_seat, phase):
+    with pytest.raises(NotServed, match="now runs another command"):
+        Hosting(command=command("b")).is_leftover("other", report_of_member(host_seat, phase))
