@@ -1,11 +1,13 @@
-"""Recognise failures whose own text does not name their reason or their cure. Pure."""
+"""Recognise failures and idle starts that do not name their reason or their cure. Pure."""
 
 from __future__ import annotations
 
 import re
 import signal
+from collections.abc import Mapping, Sequence
 
 from rdzv.node.agent.facts import Alerted, WorkerEnded
+from rdzv.node.agent.model import Assignment, DesiredState
 from rendezvousd.common.host_memory import host_memory
 from rendezvousd.common.model import LIBRARIES
 from rendezvousd.common.text import headline
@@ -13,6 +15,7 @@ from rendezvousd.common.vitals import CHECKPOINT, LOADER, SHARED_MEMORY
 
 SMALL_SHM_BYTES = 1 << 30  # the files of a dead process may be gone, so a small /dev/shm need not be full by now
 FULL_SHARE = 0.95
+ERROR_MAX = 500  # characters in which a path is searched
 
 _NO_SHM = re.compile(r"by signal: Bus error|(?:/dev/shm/|</torch_|shared memory).*No space left|segment /dev/shm/nccl")
 _LOADER = re.compile(
@@ -20,6 +23,18 @@ _LOADER = re.compile(
 )
 _CRASHED_AT = re.compile(r'File "(.*)", line (\d+) in (.*)')  # as faulthandler writes it
 _NO_CHECKPOINT = re.compile(r"find a valid checkpoint at (\S+)|FileNotFoundError.*'(.*(?:checkpoint|ckpt).*)'")
+_NO_FILE = (  # as Python names the path, and then as libraries do
+    re.compile(r"""No such file or directory: (['"])(?P<path>.+?)\1"""),
+    re.compile(r"No such file or directory: (?P<path>\S+)$"),
+    re.compile(r"""FileNotFoundError: [^'"]*(['"])(?P<path>.+?)\1"""),
+    re.compile(r"FileNotFoundError: .*?(?P<path>\S*[/.]\w+)"),
+)
+_IMPORT_ERROR = re.compile(r"\b(?:ModuleNotFoundError|ImportError): ")
+_LOCAL_RANK_OPTION = re.compile(r"--local[-_]rank\b")
+_DECLARES_LOCAL_RANK = re.compile(r"""^[^#\n]*add_argument\([^)]*?['"](--local[-_]rank)['"]""", re.MULTILINE)
+_READS_LOCAL_RANK = re.compile(r"""['"]LOCAL_RANK['"]|\.local_rank\s*=(?!=)""")
+_USES_LOCAL_RANK = re.compile(r"""\.local_rank\b|\[['"]local_rank['"]\]""")
+_IN_SLURM_STEP = ("SLURM_STEP_ID", "OMPI_COMM_WORLD_SIZE", "PMI_RANK")
 
 
 def of_failure(
@@ -48,6 +63,63 @@ def of_failure(
             "folder that all nodes share",
         )
     return None
+
+
+def is_import_error(text: str) -> bool:
+    return bool(_IMPORT_ERROR.search(headline(text)))
+
+
+def missing_file(text: str) -> str:
+    """Return the path that the error of a worker names as missing. Empty: it names none."""
+    error = headline(text)[:ERROR_MAX]
+    return next((found["path"] for pattern in _NO_FILE if (found := pattern.search(error))), "")
+
+
+def of_private_file(path: str, rank: int, lacking_node: str, own_node: str) -> str:
+    return (
+        f"rank {rank} on {lacking_node} does not find {path}, which {own_node} has. Put it into a folder that all "
+        "nodes share; if another rank writes it, wait for that with a barrier"
+    )
+
+
+def has_local_rank(arguments: Sequence[str]) -> bool:
+    return any(map(_LOCAL_RANK_OPTION.match, arguments))
+
+
+def of_local_rank(script: str, sources: Sequence[str]) -> str:
+    """Return a line for a script that expects the argument of torch.distributed.launch. Empty: it does not. `sources`:
+    its text, and that of its own modules."""
+    declared = next(filter(None, map(_DECLARES_LOCAL_RANK.search, sources)), None)
+    if (
+        declared is None
+        or any(map(_READS_LOCAL_RANK.search, sources))
+        or not any(map(_USES_LOCAL_RANK.search, sources))
+    ):
+        return ""
+    return (
+        f"{script} declares {declared[1]} and never reads LOCAL_RANK, so all workers may take one device; "
+        f"add {declared[1]}='${{local_rank}}' to its arguments"
+    )
+
+
+def of_batch_script(environ: Mapping[str, str]) -> str:
+    """Return a line for the case that this launcher stays alone, if a batch script of several nodes has started it."""
+    nodes = environ.get("SLURM_JOB_NUM_NODES", "1")
+    if nodes == "1" or any(name in environ for name in _IN_SLURM_STEP):
+        return ""
+    return (
+        f"this allocation has {nodes} nodes, and its script runs only on the first; "
+        "put `srun --ntasks-per-node=1` before rdzvrun"
+    )
+
+
+def is_alone(desired: DesiredState | None) -> bool:
+    """Return whether this node has met no other one."""
+    if desired is None:
+        return True
+    if isinstance(desired.status, Assignment):
+        return desired.status.round == desired.status.group_size == 1
+    return not desired.watermark.round and desired.explain.startswith("1 of ")
 
 
 def _place(output: str) -> str:

@@ -19,7 +19,7 @@ from rdzv.node.cli.rdzv_conf import DEFAULT_JOIN_S, QUIET_BOUND_S
 from rdzv.node.cli.rendezvous import MASTER, NO_RUN_ID
 from rdzv.node.hosting.host_rule import HostRule, is_host
 from rdzv.node.hosting.hosting import SERVER_CERT, HostPlan, lacks_certificate
-from rdzv.node.hosting.loopback import at_first_host, opens
+from rdzv.node.hosting.loopback import at_first_host, opens, stays_without_peers
 from rdzv.node.hosting.meeting import meet
 from rdzv.node.hosting.moving import Meeting
 from rdzv.node.hosting.own_daemon import NotServing
@@ -42,7 +42,7 @@ async def find_meeting(options: Described, warn: Callable[[str], None]) -> tuple
         options = replace(options, arbiter=etcd, endpoints=())
     if (arbiter := options.arbiter) is None:
         options = at_first_host(options, os.environ)
-        if needs_host_address(options):
+        if await stays_without_peers(options, os.environ) or needs_host_address(options):
             with suppress(TimeoutError):
                 options = replace(options, local_addr=await run_blocking(host_address, within_s=LOOK_UP_S) or None)
         return options, None

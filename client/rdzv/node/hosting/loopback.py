@@ -2,16 +2,21 @@
 
 Launch scripts for torchrun often give the first node `localhost` or no endpoint, and the others its address. torchrun
 listens on all addresses. A hosted daemon does so only if there is a sign of other hosts, or a token that protects it.
+The last sign is that node 0 of torchrun's static options stays without its peers.
 """
 
 from __future__ import annotations
 
+import asyncio
+import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from rdzv.compat.swallowed import suppress
 from rdzv.net import credentials
 from rdzv.net.endpoints import Endpoint, is_loopback
+from rdzv.net.listener import Listener, listener
+from rdzv.net.run_blocking import run_blocking
 from rdzv.node.cli.node_options import Described, NodeOptions
 from rdzv.node.cli.scheduler import first_host
 
@@ -23,6 +28,8 @@ _COUNTS = (
 _HOST_FILES = ("PBS_NODEFILE", "OAR_NODEFILE")  # with one line for each slot
 _PLACES = ("SLURM_NODEID", "PBS_NODENUM", "SKYPILOT_NODE_RANK", "AWS_BATCH_JOB_NODE_INDEX")  # the first host has 0
 _HOST_NAME = "127.0.1.1"  # Debian and Ubuntu resolve a host's own name to this
+PEERS_S = 5.0  # for the other launchers of this host to start
+LOOK_S = 0.1
 
 
 def opens(endpoints: Sequence[Endpoint], local_addr: str | None, environ: Mapping[str, str]) -> bool:
@@ -32,6 +39,48 @@ def opens(endpoints: Sequence[Endpoint], local_addr: str | None, environ: Mappin
     if local_addr is not None:
         return not is_loopback(local_addr)
     return credentials.is_given(environ) or _has_several_hosts(environ)
+
+
+async def stays_without_peers(options: NodeOptions, environ: Mapping[str, str]) -> bool:
+    """Return whether this is node 0 at a loopback --master-addr, whose own host has not filled the job in time. All
+    launchers call this, to be counted.
+
+    Rule "Closed first": Without another sign of other hosts, a daemon at localhost listens on all addresses only if
+    node 0 has waited in vain for enough launchers on its own host.
+    Why: Tests and notebooks run several nodes on one machine, and must open no port.
+    Checked in tests/unit/node/hosting/test_loopback.py.
+    """
+    endpoints, nodes = options.endpoints, options.min_nodes
+    if nodes == 1 or not options.is_master_addr or not is_loopback(endpoints[0].host):
+        return False
+    seats = [f"\0rdzvrun-port-{endpoints[0].port}-{number}" for number in range(nodes)]
+    any(map(_take, seats))
+    is_decided = options.local_addr is not None or opens(endpoints, None, environ)
+    if options.node_rank != 0 or options.host_daemon == "never" or is_decided:
+        return False
+    time = asyncio.get_running_loop().time
+    until = time() + PEERS_S
+    while not all(map(_is_taken, seats)):
+        if await run_blocking(lambda: listener(endpoints[0]), within_s=None) is Listener.GRPC:
+            return False  # this node will not host the daemon
+        if time() >= until:
+            return True
+        await asyncio.sleep(LOOK_S)
+    return False
+
+
+def _take(name: str) -> bool:
+    """Reserve a name in Linux's abstract namespace until this process ends. Return whether it was free."""
+    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as claim:
+        claim.bind(name)
+        claim.detach()
+        return True
+    return False
+
+
+def _is_taken(name: str) -> bool:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+        return probe.connect_ex(name) == 0
 
 
 def at_first_host(options: Described, environ: Mapping[str, str]) -> Described:

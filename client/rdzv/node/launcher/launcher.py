@@ -51,6 +51,7 @@ from rdzv.node.launcher.notices import NOTICE_S
 from rdzv.node.launcher.own_address import given_address, take_master_port
 from rdzv.node.launcher.report.reporter import Reporter
 from rdzv.node.launcher.rescues import make_rescues
+from rdzv.node.launcher.start_checks import StartChecks
 from rdzv.node.launcher.startup import StartupWatch
 from rdzv.node.launcher.surroundings import Surroundings
 from rdzv.node.launcher.survey import Survey
@@ -141,6 +142,7 @@ class Launcher(NodeDriver):
         self._processing = asyncio.Lock()
         self._startup = StartupWatch(self._apply_soon, self._warn)
         self._survey = Survey(options, self._environ, self._tasks, self._apply_soon, self._warn)
+        self._checks = StartChecks(options, self._environ, self._tasks, lambda: self._agent, self._apply, self._warn)
         self._cpu_wait = CpuWait()
         self._surroundings = Surroundings()
         self._reading: set[asyncio.Task[None]] = set()  # tasks that read error files, one per ended worker
@@ -166,6 +168,7 @@ class Launcher(NodeDriver):
             async with self._tasks:
                 await self._prepare()
                 await self._ended()
+                await self._checks.end()
                 await self._end_survivors()
                 notes = await self._end_rescues()
                 self._console.end_wait()
@@ -300,6 +303,7 @@ class Launcher(NodeDriver):
         options = self._options
         self._tasks.create_task(self._clear_up())
         self._tasks.create_task(self._cpu_wait.watch())
+        self._tasks.create_task(self._checks.run())
         self._tasks.create_task(self._watch_for_drain())
         if options.max_nodes > 1 and options.endpoints:
             self._tasks.create_task(self._warn_of_loopback())
@@ -404,6 +408,7 @@ class Launcher(NodeDriver):
         self._startup.follow(self._agent, self._supervisor, self._workers)
         self._watcher.follow()
         self._notifier.follow(self._agent)
+        self._checks.follow()
         self._survey.follow(lambda: self._agent)
         if self._workers is not None:
             self._workers.rescues.follow(self._agent)
@@ -518,6 +523,8 @@ class Launcher(NodeDriver):
         is_failure = (ended.exit_code or ended.signal) and worker_group.stop_at is None
         if is_failure and (alert := self._workers.symptom(ended, worker_group.assignment)) is not None:
             self._apply(alert)
+        if is_failure:
+            self._checks.worker_failed(ended)
         self._evidence.before_end(self._agent.desired_state, ended)
         self._apply(ended)
 

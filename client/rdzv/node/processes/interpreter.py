@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.machinery
 import importlib.util
 import os
+import shlex
 import sys
 from collections.abc import Mapping
 from functools import lru_cache
@@ -70,11 +71,26 @@ def problem(options: Workload, environ: Mapping[str, str]) -> str:
         return ""  # other programs are not checked
     python, module = workers_python(environ), options.training_script
     if not has_torch(options, environ):
-        return f"no torch in {python}: {python} -m pip install torch"
+        return f"no torch in {python}: {other_environment(environ) or f'{python} -m pip install torch'}"
     if options.module and not _has_module(python, module, environ):
         script = f"; for the script {module}, leave out -m" if os.path.isfile(module) else ""
+        if not script and (other := other_environment(environ)):
+            script = f"; {other}"
         return f"-m {module}: no such module in {os.getcwd()}, nor installed for {python}{script}"
     return ""
+
+
+def other_environment(environ: Mapping[str, str]) -> str:
+    """Return a line if the user has activated another environment than that of the workers. Empty: it is the same."""
+    prefix, python = environ.get("VIRTUAL_ENV") or environ.get("CONDA_PREFIX"), workers_python(environ)
+    if not prefix or environ.get("PYTHON_EXEC") or not os.path.exists(active := os.path.join(prefix, "bin", "python")):
+        return ""
+    if os.path.realpath(prefix) == os.path.realpath(sys.prefix):
+        return ""
+    return (
+        f"the workers run {python}, and the active environment is {prefix}; "
+        f"install rendezvousd there, or set PYTHON_EXEC={shlex.quote(active)}"
+    )
 
 
 def notes(options: Workload, environ: Mapping[str, str]) -> list[str]:

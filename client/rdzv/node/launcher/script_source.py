@@ -1,0 +1,44 @@
+"""Read the source of the training script, without running any of it. All functions block."""
+
+from __future__ import annotations
+
+import os
+import re
+
+from rdzv.compat.swallowed import suppress
+from rdzv.node.cli.options import Options
+from rendezvousd.common.text_files import read_ascii
+
+MODULES_MAX = 200
+_OWN_PORT = re.compile(r"""MASTER_PORT['"]\]\s*=(?!=)|['"]tcp://""")
+_IMPORT = re.compile(r"^\s*(?:from\s+([\w.]+)\s+)?import\s+\(?([\w., \t]+)", re.MULTILINE)
+
+
+def names_own_port(options: Options) -> bool:
+    """Return whether the script may wait for a store at its own port."""
+    return any(map(_OWN_PORT.search, sources(options)))
+
+
+def sources(options: Options) -> list[str]:
+    """Return the text of the script, and then of the modules beside it that it imports. Empty: it has no file here."""
+    if options.module:
+        folder, script = "", _module("", options.training_script)
+    else:
+        folder, script = os.path.dirname(options.training_script), _read(options.training_script)
+    names = []
+    for package, imported in _IMPORT.findall(script):
+        names.append(package)
+        names += [f"{package}.{it.split()[0]}" for it in imported.split(",") if it.strip()]
+    return [script, *(_module(folder, name) for name in names[:MODULES_MAX] if name)] if script else []
+
+
+def _module(folder: str, name: str) -> str:
+    stem = os.path.join(folder, *name.split("."))
+    return _read(f"{stem}.py") or _read(f"{stem}/__init__.py")
+
+
+def _read(path: str) -> str:
+    with suppress(OSError):
+        if os.path.isfile(path):  # a pipe can be read only once
+            return read_ascii(path)
+    return ""

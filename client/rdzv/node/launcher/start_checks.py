@@ -1,0 +1,89 @@
+"""Check a failed or idle start against its surroundings. agent/symptoms.py has the signs and the lines."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from rdzv.compat.swallowed import suppress
+from rdzv.net.run_blocking import run_blocking
+from rdzv.node.agent import facts, model, symptoms
+from rdzv.node.agent.state import Agent
+from rdzv.node.cli.options import Options
+from rdzv.node.launcher.script_source import sources
+from rdzv.node.processes.interpreter import other_environment
+from rendezvousd.common import aio
+from rendezvousd.common.vitals import CHECKPOINT
+
+ALONE_S = 10.0  # the launchers of one batch script start together
+FILE_S = 2.0  # the file system may hang
+
+
+class StartChecks:
+    """The launcher has one. All calls belong to its event loop."""
+
+    def __init__(
+        self,
+        options: Options,
+        environ: Mapping[str, str],
+        tasks: aio.TaskGroup,
+        agent: Callable[[], Agent],
+        apply: Callable[[facts.Fact], None],
+        warn: Callable[[str], None],
+    ) -> None:
+        self._options, self._environ, self._tasks = options, environ, tasks
+        self._agent, self._apply, self._warn = agent, apply, warn
+        self._has_named_environment = False
+        self._last_failure: model.Failure | None = None
+        self._looking: asyncio.Task[None] | None = None
+
+    async def run(self) -> None:
+        """Warn of a script that will put all workers on one device, and of a batch script that starts only one node."""
+        options = self._options
+        is_given = symptoms.has_local_rank(options.training_script_args) or options.virtual_local_rank
+        if options.nproc_per_node > 1 and not options.no_python and not is_given:
+            with suppress(TimeoutError):
+                texts = await run_blocking(partial(sources, options), within_s=FILE_S)
+                if text := symptoms.of_local_rank(options.training_script, texts):
+                    self._warn(text)
+        if options.max_nodes > 1 and (text := symptoms.of_batch_script(self._environ)):
+            await asyncio.sleep(ALONE_S)
+            if symptoms.is_alone(self._agent().desired_state):
+                self._warn(text)
+
+    def worker_failed(self, ended: facts.WorkerEnded) -> None:
+        if self._has_named_environment or self._options.no_python or not symptoms.is_import_error(ended.text):
+            return
+        if text := other_environment(self._environ):
+            self._has_named_environment = True
+            self._warn(text)
+
+    def follow(self) -> None:
+        """Look here for a file that a worker of another node has missed. Call this after each step of the agent."""
+        agent = self._agent()
+        if (desired := agent.desired_state) is None:
+            return
+        cause = desired.status.cause if isinstance(desired.status, model.Ended) else desired.cause
+        if cause is None or cause.failure is None or not cause.failure.text or cause.failure is self._last_failure:
+            return
+        self._last_failure = cause.failure
+        is_of_other_node = agent.worker_group is not None and cause.node_uid != agent.config.node_uid
+        if is_of_other_node and (path := symptoms.missing_file(cause.failure.text)):
+            text = symptoms.of_private_file(path, cause.failure.rank, cause.node_name, self._options.node_name)
+            self._looking = self._tasks.create_task(self._look_for(path, text))
+
+    async def end(self) -> None:
+        """Return when the last lines are printed."""
+        if self._looking is not None:
+            await self._looking
+
+    async def _look_for(self, path: str, text: str) -> None:
+        with suppress(TimeoutError):
+            if not await run_blocking(partial(os.path.exists, path), within_s=FILE_S):
+                return
+            if not self._agent().exited:
+                self._apply(facts.Alerted(CHECKPOINT, text))  # so that the other nodes print it too
+            elif all(alert.kind != CHECKPOINT for alert in self._agent().alerts_printed):
+                self._warn(text)
