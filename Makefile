@@ -13,7 +13,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: help check ci test-lives test-promises test-slice test-slow test-dependencies picture newest-torch test-newest-torch test-old-torches test-frameworks test-nfs demo test test-deep test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs bench-month lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: help check ci test-lives test-promises test-slice test-slow test-dependencies picture newest-torch test-newest-torch test-old-torches test-frameworks test-nfs demo test test-deep test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs manifests site bench bench-programs bench-month lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -68,6 +68,10 @@ ci:  ## run all stages of CI, in an hour on two cores; needs root and micromamba
 test-deep: $(VENV)/.installed  # run the further jobs and simulations that CI runs; needs no root either
 	$(PYTEST) -n $(JOBS) -m 'deep and not slow and not system' $(FOLDERS) tests/chaos
 
+HELM = build/helm/bin/helm
+$(HELM):
+	micromamba create --quiet --yes --prefix '$(abspath build/helm)' --channel conda-forge kubernetes-helm=4
+
 WEED = build/seaweedfs/bin/weed
 $(WEED):
 	micromamba create --quiet --yes --prefix '$(abspath build/seaweedfs)' --channel conda-forge seaweedfs
@@ -77,7 +81,7 @@ azurite:  # install the emulator of Azure's storage in build/; needs npm
 	npm install --silent --no-audit --no-fund --ignore-scripts --prefix build/azurite azurite
 
 # Chaos has limits for pauses of the training, so it does not share the machine with other tests.
-test-system: $(VENV)/.installed $(WEED)  # run the tests that need root or the programs that .ci/run installs
+test-system: $(VENV)/.installed $(WEED) $(HELM)  # run the tests that need root or the programs that .ci/run installs
 	$(PYTEST) -n 4 -m 'system and not slow' --no-skips $(FOLDERS)
 	$(PYTEST) -n 2 -m 'system and not slow' --no-skips tests/chaos
 
@@ -193,7 +197,7 @@ test-cuda: $(VENV)/.installed newest-torch $(OLD_NCCL_TORCH)/.installed  # test 
 CUDA_CASES = not slow
 test-all: CUDA_CASES =
 
-test-platforms: $(VENV)/.installed  # install Slurm and Kubernetes, and run deploy/ on them; needs root
+test-platforms: $(VENV)/.installed $(HELM)  # install Slurm and Kubernetes, and run deploy/ on them; needs root
 	tests/platforms/install.sh build/kubernetes
 	PATH="$(abspath build/kubernetes/bin):$$PATH" $(PYTEST) --no-skips tests/platforms
 
@@ -318,6 +322,9 @@ transcripts: $(VENV)/.installed  # write docs/transcripts again, after a change 
 
 docs: $(VENV)/.installed  ## write the reference pages again, after a change of an option, a docstring or a metric
 	$(BIN)/python -m tests.docs.reference
+
+manifests: $(HELM)  # write deploy/kubernetes/daemon again, after a change of the chart; needs micromamba
+	PATH="$(abspath build/helm/bin):$$PATH" deploy/helm/render.sh deploy/kubernetes/daemon
 
 site: $(VENV)/.installed  # build the documentation as a site, in build/site; a broken link fails the build
 	$(BIN)/python -m sphinx --quiet --fail-on-warning --builder=html --conf-dir=docs/site . build/site

@@ -1,5 +1,7 @@
 # Alerts for Prometheus. They need `rendezvousd --http` as a target. The thresholds fit a few dozen jobs; change them
 # for your cluster. docs/operations.md explains what to do.
+# An alert about a job has the labels run_id and token. The part after `or on ()` raises it without them, for a job
+# that has no series of its own.
 groups:
   - name: rendezvousd
     rules:
@@ -27,28 +29,34 @@ groups:
             Workers train on, but jobs cannot start or recover. `rdzvctl daemon` shows the problem.
 
       - alert: RendezvousdJobNotServed
-        expr: max(rendezvousd_jobs{state="unserved"}) > 0
+        expr: >-
+          max by (run_id, token) (rendezvousd_job_state{state="unserved"})
+          or on () max(rendezvousd_jobs{state="unserved"}) > 0
         labels: {severity: warning}
         annotations:
-          summary: '{{ $value }} jobs are not served'
+          summary: '{{ or $labels.run_id "A job" }} is not served'
           description: >-
-            Their records cannot be read, or the daemon has found a bug. Their workers train on. `rdzvctl jobs` shows the
+            Its record cannot be read, or the daemon has found a bug. Its workers train on. `rdzvctl jobs` shows the
             reason.
 
       - alert: RendezvousdJobWaits
-        expr: max(rendezvousd_longest_wait_seconds) > 300
+        expr: >-
+          max by (run_id, token) (rendezvousd_job_wait_seconds) > 300
+          or on () max(rendezvousd_longest_wait_seconds) > 300
         labels: {severity: warning}
         annotations:
-          summary: A job has been waiting for nodes for {{ $value | humanizeDuration }}
+          summary: '{{ or $labels.run_id "A job" }} has been waiting for nodes for {{ $value | humanizeDuration }}'
           description: >-
             It fails after the join timeout, 600 s by default. `rdzvctl jobs` shows it, and `rdzvctl why JOB` what it
             waits for.
 
       - alert: RendezvousdJobFailed
-        expr: sum(increase(rendezvousd_jobs_ended_total{outcome="failed"}[15m])) > 0
+        expr: >-
+          max by (run_id, token) (max_over_time(rendezvousd_job_state{state="failed"}[15m]))
+          or on () sum(increase(rendezvousd_jobs_ended_total{outcome="failed"}[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: A job has failed
+          summary: '{{ or $labels.run_id "A job" }} has failed'
           description: '`rdzvctl events` names the job and its root cause.'
 
       - alert: RendezvousdBadHost
@@ -59,11 +67,13 @@ groups:
           description: '`rdzvctl events` names them, with the reason.'
 
       - alert: RendezvousdJobAtRisk
-        expr: max(rendezvousd_jobs_at_risk) > 0
+        expr: >-
+          max by (run_id, token) (rendezvousd_job_alert{kind="at-risk"})
+          or on () max(rendezvousd_jobs_at_risk) > 0
         labels: {severity: warning}
         annotations:
-          summary: '{{ $value }} jobs would lose more steps than promised'
-          description: '`rdzvctl events` names them, and `rdzvctl status JOB` shows the cost of a failure and the reason.'
+          summary: '{{ or $labels.run_id "A job" }} would lose more steps than promised'
+          description: '`rdzvctl events` names it, and `rdzvctl status JOB` shows the cost of a failure and the reason.'
 
       - alert: RendezvousdRoundsBreak
         expr: sum by (cause) (increase(rendezvousd_round_breaks_total{cause!~"growth|operator|restart requested"}[1h])) > 10

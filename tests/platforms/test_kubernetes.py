@@ -18,6 +18,7 @@ from dataclasses import replace
 import pytest
 
 from rdzv.node.launcher.events import hosts_file
+from tests import helm
 from tests.e2e.harness import WORKERS, until
 from tests.e2e.named_hosts import named_hosts
 from tests.e2e.pods import MANIFESTS, Pod, manifest, pod_spec
@@ -68,6 +69,7 @@ def kubectl(tmp_path_factory):
         options = ("--controllers=job", "--leader-elect=false", "--secure-port=0")
         servers.start(host, "kube-controller-manager", f"--kubeconfig={here}/config", *options)
         servers.start(host, "kube-scheduler", f"--kubeconfig={here}/config", *options[1:])
+        run.helm = lambda *arguments: servers.ask(host, helm.HELM, *arguments)
         run.host = host
         run.certificate = here / "apiserver.crt"
         yield run
@@ -121,6 +123,26 @@ def test_a_folder_is_applied(kubectl, tmp_path, folder):
     copied = shutil.copytree(MANIFESTS / folder, tmp_path / folder)
     (copied / "tokens").write_text(TOKENS)
     assert "secret/rendezvousd-tokens created" in kubectl("apply", "--warnings-as-errors", "-k", copied)
+
+
+@pytest.mark.parametrize("values", ["backend=etcd", "backend=memory,tls.secret=tls"])
+def test_the_chart_is_installed_and_an_upgrade_keeps_its_tokens(kubectl, values):
+    namespace = f"daemon-{secrets.token_hex(4)}"
+    kubectl("create", "namespace", namespace)
+    kubectl("label", "namespace", namespace, "pod-security.kubernetes.io/warn=restricted")
+    install = ("upgrade", "--install", "it", helm.CHART, f"--namespace={namespace}", f"--set=image=daemon:1,{values}")
+
+    def tokens():
+        return json.loads(kubectl("get", "secret/rendezvousd-tokens", "-ojson", f"--namespace={namespace}"))["data"]
+
+    assert f"rendezvousd.{namespace}:29400" in kubectl.helm(*install)
+    before = tokens()
+    team = [{"name": name, "roles": ["node", "reader"], "jobs": f"{name}/*"} for name in ("jobs", "vision")]
+    kubectl.helm(*install, f"--set-json=tokens.create={json.dumps(team)}")
+    assert (tokens()["jobs"], set(tokens())) == (before["jobs"], {"tokens", "jobs", "vision"})
+    objects = kubectl.helm("get", "manifest", "it", f"--namespace={namespace}")
+    check = ("--dry-run=server", "--warnings-as-errors", f"--namespace={namespace}", "--filename=-")
+    assert "deployment.apps/rendezvousd replaced" in kubectl("replace", *check, text=objects)
 
 
 @pytest.mark.parametrize("kind", JOBS)

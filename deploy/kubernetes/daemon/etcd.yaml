@@ -1,3 +1,51 @@
+# Written by `make manifests` from deploy/helm/rendezvousd.
+# This etcd has no passwords, so only the daemons reach it.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: etcd
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: etcd
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: rendezvousd
+      ports:
+        - {port: 2379}
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: etcd
+      ports:
+        - {port: 2380}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: etcd
+spec:
+  minAvailable: 2
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: etcd
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: etcd
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true  # the members must find each other before they are ready
+  selector:
+    app.kubernetes.io/name: etcd
+  ports:
+    - {name: client, port: 2379}
+    - {name: peer, port: 2380}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -27,7 +75,7 @@ spec:
           labelSelector: {matchLabels: *labels}
       containers:
         - name: etcd
-          image: registry.k8s.io/etcd:3.5.21-0
+          image: "registry.k8s.io/etcd:3.5.21-0"
           command:
             - etcd
             - --name=$(POD_NAME)
@@ -62,51 +110,4 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          requests: {storage: 4Gi}
----
-apiVersion: v1
-kind: Service
-metadata:
-  name: etcd
-spec:
-  clusterIP: None
-  publishNotReadyAddresses: true  # the members must find each other before they are ready
-  selector:
-    app.kubernetes.io/name: etcd
-  ports:
-    - {name: client, port: 2379}
-    - {name: peer, port: 2380}
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: etcd
-spec:
-  minAvailable: 2
-  selector:
-    matchLabels:
-      app.kubernetes.io/name: etcd
----
-# This etcd has no passwords, so only the daemons reach it.
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: etcd
-spec:
-  podSelector:
-    matchLabels:
-      app.kubernetes.io/name: etcd
-  policyTypes: [Ingress]
-  ingress:
-    - from:
-        - podSelector:
-            matchLabels:
-              app.kubernetes.io/name: rendezvousd
-      ports:
-        - {port: 2379}
-    - from:
-        - podSelector:
-            matchLabels:
-              app.kubernetes.io/name: etcd
-      ports:
-        - {port: 2380}
+          requests: {storage: "4Gi"}

@@ -1,4 +1,4 @@
-# Two daemons and three members of etcd. See docs/kubernetes.md.
+# Two daemons and three members of etcd, as the Helm chart makes them. See docs/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: rendezvousd

@@ -1,9 +1,52 @@
+# Written by `make manifests` from deploy/helm/rendezvousd.
+# Only pods of this cluster reach the daemons. To allow fewer, name their namespaces.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: rendezvousd
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: rendezvousd
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - namespaceSelector: {}
+      ports:
+        - {port: 29400}
+        - {port: 8080}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: rendezvousd
+spec:
+  minAvailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: rendezvousd
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: rendezvousd
+  labels:
+    app.kubernetes.io/name: rendezvousd
+spec:
+  clusterIP: None  # the name has the addresses of all daemons, and nodes find the one that leads
+  publishNotReadyAddresses: true  # if none leads, the nodes print the reason
+  selector:
+    app.kubernetes.io/name: rendezvousd
+  ports:
+    - {name: grpc, port: 29400}
+    - {name: http, port: 8080}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: rendezvousd
 spec:
-  replicas: 2  # one leads, and the other one takes over within seconds
+  replicas: 2  # one leads, and another one takes over within seconds
   selector:
     matchLabels: &labels
       app.kubernetes.io/name: rendezvousd
@@ -26,7 +69,7 @@ spec:
           labelSelector: {matchLabels: *labels}
       containers:
         - name: rendezvousd
-          image: rendezvousd
+          image: "rendezvousd"
           command:
             - rendezvousd
             - --listen=[$(POD_IP)]:29400  # a standby sends this address of the leader to the nodes
@@ -37,7 +80,8 @@ spec:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - {name: RENDEZVOUSD_TOKEN_FILE, value: /etc/rendezvousd/tokens}
-            - {name: RENDEZVOUSD_ENDPOINT, value: "rendezvousd:29400"}  # for rdzvctl in this pod
+            # for rdzvctl in this pod
+            - {name: RENDEZVOUSD_ENDPOINT, value: "rendezvousd:29400"}
           ports:
             - {name: grpc, containerPort: 29400}
             - {name: http, containerPort: 8080}
@@ -48,8 +92,11 @@ spec:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2
           resources:
-            requests: {cpu: 250m, memory: 256Mi}
-            limits: {memory: 1Gi}  # for about 10,000 nodes
+            limits:
+              memory: 1Gi
+            requests:
+              cpu: 250m
+              memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -58,44 +105,6 @@ spec:
             - {name: tokens, mountPath: /etc/rendezvousd, readOnly: true}
       volumes:
         - name: tokens
-          secret: {secretName: rendezvousd-tokens, defaultMode: 0440}
----
-apiVersion: v1
-kind: Service
-metadata:
-  name: rendezvousd
-spec:
-  clusterIP: None  # the name has the addresses of both daemons, and nodes find the one that leads
-  publishNotReadyAddresses: true  # if none leads, the nodes print the reason
-  selector:
-    app.kubernetes.io/name: rendezvousd
-  ports:
-    - {name: grpc, port: 29400}
-    - {name: http, port: 8080}
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: rendezvousd
-spec:
-  minAvailable: 1
-  selector:
-    matchLabels:
-      app.kubernetes.io/name: rendezvousd
----
-# Only pods of this cluster reach the daemons. To allow fewer, name their namespaces.
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: rendezvousd
-spec:
-  podSelector:
-    matchLabels:
-      app.kubernetes.io/name: rendezvousd
-  policyTypes: [Ingress]
-  ingress:
-    - from:
-        - namespaceSelector: {}
-      ports:
-        - {port: 29400}
-        - {port: 8080}
+          secret:
+            secretName: "rendezvousd-tokens"
+            defaultMode: 0440

@@ -3,6 +3,7 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - jobset.yaml
+# components: [cluster-daemon]  # meet at the cluster's daemon, and not at the first pod
 images:
   - name: training
     newName: registry.example.com/training

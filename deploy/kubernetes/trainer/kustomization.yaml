@@ -4,6 +4,7 @@ kind: Kustomization
 resources:
   - runtime.yaml   # for administrators, once for the whole cluster
   - trainjob.yaml
+# components: [cluster-daemon]  # meet at the cluster's daemon, and not at the first pod
 images:
   - name: training
     newName: registry.example.com/training

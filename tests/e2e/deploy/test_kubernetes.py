@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import signal
 from collections.abc import Mapping
 from dataclasses import replace
@@ -10,6 +11,8 @@ from pathlib import Path
 import pytest
 
 from rendezvousd.common.exit_codes import DRAINED
+from tests import helm
+from tests.certificates import make_ca, make_certificate
 from tests.chaos import sandbox
 from tests.e2e.harness import RDZVRUN, WORKERS, JobHarness
 from tests.e2e.lost_hosts import Cluster
@@ -38,6 +41,7 @@ def metadata(job: str, index: int) -> Mapping[str, str]:
         "batch.kubernetes.io/controller-uid": "4a5c0b4e-job",
         "batch.kubernetes.io/job-completion-index": str(index),
         "jobset.sigs.k8s.io/jobset-uid": "8c1d4f5a-0b1e-4a37-9d0c-5d1f0f7f3c55",
+        "jobset.sigs.k8s.io/jobset-name": "train",
         "jobset.sigs.k8s.io/coordinator": "train-node-0-0.train",
     }
 
@@ -113,6 +117,37 @@ def test_pods_that_need_no_other_daemon(jobs: JobHarness, tmp_path: Path, path: 
         assert [node.ends() for node in started] == [0, 0]
     assert started[0].printed("hosting the rendezvous here")
     assert not started[0].printed("any process that reaches this port can join"), "the pods have a token"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(helm.MISSING), reason=helm.MISSING)
+@pytest.mark.parametrize(("folder", "kind"), [("jobset", "JobSet"), ("trainer", "ClusterTrainingRuntime")])
+def test_pods_train_at_the_charts_daemon_with_tls(jobs: JobHarness, tmp_path: Path, folder: str, kind: str) -> None:
+    install_script(jobs)
+    release = helm.rendered("backend=memory", "tls.secret=tls")
+    for name in ("daemon", "job", "tls"):
+        (tmp_path / name).mkdir()
+    secret = helm.of_kind(release, "Secret")["data"]
+    (tmp_path / "daemon/tokens").write_bytes(base64.b64decode(secret["tokens"]))
+    (tmp_path / "job/tokens").write_bytes(base64.b64decode(secret["jobs"]))
+    make_ca(tmp_path / "tls")
+    make_certificate(tmp_path / "tls", "tls", names="DNS:rendezvousd.rendezvousd")
+    spec = pod_spec(helm.of_kind(helm.at_cluster_daemon(folder, tmp_path), kind))
+    nodes = ("train-node-0-0", "train-node-0-1")
+    with named_hosts(tmp_path, (*nodes, "daemon"), {"rendezvousd.rendezvousd": ("daemon",)}) as hosts:
+        volumes = {"tokens": tmp_path / "daemon", "tls": tmp_path / "tls"}
+        daemon = Pod(host=hosts[2], spec=pod_spec(helm.of_kind(release, "Deployment")), volumes=volumes)
+        daemon.start(jobs)
+        started = []
+        for index, host in enumerate(hosts[:2]):
+            pod = Pod(host=host, spec=spec, metadata=metadata("train", index), volumes={"tokens": tmp_path / "job"})
+            variables = ONE_WORKER if kind == "JobSet" else of_trainer(index)
+            started.append(pod.start(jobs, **variables, RENDEZVOUSD_CLIENT_CA=f"{tmp_path}/tls/ca.crt"))
+        assert jobs.world(2).nodes == nodes
+        shown = daemon.execute(jobs, "rdzvctl", "why", "default/train")
+        assert (shown.ends(), "train runs" in shown.text()) == (0, True)
+        jobs.order("finish")
+        assert [node.ends() for node in started] == [0, 0]
 
 
 @pytest.mark.slow

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import base64
 import copy
 import json
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -14,7 +16,8 @@ import pytest
 import yaml  # type: ignore[import-untyped]
 
 from rendezvousd.common.exit_codes import BAD_NUMBERS, DO_NOT_RUN_AGAIN, DRAINED, USAGE
-from tests import needs
+from rendezvousd.common.token_lines import parse
+from tests import helm, needs
 from tests.e2e.pods import MANIFESTS, manifest, pod_spec
 from tests.paths import ROOT
 
@@ -70,6 +73,67 @@ def test_kustomize_builds_a_folder(folder: Path, tmp_path: Path) -> None:
     made = list(yaml.safe_load_all(built))
     assert [problems(each) for each in made] == [[]] * len(made)
     assert "image: training\n" not in built, "images of other registries replace the names in the manifests"
+
+
+@pytest.mark.system(needs.program("kubectl"))
+@pytest.mark.parametrize(("folder", "kind"), [("jobset", "JobSet"), ("trainer", "ClusterTrainingRuntime")])
+def test_one_setting_sends_a_job_to_the_clusters_daemon(folder: str, kind: str, tmp_path: Path) -> None:
+    made = helm.of_kind(helm.at_cluster_daemon(folder, tmp_path), kind)
+    assert problems(made) == []
+    values = {each["name"]: each.get("value") for each in pod_spec(made)["containers"][0]["env"]}
+    of_job = pod_spec(manifest("job/job.yaml", "Job"))["containers"][0]["env"]
+    assert {"name": "PET_RDZV_ENDPOINT", "value": values["PET_RDZV_ENDPOINT"]} in of_job
+    assert "RENDEZVOUSD_TOKEN" not in values, "it would override the file"
+
+
+@pytest.mark.system(helm.MISSING)
+def test_the_daemons_manifests_are_made_from_the_chart(tmp_path: Path) -> None:
+    env = os.environ | {"PATH": f"{os.path.dirname(helm.HELM)}:{os.environ['PATH']}"}
+    subprocess.run([helm.CHART.with_name("render.sh"), tmp_path], env=env, check=True)
+    for name in ("etcd.yaml", "rendezvousd.yaml"):
+        assert (MANIFESTS / "daemon" / name).read_text() == (tmp_path / name).read_text(), "run `make manifests`"
+
+
+@pytest.mark.system(helm.MISSING)
+@pytest.mark.parametrize(
+    ("values", "kinds"),
+    [
+        (["tls.secret=1234x", "etcd.storageClass=fast"], {"StatefulSet", "PodDisruptionBudget", "Secret"}),
+        (["backend=memory", "extraArgs={--join-timeout=1h}", "imagePullSecrets[0].name=pull"], {"Secret"}),
+        (["etcd.endpoints={a:2379,b:2379}", "tokens.secret=mine"], {"PodDisruptionBudget"}),
+    ],
+)
+def test_the_chart_makes_valid_objects(values: list[str], kinds: set[str]) -> None:
+    made = helm.rendered(*values)
+    assert {each["kind"] for each in made} == {"Deployment", "Service", "NetworkPolicy", *kinds}
+    assert [problems(each) for each in made] == [[]] * len(made)
+
+
+@pytest.mark.system(helm.MISSING)
+def test_the_service_monitor_has_the_secret_of_a_reader() -> None:
+    made = helm.rendered("backend=memory", "serviceMonitor.enabled=true")
+    monitor, service = helm.of_kind(made, "ServiceMonitor")["spec"], helm.of_kind(made, "Service")
+    assert monitor["selector"]["matchLabels"] == service["metadata"]["labels"]
+    data = {key: base64.b64decode(value).decode() for key, value in helm.of_kind(made, "Secret")["data"].items()}
+    secret = data[monitor["endpoints"][0]["authorization"]["credentials"]["key"]]
+    assert [token.roles for token in parse(data["tokens"]) if token.secret == secret] == [{"reader"}]
+
+
+@pytest.mark.system(helm.MISSING)
+@pytest.mark.parametrize(
+    ("values", "error"),
+    [
+        (["image="], "set image to your build"),
+        (["backend=folder"], "backend"),
+        (["tls.secretName=x"], "secretName"),
+        (["backend=memory", "etcd.endpoints={a:2379}"], "etcd.endpoints needs backend=etcd"),
+        (["serviceMonitor.enabled=true", "serviceMonitor.tokenKey=x"], "tokens.create has no token x"),
+    ],
+)
+def test_the_chart_refuses_wrong_values(values: list[str], error: str) -> None:
+    with pytest.raises(subprocess.CalledProcessError) as failed:
+        helm.rendered(*values)
+    assert error in failed.value.stderr
 
 
 def _job_spec(node: Any) -> dict[str, Any]:

@@ -38,6 +38,14 @@ RAISED_BY = {
         'rendezvousd_event_loop_lag_seconds_bucket{le="+Inf"}': "0+9x60",
     },
 }
+JOB = 'run_id="vision-1", token="vision"'
+# The same, with the series of the job
+OF_A_JOB = {
+    "RendezvousdJobNotServed": {f'rendezvousd_job_state{{{JOB}, state="unserved"}}': "1x60"},
+    "RendezvousdJobWaits": {f"rendezvousd_job_wait_seconds{{{JOB}}}": "0+60x60"},
+    "RendezvousdJobFailed": {f'rendezvousd_job_state{{{JOB}, state="failed"}}': "_x55 1 stale"},
+    "RendezvousdJobAtRisk": {f'rendezvousd_job_alert{{{JOB}, kind="at-risk"}}': "1x60"},
+}
 HEALTHY = {"rendezvousd_leader": "1x60"}
 
 needs_promtool = pytest.mark.system(needs.program("promtool"))
@@ -59,6 +67,15 @@ def test_each_alert_is_raised_by_its_trouble_only(tmp_path: Path) -> None:
     query = 'count(ALERTS{{alertname="{}", alertstate="firing"}})'
     cases = [case(RAISED_BY[alert], {query.format(alert): 1}) for alert in alerts]
     evaluate(tmp_path, [*cases, case(HEALTHY, {query.format(alert): None for alert in alerts})])
+
+
+@needs_promtool
+def test_an_alert_about_a_job_fires_once_and_has_its_labels(tmp_path: Path) -> None:
+    cases = []
+    for alert, series in OF_A_JOB.items():
+        queries = (f'count(ALERTS{{alertname="{alert}"{labels}}})' for labels in ("", f", {JOB}"))
+        cases.append(case(RAISED_BY[alert] | series, dict.fromkeys(queries, 1)))
+    evaluate(tmp_path, cases)
 
 
 @needs_promtool

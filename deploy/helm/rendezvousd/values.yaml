@@ -1,0 +1,41 @@
+# The objects have fixed names, so give each release its own namespace. See docs/kubernetes.md.
+
+# Required: your build of deploy/docker/Dockerfile, with its tag.
+image: ""
+imagePullSecrets: []  # as in a pod
+
+# etcd: a standby takes over within seconds, and histories outlive a daemon.
+# memory: one daemon. After a restart, it learns the running rounds from their nodes.
+backend: etcd
+replicas: 2  # with etcd
+extraArgs: []  # further flags, such as --join-timeout=1h
+resources:
+  requests: {cpu: 250m, memory: 256Mi}
+  limits: {memory: 1Gi}  # for about 10,000 nodes
+
+etcd:
+  endpoints: []  # HOST:PORT of your own etcd. Without any, the chart runs three members
+  image: registry.k8s.io/etcd:3.5.21-0
+  storage: 4Gi
+  storageClass: ""  # empty: the cluster's default
+
+tokens:
+  # The chart makes the Secret rendezvousd-tokens, with a key for each of these. An upgrade keeps their secrets.
+  # rdzvctl in the daemon's pod uses the first one.
+  create:
+    - {name: operators, roles: [operator, reader], jobs: "*"}
+    - {name: jobs, roles: [node], jobs: "*"}
+    - {name: prometheus, roles: [reader], jobs: "*"}
+  # Your own Secret instead, with a token file in the key `tokens`. You need it with `helm template` or Argo CD,
+  # which cannot read the secrets of the last installation.
+  secret: ""
+
+tls:
+  # A Secret with tls.crt, tls.key and ca.crt, as cert-manager makes it. The certificate needs the name
+  # rendezvousd.NAMESPACE. Empty: no TLS.
+  secret: ""
+
+serviceMonitor:
+  enabled: false  # needs the Prometheus Operator
+  labels: {}  # by which your Prometheus selects it
+  tokenKey: prometheus  # the key of the tokens' Secret that has the secret of a reader
