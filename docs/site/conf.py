@@ -28,7 +28,7 @@ NAVIGATION = {
     "Clusters": "ssh slurm kubernetes spot hosting daemon security daemon-loss gpu bad-hosts",
     "Concepts": "elastic rescue overhead interval dead-hosts silence outages in-process zygote",
     "Troubleshooting": "start crashes operations alerts rescue-messages debugging",
-    "Reference": "rdzvrun rdzvctl cli api metrics limits versions benchmarks upgrading glossary ../CHANGELOG",
+    "Reference": "rdzvrun rdzvctl cli api protocol metrics limits versions benchmarks upgrading glossary ../CHANGELOG",
     "Internals": "design adapters transcripts/README ../CONTRIBUTING ../tests/README ../SECURITY",
 }
 BELOW = {"docs/integrations/README": "docs/integrations/*.md", "tests/README": "tests/*/README.md"}

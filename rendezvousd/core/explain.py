@@ -27,6 +27,8 @@ from rendezvousd.core.rules import (
     worker_lease,
 )
 
+NEXT_OFFER_S = 2.0  # a launcher replaces its offer sooner
+
 
 class WaitsFor(enum.Enum):
     """What a job without a running round waits for, as in the protocol's JobWait."""
@@ -105,6 +107,17 @@ def explain_spare(job: Job, now: float, *, moves: bool = False, node: Node | Non
         text += ", and comes last, because no member runs its script with its arguments"
     is_only_job = round_.host_seat and not moves  # a second job on another port would use the same GPUs
     return text if is_only_job else f"{text}; a new job needs another --rdzv-id"
+
+
+def explain_offer(job: Job, node: Node, now: float) -> str:
+    """Return why the offer of this node does not count, for the author of its client. Empty: it does, or the node may
+    be about to replace it."""
+    offer, wanted = node.offer, job.watermark.round_uid
+    if offer is None or offer.after == wanted or node.offer_state is not OfferState.UNREADY:
+        return ""
+    if now < node.state_at + NEXT_OFFER_S:
+        return ""
+    return f"this node's offer does not count: its after_round_uid must be {wanted!r}, as in the watermark"
 
 
 def busy_worker(job: Job) -> str:

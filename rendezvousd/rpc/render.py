@@ -13,9 +13,9 @@ from rendezvousd.common.model import WaitReason
 from rendezvousd.common.partners import Peer
 from rendezvousd.core.assignment import Assigned, Waiting, active_round_uid, desired_state, hang_check, waits_like_all
 from rendezvousd.core.command import OTHER_COMMAND
-from rendezvousd.core.explain import explain_spare
+from rendezvousd.core.explain import explain_offer, explain_spare
 from rendezvousd.core.hosting import STANDING, Hosting
-from rendezvousd.core.model import Job, NodeUid
+from rendezvousd.core.model import Job, Node, NodeUid
 from rendezvousd.core.ring import neighbours
 from rendezvousd.core.rules import agreed_stop
 from rendezvousd.core.rules.admit import why_it_waits
@@ -195,14 +195,29 @@ class Renderer:
             brief = message.SerializeToString()
         return _Common(job, job_entry.revision, now + COMMON_FRESH_S, whole, brief, failure, since, staying(job), memo)
 
+    def _bad_offer(self, job_entry: JobEntry, node: Node | None) -> str:
+        """Return why a node's offer does not count, although the node knows the watermark. Empty: it is not so."""
+        if node is None or not (why := explain_offer(job_entry.job, node, self.engine.now())):
+            return ""
+        return why if self.engine.has_applied(job_entry.job.run_id, node.uid, job_entry.revision) else ""
+
+    def _own_explanation(self, job_entry: JobEntry, node: Node | None, waiting: Waiting, bad_offer: str) -> str:
+        """Return the line that replaces the explanation for all nodes. Empty: that one fits."""
+        text = ""
+        if waiting.reason is WaitReason.SPARE:
+            text = explain_spare(job_entry.job, self.engine.now(), moves=self.hosting.moves, node=node)
+        return f"{text or self.engine.explain(job_entry)}; {bad_offer}" if bad_offer else text
+
     def _own_bytes(self, job_entry: JobEntry, common: _Common, uid: NodeUid) -> bytes:
         job, engine = job_entry.job, self.engine
         kept, running = self._own.get((job.run_id, uid)), job.running
         if kept is not None and running is not None and kept[0] is running:
             return kept[1]
         node = job.nodes.get(uid)
+        bad_offer = self._bad_offer(job_entry, node)
         # the nodes of a large job that wait for a round all wait for the same thing
         is_alike = running is None and job_entry.is_large and node is not None and waits_like_all(job, node)
+        is_alike = is_alike and not bad_offer
         if is_alike and common.waiting:
             return common.waiting
         it = desired_state(job, uid, engine.now())
@@ -213,9 +228,8 @@ class Renderer:
             set_seat(message.assigned, it.seat)
         else:
             message = status_pb(it, job.spec.max_restarts, engine.term)
-        if isinstance(it, Waiting) and it.reason is WaitReason.SPARE:
-            # replaces the explanation for all nodes
-            message.explain = explain_spare(job, engine.now(), moves=self.hosting.moves, node=node)
+        if isinstance(it, Waiting):
+            message.explain = self._own_explanation(job_entry, node, it, bad_offer)
         if node is not None and node.drain is not None and node.drain.removed and node.leaving is None:
             grace_s = agreed_stop.grace_left_s(job, engine.now())
             message.drain.CopyFrom(pb.Drain(reason=node.drain.reason, grace_ms=max(1, int(grace_s * 1000))))

@@ -155,3 +155,25 @@ def test_nothing_is_cached_for_removed_jobs() -> None:
             assert len(renderer._common) <= 1  # the engine's loop still refers to its last job
 
     simulate(story())
+
+
+def test_a_node_learns_why_its_offer_does_not_count() -> None:
+    async def story() -> None:
+        async with engine_running() as (engine, _):
+            spec = JobSpec(min_nodes=1, max_nodes=2)
+            first, late = SimNode(engine, "a", spec=spec), SimNode(engine, "b", spec=spec)
+            first.offers()
+            await beating([first], TIMING.last_call_s + 1)
+            first.report()
+            running = first.job().running.uid
+
+            async def explain_after(after: str, seconds: float) -> str:
+                late.offers(after)
+                await beating([first, late], seconds)
+                return pb.DesiredState.FromString(Renderer(engine).desired_state("job", late.uid, bytes(8))).explain
+
+            assert await explain_after("", 0.5) == "round 1 runs: 1 node, 1 rank", "a launcher now makes the next offer"
+            assert f"does not count: its after_round_uid must be '{running}'" in await explain_after("", 2.0)
+            assert "1 more joins" in await explain_after(running, 0.6)
+
+    simulate(story())

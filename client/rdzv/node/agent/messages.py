@@ -12,7 +12,7 @@ from rdzv.node.agent.model import Assignment, Cause, Ended, Failure, Removed, Wa
 from rdzv.node.agent.orders import Exit
 from rdzv.node.processes.facts import NotPreloaded, SlowImport
 from rendezvousd.common.exit_codes import RUN_AGAIN
-from rendezvousd.common.model import Outcome
+from rendezvousd.common.model import COLLECTIVE, NOT_FINITE, PROBED, SPAWN, Outcome
 from rendezvousd.common.releases import REPORTS_WIRE, cannot_mix, is_before
 from rendezvousd.common.text import headline, one_line, size_text
 from rendezvousd.common.verdicts import Resume, Verdict
@@ -449,13 +449,23 @@ def nothing_stored(tried_s: float, trouble: str, worker_group: WorkerGroup | Non
     return _gave_up(f"the daemon has stored nothing for {tried_s:.0f} s: {trouble}", worker_group)
 
 
+def failed_without_daemon(failure: Failure) -> str:
+    return f"{_how_it_ended(failure)}; a restart needs a daemon"
+
+
+def _how_it_ended(failure: Failure) -> str:
+    if failure.kind in (COLLECTIVE, NOT_FINITE, PROBED, SPAWN):  # no process has ended
+        return f"rank {failure.rank} has failed"
+    ended = f"was killed by signal {failure.signal}" if failure.signal else f"exited with code {failure.exit_code}"
+    return f"rank {failure.rank} {ended}"
+
+
 def _gave_up(text: str, worker_group: WorkerGroup | None) -> Exit:
     if worker_group is None or not worker_group.failures:
         return Exit(code=RUN_AGAIN, text=text)
     failure = worker_group.failures[0]
     code = 128 + failure.signal if failure.signal else failure.exit_code or 1
-    ended = f"was killed by signal {failure.signal}" if failure.signal else f"exited with code {failure.exit_code}"
-    cause = Cause(kind="", failure=failure, text=f"rank {failure.rank} {ended}")
+    cause = Cause(kind="", failure=failure, text=_how_it_ended(failure))
     return Exit(code=code, text=f"{text}\n{cause.text}", cause=cause)
 
 

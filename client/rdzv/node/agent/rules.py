@@ -58,6 +58,7 @@ def settle(agent: Agent, now: float) -> Step:
         agreed_stop.give_up,
         agreed_stop.check_stop,
         first_failure.note,
+        _name_failure,
         work.follow,
         vitals.follow,
         _stop_workers,
@@ -355,6 +356,18 @@ def _exit(agent: Agent, now: float) -> Exit | None:
         return Exit(code=RUN_AGAIN, text=messages.store_given_up(trouble.text, STORE_GIVE_UP_S), flush_s=LAST_REPORT_S)
     until = gives_up_at(agent)
     return None if until is None or now < until else _give_up(agent)
+
+
+def _name_failure(agent: Agent, _: float) -> Step:
+    """Print once which worker has failed, if no daemon can name the root cause. A victim would mislead."""
+    group = agent.worker_group
+    if agent.away is None or group is None or agent.cause_printed[0] == group.round_uid:
+        return agent, []
+    failure = next((failure for failure in group.failures if not failure.victim), None)
+    if failure is None:
+        return agent, []
+    text = messages.failed_without_daemon(failure)
+    return replace(agent, cause_printed=(group.round_uid, text)), [LogLine(Topic.WARN, text)]
 
 
 def _give_up(agent: Agent) -> Exit:

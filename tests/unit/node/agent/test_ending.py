@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from rdzv.node.agent.facts import DaemonAway, DaemonRefused, DesiredStateReceived, LeaveRequested, TimePassed
@@ -125,6 +126,16 @@ def test_a_node_without_a_daemon_whose_workers_fail_exits_with_their_code() -> N
     assert wakes_at(node.agent) == node.now + 600
     node.now += 600
     assert only(node.receive(TimePassed()), Exit).code == 137
+
+
+@pytest.mark.parametrize("is_daemon_first", [True, False])
+def test_a_node_without_a_daemon_names_its_dead_worker_at_once_and_once(is_daemon_first: bool) -> None:
+    node = AgentSim().running()
+    faults = [lambda: node.receive(DaemonAway(text="stream broke")), lambda: node.ended(1, 0, signal=9)]
+    first, second = faults if is_daemon_first else reversed(faults)
+    assert none(first(), LogLine)
+    assert only(second(), LogLine).text.endswith("was killed by signal 9; a restart needs a daemon")
+    assert none(node.gone(), LogLine)
 
 
 def test_a_finished_node_without_a_daemon_succeeds() -> None:

@@ -108,6 +108,7 @@ LINES: dict[str, list[str]] = {
     "refused": [messages.refused("--nnodes: 2:4 here, 4:4 in the job")],
     "removed": [messages.removed(Removed(by="admin", reason="its GPU is broken", exit_code=1))],
     "ended": [messages.ended(Ended(outcome=Outcome.FAILED, exit_code=137, cause=CAUSE))],
+    "failed_without_daemon": [WARNINGS + messages.failed_without_daemon(FAILURE)],
     "no_daemon_found": [messages.no_daemon_found(HEAD, 600, AWAY, None).text],
     "unreachable_store": [WARNINGS + messages.unreachable_store("10.20.30.40:40123", "Connection refused")],
     "nothing_to_watch": [
