@@ -280,7 +280,10 @@ async def _run_hosts(plan: Plan) -> NoReturn:
 
     screen = Screen(plan, _terminal if os.isatty(2) else None)
     try:
-        code = await SshJob(plan, screen).run()
+        job = SshJob(plan, screen)
+        code = await job.run()
+        if job.has_outcome and plan.options.outcome_file is not None:
+            await _write_outcome(plan.options.outcome_file, in_style(code, plan.options.exit_codes), screen.console)
     except NotServing as error:
         screen.warn(str(error))
         code = RUN_AGAIN

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import shlex
 
 from msgspec import Struct
 
@@ -63,7 +64,7 @@ class Hosting(Struct, frozen=True, kw_only=True):
         if command.own_run_id and not is_same(self.command, command):
             return (
                 f"a job with another script or other arguments has this port; {OTHER_PORT}; "
-                "to run both as one job, give them the same --rdzv-id"
+                f"to run both as one job, give them the same --rdzv-id{self._how_to_end()}"
             )
         return ""
 
@@ -76,8 +77,11 @@ class Hosting(Struct, frozen=True, kw_only=True):
             if self.moves:
                 raise NotServed(f"another command runs as job {self.run_id!r}: give each one its own --rdzv-id")
             whose = f"node {self.node} hosts this daemon for" if self.node else "this daemon serves only"
-            raise NotServed(f"{whose} job {self.run_id!r}: use another port for job {run_id!r}")
+            raise NotServed(f"{whose} job {self.run_id!r}: use another port for job {run_id!r}{self._how_to_end()}")
         return run_id or self.run_id
+
+    def _how_to_end(self) -> str:
+        return f"; to end that job, run on {self.node}: rdzvctl close {shlex.quote(self.run_id)}" if self.node else ""
 
 
 def _digest(command: Command | None) -> str:

@@ -28,7 +28,7 @@ print(json.dumps([sys.executable, os.getcwd(), sys.argv[1:], [os.environ.get(nam
 
 @pytest.fixture
 def hosts(jobs: JobHarness) -> Iterator[SshHosts]:
-    with ssh_hosts(jobs, ("n1", "n2", "n3", "n4", "n5")) as hosts:
+    with ssh_hosts(jobs, ("n1", "n2", "n3", "n4", "n5", "n6")) as hosts:
         yield hosts
 
 
@@ -93,12 +93,13 @@ def test_the_hosts_get_the_python_the_folder_the_arguments_and_the_variables(job
 def test_the_example_exits_with_the_code_of_the_job(jobs: JobHarness, hosts: SshHosts) -> None:
     for name in ("n1", "n2"):
         hosts.boot(name)
-    command = hosts.run(str(ROOT / "examples/ssh.sh"), "n1,n2", *STAND_IN)
+    command = hosts.run(str(ROOT / "examples/ssh.sh"), "n1,n2", "--outcome-file=outcome", *STAND_IN)
     jobs.world(2)
     jobs.order("rank-1", "exit 143")  # a launcher that gets SIGTERM has this code too
     assert command.ends() == 143
     assert command.summary()[0].startswith("job failed: rank 1 on n2 exited with code 143")
     assert len(jobs.progress(event="start")) == 2
+    assert (jobs.directory / "outcome").read_text() == "143\n"
 
 
 def test_the_launchers_leave_when_the_command_is_killed(jobs: JobHarness, hosts: SshHosts) -> None:
@@ -106,11 +107,11 @@ def test_the_launchers_leave_when_the_command_is_killed(jobs: JobHarness, hosts:
     jobs.world(2)
     command.kill()
     ends_everywhere(jobs)
-    assert not hosts.processes("head")
+    until(lambda: not hosts.processes("head"), "the head has no process")
 
 
 def test_each_host_that_cannot_run_the_job_is_named_before_any_worker_starts(jobs: JobHarness, hosts: SshHosts) -> None:
-    folder, packages = jobs.directory / "work", jobs.directory / "packages"
+    folder, packages = jobs.directory / "shared/work", jobs.directory / "packages"
     for path in (folder / "code", packages):
         path.mkdir(parents=True)
     (folder / "code/train.py").write_text("open('started', 'w')")
@@ -120,9 +121,12 @@ def test_each_host_that_cannot_run_the_job_is_named_before_any_worker_starts(job
     hosts.boot("n2", before=f"mount -t tmpfs empty {Path(sys.executable).parent}")
     hosts.boot("n3", before=f"mount -t tmpfs empty {folder}/code")
     hosts.boot("n4", before=f"mount -t tmpfs other {packages} && {older}")
+    hosts.boot("n6", before=f"mount -t tmpfs empty {folder.parent}")
     unknown = hosts.hosts["head"].address
     env = {"PYTHONPATH": f"{packages}:{jobs.environment('')['PYTHONPATH']}"}
-    command = hosts.run("rdzvrun", f"--hosts=head,n1,n2,n3,n4,n5,{unknown}", "code/train.py", env=env, directory=folder)
+    command = hosts.run(
+        "rdzvrun", f"--hosts=head,n1,n2,n3,n4,n5,n6,{unknown}", "code/train.py", env=env, directory=folder
+    )
     assert command.ends() == 2
     expected = [
         "warning: n1: the login is refused",
@@ -130,8 +134,9 @@ def test_each_host_that_cannot_run_the_job_is_named_before_any_worker_starts(job
         "warning: n3: training script code/train.py: no such file",
         f"warning: n4: rendezvousd 0.9.0 is installed, and this command has {rdzv.__version__}",
         "warning: n5: ssh: connect to host n5 port 22: Connection refused",
+        f"warning: n6: cannot enter the folder {folder}: No such file",
         f"warning: {unknown}: the host key is unknown",
-        "the job does not start: 1 of 7 hosts can run it",
+        "the job does not start: 1 of 8 hosts can run it",
     ]
     assert [line[: len(start)] for line, start in zip(command.lines(), expected, strict=True)] == expected
     assert not (folder / "started").exists()
@@ -139,7 +144,7 @@ def test_each_host_that_cannot_run_the_job_is_named_before_any_worker_starts(job
 
 @pytest.mark.slow
 def test_a_short_cut_restarts_nothing(jobs: JobHarness, hosts: SshHosts) -> None:
-    with (hosts.folder / "config").open("n1") as config:
+    with (hosts.folder / "config").open("a") as config:
         config.write("ServerAliveInterval 1\nServerAliveCountMax 1\n")
     command = start(hosts, "n1,n2")
     world = jobs.world(2)
@@ -172,3 +177,17 @@ def test_a_killed_launcher_starts_again(jobs: JobHarness, hosts: SshHosts) -> No
     launcher.kill()
     assert jobs.world(2, after=first).nodes == ("n1", "n2")
     assert command.printed(r"the launcher of n2 has ended: signal 9 \(SIGKILL\); it starts again$")
+
+
+@pytest.mark.slow
+def test_a_new_link_ends_the_launcher_of_one_that_only_the_command_has_lost(jobs: JobHarness, hosts: SshHosts) -> None:
+    command = start(hosts, "n1,n2")
+    first = jobs.world(2)
+    [launcher] = jobs.alive("n2", "--node-name=")
+    launcher.parent().parent().suspend()  # the session's sshd, which would pass on the end of the connection
+    [ssh] = [it for it in hosts.processes("head") if it.name() == "ssh" and "n2" in it.cmdline()]
+    ssh.kill()
+    assert jobs.world(2, after=first).nodes == ("n1", "n2")
+    assert not launcher.is_running()
+    command.send(signal.SIGTERM)
+    assert command.ends() == 143

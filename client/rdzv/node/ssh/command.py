@@ -36,7 +36,8 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 LOOPBACK = "127.0.0.1"
 LOGINS = 8  # at a time. The sshd of a jump host drops connections beyond ten
 RETRY_S = 5.0  # between two attempts to start a host's launcher again
-SPARES_S = 30.0  # the longest time for which spares let the first hosts take the seats
+SPARES_S = 60.0  # the longest time for which spares let the first hosts take the seats
+LAST_SIGNAL = 3  # the first one stops the workers, the second kills them, and this one ends the wait for that
 ASK_S = 5.0
 LOOK_S = 0.2
 STOPS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -64,7 +65,13 @@ class SshJob:
         self._codes: dict[str, int] = {}  # of the last launcher of each host, unless it has another one
         self._ended: pb.JobView | None = None  # the job, once it has an outcome
         self._signal = 0  # that has stopped this command
+        self._signals = 0
         self._is_over = False  # no further launcher starts
+
+    @property
+    def has_outcome(self) -> bool:
+        """Return whether the job has ended, and was not only left."""
+        return self._ended is not None
 
     async def run(self) -> int:
         """Return the exit code. Raises NotServing."""
@@ -210,6 +217,9 @@ class SshJob:
         while True:
             await asyncio.sleep(LOOK_S)
             running = [node for node in self._nodes if node.link.is_running]
+            if self._signals >= LAST_SIGNAL:
+                self._screen.inform("the launchers leave by themselves")
+                return
             if self._is_over and all(node.link.is_silent for node in running):
                 for node in running:
                     self._screen.warn(f"{node.plan.name} is silent; its launcher leaves within {self._patience_s:g} s")
@@ -250,6 +260,7 @@ class SshJob:
             self._loop.add_signal_handler(number, self._send if is_for_workers else self._signalled, number)
 
     def _signalled(self, number: int) -> None:
+        self._signals += 1
         if not self._is_over:
             self._signal = number
         self._stop(number)

@@ -133,7 +133,10 @@ class Link:
     async def _next(self) -> Notice | None:
         """Pass on the output until another notice arrives, and return that. None: the link has ended."""
         while line := await self._line_after(MARK):
-            notice = Notice(**json.loads(line))
+            try:
+                notice = Notice(**json.loads(line))
+            except ValueError:  # a background job of the shell has written into the line
+                continue
             if notice.kind == "output":
                 self._on_output(notice.number, notice.text.encode("latin-1"))
             elif notice.kind != "beat":

@@ -23,7 +23,7 @@ from rendezvousd.common.values import whole
 
 _PASSED_ON = re.compile(r"NCCL_.*|GLOO_.*|TORCH.*|PYTHONPATH|PYTHON_EXEC")
 # Options that the command itself uses.
-_OF_COMMAND = ("hosts", "hostfile", "env", "master_port", "local_addr", "log_time", "exit_codes")
+_OF_COMMAND = ("hosts", "hostfile", "env", "master_port", "local_addr", "log_time", "exit_codes", "outcome_file")
 _OWN_DAEMON = "runs its own daemon"
 _REFUSED = {
     **dict.fromkeys(("standalone", "rdzv_endpoint", "master_addr", "host_daemon"), _OWN_DAEMON),

@@ -30,6 +30,7 @@ class Screen:
         self._consoles = {
             name: Console(name, stderr, log_time=plan.options.log_time, terminal=terminal) for name in names
         }
+        self.console = self._consoles[JOB]
         self._merger = Merger()
         self._merges = plan.has_distinct_prefixes
         self._sources: dict[tuple[str, int], object] = {}  # by which a writer knows who continues a line
