@@ -9,7 +9,7 @@ from rdzv.compat.swallowed import suppress
 from rdzv.node.cli.options import Options
 from rendezvousd.common.text_files import read_ascii
 
-MODULES_MAX = 200
+MODULES_MAX = 500  # names that are looked up
 _OWN_PORT = re.compile(r"""MASTER_PORT['"]\]\s*=(?!=)|['"]tcp://""")
 _IMPORT = re.compile(r"^\s*(?:from\s+([\w.]+)\s+)?import\s+\(?([\w., \t]+)", re.MULTILINE)
 
@@ -20,16 +20,27 @@ def names_own_port(options: Options) -> bool:
 
 
 def sources(options: Options) -> list[str]:
-    """Return the text of the script, and then of the modules beside it that it imports. Empty: it has no file here."""
+    """Return the text of the script, and then of the modules beside it that it imports, also through each other.
+    Empty: it has no file here."""
     if options.module:
         folder, script = "", _module("", options.training_script)
     else:
         folder, script = os.path.dirname(options.training_script), _read(options.training_script)
+    texts, seen = [script] if script else [], set[str]()
+    for text in texts:  # it grows
+        names = [name for name in _imported(text) if name not in seen][: MODULES_MAX - len(seen)]
+        seen.update(names)
+        texts += filter(None, (_module(folder, name) for name in names))
+    return texts
+
+
+def _imported(text: str) -> list[str]:
+    """Return the names that may be modules."""
     names = []
-    for package, imported in _IMPORT.findall(script):
+    for package, imported in _IMPORT.findall(text):
         names.append(package)
         names += [f"{package}.{it.split()[0]}" for it in imported.split(",") if it.strip()]
-    return [script, *(_module(folder, name) for name in names[:MODULES_MAX] if name)] if script else []
+    return list(dict.fromkeys(name.strip(".") for name in names if name.strip(".")))
 
 
 def _module(folder: str, name: str) -> str:

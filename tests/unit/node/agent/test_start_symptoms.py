@@ -52,14 +52,15 @@ def test_the_sources_are_the_script_and_its_own_modules(tmp_path):
     (tmp_path / "lib").mkdir()
     files = {
         "t.py": "import os, util as u\nfrom lib import dist\n",
-        "util.py": "u",
+        "util.py": "import deep, t",
         "lib/dist.py": "d",
         "other.py": "o",
+        "deep.py": "p",
     }
     for name, text in files.items():
         (tmp_path / name).write_text(text)
     options = parse([str(tmp_path / "t.py")], {})
-    assert list(filter(None, sources(options))) == [files["t.py"], "u", "d"]
+    assert set(sources(options)) == set(files.values()) - {"o"}
     assert not names_own_port(options)
     (tmp_path / "util.py").write_text("os.environ['MASTER_PORT'] = '12355'")
     assert names_own_port(options)
