@@ -25,6 +25,7 @@ from tests.bench import (
     scenarios,
     siege,
     state_costs,
+    sweep,
     watchers,
 )
 from tests.bench.harness import BenchFailed
@@ -40,6 +41,7 @@ OTHERS = {
     **host_loss.BENCHES,
     **durable.BENCHES,
     **siege.BENCHES,
+    **sweep.BENCHES,
     **ask.BENCHES,
     **state_costs.BENCHES,
     **gpu.BENCHES,
@@ -68,13 +70,14 @@ benchmarks:
   slow_script the same with a script that needs 5 s to its first step; also launcher SIGKILL, 2:3
   late_seats  worker SIGKILL with a long set-up -> the survivors' pause; with --late-seats, torchrun and torchft
   join        a third node joins a job on two nodes (1:3) -> first all-reduce of three
-  scale       N simulated nodes on real streams against a real daemon, and against a bare echo server
+  scale       N simulated nodes on real streams against a real daemon, and against a bare echo server or release 0.10
   watch       what 200 watchers and the page add to the CPU of the daemon of a large job
   takeover    the leader of two daemons on etcd SIGKILL -> 8 nodes attended by the next one
   adopt       a memory daemon SIGKILL and started again -> 8 nodes attended
   commit      a join written to etcd, against a bare transaction of the same size
   etcd_rounds 256 simulated nodes on etcd
   strangers   recovery of a job while hostile clients of all kinds use its daemon, and without them
+  sweep       recovery of a job and the number of series, beside 500 short jobs and alone
   ask         what a worker pays in each step to know whether it must stop, in three ways
   health      what the built-in health checks add to a restart, on eight stand-in GPUs
   shape       what node multiples and segments add to a round of 10,000 nodes

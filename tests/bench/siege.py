@@ -57,12 +57,12 @@ async def _turn(scene: Scenario, *, besieged: bool) -> tuple[float, float, float
             await node.offer(after="")
         await asyncio.gather(*(node.assigned(1) for node in nodes))
         cpu_s, began_at = sum(server.cpu_times()[:2]), time.monotonic()
-        taken = [await _recover(nodes, number) for number in range(2, ROUNDS + 2)]
+        taken = [await recover(nodes, number) for number in range(2, ROUNDS + 2)]
         percent = 100 * (sum(server.cpu_times()[:2]) - cpu_s) / (time.monotonic() - began_at)
         return sorted(taken)[ROUNDS // 2] * 1000, server.memory_info().rss / 1e6, percent
 
 
-async def _recover(nodes: list[WireNode], number: int) -> float:
+async def recover(nodes: list[WireNode], number: int) -> float:
     """Let a worker fail. Return the seconds until both nodes have the ranks of round `number`."""
     await asyncio.sleep(0.2)  # the round runs
     failing, other = nodes[number % 2], nodes[1 - number % 2]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import http.client
 import os
 import signal
@@ -23,6 +24,7 @@ from tests.daemon import daemon
 from tests.e2e.harness import until
 from tests.ports import free_port
 from tests.wire.ctl import Rdzvctl
+from tests.wire.node import arrive, cast
 
 SECRETS = {role: f"{role}-0123456789abcdef" for role in ("node", "operator", "reader", "other")}
 FILE = f"""# for the test
@@ -150,6 +152,30 @@ def test_a_certificate_has_the_roles_of_the_line_that_names_it(tmp_path: Path, m
         assert asked("stranger", "Operator/ListJobs", listed) == why
         monkeypatch.setenv(credentials.TOKEN, "cn=alice")
         assert asked("stranger", "Operator/ListJobs", listed).endswith("the token is not valid on this daemon")
+
+
+def test_a_reader_gets_the_series_of_its_own_jobs_with_the_name_of_their_token(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def states(role: str) -> set[str]:
+        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+            connection.request("GET", "/metrics", headers={"Authorization": f"Bearer {SECRETS[role]}"})
+            lines = connection.getresponse().read().decode().splitlines()
+        return {line for line in lines if line.startswith("rendezvousd_job_state")}
+
+    async def join(endpoint: str) -> tuple[set[str], set[str]]:
+        async with cast(endpoint) as make:
+            for role, run_id in (("node", "train-1"), ("other", "bob-1")):
+                monkeypatch.setenv("RENDEZVOUSD_TOKEN", SECRETS[role])
+                await arrive(make(run_id, "a", "2"))
+            return states("other"), states("reader")
+
+    tokens, port = tmp_path / "tokens", free_port()
+    tokens.write_text(FILE)
+    with daemon(tmp_path, f"--token-file={tokens}", f"--http=127.0.0.1:{port}", "--lease-intervals=100") as served:
+        of_bob, of_all = asyncio.run(join(served.endpoint))
+    assert of_bob == {'rendezvousd_job_state{run_id="bob-1",state="waiting",token="bob"} 1.0'}
+    assert of_all - of_bob == {'rendezvousd_job_state{run_id="train-1",state="waiting",token="launchers"} 1.0'}
 
 
 def test_the_page_needs_a_token_too(tmp_path: Path) -> None:
