@@ -44,9 +44,13 @@ def _run(options: Any) -> int:
     command: Callable[..., ExitCode | None] = getattr(import_module(f"rdzv.operator.{module}"), function)
     if options.command == "rescues":
         return command(options, Printer(options.format)) or ExitCode.DONE
-    from rdzv.operator.client import Client
+    from rdzv.operator import finding, show
 
-    client = Client(options.endpoints, getattr(options, "job", None) or "", may_be_node=options.command == "why")
+    if options.command == "jobs" and (jobs := finding.jobs_of_notes(options)):
+        show.print_jobs(jobs, Printer(options.format))
+        return ExitCode.DONE
+    found = finding.find(options)
+    client = found.client(getattr(options, "job", None) or "", may_be_node=options.command == "why")
     try:
         return command(client, options, Printer(options.format)) or ExitCode.DONE
     finally:

@@ -88,3 +88,16 @@ def snapshots(in_memory: int, in_folder: int) -> str:
     """Return the steps to which the death of a worker, and of a host, would take a sharded model back."""
     memory, folder = (f"step {it}" if it else "none" for it in (in_memory, in_folder))
     return f"{memory} in memory, {folder} in storage"
+
+
+def upper_bound(*, has_steps: bool) -> str:
+    """Return why the goodput of a job is an upper bound, and what makes it exact."""
+    if has_steps:
+        return (
+            "The goodput is an upper bound: the steps have no numbers, so those that a restart repeats count as "
+            "training. rdzv.progress(step=...) or a group in --progress=output:REGEX gives them numbers."
+        )
+    return (
+        "The goodput is an upper bound: no step has ended, so training may include set-up, checkpoints and hangs. "
+        "If the program has no optimizer of torch, give --progress=output:REGEX."
+    )

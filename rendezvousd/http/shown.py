@@ -10,7 +10,7 @@ import msgspec
 
 from rendezvousd.common.redaction import without_secrets
 from rendezvousd.common.risk import interval_text, loss_text
-from rendezvousd.common.text import listed, snapshots
+from rendezvousd.common.text import listed, snapshots, upper_bound
 from rendezvousd.common.trainings import how_to_continue
 from rendezvousd.core.goodput import Spent
 from rendezvousd.core.model import Job
@@ -27,6 +27,7 @@ PHASES = {pb.JOB_GATHERING: "waiting", pb.JOB_RUNNING: "running", pb.JOB_ENDED: 
 def job(view: pb.JobView) -> dict[str, Any]:
     """Return a job without its nodes."""
     ended = OUTCOME_NAMES.get(view.ended.outcome, "ended") if view.HasField("ended") else ""
+    has_steps = any(part.activity == pb.ACTIVITY_SETTING_UP for part in view.time_spent)
     return {
         "id": view.run_id,
         "uid": view.job_uid,
@@ -43,6 +44,8 @@ def job(view: pb.JobView) -> dict[str, Any]:
         "cause": view.break_cause.text,
         "alerts": _alerts(view),
         "stepsMeasured": view.steps_measured,
+        "stepsCounted": has_steps and not view.steps_measured,
+        "upperBound": "" if view.steps_measured else upper_bound(has_steps=has_steps),
         "advice": list(view.advice),
     }
 
@@ -141,17 +144,20 @@ def descriptions(view: pb.JobView) -> list[list[Any]]:
 
 def _training(node: pb.NodeView) -> str:
     it = node.progress
-    return " ".join(filter(None, (f"step {it.step}" if it.HasField("step") else "", it.phase)))
+    step = it.step if it.HasField("step") else it.counted_steps or None
+    return " ".join(filter(None, ("" if step is None else f"step {step}", it.phase)))
 
 
 def progress(view: pb.JobView) -> dict[str, str]:
     """Return what the workers of a job have reported of their training, by name."""
     reports = [node.progress for node in view.nodes if node.HasField("progress")]
     steps = [it.step for it in reports if it.HasField("step")]
+    counts = [it.counted_steps for it in reports if it.counted_steps]
     step_us = max((it.step_us for it in reports), default=0)
     slow, kept = view.straggler, next((it.snapshots for it in reports if it.HasField("snapshots")), None)
     return {
         **({"Step": str(min(steps))} if steps else {}),
+        **({"Step of this round": str(min(counts))} if counts and not steps else {}),
         **({"Time per step": f"{step_us / 1e6:.3g} s"} if step_us else {}),
         **({"Snapshots": snapshots(kept.in_memory, kept.in_folder)} if kept is not None else {}),
         **next((_risk(report.risk) for report in reports if report.HasField("risk")), {}),

@@ -11,7 +11,7 @@ zygote.py              has imported torch, and forks workers
 warm/                  all else that makes a restart quick
 wrapped/               what runs in the processes of a command under --wrap
 script.py              runs a script like `python -u script.py`
-hooks.py               what --progress=optimizer and --rescue add to a script
+hooks.py               what the count of steps and --rescue add to a script
 crashes.py             prints the stack of a worker that crashes
 unlisted.py            hides the folder of rescues from a script's listings
 stale_keys.py          warns a script that makes its process group again

@@ -4,6 +4,7 @@ The launcher names each hook as PLACE=MODULE:FUNCTION, in its worker_env.py and 
 
     start             before the script
     before, step      before and after each step of a torch optimizer, with the optimizer
+    count             the same as `step`, but left out of what torch.compile traces, so that it changes no graph
     end               with the exception that ends the script or None, if the script has used the function's module
     MODULE:NAME       in the place of this function or method, which the hook gets as its first argument
 
@@ -75,9 +76,9 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
             allow()
             os.register_at_fork(after_in_child=allow)
         elif place == "end":
-            command.before_end = functools.partial(_call_if_imported, target)
-        elif place in ("before", "step"):
-            hooks.append((OPTIMIZER, functools.partial(_call_at_steps, target, "pre" if place == "before" else "post")))
+            command.before_end = functools.partial(_call_if_imported, target, command.before_end)
+        elif place in ("before", "step", "count"):
+            hooks.append((OPTIMIZER, functools.partial(_call_at_steps, target, place)))
         elif place not in ("start", "crashes"):
             name, _, path = place.partition(":")
             hooks.append((name, functools.partial(_wrap, path, target)))
@@ -105,13 +106,32 @@ def _function(target: str) -> Any:
     return getattr(importlib.import_module(module), name)
 
 
-def _call_if_imported(target: str, error: BaseException | None) -> None:
+def _call_if_imported(
+    target: str, earlier: Callable[[BaseException | None], object], error: BaseException | None
+) -> None:
+    earlier(error)
     if target.partition(":")[0] in sys.modules:
         _function(target)(error)
 
 
-def _call_at_steps(target: str, when: str, module: ModuleType) -> None:
+def _call_at_steps(target: str, place: str, module: ModuleType) -> None:
     """Call a function at each step of any optimizer. `module`: torch.optim.optimizer."""
+    hook = _outside_graphs(_step_hook(target), module.torch) if place == "count" else _step_hook(target)
+    handle = getattr(module, f"register_optimizer_step_{'pre' if place == 'before' else 'post'}_hook")(hook)
+    vars(module).setdefault("rdzv_handles", {})[target.partition(":")[2]] = handle  # see rdzv.rescue.gap
+
+
+def _outside_graphs(hook: Callable[..., None], torch: ModuleType) -> Callable[..., None]:
+    """A call would break the graph of a compiled step, which is an error with `fullgraph`."""
+
+    def at_step(optimizer: object, *_: object) -> None:
+        if not torch.compiler.is_compiling():
+            hook(optimizer)
+
+    return at_step
+
+
+def _step_hook(target: str) -> Callable[..., None]:
     found: list[Callable[[object], object]] = []
 
     def at_step(optimizer: object, *_: object) -> None:
@@ -120,13 +140,12 @@ def _call_at_steps(target: str, when: str, module: ModuleType) -> None:
                 found.append(_function(target))
                 if dynamo := sys.modules.get("torch._dynamo"):  # in a compiled step, it would trace the function
                     found[0] = dynamo.disable(found[0])
-            except ImportError:  # the launcher has printed that the workers' Python does not have it
+            except ImportError:  # the workers' Python has no rdzv, or an earlier release
                 found.append(id)
         found[0](optimizer)
 
     vars(at_step)["_torchdynamo_disable"] = True  # torch.compile would warn that it cannot compile this
-    handle = getattr(module, f"register_optimizer_step_{when}_hook")(at_step)
-    vars(module).setdefault("rdzv_handles", {})[target.partition(":")[2]] = handle  # see rdzv.rescue.gap
+    return at_step
 
 
 def _wrap(path: str, target: str, module: ModuleType) -> None:

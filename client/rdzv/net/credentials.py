@@ -27,6 +27,8 @@ CA, CERT, KEY = "RENDEZVOUSD_CLIENT_CA", "RENDEZVOUSD_CLIENT_CERT", "RENDEZVOUSD
 # The keys of --rdzv-conf that set them.
 CONF = {"token_file": TOKEN_FILE, "tls_ca": CA, "tls_cert": CERT, "tls_key": KEY}
 
+_made_up: set[str] = set()  # by `use_own`
+
 
 class CredentialsError(OSError):
     """A file with a token or a certificate cannot be used. The text is for users."""
@@ -115,6 +117,12 @@ def use_own(environ: MutableMapping[str, str] | None = None) -> None:
         environ.pop(name, None)
     if not environ.get(TOKEN, "").strip() or environ[TOKEN].startswith(f"{WORKER}."):
         environ[TOKEN] = secrets.token_hex()
+        _made_up.add(environ[TOKEN])
+
+
+def own_token() -> str:
+    """Return the token of this process if `use_own` has made it up. Empty: it has none, or one of its user."""
+    return os.environ[TOKEN] if os.environ.get(TOKEN) in _made_up else ""
 
 
 def uses_tls(environ: Mapping[str, str] | None = None) -> bool:
@@ -191,11 +199,11 @@ def aio_channel(target: str, options: Any) -> grpc.aio.Channel:
     return grpc.aio.secure_channel(target, credentials, options=options)
 
 
-def channel(target: str, options: Any) -> grpc.Channel:
+def channel(target: str, options: Any, environ: Mapping[str, str] | None = None) -> grpc.Channel:
     """Return a blocking channel with TLS, if certificates are set. Raises CredentialsError."""
     import grpc
 
-    credentials = tls()
+    credentials = tls(environ)
     if credentials is None:
         return grpc.insecure_channel(target, options=options)
     return grpc.secure_channel(target, credentials, options=options)

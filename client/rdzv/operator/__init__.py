@@ -2,11 +2,13 @@
 
 command_line.py  the commands and their options
 client.py        finds the leading daemon, and calls it
+finding.py       finds the daemon of a command without an endpoint
 failures.py      exit codes
 records.py       what is shown, as values with a JSON schema
 show.py          commands that show jobs, nodes and daemons
 accounts.py      reads what a daemon keeps of ended jobs
 follow.py        commands that wait for changes
+logs.py          `rdzvctl logs`
 steer.py         commands that change something
 questions.py     asks before a change
 rescues.py       `rdzvctl rescues`, with rdzv.saved

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import queue
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, TypeVar
@@ -56,9 +56,12 @@ class Answer:
 class Client:
     """Calls the leading daemon. All methods raise Failure."""
 
-    def __init__(self, place: Place, run_id: str = "", *, may_be_node: bool = False) -> None:
+    def __init__(
+        self, place: Place, run_id: str = "", *, may_be_node: bool = False, environ: Mapping[str, str] | None = None
+    ) -> None:
         """`run_id`: the job whose leader an arbiter names; empty: the only one that has a leader. `may_be_node`:
-        `run_id` may be the name of a node of that only job."""
+        `run_id` may be the name of a node of that only job. `environ`: has the token and the certificates."""
+        self._environ = environ
         self._place, self._run_id, self._may_be_node = place, run_id, may_be_node
         self._channels: dict[Endpoint, grpc.Channel] = {}
         self._leader: Answer | None = None
@@ -66,7 +69,8 @@ class Client:
     @cached_property
     def _metadata(self) -> tuple[tuple[str, str], ...]:
         try:
-            return (*(self._resolver or credentials).metadata(), *presence.proof())
+            token = credentials.metadata(self._environ) if self._resolver is None else self._resolver.metadata()
+            return (*token, *presence.proof())
         except OSError as error:
             raise Failure(ExitCode.USAGE, str(error)) from None
 
@@ -217,7 +221,8 @@ class Client:
     def _channel(self, endpoint: Endpoint) -> grpc.Channel:
         if endpoint not in self._channels:
             try:
-                self._channels[endpoint] = credentials.channel(grpc_target(endpoint), (*OPTIONS, *UNLIMITED))
+                options = (*OPTIONS, *UNLIMITED)
+                self._channels[endpoint] = credentials.channel(grpc_target(endpoint), options, self._environ)
             except credentials.CredentialsError as error:
                 raise Failure(ExitCode.USAGE, str(error)) from None
         return self._channels[endpoint]

@@ -80,6 +80,7 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> argparse.Namespace
     for variable in VARIABLES:
         if not text:
             source, text = variable, environ.get(variable, "")
+    given.has_endpoint = bool(text)
     try:
         given.endpoints = parse_place(text or DEFAULT_ENDPOINT)
     except ValueError as error:
@@ -113,7 +114,7 @@ def _common() -> argparse.ArgumentParser:
     common.add_argument(
         "--endpoint",
         metavar="HOST[:PORT],...",
-        help="daemons, etcd://... or file://...; the daemon that leads is used (localhost:29400)",
+        help="daemons, etcd://... or file://...; the daemon that leads is used (localhost:29400, or your job's)",
     )
     return common
 
@@ -153,8 +154,12 @@ def _add_views(add: _Add) -> None:
     text = "show the script, the versions and the variables of the nodes of a job"
     _job(add("describe", "describe.describe", text, formats=NO_NAMES))
     stacks = add("stacks", "stacks.stacks", "show what the workers of a job do at this moment", formats=())
-    _job(stacks, needed=True)
+    _job(stacks)
     stacks.add_argument("rank", metavar="RANK", nargs="?", type=int, help="only this rank")
+    logs = add("logs", "logs.logs", "show the last lines of the workers, also of the round before", formats=())
+    _job(logs)
+    logs.add_argument("--rank", metavar="RANK", type=_rank, help="only this rank, with more lines (all)")
+    logs.add_argument("--follow", "-f", action="store_true", help="print new lines until the job ends")
     add("daemon", "show.daemon", "show the daemons and the health of their backend")
 
 
@@ -195,7 +200,7 @@ def _add_waits(add: _Add) -> None:
     events.add_argument("--since", metavar="TIME", type=_duration, help="only the last 90s, 10min, 2h, ...")
     _job(add("watch", "follow.watch", "show a job on the full screen until Ctrl-C", formats=()))
     wait = add("wait", "follow.wait", "wait for a state of a job", formats=())
-    _job(wait, needed=True)
+    _job(wait)
     wait.add_argument(
         "--for",
         dest="goal",
@@ -268,6 +273,12 @@ def _max_restarts(text: str) -> int:
     if name == "max_restarts" and number.isdecimal():
         return int(number)
     raise argparse.ArgumentTypeError(f"'{text}': expected max_restarts=N")
+
+
+def _rank(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) < 10):
+        raise argparse.ArgumentTypeError(f"expected a rank, such as 0, not {text!r}")
+    return int(text)
 
 
 def _duration(text: str) -> float:

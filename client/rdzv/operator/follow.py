@@ -123,7 +123,8 @@ class _Look:
 
 
 def wait(client: Client, options: Namespace, _: Printer) -> None:
-    name, (goal, number) = options.job, options.goal
+    name = options.job or get_job(client, None).id
+    goal, number = options.goal
     give_up_at = None if options.timeout is None else time.monotonic() + options.timeout
     seen: _Look | None = None
     earlier = ""  # tag of a job that was over before: the user means the next one with this id

@@ -43,9 +43,11 @@ def training(job: Job) -> list[str]:
     if not reports or job.state != "running":
         return []
     steps = [it.step for it in reports if it.step is not None]
+    counts = [it.counted_steps for it in reports if it.counted_steps]
     first, times = reports[0], [it.step_s for it in reports if it.step_s]
     parts = [
         *([f"step {min(steps)}"] if steps else []),
+        *([f"step {min(counts)} of this round"] if counts and not steps else []),
         *([f"{max(times):.3g} s per step"] if times else []),
         *(f"{name} {value}" for name, value in sorted(first.facts.items())),
     ]
@@ -87,5 +89,5 @@ def _step(node: Node) -> str:
     """Return the last finished step, or what the node does instead of steps."""
     if node.progress is None:
         return "-"
-    step = "-" if node.progress.step is None else str(node.progress.step)
+    step = str(node.progress.counted_steps or "-") if node.progress.step is None else str(node.progress.step)
     return f"{step} {node.progress.phase}" if node.progress.phase else step

@@ -49,7 +49,7 @@ class Risk(Struct, kw_only=True):
 
 
 class Progress(Struct, kw_only=True):
-    """What the workers of a node have reported with rdzv.progress()."""
+    """What the workers of a node have reported with rdzv.progress(), or what was counted for them."""
 
     workers: int  # that have reported anything
     step: int | None  # the last finished one, of the worker that is behind the others
@@ -60,6 +60,7 @@ class Progress(Struct, kw_only=True):
     step_in_memory: int | None = None  # of the newest snapshot of a sharded model; 0: there is none; null: not sharded
     step_in_folder: int | None = None  # the same, for the shared folder
     risk: Risk | None = None  # only on the first node of a round under --rescue
+    counted_steps: int = 0  # in this round, if there is no `step`
 
 
 class Node(Struct, kw_only=True):
@@ -343,6 +344,7 @@ def _progress(it: pb.Progress) -> Progress:
         step_in_memory=it.snapshots.in_memory if it.HasField("snapshots") else None,
         step_in_folder=it.snapshots.in_folder if it.HasField("snapshots") else None,
         risk=_risk(it.risk) if it.HasField("risk") else None,
+        counted_steps=it.counted_steps,
     )
 
 

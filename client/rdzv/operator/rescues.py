@@ -25,7 +25,7 @@ from rdzv.state.errors import Refused
 from rdzv.storage.core.retention import DEAD_S
 from rendezvousd.common.text import age_text, listed, one_line, size_text
 
-COLUMNS = ("STEP", "AGE", "SIZE", "WHOLE", "JOB", "TO CONTINUE", "COMMAND")
+COLUMNS = ("STEP", "AGE", "SIZE", "WHOLE", "JOB", "STATE", "TO CONTINUE", "COMMAND")
 IN_USE = f"its job still trains. A job that was killed counts as stopped after {age_text(DEAD_S)}"
 
 
@@ -84,6 +84,7 @@ def _row(rescue: Rescue) -> list[str]:
         "-" if rescue.age_s is None else age_text(rescue.age_s),
         size_text(rescue.size_bytes),
         "yes" if rescue.is_whole else "no",
+        rescue.run_id or "-",
         "trains" if rescue.is_training else "stopped",
         f"--rescue-from={shlex.quote(rescue.path)}",
         rescue.command or "-",

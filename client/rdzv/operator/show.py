@@ -21,7 +21,8 @@ from rdzv.operator.records import Daemon, Diagnosis, Event, Job, Node
 from rdzv.operator.topics import Topic
 from rendezvousd.common.command_line import closest
 from rendezvousd.common.manual import page_path
-from rendezvousd.common.text import listed
+from rendezvousd.common.text import listed, upper_bound
+from rendezvousd.common.vitals import BY_CHAOS
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 NAMES_MAX = 10
@@ -29,7 +30,7 @@ NAMES_MAX = 10
 
 def jobs(client: Client, _: Namespace, printer: Printer) -> None:
     found = list_jobs(client)
-    _print_jobs(found, printer)
+    print_jobs(found, printer)
     if printer.form in ("table", "wide"):
         served = {job.id for job in found}
         ended = dict.fromkeys(account.job.id for account in read_accounts(client) if account.job.id not in served)
@@ -37,7 +38,7 @@ def jobs(client: Client, _: Namespace, printer: Printer) -> None:
             printer.text(f"Ended earlier: {_some(list(ended))}. `rdzvctl why JOB` explains each.")
 
 
-def _print_jobs(found: Sequence[Job], printer: Printer) -> None:
+def print_jobs(found: Sequence[Job], printer: Printer) -> None:
     if not found and printer.form in ("table", "wide"):
         printer.text("The daemon serves no job.")
         return
@@ -194,24 +195,25 @@ def goodput(client: Client, options: Namespace, printer: Printer) -> None:
     if not total_s:
         printer.text(f"The daemon has no record of the time of {job.id}.")
         return
-    columns = ["ACTIVITY", "TIME", "SHARE", "AFTER"]
+    columns = ["ACTIVITY", "TIME", "SHARE", "OF WHICH"]
     totals = {
         it.activity: sum(part.seconds for part in job.time_spent if part.activity == it.activity)
         for it in job.time_spent
     }
     rows = []
     for activity, seconds in sorted(totals.items(), key=lambda it: -it[1]):
-        after = (f"{it.after} {duration(it.seconds)}" for it in job.time_spent if it.activity == activity and it.after)
+        parts = (it for it in job.time_spent if it.activity == activity and it.after)
+        after = (f"{duration(it.seconds)} after {it.after}" for it in parts)
         rows.append([activity, duration(seconds), f"{100 * seconds / total_s:.1f} %", ", ".join(after) or "-"])
     printer.text(f"{job.id} trained for {_goodput(job)} of {duration(total_s)}.")
     printer.table(columns, rows)
     for line in job.advice:
         printer.text(line)
+    breaks = [event for event in last_events(client, job.id) if event.kind == "round-broke"]
+    if by_chaos := sum(BY_CHAOS in event.text for event in breaks):
+        printer.text(f"Faults of --chaos broke {by_chaos} of {len(breaks)} rounds.")
     if job.goodput_is_upper_bound:
-        printer.text(
-            "This is an upper bound: no worker has reported timed steps, so training may include set-up, checkpoints "
-            "and hangs. Call rdzv.progress(step=...) after each step."
-        )
+        printer.text(upper_bound(has_steps=records.ACTIVITIES[pb.ACTIVITY_SETTING_UP] in totals))
 
 
 def _goodput(job: Job) -> str:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from rdzv.operator.client import Client
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer
+from rdzv.operator.show import get_job
 from rendezvousd.common.manual import page_path
 from rendezvousd.common.text import listed
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -16,6 +17,7 @@ RANKS_MAX = 8  # that a headline names
 
 
 def stacks(client: Client, options: Namespace, printer: Printer) -> None:
+    options.job = options.job or get_job(client, None).id
     reply = client.call("GetStacks", pb.GetStacksRequest(run_id=options.job), pb.GetStacksReply)
     workers = [it for it in reply.workers if options.rank in (None, it.evidence.rank)]
     if not workers:

@@ -110,6 +110,7 @@ class Word(enum.IntEnum):
     RETURNED_AT = 108  # CLOCK_MONOTONIC when the script returned (ns); 0: it has not
     COUNT = 109  # of rdzv.page.counting
     WATCHES_COUNT = 110  # 1 from the launcher: the counted steps have a limit for hangs
+    PRINTED_STEP = 111  # from the launcher: the last STEP that it has taken from the output, plus 1
 
 
 class Stage(enum.IntEnum):

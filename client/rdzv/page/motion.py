@@ -12,7 +12,7 @@ import os
 import threading
 import time
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from types import FrameType
 from typing import NamedTuple
 
@@ -22,6 +22,7 @@ from rdzv.page.layout import Word
 
 IDLE_S = 1.0
 SAMPLE_S = 0.1
+GLANCES = 20  # for a model, in the time of one sample
 POLLING_PLACES = 2  # a loop that waits has a test and a sleep
 PLACES_MAX = 4096
 _OURS = os.path.dirname(os.path.dirname(__file__)) + os.sep
@@ -31,6 +32,7 @@ _WAITS = (
     *("/threading.py", "/queue.py", "/selectors.py", "/subprocess.py", "/multiprocessing/", "/concurrent/futures/"),
     *("/utils/data/dataloader.py", "/stateful_dataloader.py", "/distributed_c10d.py", "/c10d_logger.py", _OURS),
 )
+_MODELS = "/torch/nn/"
 _SAVERS = ("/torch/serialization.py", "/checkpoint/state_dict_saver.py", "/safetensors/torch.py")
 
 _training_thread = 0
@@ -50,6 +52,7 @@ class Trail:
     def __init__(self) -> None:
         self._seen: set[int] = set()
         self._last: int | None = None
+        self._has_run_model = False
         self.moves = 0
 
     def add(self, stack: Sequence[Line]) -> None:
@@ -57,13 +60,17 @@ class Trail:
         if self._last not in (None, place):
             self.moves += 1
         self._last = place
+        self._has_run_model = self._has_run_model or _runs_model(stack)
         if len(self._seen) < PLACES_MAX:
             self._seen.add(place)
 
     @property
     def new_places(self) -> int:
-        """The number of places after the first one. It is 0 if the thread only goes back and forth."""
-        is_polling = len(self._seen) <= POLLING_PLACES and self.moves != 1
+        """The number of places after the first one. It is 0 if the thread only goes back and forth.
+
+        An evaluation that mostly waits for its data or its GPU does so too, but one of its places is in a model.
+        """
+        is_polling = len(self._seen) <= POLLING_PLACES and self.moves != 1 and not self._has_run_model
         return 0 if is_polling else len(self._seen) - 1
 
 
@@ -104,11 +111,15 @@ def _sample_pause(words: memoryview[int], number: int) -> None:
     for count in itertools.count():
         if words[Word.PAUSE] != number:
             return
+        wait_s = SAMPLE_S * (0.5 + count * own_time.GOLDEN % 1)
         try:
-            stack = own_time.read_stack(_training_thread, _line)
+            *glances, stack = _stacks(wait_s, GLANCES if words[Word.WATCHES_COUNT] else 1)
         except KeyError:
             return
-        trail.add(stack)
+        # An evaluation may spend nearly all of its time in a wait, and a user's limit may leave only seconds to see
+        # more. Other glances are left out, because they would show a loop that polls as work.
+        for seen in (*filter(_runs_model, glances), stack):
+            trail.add(seen)
         words[Word.MOVES] = trail.moves
         words[Word.NEW_PLACES] = trail.new_places
         words[Word.PLACE] = _digest(stack)
@@ -116,7 +127,17 @@ def _sample_pause(words: memoryview[int], number: int) -> None:
         with _in_torch:
             words[Word.COLLECTIVES] = loaded_torch.count_collectives()
         words[Word.SAMPLED_PAUSE] = number
-        time.sleep(SAMPLE_S * (0.5 + count * own_time.GOLDEN % 1))
+
+
+def _stacks(within_s: float, count: int) -> Iterator[list[Line]]:
+    """Yield stacks of the training thread at even intervals. Raises KeyError if the thread has ended."""
+    for _ in range(count):
+        time.sleep(within_s / count)
+        yield own_time.read_stack(_training_thread, _line)
+
+
+def _runs_model(stack: Sequence[Line]) -> bool:
+    return any(_MODELS in line.file for line in stack)
 
 
 def _line(frame: FrameType) -> Line:

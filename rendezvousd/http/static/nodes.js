@@ -67,6 +67,8 @@ function matching(query) {
   });
 }
 
+const noneFound = () => (nodes.length ? "No node matches." : "The job has no nodes now.");
+
 function showTable() {
   const needsLook = (node) => 4 * Boolean(node.health) + 2 * !FINE.has(node.state) + Boolean(node.failures);
   const found = matching($("search").value.trim().toLowerCase()).sort((a, b) => needsLook(b) - needsLook(a));
@@ -78,7 +80,7 @@ function showTable() {
     `${node.failures}`, node.training, `${node.silentS} s ago`, node.address,
     ...(partnerOf.size ? [partnerOf.get(node.name) ?? ""] : []),
   )));
-  const count = found.length ? `${page * PAGE_ROWS + 1} to ${page * PAGE_ROWS + part.length} of ${found.length}` : "No node matches.";
+  const count = found.length ? `${page * PAGE_ROWS + 1} to ${page * PAGE_ROWS + part.length} of ${found.length}` : noneFound();
   if ($("found").textContent !== count) $("found").textContent = count;
   $("earlier").hidden = $("later").hidden = pages === 1;
   $("earlier").disabled = page === 0;

@@ -97,7 +97,8 @@ function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, 
   });
   showSpent(spent);
   $("upper-bound").hidden = job.stepsMeasured;
-  showPlot(timeline, now);
+  $("upper-bound").textContent = job.upperBound ?? "The goodput is an upper bound.";
+  showPlot(timeline, now, job.stepsCounted);
   showRounds(job.id, job.uid, timeline.rounds);
   showNodes(rows, events, health, odd, partners);
   if (isNew("earlier", earlier)) showEarlier(earlier);
@@ -176,7 +177,7 @@ function showEvents(events) {
 
 if (saved) {
   showJob(saved);
-  window.addEventListener("resize", () => showPlot(saved.timeline, saved.now));
+  window.addEventListener("resize", () => showPlot(saved.timeline, saved.now, saved.job.stepsCounted));
 } else {
   window.addEventListener("hashchange", () => {
     resetNodes();

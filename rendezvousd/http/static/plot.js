@@ -21,7 +21,8 @@ function ticks(low, high, count) {
   return Array.from({ length: Math.floor(high / gap) - first + 1 }, (_, at) => (first + at) * gap);
 }
 
-export function showPlot({ points, rounds }, now) {
+// `isCounted`: each round counts from 0, so it is unknown whether steps were lost.
+export function showPlot({ points, rounds }, now, isCounted) {
   $("steps").hidden = points.length === 0;
   $("no-steps").hidden = points.length > 0;
   if (points.length === 0) return;
@@ -35,8 +36,9 @@ export function showPlot({ points, rounds }, now) {
   plot.setAttribute("height", HEIGHT);
   plot.replaceChildren(...axes({ x, y, width, begin, end, low, high }), ...pauses(rounds, x, width), ...lines(points, rounds, x, y), ...losses(rounds, x, y));
   const lost = rounds.reduce((sum, { wentBack }) => sum + (wentBack ? wentBack[0] - wentBack[1] : 0), 0);
-  plot.ariaLabel = `The step over time, from ${points[0][2]} to ${points.at(-1)[2]}. ${lost} steps were lost.`;
-  showLegend($("plot-legend"), [["step", "step"], ["no round runs", "no round runs"], ["lost steps", `${lost} lost steps`]]);
+  plot.ariaLabel = `The step over time, from ${points[0][2]} to ${points.at(-1)[2]}.${isCounted ? "" : ` ${lost} steps were lost.`}`;
+  const step = ["step", isCounted ? "steps, counted from 0 in each round" : "step"];
+  showLegend($("plot-legend"), [step, ["no round runs", "no round runs"], ...(isCounted ? [] : [["lost steps", `${lost} lost steps`]])]);
 }
 
 function axes({ x, y, width, begin, end, low, high }) {

@@ -26,7 +26,8 @@ def test_workers_are_killed_at_intervals_and_the_job_recovers_each_time(jobs: Jo
     jobs.order("finish")
     assert (struck.ends(), other.ends()) == (0, 0)
     assert len([line for line in struck.lines() if "chaos: SIGKILL to local rank" in line]) >= 3
-    assert other.printed("chaos") is None
+    assert other.printed("chaos[: ]") is None
+    assert other.printed(r"was killed by SIGKILL \(after a fault of --chaos\)")
 
 
 def test_a_killed_node_leaves_no_process_behind(jobs: JobHarness) -> None:

@@ -100,7 +100,7 @@ def test_hang_a_slow_but_healthy_job_finishes(jobs, more):
 def test_hang_timeout_without_progress_is_explained(jobs: JobHarness) -> None:
     jobs.daemon()
     node = jobs.launch("a", options=["--hang-timeout=1"])
-    node.prints(r"no effect yet; no worker has called rdzv.progress\(\) for 1 s; --progress=optimizer ")
+    node.prints(r"no effect yet; no step was seen for 1 s; .* give --progress=output:REGEX")
     jobs.goes_on(jobs.world(1))
     jobs.order("finish")
     assert node.ends() == 0

@@ -15,7 +15,7 @@ from rdzv.node.agent.orders import Exit
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.hosts import IS_BAD
 from rendezvousd.common.text import first_few, headline
-from rendezvousd.common.vitals import BAD_NODE, SILENCE, SILENCE_OVER
+from rendezvousd.common.vitals import BAD_NODE, SILENCE, SILENCE_OVER, STALL_OVER
 
 # Kinds of an Event, as its command gets them.
 BAD_HOST = "bad-host"
@@ -84,7 +84,7 @@ def _present(agent: Agent) -> Iterator[tuple[Hashable, Event]]:
     for lost in agent.hosts.lost:
         yield lost, Event(LOST_HOST, (lost.text,), (lost.machine,))
     for alert in agent.alerts_printed:
-        if alert.kind == SILENCE_OVER:
+        if alert.kind in (SILENCE_OVER, STALL_OVER):
             continue  # it needs no person
         if alert.kind != BAD_NODE or IS_BAD not in alert.text:  # that one has its own kind
             suspects = tuple(host.machine for host in agent.hosts.bad if host.text == alert.text)

@@ -17,7 +17,7 @@ from rdzv.node.processes.facts import ForkedLife
 from rendezvousd.common.model import COLLECTIVE, WorkerEvidence
 from rendezvousd.common.paths import Paths
 from rendezvousd.common.pauses import Pauses
-from rendezvousd.common.vitals import Description, Quiet, RankSpeed, RefusedUpdate, ReplicaSum
+from rendezvousd.common.vitals import Description, Quiet, RankSpeed, RefusedUpdate, ReplicaSum, Stall
 
 
 class DesiredStateReceived(Struct, frozen=True, kw_only=True):
@@ -161,11 +161,21 @@ class AtRisk(Struct, frozen=True):
     applies: bool
 
 
+class Stalled(Struct, frozen=True):
+    """The workers have given no sign of life for long. None: they have again."""
+
+    stall: Stall | None
+
+
+class ChaosFault(Struct, frozen=True):
+    """This node is about to cause a fault of --chaos."""
+
+
 class Measured(Struct, frozen=True):
     """A new part of the workers' Vitals. None: their silence is over."""
 
     round_uid: str
-    value: Quiet | tuple[RankSpeed, ...] | RefusedUpdate | ReplicaSum | AtRisk | None
+    value: Quiet | tuple[RankSpeed, ...] | RefusedUpdate | ReplicaSum | AtRisk | Stalled | ChaosFault | None
     text: str = ""  # with a RefusedUpdate: where the script is
 
 

@@ -68,6 +68,8 @@ class Reading(Struct, frozen=True, kw_only=True):
     has_stepped: bool = False  # in this round
     updates: int = 0  # of any optimizer, under --rescue
     fetches: int = 0  # batches that it has read to get back to the step at which it resumes
+    has_finished: bool = False  # its script has returned, or has reached its total
+    is_counted: bool = False  # its progress is that of the steps that are counted by default
 
     @property
     def starts(self) -> bool:
@@ -81,7 +83,7 @@ class Idle(Struct, frozen=True, kw_only=True):
     idle_s: float
     limit_s: float
     is_awaited: bool = False  # others may wait for it until its own limit
-    pause: Pause | None = None  # None: the limit is not the default of --rescue
+    pause: Pause | None = None  # None: the limit does not depend on whether anything moves
 
     @property
     def is_overdue(self) -> bool:
@@ -151,7 +153,7 @@ class ProgressWatch(Struct):
         """Return how long this worker may make no progress before it hangs; 0: no limit."""
         if reading.is_left and self.limits.exit_s is not None:
             return self.limits.exit_s
-        if reading.done:
+        if reading.done or reading.has_finished:
             return 0.0
         if reading.starts:
             return self.limits.start_s or 0.0

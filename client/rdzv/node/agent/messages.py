@@ -356,13 +356,13 @@ def no_pages(error: str) -> str:
     return f"rdzv.progress() has no effect: cannot share memory with the workers: {error}"
 
 
-def nothing_to_watch(timeout_s: float, *, reports_steps: bool) -> str:
-    """`reports_steps`: --progress=optimizer is given."""
-    if reports_steps:
-        return f"--hang-timeout has no effect yet; no optimizer of torch has made a step for {timeout_s:g} s"
+def nothing_to_watch(timeout_s: float, *, reads_output: bool) -> str:
+    """`reads_output`: --progress=output is given."""
+    if reads_output:
+        return f"--hang-timeout has no effect yet; no line has matched --progress for {timeout_s:g} s"
     return (
-        f"--hang-timeout has no effect yet; no worker has called rdzv.progress() for {timeout_s:g} s; "
-        "--progress=optimizer reports steps without a change of the script"
+        f"--hang-timeout has no effect yet; no step was seen for {timeout_s:g} s; "
+        "without an optimizer of torch, give --progress=output:REGEX"
     )
 
 

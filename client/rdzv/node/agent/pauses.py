@@ -1,6 +1,7 @@
 """The default limit for hangs, which ends only a pause in which nothing moves (Pause with work). Pure.
 
 It applies under `--rescue` without `--hang-timeout`. `limits.py` has the usual limits, and this module extends them.
+`CountedWatch` does so for a `--hang-timeout` whose steps are counted by default.
 All times of a pause are seconds since the worker's last progress.
 """
 
@@ -25,6 +26,7 @@ PREFETCH_SHARE = 0.25  # of the usual limit. Slow loaders need longer, so work t
 LOOK_S = 2.0  # between the first looks. The interval grows, because each one reads the Flight Recorder
 LOOK_SHARE = 0.04  # of the pause so far
 LOOK_MAX_S = 30.0
+LOOKS_MIN = 3  # in a pause between counted steps; the first one has no sample of the worker
 ENDED_MAX = 8  # this many changes of the phase also show that a worker has gone on
 
 
@@ -65,8 +67,12 @@ class PauseWatch:
         if not self.usual_s and self._stopped is None:
             return False
         if self._looks:
-            return self.idle_s >= self._looked_s + min(max(LOOK_S, LOOK_SHARE * self.idle_s), LOOK_MAX_S)
+            return self.idle_s >= self._looked_s + self._interval_s
         return self.idle_s >= self._settle_s
+
+    @property
+    def _interval_s(self) -> float:
+        return min(max(LOOK_S, LOOK_SHARE * self.idle_s), LOOK_MAX_S)
 
     @property
     def _settle_s(self) -> float:
@@ -199,7 +205,8 @@ class DefaultWatch(ProgressWatch):
     def _is_default(self, reading: Reading) -> bool:
         """Return whether no user has chosen the limit of this worker."""
         has_exit_limit = reading.is_left and self.limits.exit_s is not None
-        return not (reading.starts or reading.done or reading.phase_limit_s or has_exit_limit)
+        is_over = reading.done or reading.has_finished
+        return not (reading.starts or is_over or reading.phase_limit_s or has_exit_limit)
 
     def _extended(self, rank: int, idle: Idle, watch: PauseWatch) -> Idle:
         pause = watch.evidence()
@@ -252,3 +259,57 @@ class DefaultWatch(ProgressWatch):
 
     def _longest_s(self, phase: str) -> float:
         return max(super()._longest_s(phase), self.known.longest_s(phase))
+
+
+class CountedPause(PauseWatch):
+    """One worker, from one counted step to the next."""
+
+    @property
+    def _interval_s(self) -> float:
+        return min(super()._interval_s, self.usual_s / (2 * LOOKS_MIN))
+
+    @property
+    def works(self) -> bool:
+        """Whether something has moved lately, or the looks are too few to deny that.
+
+        Rule "Counted steps": A pause between steps that are counted by default is a hang only if nothing has moved in
+        it for --hang-timeout, or for 900 s in a save. Work has no limit.
+        Why: The script declares no evaluation, save or upload, and torchrun would wait for them.
+        Checked in tests/unit/node/agent/test_counted_steps.py.
+        """
+        moved_s = max(self._moved_s, self._ran_s)
+        limit_s = max(self.usual_s, limits.SAVE_S) if self.saves else self.usual_s
+        is_still = self._looks >= LOOKS_MIN and self._looked_s >= moved_s + limit_s
+        return not is_still and (moved_s > 0 or self.idle_s >= self.usual_s)
+
+
+class CountedWatch(ProgressWatch):
+    """A ProgressWatch in which a worker with counted steps has no limit while it works."""
+
+    watches: dict[int, CountedPause] = field(default_factory=dict)  # by local rank; the caller adds the looks
+
+    def begin_round(self) -> None:
+        super().begin_round()
+        self.watches = {}
+
+    def update(self, readings: Mapping[int, Reading], now: float) -> dict[int, Idle]:
+        found = super().update(readings, now)
+        watches = {}
+        for rank, reading in readings.items():
+            idle = found[rank]
+            has_exit_limit = reading.is_left and self.limits.exit_s is not None
+            has_other_limit = reading.phase or has_exit_limit or idle.limit_s != self.limit_s(reading)
+            if not reading.is_counted or not idle.limit_s or has_other_limit:
+                continue
+            watch = self.watches.get(rank)
+            if watch is None or watch.reading.changed != reading.changed:
+                watch = CountedPause(reading, None)
+            watch.idle_s = idle.idle_s
+            watch.usual_s = idle.limit_s
+            watches[rank] = watch
+            found[rank] = replace(idle, pause=Pause(works=watch.works))
+            if watch.works:
+                self._after_phase[rank] = 0.0  # the others will need the time of a step to follow
+                found[rank] = replace(found[rank], limit_s=0.0, is_awaited=True)
+        self.watches = watches
+        return found

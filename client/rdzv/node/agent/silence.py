@@ -21,6 +21,11 @@ class SilenceWatch(Struct, kw_only=True):
     _fetches: int = 0
     _fetched_at: float = 0.0
 
+    @property
+    def applies(self) -> bool:
+        """Whether the workers are outside of their steps, so that a silence is reported in time."""
+        return bool(self._state[0])
+
     def update(self, readings: Collection[Reading], now: float) -> Quiet | None:
         """Return the silence to report. `readings`: of the workers that are alive."""
         state = self._state_of(readings)

@@ -7,7 +7,7 @@ import re
 from msgspec.structs import replace
 
 from rdzv.node.agent import messages, waits
-from rdzv.node.agent.facts import Alerted, AtRisk, Measured
+from rdzv.node.agent.facts import Alerted, AtRisk, ChaosFault, Measured, Stalled
 from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.agent.orders import LogLine, Order, Topic
 from rdzv.node.agent.state import Agent
@@ -19,6 +19,7 @@ from rendezvousd.common.vitals import (
     HEALED,
     RESUME_DIFFERS,
     SILENCE_OVER,
+    STALL_OVER,
     WEIGHTS,
     Alert,
     RefusedUpdate,
@@ -45,7 +46,7 @@ def follow(agent: Agent, _: float) -> tuple[Agent, list[Order]]:
     new = [it for it in dict.fromkeys((*of_job, *agent.alerts)) if it not in agent.alerts_printed]
     own, printed = tuple(it for it in agent.alerts if it not in of_job), (*agent.alerts_printed, *new)[-PRINTED_MAX:]
     lines: list[Order] = [
-        LogLine(Topic.NEWS if it.kind in (HEALED, SILENCE_OVER) else Topic.WARN, _text_of(agent, it))
+        LogLine(Topic.NEWS if it.kind in (HEALED, SILENCE_OVER, STALL_OVER) else Topic.WARN, _text_of(agent, it))
         for it in new
         if _concerns(agent, it)
     ]
@@ -54,7 +55,7 @@ def follow(agent: Agent, _: float) -> tuple[Agent, list[Order]]:
 
 def _concerns(agent: Agent, alert: Alert) -> bool:
     """Return whether this node prints the alert. Only the members of a round print that it goes on after a silence."""
-    if alert.kind == SILENCE_OVER:
+    if alert.kind in (SILENCE_OVER, STALL_OVER):
         return _was_member(agent, alert)
     return alert in agent.alerts or not waits.is_planned_spare(agent)
 
@@ -93,6 +94,10 @@ def measured(group: WorkerGroup, fact: Measured) -> WorkerGroup:
         return replace(group, vitals=replace(vitals, refused=(*vitals.refused, value)))
     if isinstance(value, AtRisk):
         return replace(group, vitals=replace(vitals, is_at_risk=value.applies))
+    if isinstance(value, Stalled):
+        return replace(group, vitals=replace(vitals, stall=value.stall))
+    if isinstance(value, ChaosFault):
+        return replace(group, vitals=replace(vitals, has_chaos=True))
     if isinstance(value, tuple):
         return replace(group, vitals=replace(vitals, speeds=value))
     return replace(group, vitals=replace(vitals, quiet=value))

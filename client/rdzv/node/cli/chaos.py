@@ -9,7 +9,7 @@ import heapq
 import random
 import re
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
@@ -89,8 +89,10 @@ class Victims(Protocol):
         """Send a signal to the worker of this local rank."""
 
 
-async def run_chaos(chaos: Chaos, victims: Victims, log: Callable[[str], None]) -> None:
-    """Cause the faults until cancelled. Each is printed before it happens."""
+async def run_chaos(
+    chaos: Chaos, victims: Victims, log: Callable[[str], None], announce: Callable[[], Awaitable[None]] | None = None
+) -> None:
+    """Cause the faults until cancelled. Each is printed before it happens. `announce` reports it to the daemon."""
     import asyncio  # not needed to parse a command line
 
     seed = random.SystemRandom().randint(0, SEED_MAX) if chaos.seed is None else chaos.seed
@@ -98,6 +100,8 @@ async def run_chaos(chaos: Chaos, victims: Victims, log: Callable[[str], None]) 
     began_at = asyncio.get_running_loop().time()
     for fault in schedule(chaos, seed):
         await asyncio.sleep(began_at + fault.at_s - asyncio.get_running_loop().time())
+        if announce is not None and victims.pids():
+            await announce()
         if fault.kind == "kill-node":
             log("chaos: SIGKILL to this launcher")
             await asyncio.sleep(LAST_LINE_S)

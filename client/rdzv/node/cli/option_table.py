@@ -378,14 +378,16 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "hang-timeout",
             "SECONDS|auto",
-            "restart all workers if one makes no progress for this long; see rdzv.progress() (never; "
+            "restart all workers if one makes no progress for this long; see --progress (never; "
             "with --rescue, five times the longest step and at least 120 s, if nothing moves)",
             ours=True,
         ),
         Argument(
             "progress",
-            "optimizer",
-            "report each step of a torch optimizer as progress, if the script does not call rdzv.progress()",
+            "optimizer|output:REGEX|off",
+            "what counts as a step unless the script reports its own; optimizer: each update, and --hang-timeout also "
+            "ends a pause with work; output: each matching line, whose first group may be the step (updates of torch's "
+            "optimizers)",
             ours=True,
         ),
         Argument(
@@ -403,7 +405,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "warn-after",
             "SECONDS",
-            "print where the workers are if their first step or their exit takes this long; 0: never (180)",
+            "print where the workers are if a stall, their first step or their exit takes this long; 0: never (180)",
             seconds(),
             ours=True,
         ),

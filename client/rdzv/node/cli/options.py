@@ -74,7 +74,9 @@ class Options(NodeOptions):
     duplicate_stdout_filters: tuple[str, ...] = ()
     duplicate_stderr_filters: tuple[str, ...] = ()
     start_method: Literal["zygote", "exec"] = "zygote"
-    reports_steps: bool = False  # of torch's optimizers, as progress
+    counts_steps: bool = True  # of torch's optimizers, without an option
+    reports_steps: bool = False  # the same with --progress=optimizer, which makes each one count as rdzv.progress()
+    step_pattern: str = ""  # of --progress=output
     learns_imports: bool = True  # the zygote preloads the installed packages that the script imports
     learn_packages: tuple[str, ...] = ()  # besides the tested ones
     preload: tuple[str, ...] = ()  # imported by the zygote besides torch ...
@@ -178,7 +180,7 @@ def check_alone(line: CommandLine, environ: Mapping[str, str]) -> None:
     _outage_timeout_s(line)
     _hang_limits(line, environ, rescue=_rescue(line))
     _start_method(line, True, [])
-    _reports_steps(line, True, [])
+    _progress_fields(line, True, [])
 
 
 def _plain_fields(line: CommandLine, environ: Mapping[str, str]) -> dict[str, Any]:
@@ -257,7 +259,7 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
         run_path=run_path,
         is_source=forkable,
         start_method=_start_method(line, forkable, notes),
-        reports_steps=_reports_steps(line, forkable, notes),
+        **_progress_fields(line, forkable, notes),
         warns_of_size=not line.flag("no_size_warning"),
         learns_imports=not line.flag("no_learn_imports"),
         hang_limits=_hang_limits(line, environ, rescue=rescue),
@@ -379,12 +381,24 @@ def _start_method(line: CommandLine, forkable: bool, notes: list[str]) -> Litera
     return method
 
 
-def _reports_steps(line: CommandLine, is_source: bool, notes: list[str]) -> bool:
-    """Return whether steps of optimizers are reported as progress."""
-    asked = line.take("progress", "", choice("optimizer"))
-    if asked and not is_source:
+def _progress_fields(line: CommandLine, is_source: bool, notes: list[str]) -> dict[str, Any]:
+    """Return what counts as a step."""
+    asked = line.take("progress", "", _as_progress)
+    if asked == "optimizer" and not is_source:
         notes.append(f"{line.given['progress'].source}={asked} has no effect: it is for Python source")
-    return bool(asked) and is_source
+    pattern = asked.partition("output:")[2]
+    return {"counts_steps": not asked, "reports_steps": asked == "optimizer" and is_source, "step_pattern": pattern}
+
+
+def _as_progress(text: str) -> str:
+    kind, _, pattern = text.partition(":")
+    if text not in ("optimizer", "off") and not (kind == "output" and pattern):
+        raise ValueError("expected optimizer, output:REGEX or off")
+    try:
+        re.compile(pattern)
+    except (re.error, OverflowError, RecursionError) as error:
+        raise ValueError(f"expected a regular expression after output: ({error})") from None
+    return text
 
 
 def _is_source(script: str) -> bool:

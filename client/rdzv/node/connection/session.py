@@ -127,6 +127,7 @@ class Session:
         progress: Callable[[], Progress | None] = lambda: None,
         startup: Callable[[], Startup | None] = lambda: None,
         tally: Callable[[], Tally | None] = lambda: None,
+        on_logs_wanted: Callable[[grpc.aio.Channel, pb.LogsWanted], None] = lambda channel, wanted: None,
         local_addr: str | None = None,
         retry_max_s: float | None = None,
         streams_before: int = 0,
@@ -135,6 +136,7 @@ class Session:
         """`progress`, `startup`, `tally`: return what messages carry for people. `streams_before`: how many streams
         this node may have opened in an earlier process. `watch`: finds a daemon that moves, in place of `endpoints`."""
         self._watch = watch
+        self._on_logs_wanted = on_logs_wanted
         self._endpoints = tuple(endpoints)
         self._identity = identity
         self._own_run_id = ""  # set if another command has the run id of `identity`
@@ -371,7 +373,7 @@ class Session:
         try:
             raw = await self._first(call, channel)
             while raw is not grpc.aio.EOF:
-                await self._receive(raw, endpoint)
+                await self._receive(raw, channel, endpoint)
                 with _reading(call) as reading:
                     raw = await self._next(reading)
         except grpc.aio.AioRpcError as error:
@@ -413,7 +415,7 @@ class Session:
         timeout_s: float = (of_several_s if several else FIRST_REPLY_S) * 2.0**turns
         return min(timeout_s, FIRST_REPLY_MAX_S) * random.uniform(1.0, 1.0 + FIRST_REPLY_SPREAD)
 
-    async def _receive(self, raw: bytes, endpoint: Endpoint) -> None:
+    async def _receive(self, raw: bytes, channel: Any, endpoint: Endpoint) -> None:
         message = pb.DesiredState.FromString(raw)
         self._follow_run_id(message)
         sent_at = self._sent_heartbeats.answered(message.ack_seq)
@@ -432,6 +434,8 @@ class Session:
                 self._probing = asyncio.create_task(self._look_for_other_daemons(message.daemon_id))
         if message.retry_max_ms and self._retry_given_s is None:
             self._retry_max_s = message.retry_max_ms / 1000
+        for wanted in message.logs_wanted:
+            self._on_logs_wanted(channel, wanted)
         version, seq = self._sent
         if message.ack_seq >= seq and version > self._acknowledged:
             self._acknowledged = version

@@ -22,10 +22,12 @@ import rdzv
 from rdzv.bare import proc_tree
 from rdzv.compat import debug_log
 from rdzv.compat.swallowed import suppress
+from rdzv.net import credentials
 from rdzv.net.address import store_address
 from rdzv.net.arbiters import format_place
 from rdzv.net.channels import RESOLVER
 from rdzv.net.endpoints import Endpoint, is_loopback
+from rdzv.net.job_notes import Note, NoteFile
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import bad_host, facts, messages, model, orders
 from rdzv.node.agent import step as agents
@@ -86,6 +88,7 @@ LONELY_S = 5.0  # a node that waits this long for others may be at the wrong end
 LATE_S = 20.0  # the launchers of one allocation have started by then
 # Under --wrap, a signal to all processes of the node arrives once directly, and again from each parent.
 SAME_SIGNAL_S = 1.0
+ANNOUNCE_S = 1.0  # for the daemon to learn of a fault of --chaos before it happens
 OWN_DAEMON = "daemon"  # name of the helper process
 LOOPBACK = "127.0.0.1"
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -144,6 +147,7 @@ class Launcher(NodeDriver):
         self._survey = Survey(options, self._environ, self._tasks, self._apply_soon, self._warn)
         self._checks = StartChecks(options, self._environ, self._tasks, lambda: self._agent, self._apply, self._warn)
         self._cpu_wait = CpuWait()
+        self._note = NoteFile()
         self._surroundings = Surroundings()
         self._reading: set[asyncio.Task[None]] = set()  # tasks that read error files, one per ended worker
         self._is_urgent = False  # the grace of the present stop is over
@@ -233,6 +237,7 @@ class Launcher(NodeDriver):
         from rdzv.node.connection.convert import identity
         from rdzv.node.connection.session import Session
         from rdzv.node.launcher.survivors import Survivors
+        from rdzv.node.launcher.watch.logs import LogReplies
         from rdzv.node.launcher.workers import Workers
 
         survivors = Survivors(self._survivor_fact)
@@ -254,6 +259,7 @@ class Launcher(NodeDriver):
             progress=self._workers.progress,
             tally=self._workers.pages.tally,
             startup=partial(self._startup.report, self._workers.pages, rescues),
+            on_logs_wanted=LogReplies(self._workers.output, self._environ).reply,
             local_addr=local_addr,
             watch=self._watch,
             retry_max_s=options.rdzv_conf.retry_max_s,
@@ -308,7 +314,7 @@ class Launcher(NodeDriver):
         if options.max_nodes > 1 and options.endpoints:
             self._tasks.create_task(self._warn_of_loopback())
         self._tasks.create_task(self._watcher.run())
-        vitals = VitalsWatcher(options, workers.pages, self._apply, self._watcher.pids)
+        vitals = VitalsWatcher(options, workers.pages, self._apply, self._watcher.pids, workers.output)
         self._tasks.create_task(vitals.run(lambda: self._agent))
         self._tasks.create_task(watch_leaks(lambda: self._agent, workers.pages, self._watcher.pids, self._apply))
         if options.warns_of_size and not self._never_replaced and (text := size_warning(options, self._environ)):
@@ -316,7 +322,17 @@ class Launcher(NodeDriver):
         pages, group = workers.pages, lambda: self._agent.worker_group
         self._tasks.create_task(report_progress(self._environ, pages.progress, group, self._exit, self._warn))
         if options.chaos is not None:
-            self._tasks.create_task(run_chaos(options.chaos, self._supervisor, self._warn))
+            self._tasks.create_task(run_chaos(options.chaos, self._supervisor, self._warn, self._announce_chaos))
+
+    async def _announce_chaos(self) -> None:
+        if (group := self._agent.worker_group) is not None:
+            self._apply(facts.Measured(group.round_uid, facts.ChaosFault()))
+            await self._session.flush(ANNOUNCE_S)
+
+    def _write_note(self, run_id: str) -> None:
+        endpoint = format_place(self._options.arbiter or self._endpoints)
+        is_own = self._options.standalone
+        self._note.write(Note(run_id=run_id, endpoint=endpoint, is_own=is_own, token=credentials.own_token()))
 
     async def _has_workers(self) -> None:
         """Return when this node may join the job. Here workers are started for each round."""
@@ -415,6 +431,8 @@ class Launcher(NodeDriver):
         if self._agent.config.has_worker_lease:
             self._supervisor.set_lease_end(agents.watchdog_ends_at(self._agent))
         desired_state = self._agent.desired_state
+        if desired_state is not None:
+            self._write_note(desired_state.run_id or self._options.run_id)
         if self._host is not None and desired_state is not None:
             self._host.served_by(desired_state.hosted_by)
 

@@ -90,6 +90,8 @@ def worker_argv(options: Options, environ: Mapping[str, str], local_rank: int) -
 
 # See rdzv.bare.hooks.
 STEP_HOOKS = ("step=rdzv.reporting:report_optimizer_step",)
+COUNT_HOOKS = ("count=rdzv.page.counting:count_step",)
+END_HOOKS = ("end=rdzv.page.counting:note_end",)
 DRAIN_HOOKS = ("multiprocessing.process:BaseProcess.start=rdzv.page.loaders:start_process",)
 
 
@@ -111,10 +113,15 @@ def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...
     hooks: list[str] = []
     if options.reports_steps:
         hooks += STEP_HOOKS
-    # A drain works with any program, so it alone is no reason to assume that PYTHON_EXEC is a Python.
+    # Drains and limits work with any program, so they alone are no reason to assume that PYTHON_EXEC is a Python.
     needs_python = options.rescue or options.start_method == "zygote"
-    if options.drains and has_rdzv(environ) and (needs_python or is_python(environ)):
+    can_hook = has_rdzv(environ) and (needs_python or is_python(environ))
+    if options.drains and can_hook:
         hooks += DRAIN_HOOKS
+    if options.counts_steps and can_hook and not options.rescue:  # that has its own hook for updates
+        hooks += COUNT_HOOKS
+    if options.hang_limits.exist and can_hook:
+        hooks += END_HOOKS
     if can_seat_late(options, environ):
         hooks.append("start=rdzv.inprocess.before_loop:watch")
     return tuple(hooks)

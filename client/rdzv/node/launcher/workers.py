@@ -22,6 +22,7 @@ from rdzv.node.launcher.script_source import names_own_port
 from rdzv.node.launcher.survivors import Survivors
 from rdzv.node.launcher.torch_events import TorchEvents
 from rdzv.node.launcher.watch.pages import BASE, Pages
+from rdzv.node.launcher.watch.printed_steps import PrintedSteps
 from rdzv.node.launcher.worker_env import (
     can_rescue,
     crash_hooks,
@@ -84,9 +85,16 @@ class Workers:
         self._options = options
         self._environ = environ
         self._warn = warn
-        self._stdio = Stdio(options, environ, stderr, warn)
         self.torch_events = TorchEvents(options, warn)
-        self.pages = Pages(evidence=options.hang_limits.exist, drains=options.drains, bad_numbers=options.bad_numbers)
+        self.pages = Pages(
+            evidence=options.hang_limits.exist,
+            counts=options.counts_steps or options.reports_steps,
+            drains=options.drains,
+            bad_numbers=options.bad_numbers,
+        )
+        on_output = PrintedSteps(options.step_pattern, self.pages).feed if options.step_pattern else None
+        self._stdio = Stdio(options, environ, stderr, warn, on_output)
+        self.output = self._stdio.memory
         self.survivors, self.rescues = survivors, rescues
         self._continued: dict[int, dict[str, str]] = {}  # the environments of survivors in the next round
         self._pages_failed = False

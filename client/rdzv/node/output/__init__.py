@@ -10,6 +10,7 @@ relay.py           one thread that reads the output of all workers
 line_prefixer.py   merges the output of several workers into lines
 canvas.py          lets their progress bars share a terminal
 folding.py         holds back tracebacks of secondary failures
+kept_lines.py      the last lines of each worker, for `rdzvctl logs`
 log_files.py       log files in the layout of torchrun
 log_writer.py      the queue for log files, which drops lines if their disk fails
 failure_report.py  reads error files, and recognises secondary failures

@@ -3,7 +3,7 @@
     worker ──pipe──→ ┬── a thread ────┬──→ Writer of stdout     prefixed whole lines, if there are several workers
     worker ──pty───→ ┘                ├──→ Writer of stderr
                                       ├──→ LogWriter            the same bytes
-                                      └──→ the last bytes, kept for an error text
+                                      └──→ the last bytes, kept for an error text and for `rdzvctl logs`
 
 A pipe has room for a mebibyte, so a worker can be this far ahead of the thread. If the console is too slow, or the disk
 of the log files fails, lines are dropped there (see Writer and LogWriter).
@@ -101,6 +101,7 @@ class Stream:
         folding: Folding | None = None,
     ) -> None:
         self.fd = fd
+        self.on_output: Callable[[bytes], None] | None = None  # set it before the relay has the stream
         self.log = log
         self.tail = Tail()
         self.ended = False
@@ -233,6 +234,8 @@ class Stream:
 
     def _take(self, chunk: bytes) -> None:
         self.tail.feed(chunk, time.monotonic())
+        if self.on_output is not None:
+            self.on_output(chunk)
         if self._terminal is not None:
             copy_size(self._terminal, self.fd, self._columns_used)
         self._pass_on(chunk if self._folding is None else self._folding.feed(chunk, time.monotonic()))

@@ -1,10 +1,10 @@
 """Decide and set up where each worker's output goes: to the console, to log files, or both.
 
     shown    logged   stdout                               stderr
-    yes      no       the launcher's own, if there is one  a pipe to the relay (a pseudo-terminal, if the
-                      worker; else like stderr             launcher's own is a terminal)
+    yes      no       the launcher's own, if the job has   a pipe to the relay (a pseudo-terminal, if the
+                      one worker; else like stderr         launcher's own is a terminal)
     any      yes      a pipe to the relay                  the same
-    no       no       /dev/null                            a pipe to the relay, which keeps only its end
+    no       no       a pipe; only its end is kept         a pipe to the relay, which keeps only its end
 
 The end of stderr is always kept. For a worker without an error file it is the only error text. If a single worker has
 the same file as stdout and stderr (a terminal, or 2>&1), it writes both through one pipe, so that their order is kept.
@@ -19,6 +19,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from string import Template
 from typing import TypeVar
 
@@ -26,6 +27,7 @@ from rdzv.node.agent import messages
 from rdzv.node.agent.model import Assignment
 from rdzv.node.cli.options import Options
 from rdzv.node.output.folding import Folding
+from rdzv.node.output.kept_lines import OutputMemory
 from rdzv.node.output.log_files import ERR, NAMES, OUT, LogDir, streams_of
 from rdzv.node.output.log_writer import LogFile
 from rdzv.node.output.logs_specs import LogsPlugin
@@ -79,9 +81,16 @@ class Stdio:
     """The output of one node's workers, round after round. All calls belong to one event loop."""
 
     def __init__(
-        self, options: Options, environ: Mapping[str, str], stderr: Writer, warn: Callable[[str], None]
+        self,
+        options: Options,
+        environ: Mapping[str, str],
+        stderr: Writer,
+        warn: Callable[[str], None],
+        on_output: Callable[[int, int, bytes], None] | None = None,
     ) -> None:
-        """`stderr`: the writer for descriptor 2. `warn` may be called in any thread."""
+        """`stderr`: the writer for descriptor 2. `warn` may be called in any thread. `on_output`: as for
+        OutputMemory."""
+        self.memory = OutputMemory(on_output)
         self._warn = warn
         self._options = options
         self._host = options.node_name
@@ -169,6 +178,10 @@ class Stdio:
         self._copies = self._copies or self._make_copies(files.filtered)
         speakers = {local_rank for (local_rank, _), routing in plan.items() if routing.shown}
         alone = len(speakers) <= 1 and self._template is None
+        # A program may pipe data to another one, which must get all of it. The relay drops lines for a slow reader.
+        may_be_direct = seat.world_size == 1 and not self._options.step_pattern
+        if seat.is_seat:
+            self.memory.begin_round(seat.round, seat.first_rank, seat.slots)
         handed = {}
         for local_rank in range(seat.slots):
             prefix = None if alone else self._prefix(seat, local_rank)
@@ -183,11 +196,12 @@ class Stdio:
                 prefix = b""  # a bar in one pipe must not overwrite the lines of the other
             theirs = self._one(local_rank, ERR, files, prefix)
             is_only_shown = out == StreamRouting(shown=True, logged=False)
-            direct = alone and is_only_shown
+            direct = alone and is_only_shown and may_be_direct
             if is_only_shown and err == out and self._merged and (alone or is_one_terminal):
                 handed[local_rank] = (theirs, theirs)
             else:
                 handed[local_rank] = (1 if direct else self._one(local_rank, OUT, files, prefix), theirs)
+                self.memory.lacks_stdout = direct
         return handed
 
     def handed_over(self) -> None:
@@ -252,10 +266,9 @@ class Stdio:
     def _one(self, local_rank: int, stream: int, files: Files, prefix: bytes | None) -> int:
         """Return the worker's end of a stream."""
         routing = files.plan[local_rank, stream]
-        if not routing.shown and not routing.logged and stream == OUT:
-            return self._hand(os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC))
         # On a terminal, a worker would write colours into its log.
-        ours, theirs = pipe() if routing.logged else channel(like=stream)
+        is_pipe = routing.logged or (stream == OUT and not routing.shown)
+        ours, theirs = pipe() if is_pipe else channel(like=stream)
         self._hand(theirs)
         log = self.log_dir.create(files.logs[local_rank, stream]) if routing.logged else None
         self._add(local_rank, stream, self._stream(ours, stream, prefix, shown=routing.shown, log=log))
@@ -275,6 +288,7 @@ class Stdio:
 
     def _add(self, local_rank: int, name: int, stream: Stream) -> None:
         self._streams[local_rank, name] = stream
+        stream.on_output = partial(self.memory.feed, local_rank, name)
         self._relay.add(stream)
 
     def _hand(self, fd: int) -> int:

@@ -112,7 +112,7 @@ LINES: dict[str, list[str]] = {
     "no_daemon_found": [messages.no_daemon_found(HEAD, 600, AWAY, None).text],
     "unreachable_store": [WARNINGS + messages.unreachable_store("10.20.30.40:40123", "Connection refused")],
     "nothing_to_watch": [
-        WARNINGS + messages.nothing_to_watch(600, reports_steps=reports_steps) for reports_steps in (False, True)
+        WARNINGS + messages.nothing_to_watch(600, reads_output=reads_output) for reads_output in (False, True)
     ],
     "busy": [WARNINGS + messages.busy(63, 600, 1800)],
     "not_rescued": [

@@ -70,7 +70,7 @@ def time_lost(page: dict[str, Any] | None) -> Section:
     if parts := [f"{activity} {age_text(seconds)}" for activity, seconds in lost.items() if seconds >= 1]:
         text += f": {', '.join(parts)}"
     if not page["job"]["stepsMeasured"]:
-        text = f"At least {text}. The script reports no steps, so repeated work is not counted"
+        text = f"At least {text}. The script reports no numbers of steps, so repeated work is not counted"
     return Section("Time lost", f"{text}.", page["job"].get("advice", []))
 
 

@@ -23,6 +23,11 @@ class JoinWatch:
         self._looked_at, self._seen = began_at, ""
         self.quiet: Quiet | None = None
 
+    @property
+    def waits(self) -> bool:
+        """Whether the last look has found a worker in such a call."""
+        return bool(self._seen)
+
     async def look(self, now: float) -> None:
         """Update `quiet`, if it is time. A worker must be seen twice in the call, which healthy ones only pass."""
         is_due = now - self._began_at >= self._due_s > 0

@@ -19,6 +19,7 @@ from rdzv.node.launcher.watch.recorder import Recorder
 from rdzv.node.processes.scratch import Scratch
 from rdzv.page.layout import (
     BYTES,
+    COUNTED,
     FACTS,
     FACTS_BYTES,
     NO_STEP,
@@ -57,6 +58,8 @@ _OF_ROUND = (
     Word.CHECKS,
     Word.STEP_MIN,
     Word.PHASE_GATE,
+    Word.COUNT,
+    Word.PRINTED_STEP,
     *range(Word.TALLY_AT, Word.LAST_STEP + 1),
 )
 SAMPLED_NS = 4_000_000_000  # the shares of a shorter time are noise
@@ -66,9 +69,9 @@ BASE = "/dev/shm"  # not on a disk: a write could wait for the disk, and the tra
 class WorkerPage:
     """The launcher's end of one page."""
 
-    def __init__(self, path: str, *, evidence: bool = False) -> None:
-        """Create the file. `evidence`: the worker must be able to say what it does while it hangs. Raises OSError, also
-        if the file system is full."""
+    def __init__(self, path: str, *, evidence: bool = False, counts: bool = True) -> None:
+        """Create the file. `evidence`: the worker must be able to say what it does while it hangs. `counts`: the steps
+        of rdzv.page.counting are read. Raises OSError, also if the file system is full."""
         self.path = path
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
@@ -77,7 +80,8 @@ class WorkerPage:
         finally:
             os.close(fd)
         self.words = words = memoryview(self._map).cast("q")
-        self.recorder = Recorder(path + SOCKET, lambda: words[Word.CHANGED_AT])
+        self._counted = words[COUNTED:] if counts else memoryview(bytearray(BYTES)).cast("q")
+        self.recorder = Recorder(path + SOCKET, lambda: words[Word.CHANGED_AT] + self._counted[Word.CHANGED_AT])
         self.words[Word.STEP] = NO_STEP
         self.words[Word.EVIDENCE], self.words[Word.LAUNCHER] = int(evidence), os.getpid()
         self.words[Word.VERSION] = VERSION
@@ -91,13 +95,53 @@ class WorkerPage:
     def clear(self) -> None:
         """Forget what the worker has reported, before it goes on in another round."""
         for word in _OF_ROUND:
-            self.words[word] = 0
+            self.words[word] = self._counted[word] = 0
         self.words[Word.STEP] = NO_STEP
 
     @property
     def reports(self) -> bool:
         """Return whether the worker has reported anything."""
         return self.words[Word.CHANGED_AT] != 0
+
+    @property
+    def is_counted(self) -> bool:
+        """Return whether its only steps are those that are counted by default."""
+        has_progress = self.reports and self.words[Word.STAGE] != Stage.STARTING
+        return self._counted[Word.COUNT] > 0 and not has_progress and not self.words[Word.STATE]
+
+    @property
+    def _timed(self) -> memoryview[int]:
+        """Return the words that have the times of its steps."""
+        return self._counted if self.is_counted else self.words
+
+    @property
+    def count(self) -> int:
+        """Return how many steps of its optimizers, or lines of its output, were counted in this round."""
+        return max(0, self.words[Word.COUNT], self._counted[Word.COUNT])
+
+    @property
+    def all_steps(self) -> int:
+        """Return a number that grows with each step of any kind. 0: it has made none."""
+        return (
+            self.steps + self.count + self.words[Word.UPDATES] + self.words[Word.STATE] + bool(self.words[Word.BEGAN])
+        )
+
+    @property
+    def signs(self) -> tuple[int, ...]:
+        """Return a value that changes with each report of any kind."""
+        return self.all_steps, *(self.words[word] for word in (Word.CHANGED_AT, Word.CHECKS, Word.FETCHES))
+
+    @property
+    def has_finished(self) -> bool:
+        """Return whether its script has returned, or has reported the last step of its `total`."""
+        words = self.words
+        has_returned = words[Word.RETURNED_AT] > max(words[Word.CHANGED_AT], self._counted[Word.CHANGED_AT])
+        last_step = words[Word.TOTAL] if words[Word.FIRST_STEP] == 1 else words[Word.TOTAL] - 1  # it may count from 0
+        return has_returned or (words[Word.TOTAL] > 0 and words[Word.STEP] >= last_step)
+
+    @property
+    def first_step_at(self) -> int:
+        return self._timed[Word.FIRST_STEP_AT]
 
     @property
     def _beats(self) -> bool:
@@ -107,19 +151,21 @@ class WorkerPage:
     @property
     def steps(self) -> int:
         """Return a number that grows with each step. Some steps have no number, and some no time."""
-        return max(0, self.words[Word.STEP]) + max(0, self.words[Word.TIMED])
+        return max(0, self.words[Word.STEP]) + max(0, self._timed[Word.TIMED])
 
     @property
     def idle_s(self) -> float:
         """Return the time since the last report."""
-        changed_at = self.words[Word.CHANGED_AT]  # read first: the worker may write a later time at any moment
+        # These are read first, because the worker may write a later time at any moment.
+        changed_at = max(self.words[Word.CHANGED_AT], self._timed[Word.CHANGED_AT])
         return max(0, time.monotonic_ns() - changed_at) / 1e9
 
     @property
     def step_s(self) -> float | None:
         """Return the median time of the last steps. None: there was no step with a time."""
-        count = min(self.words[Word.TIMED], STEPS)
-        times = list(self.words[Word.STEP_TIMES : Word.STEP_TIMES + count]) if count > 0 else []
+        words = self._timed
+        count = min(words[Word.TIMED], STEPS)
+        times = list(words[Word.STEP_TIMES : Word.STEP_TIMES + count]) if count > 0 else []
         return max(0.0, statistics.median(times) / 1e9) if times else None
 
     @property
@@ -134,7 +180,7 @@ class WorkerPage:
 
     def tally(self, round_uid: str) -> Tally | None:
         """Return the worker's tally with its open phase. None: it has finished no step. See rdzv.page.tally."""
-        words, now = self.words, time.monotonic_ns()
+        words, now = self._timed, time.monotonic_ns()
         if not (began_at := words[Word.TALLY_AT]):
             return None
         sums = {int(word): max(0, words[word]) for word in (Word.IN_STEPS, Word.IN_PHASES, Word.IN_RESCUES)}
@@ -208,12 +254,25 @@ class WorkerPage:
             fetches=words[Word.FETCHES],
         )
 
+    def watched(self, *, with_count: bool, sleeps: bool = False, is_left: bool = False) -> Reading:
+        """Return the reading for the limits of hangs. `with_count`: steps that are counted by default are progress."""
+        reading = replace(self.reading(sleeps=sleeps, is_left=is_left), has_finished=self.has_finished)
+        if not with_count or not self.is_counted:
+            return reading
+        stage = Stage.FIRST_STEPS if self._counted[Word.STAGE] == Stage.FIRST_STEPS else Stage.STEPS
+        changed = max(reading.changed, self._counted[Word.CHANGED_AT])
+        return replace(reading, changed=changed, stage=stage, idle_s=self.idle_s, has_stepped=True, is_counted=True)
+
 
 class Pages:
     """The pages of one node, round after round."""
 
-    def __init__(self, *, evidence: bool = False, drains: bool = False, bad_numbers: str = "nothing") -> None:
-        """`evidence`: as for WorkerPage. `drains`: a SIGTERM may belong to a drain. `bad_numbers`: the option."""
+    def __init__(
+        self, *, evidence: bool = False, counts: bool = True, drains: bool = False, bad_numbers: str = "nothing"
+    ) -> None:
+        """`evidence`, `counts`: as for WorkerPage. `drains`: a SIGTERM may belong to a drain. `bad_numbers`: the
+        option."""
+        self._counts = counts
         self._bad_numbers = self._asked = BadNumbers[bad_numbers.upper()]
         self._sigterm = Sigterm.ASK if drains else Sigterm.DEFAULT
         self._evidence, self._refused = evidence, 0
@@ -236,7 +295,7 @@ class Pages:
                 page.clear()
             else:
                 path = os.path.join(self._scratch.path, f"{round_uid}-{local_rank}")
-                page = WorkerPage(path, evidence=self._evidence)
+                page = WorkerPage(path, evidence=self._evidence, counts=self._counts)
             page.words[Word.SIGTERM], page.words[Word.BAD_NUMBERS] = self._sigterm, self._bad_numbers
             self._pages.append(page)
         return [page.path for page in self._pages]
@@ -370,6 +429,11 @@ class Pages:
         for page in self._pages:
             page.words[Word.WATCHES_PAUSES] = 1
 
+    def watch_count(self) -> None:
+        """Let the workers of this round do the same between the steps that are counted by default."""
+        for page in self._pages:
+            page.words[Word.WATCHES_COUNT] = 1
+
     def forbid_steps_before(self, step: int) -> None:
         """Let a worker fail if it begins after a smaller step."""
         for page in self._pages:
@@ -377,7 +441,7 @@ class Pages:
 
     def first_step_at(self) -> float | None:
         """Return when the last worker finished its first step of this round, by time.monotonic. None: unknown."""
-        return max((page.words[Word.FIRST_STEP_AT] for page in self._pages), default=0) / 1e9 or None
+        return max((page.first_step_at for page in self._pages), default=0) / 1e9 or None
 
     def tally(self) -> Tally | None:
         """Return the tally of the last round, also after its end. None: no worker has finished a step."""
@@ -385,23 +449,28 @@ class Pages:
             last, at = self._last_tally
             return None if last is None else replace(last, age_s=last.age_s + time.monotonic() - at)
         found = [it for page in self._pages if (it := page.tally(self.round_uid)) is not None]
+        found = [it for it in found if it.last_step is not None] or found  # a count would hide the numbers
         return functools.reduce(Tally.merge, found) if found else None
 
     def progress(self) -> Progress | None:
         """Return what the workers have reported in this round. None: nothing."""
         ranks = {local_rank: page for local_rank, page in enumerate(self._pages) if page.reports}
+        if all(page.is_counted for page in ranks.values()):
+            ranks = {local_rank: page for local_rank, page in enumerate(self._pages) if page.is_counted}
         if not ranks:
             step = self.reached()
             return None if step is None else Progress(workers=len(self._pages), step=step, idle_s=0.0, step_s=0.0)
         active = [page for page in ranks.values() if not page.words[Word.DONE]]
         step = self.step()
+        step = self.reached() if step is None else step
         times = {rank: step_s for rank, page in ranks.items() if (step_s := page.step_s) is not None}
         slowest = max(times, key=lambda rank: times[rank], default=0)
         first = next(iter(ranks.values()))
         own = {rank: shares[0] for rank, page in ranks.items() if (shares := page.shares()) is not None} or {0: 0.0}
         return Progress(
             workers=len(ranks),
-            step=self.reached() if step is None else step,
+            step=step,
+            counted_steps=min((page.count for page in ranks.values() if page.count), default=0) if step is None else 0,
             idle_s=max((page.idle_s for page in active), default=0.0),
             step_s=statistics.median(times.values()) if times else 0.0,
             slowest=slowest,

@@ -20,7 +20,7 @@ class PauseProbe:
 
     def __init__(self, page: WorkerPage, pid: int, paused_s: float) -> None:
         self._page = page
-        self._traffic = Traffic(pid, page.words[Word.THREAD], page.path + STACK, paused_s)
+        self._traffic = Traffic(pid, page.words[Word.THREAD], page.path + STACK, paused_s, own_tcp=page.is_counted)
         self._number = page.words[Word.SAMPLED_PAUSE] + 1
         page.words[Word.PAUSE] = self._number
 

@@ -3,7 +3,7 @@
 The training is its thread, its loaders, and the threads and processes that have begun in this pause, such as those of
 an upload. Of the worker's other threads only reads from storage count: they may load data, but a logger only writes.
 /proc does not count `send` and `recv`, so the TCP connections of those processes are added. Those of the worker itself
-cannot be assigned to a thread.
+cannot be assigned to a thread, so they count only on request, and only if they carry more than a logger does.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from rdzv.compat.swallowed import suppress
 from rdzv.node.launcher.watch import tcp_bytes
 
 LOADER_NAME = "pt_data_worker"
+UPLOAD_BYTES = 8 << 10  # on one connection between two looks
 PAGE_INS = 2  # any thread reads from storage once or twice when it runs a library's code for the first time
 
 
@@ -35,9 +36,11 @@ class Counts(NamedTuple):
 class Traffic:
     """Follows one worker through one pause."""
 
-    def __init__(self, pid: int, thread: int, stack_path: str, paused_s: float) -> None:
+    def __init__(self, pid: int, thread: int, stack_path: str, paused_s: float, *, own_tcp: bool = False) -> None:
         """`thread`: the id of the training thread in the worker's namespace. `stack_path`: the file to which the worker
-        writes its stack on our signal. `paused_s`: the time since the pause began."""
+        writes its stack on our signal. `paused_s`: the time since the pause began. `own_tcp`: the connections of the
+        worker itself count too."""
+        self._own_tcp = own_tcp
         self._pid = pid
         self._thread = thread
         self._stack_path = stack_path
@@ -86,11 +89,13 @@ class Traffic:
                     yield child
 
     def _newly_carried(self, children: list[int]) -> int:
-        """Return the bytes of their connections since the last call. Those inherited from the worker do not count."""
+        """Return the bytes of their connections since the last call. Inherited ones belong to the worker."""
         sockets = {inode for child in children for inode in tcp_bytes.sockets_of(child)}
+        own = tcp_bytes.sockets_of(self._pid)
         before = self._carried
-        self._carried = tcp_bytes.carried_by(sockets - tcp_bytes.sockets_of(self._pid))
-        return sum(count - before.get(inode, count) for inode, count in self._carried.items())
+        self._carried = tcp_bytes.carried_by(sockets | own if self._own_tcp else sockets - own)
+        gains = {inode: count - before.get(inode, count) for inode, count in self._carried.items()}
+        return sum(gain for inode, gain in gains.items() if inode not in own or gain >= UPLOAD_BYTES)
 
     def _is_new(self, thread: int) -> bool:
         return proc_tree.started(thread) >= int(self._began_tick)

@@ -9,9 +9,9 @@ import time
 from collections.abc import Callable
 
 from rdzv.node.agent import facts, hangs, messages, vitals, work
-from rdzv.node.agent.limits import TICK_S, BusyWatch, Idle, ProgressWatch, Reading, all_save
+from rdzv.node.agent.limits import TICK_S, BusyWatch, Idle, Reading, all_save
 from rdzv.node.agent.model import LoopPhase, Watch, WorkerGroup
-from rdzv.node.agent.pauses import DefaultWatch
+from rdzv.node.agent.pauses import CountedWatch, DefaultWatch
 from rdzv.node.agent.state import Agent
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.watch.evidence import outer_pids, process_state
@@ -46,7 +46,7 @@ class WorkerWatcher:
         self._now = asyncio.get_running_loop().time
         self._changed = asyncio.Event()
         limits = options.hang_limits
-        self._progress = DefaultWatch(limits) if limits.for_rescue else ProgressWatch(limits)
+        self._progress = DefaultWatch(limits) if limits.for_rescue else CountedWatch(limits)
         self._probes = PauseProbes(self.pids)
         self.idle: dict[int, Idle] = {}  # by local rank, at the last poll
         self._round_uid = ""  # of that poll
@@ -98,11 +98,17 @@ class WorkerWatcher:
         states = {} if limits.sleep_s is None else {rank: process_state(pid) for rank, pid in self.pids().items()}
         pages = {rank: page for rank, page in self._pages.of_workers.items() if rank not in group.ended}
         is_left = self._agent().has_finished_peer
-        readings = {rank: page.reading(sleeps=states.get(rank) == "D", is_left=is_left) for rank, page in pages.items()}
+        # A count must not end a job under a limit that no user has chosen, nor while another worker reports by itself.
+        with_count = not limits.for_rescue and all(page.is_counted or not page.reports for page in pages.values())
+        readings = {
+            rank: page.watched(with_count=with_count, sleeps=states.get(rank) == "D", is_left=is_left)
+            for rank, page in pages.items()
+        }
         were_near = {rank for rank, idle in self.idle.items() if idle.is_nearly_overdue}
         if isinstance(self._progress, DefaultWatch):
             self._poll_pauses(self._progress, group, readings)
         else:
+            self._probes.poll(self._progress.watches, pages)
             self.idle = self._progress.update(readings, now)
         for rank in (pages.keys() & self.idle.keys()) - were_near:
             if self.idle[rank].is_nearly_overdue:
@@ -118,8 +124,11 @@ class WorkerWatcher:
             self._apply(facts.HangSuspected(round_uid=group.round_uid, suspected=suspected))
         limit_s = self._progress.step_limit_s()
         is_silent = now - self._started_at >= limit_s > 0 and not any(it.changed for it in readings.values())
-        if is_silent and not limits.for_rescue:  # a script may take long to start, and rdzv.rescue names a silent one
-            self.warn_once("nothing", messages.nothing_to_watch(limit_s, reports_steps=self._options.reports_steps))
+        reads_output = bool(self._options.step_pattern)
+        may_be_silent = reads_output and group.assignment.first_rank > 0  # mostly, only rank 0 prints
+        # A script may take long to start, and rdzv.rescue names a silent one.
+        if is_silent and not limits.for_rescue and not may_be_silent:
+            self.warn_once("nothing", messages.nothing_to_watch(limit_s, reads_output=reads_output))
 
     def _poll_pauses(self, progress: DefaultWatch, group: WorkerGroup, readings: dict[int, Reading]) -> None:
         """Update `idle` under the default limit, and report what the job must know of the pauses."""
@@ -159,6 +168,8 @@ class WorkerWatcher:
         self._pages.retry(vitals.retried_step(agent))
         if self._options.hang_limits.for_rescue:
             self._pages.watch_pauses()
+        elif self._options.hang_limits.exist and not self._options.reports_steps:
+            self._pages.watch_count()
         if agent.config.on_step_loss == "fail" and agent.worker_group is not None:
             self._pages.forbid_steps_before((agent.worker_group.after_step or 0) - work.REPEATED_STEPS)
 

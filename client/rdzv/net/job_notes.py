@@ -1,0 +1,75 @@
+"""The note by which a launcher lets the `rdzvctl` of its user find its job.
+
+A note is a file in memory that only the launcher has open. Others reach it through /proc, so it ends with its launcher,
+and no cleaner of temporary folders removes it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from rdzv.compat.swallowed import suppress
+from rendezvousd.common.memory_file import memory_file
+
+NAME = "rdzvrun-note"
+BYTES_MAX = 64 << 10
+
+
+class Note(msgspec.Struct, frozen=True, kw_only=True):
+    """Where a job's daemon is."""
+
+    run_id: str
+    endpoint: str  # as for --endpoint
+    is_own: bool = False  # the daemon serves only this launcher, and has no TLS
+    token: str = ""  # of such a daemon, if the launcher has made it up. It opens no other one
+
+
+class NoteFile:
+    """The note of this launcher."""
+
+    def __init__(self) -> None:
+        self._note: Note | None = None
+        self._fd = -1
+
+    def write(self, note: Note) -> None:
+        """Replace the note, if it has changed. A job trains also without one."""
+        if note == self._note:
+            return
+        self._note = note
+        with suppress(OSError):
+            if self._fd < 0:
+                self._fd = memory_file(NAME)
+                os.fchmod(self._fd, 0o600)
+            os.ftruncate(self._fd, 0)
+            os.pwrite(self._fd, msgspec.json.encode(note), 0)
+
+
+def read_all(proc: Path = Path("/proc")) -> list[Note]:
+    """Return the notes of this user's live launchers, each once.
+
+    Launchers in another network namespace are left out, because their addresses have another meaning there.
+    """
+    found: list[Note] = []
+    for process in proc.glob("[0-9]*"):
+        with suppress(OSError):  # it has ended, or belongs to another user
+            if process.stat().st_uid == os.geteuid() and _network_of(process) == _network_of(proc / "self"):
+                found += _notes_of(process)
+    return list(dict.fromkeys(found))
+
+
+def _network_of(process: Path) -> str:
+    return os.readlink(process / "ns" / "net")
+
+
+def _notes_of(process: Path) -> Iterator[Note]:
+    for descriptor in (process / "fd").iterdir():
+        with suppress(OSError, msgspec.DecodeError):
+            if os.readlink(descriptor) == f"/memfd:{NAME} (deleted)":
+                with descriptor.open("rb") as file:
+                    status = os.fstat(file.fileno())
+                    if status.st_uid == os.geteuid() and not status.st_mode & 0o077:
+                        yield msgspec.json.decode(file.read(BYTES_MAX), type=Note)

@@ -1,0 +1,67 @@
+"""Reply to the daemon's requests for the last lines of this node's workers. See `rdzvctl logs`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any
+
+import grpc
+
+from rdzv.compat.swallowed import suppress
+from rdzv.net import credentials
+from rdzv.net.run_blocking import run_blocking
+from rdzv.node.output.kept_lines import KeptLines, OutputMemory
+from rendezvousd.common.calls import SEND_LOGS, serialize
+from rendezvousd.common.redaction import secret_values, without_secrets
+from rendezvousd.v1 import rendezvous_pb2 as pb
+
+SEND_S = 3.0  # the daemon waits no longer
+REPLIES_MAX = 4  # at one time; further requests get none
+# Less than is kept of a line, so that a secret at the cut is still whole when it is removed.
+LINE_CHARS = 1000
+
+
+class LogReplies:
+    """All calls belong to the event loop of the launcher."""
+
+    def __init__(self, output: OutputMemory, environ: Mapping[str, str]) -> None:
+        self._output = output
+        self._secrets = secret_values(environ)
+        self._replies: set[asyncio.Task[None]] = set()
+
+    def reply(self, channel: Any, wanted: pb.LogsWanted) -> None:
+        """Begin to reply on the channel of the node's stream."""
+        if len(self._replies) < REPLIES_MAX:
+            task = asyncio.create_task(self._send(channel, wanted))
+            self._replies.add(task)
+            task.add_done_callback(self._replies.discard)
+
+    async def _send(self, channel: Any, wanted: pb.LogsWanted) -> None:
+        workers = await run_blocking(lambda: self.read(wanted), within_s=None)
+        request = pb.SendLogsRequest(run_id=wanted.request.run_id, request_id=wanted.request_id, workers=workers)
+        with suppress(grpc.aio.AioRpcError, grpc.aio.UsageError, credentials.CredentialsError):
+            await channel.unary_unary(SEND_LOGS, serialize)(request, metadata=credentials.metadata(), timeout=SEND_S)
+
+    def read(self, wanted: pb.LogsWanted) -> list[pb.WorkerLog]:
+        """Return the lines that this request asks for. Any thread may call this."""
+        request = wanted.request
+        logs = [kept for kept in self._output.of_rounds() if not request.HasField("rank") or kept.rank == request.rank]
+        after = {cursor.id: cursor.end for cursor in request.after}
+        return [self._log(kept, after.get(kept.id, 0), wanted.bytes_max // len(logs)) for kept in logs]
+
+    def _log(self, kept: KeptLines, after: int, bytes_max: int) -> pb.WorkerLog:
+        lines, end = kept.read(after, bytes_max)
+        return pb.WorkerLog(
+            id=kept.id,
+            round=kept.round,
+            rank=kept.rank,
+            lines=map(self._shown, lines),
+            end=end,
+            unfinished=map(self._shown, kept.unfinished()),
+            lacks_stdout=self._output.lacks_stdout,
+        )
+
+    def _shown(self, line: str) -> str:
+        text: str = without_secrets(line, self._secrets)
+        return text if len(text) <= LINE_CHARS else f"{text[:LINE_CHARS]}... [cut]"

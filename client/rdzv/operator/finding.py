@@ -1,0 +1,114 @@
+"""Find the daemon that a command means: at the given endpoint, at the default port, or by a launcher's note."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from argparse import Namespace
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from rdzv.net import credentials, job_notes
+from rdzv.net.arbiters import Place, format_place, parse_place
+from rdzv.net.endpoints import is_loopback
+from rdzv.net.job_notes import Note
+from rdzv.operator.client import Client
+from rdzv.operator.failures import ExitCode, Failure
+from rdzv.operator.records import Job
+from rdzv.operator.show import list_jobs, missing
+from rendezvousd.common.text import listed
+
+OF_CLUSTER = ("cordon", "uncordon", "token")  # these commands change more than a job, so no note serves them
+OF_ALL_JOBS = ("daemon", "jobs", "nodes", "events", "remove", "drain")  # without a name
+NAMES_MAX = 10
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """A daemon with the job of a note, or the daemon at the endpoint of the command."""
+
+    place: Place
+    note: Note | None = None
+
+    @property
+    def run_id(self) -> str:
+        return "" if self.note is None else self.note.run_id
+
+    def client(self, run_id: str = "", *, may_be_node: bool = False) -> Client:
+        if self.note is None:
+            return Client(self.place, run_id, may_be_node=may_be_node)
+        if not self.note.is_own:
+            return Client(self.place, self.run_id)
+        # The user's files of tokens and certificates are for another daemon.
+        token = self.note.token or os.environ.get(credentials.TOKEN, "")
+        return Client(self.place, self.run_id, environ={credentials.TOKEN: token})
+
+    def jobs(self) -> list[Job]:
+        """Return the job of the note, or else all jobs that the daemon shows."""
+        with contextlib.closing(self.client()) as client, contextlib.suppress(Failure):
+            return [job for job in list_jobs(client) if self.run_id in ("", job.id)]
+        return []
+
+    def answers(self) -> bool:
+        with contextlib.closing(self.client()) as client:
+            try:
+                return any(answer.view is not None for answer in client.look())
+            except Failure:  # it refuses this user
+                return True
+
+
+def _of_notes() -> list[Found]:
+    found = []
+    for note in job_notes.read_all():
+        with contextlib.suppress(ValueError):  # a launcher of a later release may know other kinds of endpoints
+            found.append(Found(parse_place(note.endpoint), note))
+    return found
+
+
+def _is_same(one: Place, other: Place) -> bool:
+    if not isinstance(one, Sequence) or not isinstance(other, Sequence):
+        return one == other
+    local = [{endpoint.port for endpoint in place if is_loopback(endpoint.host)} for place in (one, other)]
+    return one == other or bool(local[0] & local[1])
+
+
+def find(options: Namespace) -> Found:
+    """Return the daemon for this command. If it is that of a note, `options.job` becomes its job. Raises Failure."""
+    given, noted = Found(options.endpoints), _of_notes()
+    if options.has_endpoint or options.command in OF_CLUSTER:
+        own = (job for job in noted if job.note is not None and job.note.is_own)
+        return next((job for job in own if _is_same(job.place, given.place)), given)
+    chosen = _choose(options, given, [job for job in noted if not _is_same(job.place, given.place)])
+    if chosen.run_id and getattr(options, "job", "") is None:
+        options.job = chosen.run_id
+    return chosen
+
+
+def _choose(options: Namespace, default: Found, noted: list[Found]) -> Found:
+    """The daemon at the default port wins for the jobs that it serves, and for commands about all of them."""
+    name = getattr(options, "job", None)
+    served = [job.id for job in default.jobs()] if noted else []
+    noted = [job for job in noted if job.run_id not in served]
+    if not noted or name in served or (served and name is None and options.command in OF_ALL_JOBS):
+        return default
+    matches = [job for job in noted if name in (None, job.run_id)]
+    if not matches and (options.command == "wait" or default.answers()):
+        return default  # the job may have ended there, or may still begin
+    if not matches and options.command == "why" and len(noted) == 1:
+        return noted[0]  # it may be the name of a node
+    if not matches:
+        raise missing(str(name), "job", jobs=sorted({job.run_id for job in noted}))
+    others = served if name is None else []
+    if len(matches) == 1 and not others:
+        return matches[0]
+    choices = [*others, *(f"{job.run_id} (--endpoint={format_place(job.place)})" for job in matches)]
+    what = "several jobs run on this machine" if name is None else f"several jobs have the id {name!r}"
+    raise Failure(ExitCode.USAGE, f"{what}: name one of {listed(choices, NAMES_MAX)}")
+
+
+def jobs_of_notes(options: Namespace) -> list[Job]:
+    """Return the jobs at the default port and those of the notes. Empty: the notes add none for this command."""
+    default = Found(options.endpoints)
+    noted = [] if options.has_endpoint else [job for job in _of_notes() if not _is_same(job.place, default.place)]
+    jobs = [job for found in noted for job in found.jobs()]
+    return list({job.uid: job for job in (*default.jobs(), *jobs)}.values()) if jobs else []

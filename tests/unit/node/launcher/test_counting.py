@@ -1,0 +1,102 @@
+"""Steps that are counted for a script, through the shared page, to what the launcher reads."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+
+from rdzv import reporting
+from rdzv.node.launcher.watch.pages import Pages
+from rdzv.node.launcher.watch.printed_steps import PrintedSteps
+from rdzv.page import counting, mine
+from rdzv.page.layout import PATH
+
+OPTIMIZER = object()
+
+
+@pytest.fixture
+def pages(monkeypatch):
+    """This process is the only worker."""
+    made = Pages()
+    monkeypatch.setenv(PATH, made.open("r1", 1)[0])
+    monkeypatch.setattr(reporting, "_reporter", reporting._Reporter())
+    monkeypatch.setattr(counting, "_counters", [])
+    mine.forget()
+    yield made
+    made.close()
+    mine.forget()
+
+
+def train(steps, optimizers=(OPTIMIZER,)):
+    for _ in range(steps):
+        for optimizer in optimizers:
+            counting.count_step(optimizer)
+
+
+def test_a_count_is_shown_and_decides_nothing(pages):
+    page, threads = pages.of_workers[0], threading.active_count()
+    before = page.reading()
+    train(5, [object(), object(), object()])
+    progress = pages.progress()
+    assert (progress.counted_steps, progress.step, progress.step_s > 0) == (5, None, True)
+    assert (pages.tally().intervals, pages.tally().last_step) == (4, None)
+    assert (pages.step(), pages.reached(), pages.began_after("r1")) == (None, None, None)
+    assert (page.watched(with_count=False).changed, before.changed) == (0, 0)
+    assert page.watched(with_count=True).is_counted
+    assert threading.active_count() == threads
+
+
+def test_the_steps_of_a_script_replace_the_count(pages):
+    for step in (501, 502, 503):
+        train(1)
+        reporting.progress(step=step)
+    assert (pages.progress().step, pages.progress().counted_steps) == (503, 0)
+    assert (pages.tally().first_step, pages.tally().intervals) == (501, 2)
+    assert not pages.of_workers[0].watched(with_count=True).is_counted
+
+
+def test_a_worker_that_goes_on_counts_from_0(pages):
+    train(5)
+    pages.open("r2", 1, keep={0})
+    assert pages.progress() is None
+    train(2)
+    assert pages.progress().counted_steps == 2
+
+
+@pytest.mark.parametrize(
+    ("end", "has_finished"), [(None, True), (SystemExit(), True), (SystemExit(3), False), (KeyError(), False)]
+)
+def test_a_script_has_finished_if_it_returns_and_no_step_follows(pages, end, has_finished):
+    train(3)
+    counting.note_end(end)
+    assert pages.of_workers[0].has_finished == has_finished
+    train(1)
+    assert not pages.of_workers[0].has_finished
+
+
+@pytest.mark.parametrize("first", [0, 1])
+def test_a_script_has_finished_at_the_last_step_of_its_total(pages, first):
+    finished = []
+    for step in range(first, first + 4):
+        reporting.progress(step=step, total=4)
+        finished.append(pages.of_workers[0].has_finished)
+    assert finished == [False, False, False, True]
+
+
+def test_matching_lines_are_counted_across_chunks_and_streams(pages):
+    steps = PrintedSteps(r"^loss", pages)
+    for stream, chunk in ((1, b"loss 1\nno loss\nlo"), (2, b"\x1b[1mloss 2\n"), (1, b"ss 3\nloss without an end")):
+        steps.feed(0, stream, chunk)
+    assert (pages.progress().counted_steps, pages.step()) == (3, None)
+
+
+def test_the_first_group_gives_the_step_and_a_redrawn_bar_is_no_progress(pages):
+    steps, page = PrintedSteps(r"step (\S+)/", pages), pages.of_workers[0]
+    steps.feed(0, 2, b"\rstep 1,200/2000\rstep 1,201/2000\r")
+    changed = page.reading().changed
+    steps.feed(0, 2, b"step 1,201/2000\rstep x/2000\rstep " + b"9" * 30 + b"/2000\n")
+    assert (pages.step(), pages.began_after("r1"), page.reading().changed) == (1201, (1199, 0), changed)
+    reporting.progress(step=7)
+    steps.feed(0, 2, b"step 1,202/2000\n")
+    assert pages.step() == 7

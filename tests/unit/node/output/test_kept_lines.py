@@ -1,0 +1,77 @@
+"""What a launcher keeps for `rdzvctl logs`, and what it sends of it."""
+
+from __future__ import annotations
+
+import tracemalloc
+
+import pytest
+
+from rdzv.node.launcher.watch.logs import LogReplies
+from rdzv.node.output.failure_report import last_words
+from rdzv.node.output.kept_lines import LINES_MAX, OutputMemory
+from rdzv.node.output.tail import Tail
+from rendezvousd.common.text import headline
+from rendezvousd.v1 import rendezvous_pb2 as pb
+
+OUT, ERR = 1, 2
+STACK = b'Traceback (most recent call last):\n  File "train.py", line 7, in <module>\n    load()\n'
+BYTES_MAX = 64 << 10
+
+
+@pytest.fixture
+def memory():
+    made = OutputMemory()
+    made.begin_round(1, first_rank=4, slots=2)
+    return made
+
+
+def read(memory, environ=None, **request):
+    wanted = pb.LogsWanted(request=pb.GetLogsRequest(**request), bytes_max=BYTES_MAX)
+    return LogReplies(memory, environ or {}).read(wanted)
+
+
+def test_the_streams_of_a_worker_are_merged_by_whole_lines(memory):
+    for stream, chunk in ((OUT, b"lo"), (ERR, b"warning\n"), (OUT, b"ss 3\r\n"), (ERR, b"\r 10%\r 20%")):
+        memory.feed(1, stream, chunk)
+    [log] = read(memory, rank=5)
+    assert (list(log.lines), list(log.unfinished), log.end) == (["warning", "loss 3"], [" 20%"], 2)
+
+
+def test_only_this_round_and_the_one_before_are_kept(memory):
+    for number in (2, 3):
+        memory.feed(0, OUT, b"of round %d\n" % (number - 1))
+        memory.begin_round(number, first_rank=0, slots=1)
+    assert [(log.round, log.rank, list(log.lines)) for log in read(memory)] == [(2, 0, ["of round 2"]), (3, 0, [])]
+
+
+def test_a_reader_gets_each_line_once_and_learns_what_it_has_missed(memory):
+    memory.feed(0, OUT, b"first\n")
+    [log] = read(memory, rank=4)
+    after = [pb.LogCursor(id=log.id, end=log.end)]
+    assert not read(memory, rank=4, after=after)[0].lines
+    memory.feed(0, OUT, b"".join(b"%d\n" % number for number in range(LINES_MAX + 7)))
+    lines = read(memory, rank=4, after=after)[0].lines
+    assert (lines[0], lines[1], lines[-1]) == ("... [7 lines left out] ...", "7", str(LINES_MAX + 6))
+
+
+def test_secrets_and_escapes_are_removed(memory):
+    memory.feed(0, OUT, b"\x1b[31mkey\x1b[0m s3cr3t-\x1b[1mvalue \x1b]0;title\x07--hf_token=hf_abcdefghijklmnop \xff\n")
+    [log] = read(memory, {"DB_PASSWORD": "s3cr3t-value"}, rank=4)
+    assert list(log.lines) == ["key [removed] --hf_token=[removed] \\xff"]
+
+
+@pytest.mark.parametrize("piece", [b"x" * (1 << 18), b"a key\n" * 40_000], ids=["one line", "many lines"])
+def test_a_huge_error_keeps_its_first_line_in_bounded_memory(memory, piece):
+    tail = Tail()
+    tracemalloc.start()
+    try:
+        for number, chunk in enumerate((b"noise\n" + STACK, b"ValueError: first ", *[piece] * 30, b"last\n")):
+            memory.feed(0, ERR, chunk)
+            tail.feed(chunk, number * 0.2)
+        assert tracemalloc.get_traced_memory()[0] < 1 << 20
+    finally:
+        tracemalloc.stop()
+    [log] = read(memory, rank=4)
+    assert log.ByteSize() < BYTES_MAX
+    assert any(line.startswith("ValueError: first ") for line in log.lines)
+    assert headline(last_words(tail.with_traceback())).startswith("ValueError: first ")
