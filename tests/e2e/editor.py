@@ -53,8 +53,7 @@ class Editor:
                         self.attached.append(message["body"]["subProcessId"])
                         self.attach(message["body"])
                     case "terminated":
-                        request("disconnect", {})
-                        return
+                        request("disconnect", {})  # the debugger then closes the connection
                     case "stopped":
                         self.stopped.append(settings.get("subProcessId", 0))
                         self.may_continue.wait()
