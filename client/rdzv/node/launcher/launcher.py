@@ -364,7 +364,7 @@ class Launcher(NodeDriver):
             desired_state = self._agent.desired_state
             status = desired_state.status if desired_state is not None else None
             gathers = isinstance(status, model.Waiting) and status.reason is WaitReason.GATHERING
-            if gathers:
+            if gathers and is_late:
                 self._warn_if_closed()
             is_alone = gathers or (isinstance(status, model.Assignment) and status.group_size == 1)
             hosts = self._host is not None and self._host.hosts
