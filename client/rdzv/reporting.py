@@ -33,6 +33,7 @@ from rdzv.page.layout import (
     PHASE_NAME,
     PHASE_NAME_BYTES,
     SAVE,
+    STEPS,
     WAITS,
     Stage,
     Word,
@@ -52,6 +53,8 @@ GATE_NAP_S = 0.02
 _CHANGED_AT: Final = int(Word.CHANGED_AT)
 _STEP: Final = int(Word.STEP)
 _BEGAN: Final = int(Word.BEGAN)
+_TIMED: Final = int(Word.TIMED)
+_TIMES: Final = int(Word.STEP_TIMES)
 
 
 class _Reporter:
@@ -106,8 +109,10 @@ class _Reporter:
         except (TypeError, ValueError):
             raise TypeError(f"step: need an integer, got {step!r}") from None
         took = int(seconds * 1e9) if seconds is not None else now - self.step_at if self.step_at else 0
-        if took:
-            tally.add_time(words, took)
+        if took:  # as tally.add_time, without the cost of a call
+            count = words[_TIMED]
+            words[_TIMES + count % STEPS] = took
+            words[_TIMED] = count + 1
         if not self.step_at and not words[Word.FIRST_STEP_AT]:
             words[Word.FIRST_STEP_AT] = now
             words[Word.COMPILED] = loaded_torch.compiled_ns() - self.compiled_ns

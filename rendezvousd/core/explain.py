@@ -175,7 +175,8 @@ def _running(job: Job, round_: Round, now: float) -> str:
         else:
             lately = " (growth back-off)" if growth.backs_off(job) else ""
             count = growth.joining(job)
-            text += f"; {count} more {'joins' if count == 1 else 'join'} in {_left(due_at, now)}{lately}"
+            joins = "node joins" if count == 1 else "nodes join"
+            text += f"; {count} more {joins} in {_left(due_at, now)} or later{lately}"
     return "; ".join(filter(None, (text, getting_ready(job)))) + _sitting_out(job, now)
 
 

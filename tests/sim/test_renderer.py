@@ -174,6 +174,6 @@ def test_a_node_learns_why_its_offer_does_not_count() -> None:
 
             assert await explain_after("", 0.5) == "round 1 runs: 1 node, 1 rank", "a launcher now makes the next offer"
             assert f"does not count: its after_round_uid must be '{running}'" in await explain_after("", 2.0)
-            assert "1 more joins" in await explain_after(running, 0.6)
+            assert "1 more node joins" in await explain_after(running, 0.6)
 
     simulate(story())

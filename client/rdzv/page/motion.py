@@ -94,7 +94,7 @@ def start(words: memoryview[int]) -> None:
 
 def is_followed(words: memoryview[int]) -> bool:
     """Return whether the calling thread trains under the default limit for hangs."""
-    return bool(words[Word.WATCHES_PAUSES]) and words[Word.THREAD] == threading.get_native_id()
+    return not words[Word.WATCHES_COUNT] and words[Word.THREAD] == threading.get_native_id()
 
 
 def _run(words: memoryview[int]) -> None:

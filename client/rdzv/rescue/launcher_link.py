@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 from rdzv.bare.wire import RESCUE_SOCKET
 from rdzv.compat import debug_log, frames, loaded_torch
 from rdzv.compat.swallowed import suppress
-from rdzv.page import mine
+from rdzv.page import counting, mine
 from rdzv.page.layout import Word
 from rdzv.rescue import messages
 from rdzv.state.link import Link, inherited, is_secondary
@@ -248,7 +248,7 @@ def disarm(holder: Holding, *, has_given_up: bool = False) -> None:
         send(messages.Disarmed(has_given_up, _worker.obstacle if has_given_up else ""))
 
 
-def note_optimizer_step(_: object) -> None:
+def note_optimizer_step(optimizer: object) -> None:
     """Name a script that trains without a known trainer or a rescue point. rdzv.bare.hooks calls this.
 
     In a probe it never returns, so that the script cannot write a checkpoint.
@@ -259,6 +259,8 @@ def note_optimizer_step(_: object) -> None:
         threading.Event().wait()
     if (page := mine.page()) is not None:
         page.words[Word.UPDATES] += 1
+        if not _worker.is_used and not page.words[Word.CHANGED_AT]:  # nothing else reports its steps
+            counting.count_step(optimizer)
     if _worker.steps in (1, UNNOTICED_STEPS) and not _worker.is_used and is_open():
         if framework := _running_trainer():
             name_obstacle(f"the hook for the trainer of {framework} was not called")

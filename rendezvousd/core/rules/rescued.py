@@ -34,7 +34,7 @@ def describe(job: Job, number: int) -> str:
     if not it.saved and it.why_not in ("", HAS_SNAPSHOTS) and job.work.ended_round == number:
         return "its training had ended"
     if not it.saved and it.why_not == HAS_SNAPSHOTS:
-        return HAS_SNAPSHOTS
+        return "its last saved step is in the nodes' memory"
     if not it.saved:
         return f"nothing was rescued: {it.why_not or NO_SURVIVOR}"
     reached = job.work.reached  # all workers have finished the step of an agreed stop

@@ -1,4 +1,4 @@
-"""Say where the workers are if nothing happens on any node for long (Stall)."""
+"""Say where the workers are if nothing happens on any node for long (Idle job)."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from rendezvousd.core.vitals import StallState
 def note(job: Job, round_: Round, node: Node, stall: Stall | None, now: float) -> Job:
     """Return the job after this member has reported a stall, or its end.
 
-    Rule "Stall": If all members report a stall, one alert says where the workers are, and another one when the job goes
-    on. A round without steps gets only one. No alert comes while a worker is in a debugger. No round breaks.
+    Rule "Idle job": If all members report a stall, one alert says where the workers are, and another one when the job
+    goes on. A round without steps gets only one. No alert comes while a worker is in a debugger. No round breaks.
     Why: A hang is otherwise silent until torch's timeout. While one node works, the others may rightly wait for it.
     Checked in tests/unit/daemon/core/rules/test_stalls.py.
     """

@@ -1,4 +1,4 @@
-"""Pass what is new in a node's alerts and vitals to the rules that read it (Alert, Quiet, Stall, and others)."""
+"""Pass what is new in a node's alerts and vitals to their rules (Alert, Quiet, Idle job, Slow rank, Odd replica)."""
 
 from __future__ import annotations
 

@@ -272,7 +272,7 @@ class CountedPause(PauseWatch):
     def works(self) -> bool:
         """Whether something has moved lately, or the looks are too few to deny that.
 
-        Rule "Counted steps": A pause between steps that are counted by default is a hang only if nothing has moved in
+        Rule "Counted pause": A pause between steps that are counted by default is a hang only if nothing has moved in
         it for --hang-timeout, or for 900 s in a save. Work has no limit.
         Why: The script declares no evaluation, save or upload, and torchrun would wait for them.
         Checked in tests/unit/node/agent/test_counted_steps.py.

@@ -1,6 +1,6 @@
 """When a node's workers have given no sign of life for so long that the user must learn where they are. Pure.
 
-The daemon raises the alert if all nodes report this (Stall).
+The daemon raises the alert if all nodes report this (Idle job).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The limit of --hang-timeout between steps that are counted by default (Counted steps)."""
+"""The limit of --hang-timeout between steps that are counted by default (Counted pause)."""
 
 from __future__ import annotations
 
@@ -34,17 +34,17 @@ WORK = {
 }
 
 
-def test_counted_steps_a_pause_in_which_nothing_moves_ends_at_the_limit():
+def test_counted_pause_in_which_nothing_moves_ends_at_the_limit():
     assert hangs_after(lambda _: Look()) == pytest.approx(LIMIT_S, abs=4)
 
 
 @pytest.mark.parametrize("work", WORK.values(), ids=WORK)
-def test_counted_steps_work_has_no_limit_and_the_limit_runs_from_its_end(work):
+def test_counted_pause_work_has_no_limit_and_the_limit_runs_from_its_end(work):
     assert hangs_after(work) is None
     assert hangs_after(lambda seconds: work(min(seconds, HOUR_S))) == pytest.approx(HOUR_S + LIMIT_S, abs=20)
 
 
-def test_counted_steps_a_save_in_which_nothing_moves_has_its_own_limit():
+def test_counted_pause_a_save_in_which_nothing_moves_has_its_own_limit():
     assert hangs_after(lambda _: Look(saves=True)) == pytest.approx(SAVE_S, abs=20)
 
 

@@ -14,7 +14,7 @@ def test_grow_a_waiting_node_is_let_in_after_the_growth_delay() -> None:
     sim.wait(10)
     (b,) = sim.join("b")
     assert sim.desired_state(b) == Waiting(WaitReason.GROWING, 5.0)
-    assert sim.explanation == "round 1 runs: 1 node, 1 rank; 1 more joins in 5 s"
+    assert sim.explanation == "round 1 runs: 1 node, 1 rank; 1 more node joins in 5 s or later"
     sim.wait(5)
     assert sim.round.cause is not None
     assert sim.round.cause.text == "1 more node joins"
@@ -165,9 +165,9 @@ def test_growth_back_off_is_in_the_explanation() -> None:
     let_in(sim, "b")
     let_in(sim, "c")
     sim.join("d")
-    assert sim.explanation == "round 3 runs: 3 nodes, 3 ranks; 1 more joins in 20 s (growth back-off)"
+    assert sim.explanation == "round 3 runs: 3 nodes, 3 ranks; 1 more node joins in 20 s or later (growth back-off)"
     sim.wait(15)
-    assert sim.explanation == "round 3 runs: 3 nodes, 3 ranks; 1 more joins in 5 s (growth back-off)"
+    assert sim.explanation == "round 3 runs: 3 nodes, 3 ranks; 1 more node joins in 5 s or later (growth back-off)"
 
 
 def test_growth_back_off_does_not_delay_nodes_when_the_round_breaks_for_another_reason() -> None:

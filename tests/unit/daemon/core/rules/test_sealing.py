@@ -287,7 +287,7 @@ def test_bounded_waits_an_overdue_node_returns_as_a_newcomer() -> None:
     sim.wait(35)
     assert sim.roster() == ["a"]
     sim.act(b)
-    assert sim.explanation.endswith("1 more joins in 5 s")
+    assert sim.explanation.endswith("1 more node joins in 5 s or later")
     sim.wait(5)
     sim.exchange()
     assert sim.roster() == ["a", "b"]

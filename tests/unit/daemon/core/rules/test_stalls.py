@@ -1,4 +1,4 @@
-"""Jobs in which nothing happens (Stall), and the mark on the faults of --chaos."""
+"""The mark on the faults of --chaos, and jobs in which nothing happens (Idle job)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def kinds(sim):
     return [alert.kind for alert in sim.job.vitals.alerts]
 
 
-def test_stall_of_all_nodes_is_named_once_by_line_and_breaks_nothing():
+def test_idle_job_stall_of_all_nodes_is_named_once_by_line_and_breaks_nothing():
     sim = running()
     stall(sim, members(sim)[:2])
     assert kinds(sim) == [], "they may wait for the third node"
@@ -53,7 +53,7 @@ def test_stall_of_all_nodes_is_named_once_by_line_and_breaks_nothing():
 
 
 @pytest.mark.parametrize(("has_steps", "count"), [(True, 2), (False, 1)])
-def test_stall_is_named_for_each_pause_but_once_in_a_round_without_steps(has_steps, count):
+def test_idle_job_stall_is_named_for_each_pause_but_once_in_a_round_without_steps(has_steps, count):
     sim = running()
     for seconds in (180, 900):
         stall(sim, members(sim), seconds=seconds, has_steps=has_steps)
@@ -61,7 +61,7 @@ def test_stall_is_named_for_each_pause_but_once_in_a_round_without_steps(has_ste
     assert kinds(sim) == [STALL, STALL_OVER] * count
 
 
-def test_stall_in_a_debugger_has_neither_alert():
+def test_idle_job_stall_in_a_debugger_has_neither_alert():
     sim = running()
     members(sim)[2].does = {"process_state": "t"}
     stall(sim, members(sim))
@@ -69,7 +69,7 @@ def test_stall_in_a_debugger_has_neither_alert():
     assert kinds(sim) == []
 
 
-def test_stall_without_stacks_names_what_is_known():
+def test_idle_job_stall_without_stacks_names_what_is_known():
     sim = running()
     for node in members(sim):
         node.does = {"no_stack": "no py-spy"}
