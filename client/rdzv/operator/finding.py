@@ -59,7 +59,11 @@ class Found:
 
 def _of_notes() -> list[Found]:
     found = []
-    for note in job_notes.read_all():
+    notes = job_notes.read_all()
+    own = {(note.run_id, note.endpoint.rpartition(":")[2]) for note in notes if note.is_own}
+    for note in notes:
+        if not note.is_own and (note.run_id, note.endpoint.rpartition(":")[2]) in own:
+            continue  # a node of `rdzvrun --hosts` on the command's machine, whose note has the token
         with contextlib.suppress(ValueError):  # a launcher of a later release may know other kinds of endpoints
             found.append(Found(parse_place(note.endpoint), note))
     return found

@@ -102,6 +102,14 @@ def test_the_example_exits_with_the_code_of_the_job(jobs: JobHarness, hosts: Ssh
     assert (jobs.directory / "outcome").read_text() == "143\n"
 
 
+def test_rdzvctl_finds_the_job_on_a_head_that_trains_too(jobs: JobHarness, hosts: SshHosts) -> None:
+    command = start(hosts, "head,n1")
+    jobs.world(2)
+    run_id = command.prints("^run id (.*)$")[1]
+    assert hosts.run("rdzvctl", "close", "--yes", run_id).ends() == 0
+    assert command.ends() == 92
+
+
 def test_the_launchers_leave_when_the_command_is_killed(jobs: JobHarness, hosts: SshHosts) -> None:
     command = start(hosts, "n1,n2")
     jobs.world(2)

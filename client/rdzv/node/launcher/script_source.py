@@ -10,13 +10,7 @@ from rdzv.node.cli.options import Options
 from rendezvousd.common.text_files import read_ascii
 
 MODULES_MAX = 500  # names that are looked up
-_OWN_PORT = re.compile(r"""MASTER_PORT['"]\]\s*=(?!=)|['"]tcp://""")
 _IMPORT = re.compile(r"^\s*(?:from\s+([\w.]+)\s+)?import\s+\(?([\w., \t]+)", re.MULTILINE)
-
-
-def names_own_port(options: Options) -> bool:
-    """Return whether the script may wait for a store at its own port."""
-    return any(map(_OWN_PORT.search, sources(options)))
 
 
 def sources(options: Options) -> list[str]:

@@ -18,7 +18,6 @@ from rdzv.node.cli.options import Options
 from rdzv.node.connection.worker_token import WorkerTokenFile
 from rdzv.node.launcher.oom import limit_bytes, moved, oom_kills
 from rdzv.node.launcher.rescues import Rescues
-from rdzv.node.launcher.script_source import names_own_port
 from rdzv.node.launcher.survivors import Survivors
 from rdzv.node.launcher.torch_events import TorchEvents
 from rdzv.node.launcher.watch.pages import BASE, Pages
@@ -107,7 +106,6 @@ class Workers:
         self._following: asyncio.Task[None] | None = None
         self._preparing: asyncio.Future[Files] | None = None
         self._master: model.Assignment | None = None  # the store address of this round; None: the warning was printed
-        self._port_hooks: tuple[str, ...] = ()  # with any hook, a worker gets the warning of rdzv.bare.own_port
         self._interfaces = interfaces
         self._interface_variables: dict[str, str] = {}  # of this round
 
@@ -135,7 +133,7 @@ class Workers:
         pages = self._open_pages(seat, survivors)
         stdio = self._stdio.open(seat, files)
         self._continued = {}
-        hooks = self.hooks() or self._port_hooks
+        hooks = self.hooks()
         # A worker that is started by exec gets these only beside other hooks.
         if hooks or (options.start_method == "zygote" and is_recent(self._environ)):
             needs_stacks = (hooks or seat.world_size > 1) and not options.isolate  # see also watch/joining.py
@@ -216,10 +214,6 @@ class Workers:
     async def _make_files(self, seat: model.Assignment, address: str) -> Files:
         self._interface_variables = await self._interfaces(address) if seat.group_size > 1 else {}
         await self.rescues.prepare_round()
-        if self._options.start_method == "exec" and (hooks := crash_hooks(self._options, self._environ)):
-            with suppress(TimeoutError):
-                is_needed = await run_blocking(lambda: names_own_port(self._options), within_s=FILES_S)
-                self._port_hooks = hooks if is_needed else ()
         scratch = await self._scratch_dir()
         envs = {
             local_rank: {

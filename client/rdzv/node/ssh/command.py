@@ -17,6 +17,7 @@ from rdzv.net import credentials
 from rdzv.net.channels import OPTIONS
 from rdzv.net.endpoints import Endpoint, grpc_target, is_loopback
 from rdzv.net.interfaces import addresses_by_interface, host_address
+from rdzv.net.job_notes import Note, NoteFile
 from rdzv.node.agent import messages
 from rdzv.node.cli.rdzv_conf import DEFAULT_JOIN_S
 from rdzv.node.hosting.daemon_log import DaemonLog
@@ -84,6 +85,8 @@ class SshJob:
         listen = [Endpoint(ALL_ADDRESSES, self._plan.port)]
         daemon = OwnDaemon(self._start_daemon, listen, [*CLOSED, f"--only-job={self._options.run_id}"], log.put)
         self._port = (await daemon.start()).port
+        endpoint = str(Endpoint(LOOPBACK, self._port))
+        NoteFile().write(Note(run_id=self._options.run_id, endpoint=endpoint, is_own=True, token=credentials.token()))
         keeping = asyncio.create_task(daemon.keep())
         try:
             return await self._run_hosts()

@@ -6,7 +6,7 @@ import pytest
 
 from rdzv.node.agent import symptoms
 from rdzv.node.cli.options import parse
-from rdzv.node.launcher.script_source import names_own_port, sources
+from rdzv.node.launcher.script_source import sources
 from rdzv.node.processes.interpreter import other_environment
 
 DECLARES = 'parser.add_argument(\n    "--local_rank", type=int)\n'
@@ -61,9 +61,6 @@ def test_the_sources_are_the_script_and_its_own_modules(tmp_path):
         (tmp_path / name).write_text(text)
     options = parse([str(tmp_path / "t.py")], {})
     assert set(sources(options)) == set(files.values()) - {"o"}
-    assert not names_own_port(options)
-    (tmp_path / "util.py").write_text("os.environ['MASTER_PORT'] = '12355'")
-    assert names_own_port(options)
 
 
 @pytest.mark.parametrize(
