@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from rdzv.compat.swallowed import suppress
 from rendezvousd.common.memory_file import memory_file
@@ -26,6 +27,7 @@ class Note(msgspec.Struct, frozen=True, kw_only=True):
     endpoint: str  # as for --endpoint
     is_own: bool = False  # the daemon serves only this launcher, and has no TLS
     token: str = ""  # of such a daemon, if the launcher has made it up. It opens no other one
+    is_here: bool = False  # the reader sets it: the launcher has the same working directory
 
 
 class NoteFile:
@@ -57,8 +59,14 @@ def read_all(proc: Path = Path("/proc")) -> list[Note]:
     for process in proc.glob("[0-9]*"):
         with suppress(OSError):  # it has ended, or belongs to another user
             if process.stat().st_uid == os.geteuid() and _network_of(process) == _network_of(proc / "self"):
-                found += _notes_of(process)
-    return list(dict.fromkeys(found))
+                found += (replace(note, is_here=_is_here(process)) for note in _notes_of(process))
+    return list({(note.run_id, note.endpoint): note for note in sorted(found, key=lambda note: note.is_here)}.values())
+
+
+def _is_here(process: Path) -> bool:
+    with suppress(OSError):  # a path is compared, because a file system may hang
+        return os.readlink(process / "cwd") == os.getcwd()
+    return False
 
 
 def _network_of(process: Path) -> str:

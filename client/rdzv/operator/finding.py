@@ -19,7 +19,8 @@ from rdzv.operator.show import list_jobs, missing
 from rendezvousd.common.text import listed
 
 OF_CLUSTER = ("cordon", "uncordon", "token")  # these commands change more than a job, so no note serves them
-OF_ALL_JOBS = ("daemon", "jobs", "nodes", "events", "remove", "drain")  # without a name
+OF_NODE = ("remove", "drain")  # these change a job, and need not name it
+LIVE = ("waiting", "running")
 NAMES_MAX = 10
 
 
@@ -89,11 +90,11 @@ def find(options: Namespace) -> Found:
 
 
 def _choose(options: Namespace, default: Found, noted: list[Found]) -> Found:
-    """The daemon at the default port wins for the jobs that it serves, and for commands about all of them."""
+    """The daemon at the default port wins for the jobs that it serves, and without a name if it has a live one."""
     name = getattr(options, "job", None)
-    served = [job.id for job in default.jobs()] if noted else []
-    noted = [job for job in noted if job.run_id not in served]
-    if not noted or name in served or (served and name is None and options.command in OF_ALL_JOBS):
+    served = {job.id: job.state for job in default.jobs()} if noted else {}
+    noted = [job for job in noted if served.get(job.run_id) not in LIVE]
+    if not noted or any(state in LIVE and name in (None, run_id) for run_id, state in served.items()):
         return default
     matches = [job for job in noted if name in (None, job.run_id)]
     if not matches and (options.command == "wait" or default.answers()):
@@ -102,10 +103,11 @@ def _choose(options: Namespace, default: Found, noted: list[Found]) -> Found:
         return noted[0]  # it may be the name of a node
     if not matches:
         raise missing(str(name), "job", jobs=sorted({job.run_id for job in noted}))
-    others = served if name is None else []
-    if len(matches) == 1 and not others:
+    if name is None and options.command not in OF_NODE:
+        matches = [job for job in matches if job.note is not None and job.note.is_here] or matches
+    if len(matches) == 1:
         return matches[0]
-    choices = [*others, *(f"{job.run_id} (--endpoint={format_place(job.place)})" for job in matches)]
+    choices = [f"{job.run_id} (--endpoint={format_place(job.place)})" for job in matches]
     what = "several jobs run on this machine" if name is None else f"several jobs have the id {name!r}"
     raise Failure(ExitCode.USAGE, f"{what}: name one of {listed(choices, NAMES_MAX)}")
 

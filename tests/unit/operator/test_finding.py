@@ -16,6 +16,7 @@ from rdzv.operator.failures import Failure
 
 DEFAULT = "localhost:29400"
 MINE = Note(run_id="mine", endpoint="127.0.0.1:4001", is_own=True, token="made-up")
+HERE = Note(run_id="here", endpoint="127.0.0.1:4002", is_here=True)
 OTHER = Note(run_id="other", endpoint="head:29400")
 
 
@@ -24,7 +25,13 @@ def find(monkeypatch):
     def run(command, notes, served=None):
         """Return the endpoint and the job. `served`: the jobs at the default port; None: no daemon is there."""
         monkeypatch.setattr(job_notes, "read_all", lambda: notes)
-        monkeypatch.setattr(finding.Found, "jobs", lambda _: [SimpleNamespace(id=name) for name in served or ()])
+        monkeypatch.setattr(
+            finding.Found,
+            "jobs",
+            lambda _: [
+                SimpleNamespace(id=name, state="failed" if name == "ended" else "running") for name in served or ()
+            ],
+        )
         monkeypatch.setattr(finding.Found, "answers", lambda _: served is not None)
         options = parse(command.split(), {})
         return format_place(finding.find(options).place), getattr(options, "job", None)
@@ -41,7 +48,9 @@ def find(monkeypatch):
         ("stacks other", [MINE, OTHER], ["third"], (OTHER.endpoint, "other")),
         ("restart mine", [MINE], ["mine"], (DEFAULT, "mine")),
         ("status", [OTHER], ["other"], (DEFAULT, None)),
-        ("events", [MINE], ["third"], (DEFAULT, None)),
+        ("status", [MINE], ["third"], (DEFAULT, None)),
+        ("status", [MINE], ["ended"], (MINE.endpoint, "mine")),
+        ("status", [MINE, HERE], None, (HERE.endpoint, "here")),
         ("wait later", [MINE], None, (DEFAULT, "later")),
         ("cordon host", [OTHER], None, (DEFAULT, None)),
         ("status --endpoint=far:1", [MINE], None, ("far:1", None)),
@@ -55,7 +64,7 @@ def test_the_daemon_of_a_command(find, command, notes, served, expected):
     ("command", "notes", "served", "text"),
     [
         ("status", [MINE, OTHER], None, r"name one of mine \(--endpoint=127.0.0.1:4001\), other "),
-        ("status", [MINE], ["third"], "name one of third, mine "),
+        ("remove a", [MINE, HERE], None, "several jobs run on this machine"),
         ("close other", [OTHER, Note(run_id="other", endpoint="b:1")], None, "several jobs have the id 'other'"),
         ("status mien", [MINE], None, "the jobs are mine"),
         ("restart", [MINE], None, "required: JOB"),
@@ -67,7 +76,7 @@ def test_rdzvctl_does_not_guess(find, command, notes, served, text):
 
 
 def test_a_note_counts_only_while_it_is_open_private_and_this_user_s(monkeypatch):
-    file, note = NoteFile(), Note(run_id=f"test-{os.getpid()}", endpoint="127.0.0.1:1")
+    file, note = NoteFile(), Note(run_id=f"test-{os.getpid()}", endpoint="127.0.0.1:1", is_here=True)
     file.write(Note(run_id="a longer name, which must leave no rest", endpoint="127.0.0.1:1"))
     file.write(note)
     try:

@@ -73,10 +73,12 @@ class StallWatch(Struct, kw_only=True):
             self.stall = self._ends_at = None
 
 
-def remedy(*, has_steps: bool, has_limit: bool, is_in_phase: bool) -> str:
+def remedy(*, has_steps: bool, has_limit: bool, is_in_phase: bool, has_finished: bool) -> str:
     """Return the note of a Stall. `has_limit`: the job has a --hang-timeout, or the default one of --rescue."""
+    if has_finished:
+        return "the script has finished, so only --exit-timeout would restart the job"
     if is_in_phase:
         return "with --hang-timeout, the timeout of rdzv.phase() would restart the job"
     if not has_steps:
         return "--hang-timeout would restart the job, once it has steps (see --progress)"
-    return "the job restarts at the limit of --hang-timeout" if has_limit else "--hang-timeout would restart the job"
+    return "--hang-timeout ends the round at its limit" if has_limit else "--hang-timeout would restart the job"

@@ -120,7 +120,7 @@ def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...
         hooks += DRAIN_HOOKS
     if options.counts_steps and can_hook and not options.rescue:  # that has its own hook for updates
         hooks += COUNT_HOOKS
-    if options.hang_limits.exist and can_hook:
+    if (options.counts_steps or options.hang_limits.exist) and can_hook:
         hooks += END_HOOKS
     if can_seat_late(options, environ):
         hooks.append("start=rdzv.inprocess.before_loop:watch")

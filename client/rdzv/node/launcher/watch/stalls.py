@@ -79,6 +79,7 @@ class StallWatcher:
             has_steps=steps > 0,
             has_limit=self._options.hang_limits.learns or self._options.hang_limits.steps_s is not None,
             is_in_phase=any(page.phase for page in pages),
+            has_finished=all(page.has_finished for page in pages),
         )
         alert = next((alert for alert in reversed(agent.alerts_printed) if alert.kind == STALL), None)
         stall = self._watch.update(
