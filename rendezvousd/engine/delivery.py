@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
-from rendezvousd.core.assignment import urgent, waits_like_all
+from rendezvousd.core.assignment import urgent
 from rendezvousd.core.events import Event, NodeReported
 from rendezvousd.core.explain import explain
 from rendezvousd.core.lease_math import Pace, pace
@@ -98,14 +98,14 @@ class Envelope:
 
 
 def _is_up_to_date(job_entry: JobEntry, row: NodeLease, since: float) -> bool:
-    """Return whether a report needs no answer of its own: a member of a large job has confirmed the state that it was
+    """Return whether a report needs no answer of its own: a member of a large job has confirmed the seat that it was
     sent after `since`. Its next heartbeat is answered before it takes the daemon for silent."""
     job = job_entry.job
     if row.sent_on is not row.stream or row.sent_at < since or row.confirmed < job_entry.revision:
         return False
     node = job.nodes.get(row.uid)
-    is_usual = node is not None and node.member and waits_like_all(job, node)
-    return is_usual and job_entry.is_large and not worker_lease.stops(job)
+    trains = node is not None and node.member and node.drain is None and job.running is not None
+    return trains and job_entry.is_large and not worker_lease.stops(job)
 
 
 class Delivery:
