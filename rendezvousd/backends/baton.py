@@ -88,7 +88,9 @@ class Baton:
         rename fail. For PanFS no such statement was found.
         """
         name = newest(await self._files.batons())
-        if name is None or name.mark == REMOVED:
+        if name is None:
+            raise FolderError(f"{self._files.tree} has no baton; the next launcher or daemon that starts adds one")
+        if name.mark == REMOVED:
             raise FolderError(f"{self._files.tree} has no baton; if no job uses it, remove it and start again")
         if self._seen is None or self._seen[0] != name:
             self._seen = name, self._clock()
