@@ -46,6 +46,7 @@ OTHERS |= {"release", "seed"}
 OTHERS |= {"torchft", "min-replicas", "join-timeout-ms"}  # the last two are of its Lighthouse
 OTHERS |= {"resume", "config-path"}  # of detectron2 and lerobot
 OTHERS |= {"shm-size"}  # of Docker
+OTHERS |= {"namespace", "create-namespace", "set", "from-file", "go-opt"}  # of Helm, kubectl and protoc
 OTHERS |= {"container-image", "container-mounts", "container-workdir", "bind", "nv"}  # of pyxis and Apptainer
 OTHERS |= {"wandb-key", "local_rank", "local-rank"}  # of scripts
 OTHERS |= {"subprocesses", "pid"}  # of py-spy
