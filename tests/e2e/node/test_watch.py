@@ -86,3 +86,28 @@ def test_a_long_evaluation_is_no_hang(jobs: JobHarness) -> None:
     script = jobs.directory / "train.py"
     script.write_text(EVALUATES)
     assert jobs.run("a", "--hang-timeout=6", str(script)).ends() == 0
+
+
+COMPILES = """
+import torch
+class Descent(torch.optim.Optimizer):
+    @torch.no_grad()
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            parameter.sub_(parameter.grad)
+model, graphs = torch.nn.Linear(2, 1), []
+optimizer = Descent(model.parameters(), {})
+update = torch.compile(lambda: optimizer.step(), fullgraph=True, backend=lambda graph, _: graphs.append(graph) or graph)
+for step in range(4):
+    model(torch.ones(2)).sum().backward()
+    update()
+    optimizer.step()
+assert len(graphs) == 1
+"""
+
+
+@pytest.mark.slow
+def test_the_count_changes_no_compiled_step(jobs: JobHarness) -> None:
+    script = jobs.directory / "train.py"
+    script.write_text(COMPILES)
+    assert jobs.run("a", str(script)).ends() == 0
