@@ -9,10 +9,11 @@ from __future__ import annotations
 import atexit
 import itertools
 import os
+import sys
 import threading
 import time
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from types import FrameType
 from typing import NamedTuple
 
@@ -22,7 +23,6 @@ from rdzv.page.layout import Word
 
 IDLE_S = 1.0
 SAMPLE_S = 0.1
-GLANCES = 20  # for a model, in the time of one sample
 POLLING_PLACES = 2  # a loop that waits has a test and a sleep
 PLACES_MAX = 4096
 _OURS = os.path.dirname(os.path.dirname(__file__)) + os.sep
@@ -32,7 +32,6 @@ _WAITS = (
     *("/threading.py", "/queue.py", "/selectors.py", "/subprocess.py", "/multiprocessing/", "/concurrent/futures/"),
     *("/utils/data/dataloader.py", "/stateful_dataloader.py", "/distributed_c10d.py", "/c10d_logger.py", _OURS),
 )
-_MODELS = "/torch/nn/"
 _SAVERS = ("/torch/serialization.py", "/checkpoint/state_dict_saver.py", "/safetensors/torch.py")
 
 _training_thread = 0
@@ -60,18 +59,19 @@ class Trail:
         if self._last not in (None, place):
             self.moves += 1
         self._last = place
-        self._has_run_model = self._has_run_model or _runs_model(stack)
         if len(self._seen) < PLACES_MAX:
             self._seen.add(place)
 
+    def add_model_calls(self, count: int) -> None:
+        """Note calls that no sample has seen."""
+        self._has_run_model = self._has_run_model or count > 0
+        self.moves += count
+
     @property
     def new_places(self) -> int:
-        """The number of places after the first one. It is 0 if the thread only goes back and forth.
-
-        An evaluation that mostly waits for its data or its GPU does so too, but one of its places is in a model.
-        """
-        is_polling = len(self._seen) <= POLLING_PLACES and self.moves != 1 and not self._has_run_model
-        return 0 if is_polling else len(self._seen) - 1
+        """The number of places after the first one. It is 0 if the thread only goes back and forth."""
+        is_polling = len(self._seen) <= POLLING_PLACES and self.moves != 1
+        return max(self._has_run_model, 0 if is_polling else len(self._seen) - 1)
 
 
 def follow(words: memoryview[int]) -> None:
@@ -111,15 +111,13 @@ def _sample_pause(words: memoryview[int], number: int) -> None:
     for count in itertools.count():
         if words[Word.PAUSE] != number:
             return
-        wait_s = SAMPLE_S * (0.5 + count * own_time.GOLDEN % 1)
         try:
-            *glances, stack = _stacks(wait_s, GLANCES if words[Word.WATCHES_COUNT] else 1)
+            stack = own_time.read_stack(_training_thread, _line)
         except KeyError:
             return
-        # An evaluation may spend nearly all of its time in a wait, and a user's limit may leave only seconds to see
-        # more. Other glances are left out, because they would show a loop that polls as work.
-        for seen in (*filter(_runs_model, glances), stack):
-            trail.add(seen)
+        moves = trail.moves
+        trail.add(stack)
+        seems_still = count > 0 and trail.moves == moves
         words[Word.MOVES] = trail.moves
         words[Word.NEW_PLACES] = trail.new_places
         words[Word.PLACE] = _digest(stack)
@@ -127,17 +125,27 @@ def _sample_pause(words: memoryview[int], number: int) -> None:
         with _in_torch:
             words[Word.COLLECTIVES] = loaded_torch.count_collectives()
         words[Word.SAMPLED_PAUSE] = number
+        wait_s = SAMPLE_S * (0.5 + count * own_time.GOLDEN % 1)
+        if seems_still and words[Word.WATCHES_COUNT]:
+            trail.add_model_calls(_model_calls_within(wait_s))
+        else:
+            time.sleep(wait_s)
 
 
-def _stacks(within_s: float, count: int) -> Iterator[list[Line]]:
-    """Yield stacks of the training thread at even intervals. Raises KeyError if the thread has ended."""
-    for _ in range(count):
-        time.sleep(within_s / count)
-        yield own_time.read_stack(_training_thread, _line)
+def _model_calls_within(wait_s: float) -> int:
+    """Wait, and return how many modules of torch the training thread has called meanwhile.
 
-
-def _runs_model(stack: Sequence[Line]) -> bool:
-    return any(_MODELS in line.file for line in stack)
+    An evaluation may spend nearly all of its time in one wait, so that samples miss the rest. A process that has
+    compiled gets no hook, because that would make it compile again.
+    """
+    modules = sys.modules.get("torch.nn.modules.module")
+    if modules is None or loaded_torch.compiled_ns():
+        time.sleep(wait_s)
+        return 0
+    callers: list[int] = []
+    with modules.register_module_forward_pre_hook(lambda *_: callers.append(threading.get_ident())):
+        time.sleep(wait_s)
+    return callers.count(_training_thread)
 
 
 def _line(frame: FrameType) -> Line:

@@ -77,7 +77,7 @@ for step in range(8):
     until = time.monotonic() + (20 if step == 5 else 0)  # the length of the evaluation is the point
     while time.monotonic() < until:
         model(torch.ones(2))
-        time.sleep(0.005)
+        time.sleep(0.5)
 """
 
 
