@@ -39,6 +39,7 @@ COMMITS = {
     "0.7": "a17ba9b4",
     "0.8": "29626d0e",
     "0.9": "9451f126",
+    "0.10": "0ae3c244",
 }
 LAST = list(COMMITS)[-1]
 TRAININGS = HERE / "trainings.py"
@@ -47,6 +48,7 @@ FOLDER = b"@FOLDER@"
 # The kinds of requeued.py. Their job runs train.py in KIND/run, and has this RENDEZVOUSD_LINEAGE.
 REQUEUED = ("loop_before", "loop_tail", "loop_epoch", "loop_sharded", "point_sharded", "lightning_sharded")
 SINCE_0_9 = ("loop_stream", "loop_gap", "trainer_gap")  # further kinds of requeued.py
+SINCE_0_10 = ("folds_apart", "folds_shared")
 JOB = "released"
 LINEAGE = "@LINEAGE@"  # stands for `lineage_of` in JSON files and their names
 

@@ -40,6 +40,7 @@ from tests.releases import (
     LINEAGE,
     REQUEUED,
     SINCE_0_9,
+    SINCE_0_10,
     TRAININGS,
     arithmetic,
     assert_anonymous,
@@ -155,7 +156,9 @@ def train(mode, directory, kind):
     options = ("--standalone", "--nproc-per-node=2", "--rescue", "--max-restarts=1", "--start-method=exec")
     command = [sys.executable, "-m", "rdzv.run", *options, f"--no-retry-exit-codes={NO_SECOND_ROUND}"]
     if kind in KINDS:
-        return subprocess.run([*command, TRAININGS, mode, directory, kind], cwd=directory, check=False).returncode
+        with tempfile.TemporaryDirectory() as folder:  # a record has the command, which must not name this checkout
+            script = shutil.copy(TRAININGS, folder)
+            return subprocess.run([*command, script, mode, directory, kind], cwd=directory, check=False).returncode
     (run := directory / kind / "run").mkdir(parents=True, exist_ok=True)
     shutil.copy(HERE / "requeued.py", run / "train.py")
     env = os.environ | variables_of(kind, mode)
@@ -220,9 +223,9 @@ def main(version):
             (folder / "arithmetic.json").write_text(json.dumps(arithmetic()) + "\n")
         if not is_before(version, (0, 8)):
             chains.record(version)
-        if not is_before(version, (0, 9)):
-            for kind in SINCE_0_9:
-                record_training(version, kind)
+        later = {(0, 9): SINCE_0_9, (0, 10): SINCE_0_10}
+        for kind in (kind for since, kinds in later.items() if not is_before(version, since) for kind in kinds):
+            record_training(version, kind)
         (folder / "surface.txt").write_bytes(subprocess.check_output([sys.executable, HERE / "surface.py"]))
 
 

@@ -12,6 +12,8 @@ lightning_sharded  Lightning with FSDP2
 loop_stream        a shuffled stream that shares its generator with dropout, so that the snapshot needs side files
 loop_gap           rdzv.batches() with an interval, killed in step 31 of 36. Unsaved steps precede the snapshot too
 trainer_gap        the same with a Trainer of Transformers, which then has snapshots
+folds_apart        two loops that each save and load their best model, killed in step 7 of the second
+folds_shared       the same with one path for both
 """
 
 import copy
@@ -33,7 +35,7 @@ import rdzv
 KIND = os.environ["KIND"]
 EPOCHS = 3
 BATCHES = 12 if KIND.endswith("_gap") else 4
-KILLED_IN = {"loop_epoch": 9, "loop_gap": 31, "trainer_gap": 31}.get(KIND, 7)
+KILLED_IN = {"loop_epoch": 9, "loop_gap": 31, "trainer_gap": 31, "folds_apart": 19, "folds_shared": 19}.get(KIND, 7)
 POINT = "/tmp/rdzv-release-point"  # a snapshot has this path, so it must not move. Nothing stays there
 steps = []
 
@@ -108,6 +110,32 @@ def loop():
             state.step += 1
     counters = torch.tensor([state.step, state.seen, schedule.last_epoch])
     return model.state_dict() | average.state_dict(prefix="average.") | {"counters": counters}
+
+
+def fold(number):
+    model, loader = make_model(has_buffers=False), make_loader()
+    wrapped = nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.05 / (number + 1))
+    best = "best.pt" if KIND == "folds_shared" else f"best-{number}.pt"
+    state = rdzv.State(model=model, optimizer=optimizer)
+    for epoch in rdzv.epochs(state, range(EPOCHS)):
+        loader.sampler.set_epoch(epoch)
+        for i, rows in rdzv.batches(state, loader):
+            steps.append((number * EPOCHS + epoch) * BATCHES + i + 1)
+            optimizer.zero_grad()
+            loss_of(wrapped, rows).backward()
+            may_die()
+            optimizer.step()
+        if epoch == 0 and dist.get_rank() == 0:
+            torch.save(model.state_dict(prefix=f"fold{number}."), best)
+    dist.barrier()
+    found = torch.load(best)
+    dist.barrier()
+    return found
+
+
+def folds():
+    return fold(0) | fold(1)
 
 
 def point():
@@ -202,7 +230,8 @@ if __name__ == "__main__":
     if os.environ["RENDEZVOUSD_ROUND"] != "1":
         sys.exit(3)  # NO_SECOND_ROUND of trainings.py
     dist.init_process_group("gloo")
-    found = {"loop": loop, "point": point, "lightning": lightning, "trainer": trainer}[KIND.partition("_")[0]]()
+    drivers = {"loop": loop, "folds": folds, "point": point, "lightning": lightning, "trainer": trainer}
+    found = drivers[KIND.partition("_")[0]]()
     values = {name: getattr(it, "to_local", it.detach)().flatten().tolist() for name, it in found.items()}
     Path(f"../../{KIND}-{dist.get_rank()}.json").write_text(json.dumps({"steps": steps, "values": values}))
     dist.barrier()
