@@ -13,7 +13,7 @@ from typing import Final
 
 # Raise it with each incompatible change of the messages between workers under --rescue. Release 0.4 has 1, and does not
 # report it.
-RESCUE_WIRE: Final = 6
+RESCUE_WIRE: Final = 7
 # The first release whose nodes report that version, and whose daemon compares it and knows a job's trainings.
 REPORTS_WIRE: Final = (0, 5)
 # The first release whose daemon retries a refused update. An earlier one would end the job.

@@ -22,6 +22,8 @@ HEALED = "healed"
 WEIGHTS = "weights"
 SCALER = "scaler"
 RESUME_DIFFERS = "resume-differs"
+STEPS_ASIDE = "steps-aside"
+NEW_FOLDER = "new-folder"
 REPLICA = "replica"
 SLOW_RANK = "slow-rank"
 BAD_NODE = "bad-node"
@@ -38,7 +40,7 @@ STALL_OVER = "stall-over"
 KINDS = (
     *(NO_FIRST_STEP, NO_EXIT, LOADER, SHARED_MEMORY, CHECKPOINT, JOB_SIZE, SET_UP, RESUME_DIFFERS, AT_RISK),
     *(GRADIENTS, HEALED, WEIGHTS, SCALER, REPLICA, SLOW_RANK, BAD_NODE, NETWORK, NODES_DIFFER, LONG_PAUSE),
-    *(SILENCE, SILENCE_OVER, MEMORY_GROWTH, STALL, STALL_OVER),
+    *(SILENCE, SILENCE_OVER, MEMORY_GROWTH, STALL, STALL_OVER, STEPS_ASIDE, NEW_FOLDER),
 )
 BY_CHAOS = " (after a fault of --chaos)"  # the end of the text of a root cause
 ALERTS_MAX = 4  # in one message between a node and the daemon

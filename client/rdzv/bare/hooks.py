@@ -88,8 +88,8 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
 def call_start_hooks(wanted: Collection[str]) -> None:
     """They import modules, so a forked worker calls them only when it gets the preloaded ones."""
     for place, _, target in (it.partition("=") for it in wanted):
-        if place == "start":
-            _function(target)()
+        if place == "start" and (hook := _function_if_any(target)) is not None:
+            hook()
 
 
 def _add_to_modules(hooks: list[tuple[str, Hook]], preloaded: Callable[[str], ModuleType | None]) -> None:
@@ -104,6 +104,18 @@ def _add_to_modules(hooks: list[tuple[str, Hook]], preloaded: Callable[[str], Mo
 def _function(target: str) -> Any:
     module, _, name = target.partition(":")
     return getattr(importlib.import_module(module), name)
+
+
+def _function_if_any(target: str) -> Any:
+    """Return None if the workers' Python has an earlier release, which lacks the hook."""
+    try:
+        return _function(target)
+    except AttributeError:
+        return None
+    except ModuleNotFoundError as error:
+        if target.startswith(str(error.name)):
+            return None
+        raise
 
 
 def _call_if_imported(
@@ -156,11 +168,8 @@ def _wrap(path: str, target: str, module: ModuleType) -> None:
 
     @functools.wraps(stock)
     def wrapper(*args: Any, **named: Any) -> Any:
-        try:
-            hook = _function(target)
-        except AttributeError:  # the workers' Python has an earlier release
-            return stock(*args, **named)
-        return hook(stock, *args, **named)
+        hook = _function_if_any(target)
+        return stock(*args, **named) if hook is None else hook(stock, *args, **named)
 
     vars(wrapper)["rdzv_hook"] = True
     setattr(owner, name, wrapper)

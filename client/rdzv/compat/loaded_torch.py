@@ -87,3 +87,8 @@ def infers_shapes() -> bool:
     if (stage := sys.modules.get("torch.distributed.pipelining.stage")) is None:
         return False
     return any(frames.globals_of(it) is vars(stage) and "_inference" in frames.function_of(it) for it in frames.stack())
+
+
+def never_compile(function: Any) -> None:
+    """Keep torch.compile out of a function's frames. The wrapper of `torch.compiler.disable` is slower."""
+    getattr(sys.modules.get("torch._dynamo.eval_frame"), "skip_code", bool)(function.__code__)

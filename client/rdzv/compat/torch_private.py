@@ -445,13 +445,6 @@ def has_compiled_backward() -> bool:
     return bool(counters.get("compiled_autograd"))
 
 
-def never_compile(function: Any) -> None:
-    """Keep torch.compile out of a function's frames. The wrapper of `torch.compiler.disable` is slower."""
-    from torch._dynamo import eval_frame
-
-    getattr(eval_frame, "skip_code", bool)(function.__code__)
-
-
 def plugin_device_type() -> str:
     """Return the name that a plugin has given to its type of device, such as `npu`."""
     return str(torch._C._get_privateuse1_backend_name())

@@ -7,7 +7,7 @@
     watch.left_out()                   what has changed and is in no capture, or cannot be seen
 
 `DataState` does the same for a data set, `EpochTop` for the results of some lines that run again, `beginning` for the
-values that a capture is a difference from, and `SanityChanges` for assignments that precede it. `detached`, `attached`
+integers that no step changes, and `SanityChanges` for assignments that precede it. `detached`, `attached`
 and `unpacked` turn single values into data and back. Others import only the names below, and this package knows
 nothing of rescues.
 
@@ -16,7 +16,6 @@ watch.py         the calls
 graph.py         names all objects at the beginning, in a walk with the rules of visits.py
 reach.py         which kinds of object are followed, and which belong to the process, such as files and locks
 variables.py     the variables of running functions, as a root
-texts.py         the strings and paths of the whole script
 statics.py       state in classes and modules; uses.py finds the global objects that code reads
 setups.py        what a process sets up when it first needs it; flags.py shows which flags may guard that
 nodes.py         notices changes of a container or an object; sections.py chooses the nodes that a step looks at
@@ -35,7 +34,7 @@ row_probes.py    notices changes of large data in a loader's process
 sweep.py         spreads large comparisons over the steps, within the time of allowance.py
 data_state.py    the changes of a data set, its collator and its samplers, as bytes
 results.py       what the lines between `for epoch` and `for batch` have computed, with results_codec.py
-beginning.py     the numbers that the objects had before the first step
+beginning.py     the integers that the objects had before the first step
 assignments.py   the changes of Lightning's sanity check
 stored_members.py  reads a capture without its objects
 codec.py         saves a new value of each type, with tables.py for pandas; decoding.py makes it again
@@ -69,7 +68,6 @@ from rdzv.observer.reach import Members, Positioned, added_to, is_iterator
 from rdzv.observer.results import EpochTop
 from rdzv.observer.rows import digest_of, has_digest
 from rdzv.observer.stored_members import Elsewhere, StoredMembers
-from rdzv.observer.texts import Text, texts_of_script
 from rdzv.observer.variables import Arguments, Variables, outer_counters, place_in_script
 from rdzv.observer.visits import GraphPart
 from rdzv.observer.watch import LeftOut, Watch
@@ -78,6 +76,6 @@ __all__ = [  # noqa: RUF022  by subject
     "Watch", "GraphPart", "Restoring", "LeftOut", "Members", "Positioned", "Uncarried", "spelled", "policy",
     "DataState", "EpochTop", "beginning", "SanityChanges", "attached", "detached", "unpacked", "digest_of",
     "Variables", "Arguments", "outer_counters", "allowance", "has_digest", "OwnLoad", "OwnReading", "is_iterator",
-    "OVER_SEQUENCES", "is_count", "may_name_count", "added_to", "Text", "texts_of_script", "place_in_script",
+    "OVER_SEQUENCES", "is_count", "may_name_count", "added_to", "place_in_script",
     "StoredMembers", "Elsewhere",
 ]  # fmt: skip

@@ -108,11 +108,6 @@ TEXT_MAX = 256  # characters of a variable that is followed although no later li
 LAYER_DEPTH = 3  # of modules in modules, from which they are compared in turns and walked once
 KEYS_MAX = 64  # of a container, that may be the flags of set-ups
 
-# The search for the script's paths.
-TEXT_SEARCH = 20_000  # members in all
-SETTINGS_MAX = 512  # members of a container. A larger one has data
-PATH_MAX = 1024  # characters
-
 # The comparisons of a step. Their work is counted in comparisons of two references.
 SWEPT = 1 << 14  # members of long containers, of their items and of rarely checked nodes
 NODES_SLICE, KEYS_SLICE = 256, 1024  # nodes, and keys of a long dictionary, that are compared together

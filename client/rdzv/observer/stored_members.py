@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from rdzv.observer.codec import PROCESS_LOCAL
 from rdzv.observer.decoding import Decoder
-from rdzv.observer.nodes import ABSENT, ORDER
+from rdzv.observer.nodes import ABSENT, ALL, ORDER
 from rdzv.observer.sections import entries_and_table
 
 
@@ -41,6 +41,11 @@ class StoredMembers:
         decode = self._decoder.decode
         entries = (entry for entry in self._entries.get(name, ()) if entry[0] != ORDER)
         return {decode(key): decode(data) for key, data in entries if data not in (ABSENT, PROCESS_LOCAL)}
+
+    def keys_of(self, name: str) -> Container[Any]:
+        """Return the keys of a mapping whose members a restore assigns."""
+        keys = [key for key, _ in self._entries.get(name, ())]
+        return _AllElsewhere() if ALL in keys else keys
 
     def of_list(self, name: str) -> list[Any] | None:
         """Return None if it has not changed."""

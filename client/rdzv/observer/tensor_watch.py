@@ -151,12 +151,6 @@ class TensorWatch:
         found = ((name, it.readings) for name, it in self._idle.items() if name in self._weights)
         return {name: hash(tuple(it.first)) if it and it.are_whole else None for name, it in found}
 
-    def idle_checksums(self) -> dict[str, list[int | None]]:
-        """Return those of the slices of the tensors that are not carried, except for those that are one of many."""
-        found = {name: it.readings for name, it in self._idle.items() if it.readings and not it.is_rarely_checked}
-        self._begin([it for it in found if tensors.is_small(self.all[it])], lambda: True)
-        return {name: list(it.first) for name, it in found.items() if tensors.is_plain(self.all[name])}
-
     def unread(self) -> dict[str, float]:
         """Return the tensors that lack a part of their first reading, with the seconds of a whole comparison."""
         found = ((name, it.readings) for name, it in self._idle.items())

@@ -24,6 +24,7 @@ class Variables:
         found = [it for it in frames.stack() if it in callers or not is_foreign(frames.module_of(it))]
         self.frames = found[: 1 + max((at for at, it in enumerate(found) if it in callers), default=0)]
         self.values: dict[str, Any] = {}
+        self.live: set[str] = set()  # the keys of those that a later line could read, at any `read` so far
         self._places: dict[str, tuple[FrameType | dict[str, Any], str]] = {}
         self.read()
 
@@ -70,6 +71,8 @@ class Variables:
         for name, is_live in (dict.fromkeys(live, True) | {it: False for it in names if it not in live}).items():
             if not name.startswith(("__", "@", ".")):
                 self._places[key := prefix + name] = owner, name
+                if is_live:
+                    self.live.add(key)
                 if name in found and (is_live or _is_small(found[name])):
                     self.values[key] = found[name]
                 elif name not in found or _is_small(self.values.get(key)):

@@ -4,11 +4,15 @@ A *driver* decides when the state is read, and who resumes. A *store* keeps that
 parts below it, rdzv.storage, rdzv.observer and rdzv.state. rdzv.integrations has what is particular to a framework.
 
 drivers/          a trainer, our loop, or the script's own checkpoint
-run.py            what trainers and loops have in common: chooses the store, saves for a drain, and reacts to a resume
-                  that differs or to a value that exceeds the budget
+run.py            leads the steps of a trainer or a loop into a store; step_contents.py builds what is stored
+resume_check.py   reacts to a resume that differs
+resumption.py     the saved state that a training continues
+file_check.py     collects the facts about its files; script_files.py records them
+stepping_aside.py ends a worker that must not resume
+contract.py       decides that; pure
 new_settings.py   gives restored optimizers the settings of the script
 branching.py      begins a new training from the step of `--rescue-from`
-setups.py         takes over the output folders and the history of a saved step
+setups.py         takes over the history of a saved step
 gap.py            takes the hooks off for the steps that are only counted
 formats/          readers of what earlier releases have stored
 restore.py        puts the saved weights, optimizer and other values into the objects of a new round
@@ -25,7 +29,7 @@ guards/           NaN, replicas that differ, slow devices, failed collectives
 stores/           a survivor's own tensors, or slots in the launcher's memory
 check/            compares a repeated step with its record
 capture/          reads the state of a step
-process/          names files and timers that go wrong in the next process, and flushes logs
+process/          observes the script's files, flags and timers, and flushes its logs
 data/             lets the data go on where it was
 identity/         the fingerprints and the record of a training
 files/            the hidden folder, and reading and writing there

@@ -24,6 +24,7 @@ class Description:
     data: object = None  # a data set, a loader, or an object that has them
     samples: int | None = None  # a part of its name in release 0.4
     has_loaded_end: bool = False  # the script has no step left, so its weights are not those of a beginning
+    loaded_weights: Sequence[str] = ()  # of a loop: the keys of its present weights in `Index.saves`
     # Sets some settings and details back, if the script has only estimated its `max_steps` again.
     put_estimates: Callable[[Mapping[str, int]], None] | None = None
 

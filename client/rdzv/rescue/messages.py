@@ -87,6 +87,13 @@ class Unread(Message):
 
 
 @dataclass(frozen=True)
+class Diverged(Message):
+    """The script has moved its position to a checkpoint that is not finite. The worker waits to be stopped."""
+
+    why: str
+
+
+@dataclass(frozen=True)
 class Checked(Message):
     """The worker has compared its repeated steps with their records."""
 
@@ -267,6 +274,7 @@ _FORMS: dict[type[Message], _Form] = {
     NotResumed: _Form("not resumed", text="why"),
     Unfit: _Form("unfit", text="why"),
     Unread: _Form("unread", text="why"),
+    Diverged: _Form("diverged", text="why"),
     Checked: _Form("checked", number="extent", text="line"),
     Differs: _Form("differs", text="line"),
     Probed: _Form("probed"),

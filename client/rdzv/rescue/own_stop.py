@@ -8,6 +8,8 @@ out those lines.
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from rdzv import stopping
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue.process import signal_flags
@@ -18,22 +20,26 @@ PUT_OFF_CALLS = 32  # of `should_stop()` until a step is read. More are those of
 
 class OwnStop:
     def __init__(self) -> None:
-        self._flags: list[signal_flags.Flag] = []
+        self._handler: signal_flags.Handler | None = None
         self._due_at: int | None = None  # the last finished step when the stop was first due
         self._put_off_calls = 0
 
     def find_flags(self) -> None:
         with suppress(Exception):  # a handler may use any object
-            self._flags = signal_flags.find()
+            self._handler = signal_flags.Handler()
 
     def set_flags(self) -> list[str]:
         """Return the names that the handler has set since the training began."""
-        return [flag.name for flag in self._flags if flag.read()]
+        return [] if self._handler is None else self._handler.set_flags()
 
-    def clear_flags(self) -> None:
-        """Call this after a restore, which may have brought those of the last round's signal."""
-        for flag in self._flags:
-            if flag.read() and not stopping.is_prepared():
+    def clear_flags(self, signalled: Container[str] | None) -> None:
+        """Call this after a restore, which has brought those that a signal had set in the last round.
+
+        `signalled` is None for a step of an earlier release, which has not recorded them.
+        """
+        for flag in () if self._handler is None else self._handler.flags:
+            is_of_last_round = flag.name not in self.set_flags() and not stopping.is_prepared()
+            if flag.read() and is_of_last_round and (signalled is None or flag.name in signalled):
                 flag.clear()
 
     def may_be_why_it_leaves(self) -> bool:
@@ -63,4 +69,6 @@ class OwnStop:
         return self._put_off_calls <= PUT_OFF_CALLS
 
     def close(self) -> None:
-        self._flags = []
+        if self._handler is not None:
+            self._handler.close()
+            self._handler = None

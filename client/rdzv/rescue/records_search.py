@@ -118,6 +118,7 @@ def search(ranks: Exchange, outputs: Sequence[Path], used: Collection[Path], say
             else:
                 say(answer.doubt.line)
     _drop_originals(found)
+    found.by_stem = {stem: record for stem, record in found.by_stem.items() if not disk.is_left_aside(stem, record)}
     return found
 
 

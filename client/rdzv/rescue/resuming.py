@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import shlex
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -19,7 +20,7 @@ from typing import Any, NamedTuple, cast
 
 from rdzv.checkpoints import latest
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue import candidates, earlier_jobs, job, launcher_link, messages, records_search
+from rdzv.rescue import candidates, earlier_jobs, job, launcher_link, messages, records_search, stepping_aside
 from rdzv.rescue.check import records
 from rdzv.rescue.check.stale_steps import take_stale_value
 from rdzv.rescue.files import places
@@ -70,10 +71,11 @@ class Request:
     path: str | None  # a checkpoint
     asks_newest: bool
     advice: str  # how it would ask for the newest one
-    output: Path  # its folder
-    home: Path  # the folder beside which our files are: `output`, or one that contains it
-    old_name: str  # of this training in release 0.4
+    output: Path = Path()  # its folder
+    home: Path = Path()  # the folder beside which our files are: `output`, or one that contains it
+    old_name: str = ""  # of this training in release 0.4
     place: str = ""  # the folder of its checkpoints, if trainings with one output folder can have different ones
+    loaded_weights: Sequence[str] = ()  # see `Description`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,10 +90,12 @@ class Chosen:
     stale_value: str = ""  # a value whose first change the rescue may lack
     is_void: bool = False  # the script has gone back on purpose
     is_changed: bool = False  # the script or its settings, so an earlier job's records of steps prove nothing
+    is_alike: bool = False  # it has the settings and the data of its rescue
     estimates: Mapping[str, int] = field(default_factory=dict)  # see `Match`
     has_ended: bool = False  # the training had ended at that rescue, or in the unsaved steps after it
     has_later: bool = False  # its run has gone on to another training
     former_folders: tuple[str, ...] = ()  # see rdzv.storage.places.moves
+    former_output: str = ""  # of the round whose state it continues, if that was another folder
     later: Later = field(default_factory=Later)
     record: Mapping[str, Any] | None = None  # its `Index`
     search: Search | None = None  # of a sharded training; its snapshot stands for the rescue
@@ -113,7 +117,7 @@ class _Found:
     match: Match
     others: Sequence[Path] = ()  # the trainings of other jobs that `--rescue-from` would continue
     is_blind: bool = False  # see `Known`
-    has_lost_record: bool = False  # in this round or an earlier one, so it trains again before a later training
+    has_lost_record: bool = False  # so it trains again before a later training
 
 
 class _Told(NamedTuple):
@@ -281,6 +285,9 @@ class _Attempt:
         if found is not None and states is not None:
             found = replace(found, is_blind=found.is_blind or self._patience.is_blind)
             chosen = self._with_later(_announce(home.folder, self._request, found, states), found)
+            former = found.fields.get("identity", {}).get("output", found.identity.output)
+            if states.chosen is not None and former != found.identity.output:
+                chosen = replace(chosen, former_output=former)
             if found.stem is not None and found.match.estimates:
                 _explain_estimate(found)
                 chosen = replace(chosen, estimates=found.match.estimates)
@@ -304,7 +311,7 @@ class _Attempt:
         recorded = [stem for stem, fields in self._records.by_stem.items() if fields and stem not in _earlier.stems]
         kins = [self._records.kin_of(stem) for stem in recorded] if found.fields.get("has_ended") else []
         later = Later(keys=tuple(key_of(str(stem)) for stem in (*stems, *recorded)), has_begun=Kin.OWN in kins)
-        return replace(chosen, later=later, has_later=found.has_lost_record or any(kin.goes_on for kin in kins))
+        return replace(chosen, later=later, has_later=any(kin.goes_on for kin in kins))
 
 
 def _recognise(request: Request, identity: Identity, found: Records, launchers: Sequence[str]) -> _Found:
@@ -319,6 +326,7 @@ def _recognise(request: Request, identity: Identity, found: Records, launchers: 
     old = Folder(Path(os.path.realpath(request.output), HIDDEN, request.old_name))
     is_old = old.stem not in _earlier.stems and _has_files_of_release_0_4(old)
     asked = _asked(request, is_needed=bool(found.by_stem or is_old))
+    found.by_stem = {stem: it for stem, it in found.by_stem.items() if not _is_abandoned(stem, found, request, asked)}
     began_with = [found.away.folder(stem).read().get("identity", {}).get("weights") for stem in _earlier.trained]
     recorded = found.known(launchers)
     known = recognition.not_passed(identity, recorded, began_with)
@@ -329,9 +337,7 @@ def _recognise(request: Request, identity: Identity, found: Records, launchers: 
     new = _Found(identity=identity, asked=asked, fields={}, match=match, others=others, is_blind=bool(found.doubts))
     if match.is_same and match.known is not None:
         stem = Path(match.known.name)
-        fields = found.by_stem[stem]
-        is_lost = match.is_own and fields.get("has_lost_record", False) and not fields.get("has_ended")
-        return replace(new, stem=stem, fields=fields, is_blind=False, has_lost_record=is_lost)
+        return replace(new, stem=stem, fields=found.by_stem[stem], is_blind=False)
     if is_old:
         match = Match(known=None, is_same=True, is_own=recalling.kin_of(found.present, old.stem, old.read()).goes_on)
         return _Found(identity=identity, asked=asked, stem=old.stem, fields=old.read(), match=match)
@@ -359,6 +365,20 @@ def _is_deleted(stem: Path, found: Records, identity: Identity) -> bool:
                     f"--rescue-from={stem} would use it"
                 )
     return "is_deleted" in fields
+
+
+def _is_abandoned(stem: Path, found: Records, request: Request, asked: Asked) -> bool:
+    """Return whether a person has gone back to an older checkpoint of an earlier job's training, and say so."""
+    fields = found.by_stem[stem]
+    if found.kin_of(stem) not in (Kin.CONTINUED, Kin.OTHER) or fields.get("has_ended"):
+        return False
+    if "is_abandoned" not in fields and (newest := deletion.lost_newest(fields, asked, request.loaded_weights)):
+        fields |= write_now(found.away.folder(stem), fields, is_abandoned=True)  # the script will save that one again
+        launcher_link.not_resumed(
+            f"{stepping_aside.shown(newest)} is gone, so the job goes back to the older checkpoint that the script has "
+            f"chosen; --rescue-from={shlex.quote(stepping_aside.named(stem))} would use the rescue"
+        )
+    return "is_abandoned" in fields
 
 
 def _states(folder: Folder | None, found: _Found, snapshot: Resumed | None) -> _States | None:
@@ -427,6 +447,7 @@ def _announce(folder: Folder, request: Request, found: _Found, states: _States) 
         former_folders=tuple(found.fields.get(moves.FORMER, ())),
         is_exact=is_own or not found.match.difference,
         is_changed=bool(found.match.difference),
+        is_alike=recognition.is_alike(found.identity, found.match),
     )
 
 
@@ -443,7 +464,9 @@ def _first_record(
         launcher_link.send(messages.NotResumed("--rescue could not save this training, as the last round has printed"))
     goes_on = chosen is not None or any(saved.path == states.asked.path for saved in states.saved)
     kept = (
-        old.keys() - {"is_deleted", "is_refused", "is_local"} if goes_on else old.keys() & {"has_shards", "was_shared"}
+        old.keys() - {"is_deleted", "is_abandoned", "is_aside", "is_refused", "is_local"}
+        if goes_on
+        else old.keys() & {"has_shards", "was_shared"}
     )
     if chosen is None or not chosen.is_final:
         kept -= {"loaded", "results", "last_point", "last_step"}
@@ -467,8 +490,6 @@ def _first_record(
     )
     if recognition.has_twin(found.identity, _earlier.identities):
         new["has_twin"] = True
-    if found.has_lost_record:
-        new["has_lost_record"] = True
     if home.is_local:
         new["is_local"] = True
         if home.doubt is not None and "is_local" not in old:

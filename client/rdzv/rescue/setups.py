@@ -1,14 +1,12 @@
-"""What a saved step knows of its script's set-up. A resume takes it over before any object is followed."""
+"""What a saved step knows of its round beyond the script's objects. A resume takes it over before all else."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
-from rdzv.observer import Text, unpacked
-from rdzv.rescue import job
+from rdzv.observer import unpacked
 from rdzv.rescue.guards.reductions import Replication
-from rdzv.rescue.process import dated_folders, numbered_folders
 from rdzv.rescue.restore import ResumedStep
 from rdzv.rescue.saved_step import Stored
 from rdzv.rescue.stores.slots.faults import FaultHistory
@@ -16,33 +14,34 @@ from rdzv.rescue.stores.slots.faults import FaultHistory
 
 @dataclass(frozen=True, kw_only=True)
 class Setup:
-    """The set-up with which a round begins."""
+    """The set-up with which a round begins. The defaults are those of earlier releases."""
 
     replication: Replication = Replication.UNKNOWN  # of the saved step
     faults: FaultHistory = field(default_factory=FaultHistory)  # before this round
-    dated: Sequence[dated_folders.Dated] = ()
-    numbered: Sequence[numbered_folders.Made] = ()
+    has_files: bool = False  # the saved step has a record of the script's files, if it had written any
+    signalled: Sequence[str] | None = None  # the flags that the handler of SIGTERM had set. None: it is not known
+    batch: str = ""  # the place of a trainer's saved step in its data
 
-    def with_folders_of(self, texts: Sequence[Text]) -> Setup:
-        """Return this set-up with the output folders that the script names. Call this before the training."""
-        return replace(self, dated=dated_folders.read(texts), numbered=numbered_folders.read(texts))
+    @staticmethod
+    def of(saved: ResumedStep | None) -> Setup:
+        if saved is None or saved.row.setup is None:
+            return Setup()
+        stored = unpacked(saved.row.setup)
+        return Setup(
+            replication=Replication(stored["replication"]),
+            faults=FaultHistory(**stored["faults"]).resumed(),
+            has_files="signalled" in stored,
+            signalled=stored.get("signalled"),
+            batch=stored.get("batch", ""),
+        )
 
-    def stored(self, replication: Replication, trained_s: float, *, is_stop: bool) -> Stored:
+    def stored(
+        self, replication: Replication, trained_s: float, signalled: Sequence[str], batch: str, *, is_stop: bool
+    ) -> Stored:
         """Return `RankRow.setup` for a step that this round saves after `trained_s` of training."""
         return {
             "replication": replication.value,
             "faults": self.faults.after(trained_s, is_stop=is_stop)._asdict(),
-            "dated": self.dated,
-            "numbered": self.numbered,
+            "signalled": list(signalled),
+            "batch": batch,
         }
-
-
-def resume(saved: ResumedStep | None, texts: Sequence[Text]) -> Setup:
-    """Give the script's texts the output folders of a saved step, and return the rest of its set-up."""
-    if saved is None or saved.row.setup is None:
-        return Setup()
-    stored = unpacked(saved.row.setup)
-    may_be_typed = bool(job.present().adopted) and not saved.is_by_this_job
-    dated_folders.put_back(texts, stored["dated"], is_of_this_job=saved.is_by_this_job)
-    numbered_folders.put_back(texts, stored["numbered"], may_be_typed=may_be_typed)
-    return Setup(replication=Replication(stored["replication"]), faults=FaultHistory(**stored["faults"]).resumed())

@@ -18,7 +18,8 @@ from rendezvousd.core.model import Job, Round
 from rendezvousd.core.rules import bad_hosts, outages, resumes, typos
 from rendezvousd.core.streak import WHY_MAX, Position, RoundEnd, Streak
 
-EXCUSED = "this uses no restart, in case the resume has caused the error"
+FREE = "this uses no restart"
+EXCUSED = f"{FREE}, in case the resume has caused the error"
 
 
 class Trying(Struct, frozen=True, kw_only=True):
@@ -182,7 +183,7 @@ def _note(streak: Streak, end: RoundEnd, waiting: outages.Decision, *, tries_spa
     if waiting.was_try and waiting.outage is not None:
         which = "next try" if waiting.outage.is_open else "last try"
         return f"outage: {which} in {waiting.pause_s:.0f} s"
-    notes = [EXCUSED] if streak.was_free and end.is_failure else []
+    notes = [FREE if end.unfit else EXCUSED] if streak.was_free and end.is_failure else []
     if tries_spare:
         notes.append("trying a spare")
     return "; ".join(notes)

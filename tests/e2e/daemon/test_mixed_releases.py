@@ -119,7 +119,8 @@ def test_a_trainer_recognises_the_message_of_an_older_rank_0_without_the_daemon(
         ("0.4", "new"),
         slow("0.4", "old"),
         slow("0.9", "new"),
-        slow("0.9", "old"),
+        slow("0.10", "new"),
+        slow("0.10", "old"),
         *(slow(it, "new") for it in ("0.1", "0.2", "0.3")),
     ],
 )

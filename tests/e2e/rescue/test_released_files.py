@@ -8,6 +8,7 @@ import pytest
 
 from rdzv.node.launcher.events import hosts_file
 from rdzv.saved import listing
+from rendezvousd.common.releases import is_before
 from tests import needs
 from tests.e2e.harness import RDZVRUN
 from tests.releases import (
@@ -72,9 +73,24 @@ def test_a_requeued_job_resumes_from_the_files_of_a_release(jobs, version, kind)
 def test_a_requeued_job_resumes_a_snapshot_of_a_release_with_side_files_or_unsaved_steps(jobs, version, kind):
     unpack_training(version, kind, jobs.directory)
     assert list(jobs.directory.glob(f"{kind}/run/.rdzv-runs/*.json"))
-    assert kind != "loop_stream" or list(jobs.directory.rglob("*.side/draws-1-e1-"))
+    if kind == "loop_stream" and is_before(version, (0, 10)):
+        assert list(jobs.directory.rglob("*.side/draws-1-e1-"))
     step = {"loop_stream": 6, "loop_gap": 24, "trainer_gap": 25}[kind]
     assert f"resuming from the snapshot of step {step} " in requeue_as_released(jobs, version, kind)
+
+
+def test_folds_of_release_0_10_resume_without_a_check_of_their_files(jobs):
+    unpack_training("0.10", "folds_apart", jobs.directory)
+    assert "the script's files are not checked" in requeue_as_released(jobs, "0.10", "folds_apart")
+
+
+def test_those_that_have_shared_a_path_step_aside(jobs):
+    unpack_training("0.10", "folds_shared", jobs.directory)
+    run = jobs.directory / "folds_shared" / "run"
+    command = (str(RDZVRUN), "--standalone", "--nproc-per-node=2", "--rescue", "--no-retry-exit-codes=3", "train.py")
+    node = jobs.start("a", *command, env=variables_of("folds_shared", "resume"), directory=run)
+    node.ends()  # this script has no second round
+    assert node.printed("--rescue steps aside: the script has changed .*best.pt")
 
 
 @pytest.mark.slow

@@ -26,7 +26,6 @@ from omegaconf import OmegaConf
 import rdzv
 from rdzv.observer import codec, decoding, reach, statics, tables
 from rdzv.observer.variables import Variables
-from rdzv.rescue.drivers.loop.place import Loaded, LoopPlace, Repetition, is_later
 from rdzv.rescue.sharing import divide
 from rdzv.state import values
 from rdzv.state.changes import checksums
@@ -457,20 +456,3 @@ def test_the_ranks_of_a_node_copy_about_the_same_number_of_bytes():
     for key, rank in divide(sizes, [0, 1, 2]).items():
         loads[rank] += sizes[key]
     assert loads == {0: 9, 1: 9, 2: 9}
-
-
-@pytest.mark.parametrize(
-    ("step", "updates", "start", "wins"),
-    [
-        (None, 0, 0, False),
-        (8, 8, 1, False),
-        (11, 11, 2, False),
-        (11, 0, 0, True),
-        (16, 16, 2, True),
-        (None, 16, 0, True),
-        (None, 0, 2, True),
-    ],
-)
-def test_a_later_state_of_the_script_wins(step, updates, start, wins):
-    loaded, place = Loaded(step=step, updates=updates, start=start), LoopPlace(epoch_item=1, updates=10)
-    assert is_later(loaded, place, 10, Repetition(), has_epochs=True) == wins

@@ -6,7 +6,7 @@ import threading
 import time
 import weakref
 from collections import Counter, defaultdict
-from functools import partial
+from functools import partial, partialmethod
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,18 +19,20 @@ import rdzv
 from rdzv.observer.memory import SLICE_S
 from rdzv.observer.sweep import Sweep
 from rdzv.page.layout import BadNumbers, Word
-from rdzv.rescue import launcher_link, resuming, run
+from rdzv.rescue import launcher_link, resuming, resumption, run, script_files
 from rdzv.rescue.budget import meter
 from rdzv.rescue.check import records
 from rdzv.rescue.drivers.loop import calls, channel
 from rdzv.rescue.files import room
 from rdzv.rescue.guards import non_finite
+from rdzv.rescue.process import file_events, set_up
 from rdzv.rescue.stores.slots import bringing, pace, pressure
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.storage import keeping
-from rdzv.storage.places import slots
+from rdzv.storage.places import disk, nearby, slots
 from rdzv.storage.places.folder import Folder
 from rendezvousd.common.memory_file import memory_file
+from rendezvousd.common.verdicts import STEPPING_ASIDE
 
 BATCHES = 6
 
@@ -140,10 +142,13 @@ class Job:
             (run, "before_next", []),
             (calls, "_numbers", defaultdict(count)),
             (bringing, "indexes", {}),
-            (run, "_calls", Counter()),
+            (resumption, "_calls", Counter()),
+            (set_up, "of_process", set_up.SetUp()),
+            (script_files, "_changed_later", []),
             (resuming, "_earlier", resuming._Earlier()),
         ):
             self._monkeypatch.setattr(module, name, value)
+        set_up.watch()
 
     def said(self, *words):
         """Return the texts of these messages to the launcher, since the last failure."""
@@ -161,6 +166,22 @@ class Job:
         keeping.set_aside_on_disk(training, 0)
         Folder(Path(training)).drop()
         return str(end.value)
+
+    def steps_aside(self, run, script):
+        """Run a round that must not resume, and leave all trainings aside as the launcher would. Return the cause."""
+        with pytest.raises(SystemExit, match="must not resume"):
+            exec("run(script)", {"run": run, "script": script})
+        (why,) = self.said("unfit")
+        self.restart()
+        self.verdicts = []
+        for folder in nearby.trainings_near(Path.cwd()):
+            for slot in self.slots:
+                slot.erase()
+            keeping.set_aside_on_disk(str(folder.stem), 0)
+            disk.move_rescue_aside(folder)
+            disk.leave_aside(folder)
+        set_up.of_process.changed.clear()
+        return why.removeprefix(STEPPING_ASIDE)
 
     def fail(self, run, script):
         """Run a script until it breaks, and rescue it."""
@@ -185,6 +206,7 @@ class Job:
             patch.setattr(launcher_link, "is_open", lambda: False)
             run(plain := make())
         wanted = plain.result()
+        set_up.of_process.changed.clear()
         for it in (breaks_at, *later):
             self.fail(run, make(it))
         run(second := make())
@@ -225,6 +247,10 @@ def _use_steady_clock(monkeypatch):
         monkeypatch.setattr(meter, limit, 100)
 
 
+def _with_event(opener, stock, *args):
+    file_events.save(stock, opener, *args)
+
+
 @pytest.fixture
 def job(worker, monkeypatch, caplog):
     monkeypatch.chdir(worker.path.parent)
@@ -233,12 +259,15 @@ def job(worker, monkeypatch, caplog):
     monkeypatch.setattr(launcher_link, "end_worker", sys.exit)
     threads = torch.get_num_threads()
     torch.set_num_threads(1)  # beside other tests, more take ten times as long
+    opener = torch.serialization._open_zipfile_writer_file  # the launcher's hook
+    monkeypatch.setattr(opener, "__init__", partialmethod(_with_event, opener.__init__))
     made = Job(worker.messages, monkeypatch, caplog)
     made.restart()
     opened = list(made.slots)
     yield made
     torch.set_num_threads(threads)
     made.restart()
+    file_events.stop()
     pressure.stop()
     for thread in threading._enumerate():
         if thread.name == "rdzv-shard-write":

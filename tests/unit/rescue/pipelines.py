@@ -3,7 +3,7 @@
 import queue
 import random
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
@@ -204,7 +204,7 @@ class Pipeline:
         outer = [(), (), (Wrapper,), (Wrapper, Wrapper)]
         if kind in (DataLoader, PassingLoader):
             outer += [(Prefetcher,), (Prefetcher, Wrapper)]
-        return cls(
+        drawn = cls(
             source=dice.choice(SOURCES),
             kind=kind,
             wrappers=dice.choice(outer),
@@ -213,6 +213,10 @@ class Pipeline:
             resumes=dice.random() < 0.6,
             kills=tuple(sorted(dice.sample(range(2, STEPS), 2))),
         )
+        if not drawn.resumes or drawn.loop == "endless":  # that loop adds its checkpoint's step, which then wins
+            return replace(drawn, resumes=False)
+        past_checkpoints = range(SAVES - 1, STEPS, SAVES)  # so the snapshot is further
+        return replace(drawn, kills=tuple(sorted(dice.sample(past_checkpoints, 2))))
 
     def make_loader(self, start):
         rows = Rows(self.noise)

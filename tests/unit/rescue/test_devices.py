@@ -7,9 +7,8 @@ import torch
 import torch.distributed as dist
 
 import rdzv
-from rdzv.rescue.check.left_out import LeftOutValues
 from rdzv.rescue.guards.unseen_updates import UNSEEN
-from rdzv.rescue.run import Run
+from rdzv.rescue.resume_check import ResumeCheck
 from rdzv.rescue.saved_step import RankRow
 from rdzv.state import exchange, generators
 from tests.unit.rescue.loop_job import BATCHES, Script
@@ -62,9 +61,9 @@ def test_the_random_state_of_a_device_is_read_once_the_script_uses_it(monkeypatc
 def test_a_random_state_that_a_plugin_does_not_offer_is_named(monkeypatch, caplog):
     monkeypatch.setattr(torch, "hpu", SimpleNamespace(is_available=lambda: True), raising=False)
     weights = [SimpleNamespace(device=torch.device(kind)) for kind in ("cpu", "hpu")]
-    run = SimpleNamespace(model=SimpleNamespace(parameters=lambda: weights), left_out=LeftOutValues())
-    Run._name_unread_generators(run)
-    run.left_out.print_new([RankRow(left_out=run.left_out.stored()).stored()])
+    check = ResumeCheck(None, None, is_loop=True)
+    check.name_unread_generators(SimpleNamespace(parameters=lambda: weights))
+    check.left_out.print_new([RankRow(left_out=check.left_out.stored()).stored()])
     assert "rdzv: the random state of hpu (torch cannot read it) is not carried" in caplog.text
 
 

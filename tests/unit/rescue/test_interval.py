@@ -38,7 +38,7 @@ def test_a_resume_is_exact_and_checked_and_has_what_only_unsaved_steps_have_chan
 
 
 @pytest.mark.parametrize(("place", "step"), [("saved", 14), ("begin", 19)])
-def test_a_loop_is_exact_after_a_checkpoint_that_has_only_weights(job, caplog, tmp_path, place, step):
+def test_a_loop_goes_on_as_under_torchrun_after_its_later_weights(job, caplog, tmp_path, place, step):
     def save(script):
         if script.state.step == 19 and launcher_link.is_open():
             torch.save(script.model.state_dict(), tmp_path / "weights.pt")
@@ -49,8 +49,12 @@ def test_a_loop_is_exact_after_a_checkpoint_that_has_only_weights(job, caplog, t
             script.model.load_state_dict(torch.load(tmp_path / "weights.pt"))
         loop(script, save)
 
-    job.resume(train, (place, 19 if place == "saved" else 22))
+    job.fail(train, Script((place, 19 if place == "saved" else 22)))
+    loaded = torch.load(tmp_path / "weights.pt")
+    job.fail(train, second := Script(("begin", 0)))
     assert resumed_steps(caplog) == [step]
+    assert "at least as far, so the rescue is not used after all" in caplog.text
+    torch.testing.assert_close(second.model.state_dict(), loaded, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize(
@@ -129,7 +133,7 @@ def test_a_tracer_that_writes_a_file_does_not_see_the_check_of_the_weights(tmp_p
     assert (tmp_path / "cache").read_text() == "code"
 
 
-def test_a_loop_is_exact_after_weights_and_a_step_that_torch_has_not_saved(job, caplog, tmp_path):
+def test_a_later_checkpoint_that_torch_has_not_saved_wins_by_its_range(job, tmp_path):
     path = tmp_path / "weights"
 
     def train(script):
@@ -140,8 +144,9 @@ def test_a_loop_is_exact_after_weights_and_a_step_that_torch_has_not_saved(job, 
             if index == 8 and launcher_link.is_open():
                 path.write_bytes(pickle.dumps(script.model.state_dict()))
 
-    job.resume(train, ("begin", 12))
-    assert resumed_steps(caplog) == [4]
+    job.fail(train, Script(("begin", 12)))
+    train(second := Script())
+    assert second.state.step == 20 - 9
 
 
 def test_a_stop_that_reaches_no_boundary_names_the_snapshot_that_stays(job, caplog, monkeypatch):

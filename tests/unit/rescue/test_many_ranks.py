@@ -196,7 +196,7 @@ def test_a_new_peer_gets_the_rows_that_are_still_in_use(monkeypatch):
 def test_a_long_document_stays_with_its_rank(monkeypatch):
     monkeypatch.setattr("rdzv.rescue.budget.meter.present", None)
     run = Run(None)
-    run._size = 64
+    run.contents.size = 64
     position = {"tokens": random.Random(0).choices(range(32_000), k=1_000_000)}
     sent = run._row(RankRow(position=position), True, position_bytes=len(values.encode(position)))
     assert len(values.encode(sent)) < 1000

@@ -3,8 +3,6 @@
 import importlib
 import sys
 from functools import partial
-from itertools import count
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -12,9 +10,7 @@ import torch
 
 import rdzv
 from rdzv.compat import frames
-from rdzv.observer import texts_of_script
 from rdzv.observer.nodes import Node
-from rdzv.rescue.process import dated_folders
 from rdzv.rescue.restore import ResumedStep
 from tests.unit.rescue.gaps import each_driver, lightning, loop, resumed_steps, trainer
 from tests.unit.rescue.loop_job import Script
@@ -142,63 +138,6 @@ def test_the_trial_after_a_skipped_one_of_about_its_length_starts_afresh(job, ca
 
 
 @each_driver
-def test_a_script_goes_on_in_its_first_dated_folder(job, caplog, train):
-    seconds = count(10)
-
-    def keep_newest(script):
-        if script.state.step % 10 == 0:
-            while script.model.names:
-                (script.model.folder / script.model.names.pop()).unlink()
-            script.model.names.append(f"{script.state.step}.pt")
-            (script.model.folder / script.model.names[0]).touch()
-
-    def main(script):
-        folder = f"runs/2030-01-02_03-04-{next(seconds)}"
-        script.model.folder = Path(folder)
-        script.model.folder.mkdir(parents=True)
-        script.model.names = []
-        train(script, keep_newest)
-        Path(folder, "final").touch()
-
-    job.fail(main, Script(("begin", 17)))
-    job.fail(main, Script(("begin", 29)))
-    main(Script())
-    assert sorted(map(str, Path("runs").glob("*/*"))) == [
-        f"runs/2030-01-02_03-04-10/{name}" for name in ("40.pt", "final")
-    ]
-    assert "goes on in its earlier folder runs/2030-01-02_03-04-10, and not in" in caplog.text
-
-
-@pytest.mark.usefixtures("job")
-@pytest.mark.parametrize(
-    ("made", "old", "new", "is_of_this_job", "is_put_back"),
-    [
-        ("run-1893553445", "run-1893553445/best.pt", "run-1893553499/best.pt", False, True),
-        ("runs/net_20300102-030405", "20300102-030405", "20300102-030459", True, True),
-        ("2030-01-02/23-59-59", "2030-01-02/23-59-59", "2030-01-03/00-00-09", True, True),
-        ("run-2030-01-02", "run-2030-01-02", "run-2030-01-03", True, True),
-        ("run-2030-01-02", "run-2030-01-02", "run-2030-01-03", False, False),
-        ("run-1893553445", "run-1893553445", "run-1893550000", True, False),  # an argument
-        ("a/run-1893553445", "a/run-1893553445", "copy/run-1893553499", False, False),
-        ("elsewhere", "run-1893553445", "run-1893553499", True, False),
-        ("step-000100", "step-000100", "step-000200", True, False),
-    ],
-)
-def test_only_a_folder_that_the_script_names_by_the_clock_is_put_back(
-    monkeypatch, made, old, new, is_of_this_job, is_put_back
-):
-    monkeypatch.setattr(sys, "argv", ["train.py", "--out=run-1893550000"])
-    monkeypatch.delenv("PYTEST_CURRENT_TEST")
-    Path(made).mkdir(parents=True)
-    wanted = (old if is_put_back else new).encode()
-    settings = SimpleNamespace(target=old)
-    saved = [dated for dated in dated_folders.read(texts_of_script()) if dated[0] == "target"]
-    settings.target = new
-    dated_folders.put_back(texts_of_script(), saved, is_of_this_job=is_of_this_job)
-    assert settings.target.encode() == wanted
-
-
-@each_driver
 def test_a_bug_of_the_restore_is_named_as_ours_and_sets_the_rescue_aside(job, monkeypatch, train):
     job.fail(train, Script(("begin", 6)))
     monkeypatch.setattr(Node, "_put_order", None)
@@ -236,4 +175,4 @@ def test_a_later_job_keeps_its_options_when_it_loads_the_checkpoint_of_the_saved
     job.fail(train, Script(("backward", 3)))
     monkeypatch.setattr(ResumedStep, "is_of_this_job", False)
     train(last := Script())
-    assert last.state.step == 3
+    assert last.state.step == 0, "it has not trained"

@@ -382,6 +382,7 @@ class LightningAdapter:
         fit_loop = self._trainer.fit_loop
         if self.run.resumed is not None:
             fit_loop.load_state_dict(LightningPosition.of(self.run.resumed.position).before_step["loop"])
+            _count_begun_epoch(fit_loop)
             if not self._makes_loaders:
                 self._load_loader_states()
             warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before the epoch ended")
@@ -716,6 +717,14 @@ class LightningAdapter:
         if self.run.files.has_saved_end:
             self.run.files.restore_end()
         self.run.files.keep_end({}, loaded=None)
+
+
+def _count_begun_epoch(fit_loop: Any) -> None:
+    """A saved step is inside an epoch. Lightning tells that from its counts of begun epochs, but leaves these one short
+    after its own resume from the last batch of an epoch. It would then begin the saved epoch again."""
+    for counts in (fit_loop.epoch_progress.total, fit_loop.epoch_progress.current):
+        counts.ready = counts.started = counts.processed + 1
+    fit_loop.restarting = True
 
 
 def _loaders_of(loop: Any) -> list[Any]:

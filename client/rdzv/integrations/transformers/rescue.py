@@ -416,7 +416,8 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
 
     def _after_update(self, hooks: Callable[..., Any], args: Any, state: Any, *more: Any, **named: Any) -> Any:
         """The update has ended before any callback hears of it."""
-        optimizer, saved = self._trainer.optimizer, self.run.resumed
+        optimizer = self._trainer.optimizer
+        saved = self.run.resumption.step
         if saved is not None and self.run.hooks.is_replaying:  # after an overflow of fp16 the schedule makes no step
             optimizer._is_overflow = saved.shared["was_skipped"]
         self._was_skipped = bool(getattr(optimizer, "step_was_skipped", False))

@@ -115,6 +115,7 @@ class DropRescue(Struct, frozen=True):
 
     training: str
     with_record: bool = False  # so the training begins as a new one, at the checkpoint that its script chooses
+    is_for_good: bool = False  # the same, and neither this job nor a requeue takes the rescue back
 
 
 class TakeBackRescue(Struct, frozen=True):

@@ -30,6 +30,7 @@ from rendezvousd.common.model import (
     RescueState,
     WorkerGroupPhase,
 )
+from rendezvousd.common.verdicts import STEPPING_ASIDE
 
 ANSWER_S = 10.0  # a worker first finishes the update that it is in
 HUNG_ANSWER_S = 2.0  # these have been idle for long, so only a halted one is silent
@@ -294,12 +295,22 @@ def _finish(agent: Agent, text: str, *, saved: bool = False) -> tuple[Agent, lis
 
 def set_aside(agent: Agent, why: str, *, with_record: bool) -> tuple[Agent, list[Order]]:
     """Take the rescues from which the last workers have resumed out of use. `with_record`: as in DropRescue."""
+    if why.startswith(STEPPING_ASIDE):
+        return _step_aside(agent, why)
     trainings = agent.rescue.resumed
     trials = replace(agent.trials, saved=agent.trials.saved - trainings, dropped=agent.trials.dropped | trainings)
     text = f"the rescue is set aside, because {why}"
     orders: list[Order] = [LogLine(Topic.WARN, f"{text}; the job goes back to its last checkpoint")]
     orders += [DropRescue(training, with_record=with_record) for training in sorted(trainings)]
     return replace(agent, trials=trials, rescue=replace(agent.rescue, set_aside=text)), orders
+
+
+def _step_aside(agent: Agent, why: str) -> tuple[Agent, list[Order]]:
+    """Take all trainings of the job out of use. A worker's alert has had the line; see rdzv.rescue.contract."""
+    trainings = agent.rescue.resumed.union(agent.trainings)
+    trials = replace(agent.trials, saved=frozenset(), dropped=agent.trials.dropped | trainings)
+    orders: list[Order] = [DropRescue(training, is_for_good=True) for training in sorted(trainings)]
+    return replace(agent, trials=trials, rescue=replace(agent.rescue, set_aside=why)), orders
 
 
 def begin_round(agent: Agent) -> Agent:

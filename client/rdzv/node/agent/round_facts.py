@@ -41,6 +41,7 @@ from rendezvousd.common.backports import assert_never
 from rendezvousd.common.exit_codes import BAD_NUMBERS
 from rendezvousd.common.model import (
     ALONE,
+    DIVERGED,
     HOPELESS,
     NO_PROGRESS,
     NOT_FINITE,
@@ -53,7 +54,7 @@ from rendezvousd.common.model import (
 )
 from rendezvousd.common.releases import MIXED_RELEASES
 from rendezvousd.common.text import cut, exception_at, headline
-from rendezvousd.common.verdicts import error_of
+from rendezvousd.common.verdicts import STEPPING_ASIDE, error_of
 from rendezvousd.common.vitals import RefusedUpdate
 
 FAILURES_MAX = 8  # a node with 64 workers need not report 64 times what the first failures show
@@ -106,7 +107,9 @@ def apply(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, now: float) 
 
 
 def _rescue_news(agent: Agent, group: WorkerGroup, fact: RescueNews, now: float) -> Step:
-    kind = {RescueWord.PROBED: PROBED, RescueWord.UNREAD: WENT_BACK}.get(fact.word)
+    kind = {RescueWord.PROBED: PROBED, RescueWord.UNREAD: WENT_BACK, RescueWord.DIVERGED: DIVERGED}.get(fact.word)
+    if fact.word is RescueWord.UNFIT and fact.text.startswith(STEPPING_ASIDE) and agent.config.on_step_loss == "fail":
+        kind = WENT_BACK
     if kind is None:
         return rescue.apply(agent, fact, now)
     if group.stop_at is not None or group.terminated:
@@ -271,7 +274,7 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
         return replace(worker_group, late_error=error_of(fact.text)) if has_raised else worker_group
     verdict = worker_group.verdict
     is_same_error = verdict.error == error_of(fact.text, fact.exit_code, fact.signal)
-    is_expected = is_same_error and (verdict.is_try or worker_group.is_probe)
+    is_expected = bool(agent.rescue.unfit) or (is_same_error and (verdict.is_try or worker_group.is_probe))
     kind = PRELOAD if not is_expected and agent.learned_imports.may_have_caused(fact) else fact.kind
     failure = Failure(
         rank=worker_group.assignment.first_rank + fact.local_rank,

@@ -69,6 +69,8 @@ class Config(Struct, frozen=True, kw_only=True):
     snapshot_nodes: int = 0  # the only number that can load the snapshot of an earlier job; 0: any
     on_step_loss: str = "warn"  # "fail": the job ends
     rescue: bool = False
+    rescue_from: str = ""  # a path
+    rescue_from_bucket: str = ""
     lineage: str = ""  # see Work in rendezvous.proto
     continues: bool = False  # the same
     earlier_trainings: tuple[str, ...] = ()  # of its lineage. A round may form after the first report, which has them

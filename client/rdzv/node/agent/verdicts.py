@@ -8,22 +8,33 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rdzv.node.agent import messages, old_resumes, rescue
+from rdzv.node.agent.facts import LeaveRequested
 from rdzv.node.agent.model import Assignment, Cause, DesiredState, Failure, WorkerGroup
 from rdzv.node.agent.orders import LogLine, Order, TakeBackRescue, Topic
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.resumes import may_follow_from_resume
-from rendezvousd.common.verdicts import HANG, Resume, Verdict, error_of
+from rendezvousd.common.verdicts import HANG, STEPPING_ASIDE, Resume, Verdict, error_of
 
 
 def received(agent: Agent, desired: DesiredState) -> Agent:
     """Return the agent with the newest verdict of its job. A daemon that has just taken over may lack it."""
     is_other_job = bool(desired.job_uid) and desired.job_uid != agent.watermark.job_uid
     if is_other_job or desired.work.verdict.round > agent.verdict.round:
-        return replace(agent, verdict=desired.work.verdict)
+        return _refusing_to_step_aside(replace(agent, verdict=desired.work.verdict))
     memo = desired.work.verdict.memo  # the daemon of a large job omits one that the node has
     if desired.work.verdict.round == agent.verdict.round and memo and memo != agent.verdict.memo:
         return replace(agent, verdict=replace(agent.verdict, memo=memo))  # a host's standing
     return agent
+
+
+def _refusing_to_step_aside(agent: Agent) -> Agent:
+    """A job that was started for a named rescue does not train without it."""
+    verdict = agent.verdict
+    is_named = agent.config.rescue_from or agent.config.rescue_from_bucket
+    if not (is_named and verdict.round == 1 and verdict.why.startswith(STEPPING_ASIDE)):
+        return agent
+    reason = f"cannot continue the rescue of --rescue-from: {verdict.why.removeprefix(STEPPING_ASIDE)}"
+    return replace(agent, leaving=agent.leaving or LeaveRequested(signal=0, reason=reason, refused=True))
 
 
 def before(agent: Agent, seat: Assignment) -> Verdict:
@@ -84,7 +95,7 @@ def is_announced(agent: Agent, seat: Assignment) -> bool:
 def _may_be_free(agent: Agent, group: WorkerGroup, failure: Failure | None) -> bool:
     if failure is not None and not may_follow_from_resume(failure.kind, failure.signal):
         return False
-    if group.verdict.is_try or group.is_probe:
+    if group.verdict.is_try or group.is_probe or agent.rescue.unfit:
         return True
     error = HANG if failure is None else error_of(failure.text, failure.exit_code, failure.signal)
     return bool(agent.rescue.resumed) and (group.verdict.is_suspected or error != group.verdict.error)

@@ -17,6 +17,7 @@ from rendezvousd.common.vitals import (
     ALERT_BYTES,
     ALERTS_MAX,
     HEALED,
+    NEW_FOLDER,
     RESUME_DIFFERS,
     SILENCE_OVER,
     STALL_OVER,
@@ -72,7 +73,9 @@ def reservation(agent: Agent) -> str:
     """Return what must follow the words "job succeeded". Empty: nothing."""
     last = agent.watermark.round
     found = (it for it in agent.alerts_printed if it.kind == RESUME_DIFFERS or (it.kind, it.round) == (WEIGHTS, last))
-    return next((f", but {it.text}" for it in found), "")
+    folders = [it for it in agent.alerts_printed if it.kind == NEW_FOLDER]
+    texts = [it.text for it in (*list(found)[:1], *folders[-1:])]
+    return f", but {'; '.join(texts)}" if texts else ""
 
 
 def retried_step(agent: Agent) -> int:

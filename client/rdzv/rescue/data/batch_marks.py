@@ -86,6 +86,12 @@ def is_sample_of(sample: list[Any], batch: Any) -> bool:
     return are_equal(sample, sample_of(batch))
 
 
+def has_other_tensors(sample: list[Any], batch: Any) -> bool:
+    """Texts and numbers do not count, because they may be times or temporary paths."""
+    saved, present = ([leaf for leaf in leaves if isinstance(leaf, Tensor)] for leaves in (sample, sample_of(batch)))
+    return not are_equal(saved, present)
+
+
 def are_equal(sample: list[Any], other: list[Any]) -> bool:
     return bytes_of(sample) == bytes_of(other)
 

@@ -211,6 +211,16 @@ class Iterators:
         """Record the batch that a pass has just returned. Two iterators with the same key are not checked."""
         self.next_marks[key] = None if key in self.next_marks else tuple(present.last[-1].mark)
 
+    def forget_resume(self) -> None:
+        """The script's checkpoint counts instead, before any iterator has been moved."""
+        self.resumes = False
+        self.resume = Resume()
+        for iterator in self._all:
+            iterator._pass.is_replayed = False
+            if iterator._draws is not None:
+                iterator._draws.begin_epoch(self.epoch, is_replayed=False)
+                iterator._draws.record_next()
+
     def settle(self) -> None:
         """Call this after each restore; see `WayBack.settle`."""
         for iterator in list(self._all):

@@ -1,6 +1,7 @@
 """The data that a rank needs beside a saved step, and that seldom changes or only grows. Each shard gets it.
 
-begin           the script's values when the training began, compressed
+begin           the script's integers when a loop without epochs began, compressed
+files           those that the training has written; see rdzv.rescue.process.written_files
 eNUMBER-SERIES  what one epoch or pass has drawn or computed. The last two of a series stay
 """
 
@@ -15,6 +16,7 @@ from typing import NamedTuple
 from rdzv.storage.places.folder import Folder
 
 BEGIN = "begin"
+FILES = "files"
 
 
 class Content(NamedTuple):
@@ -43,7 +45,7 @@ class Attachments:
         self._numbers: dict[str, int] = {}  # the present one of each series
 
     def changing_bytes(self) -> int:
-        return sum(content.length for name, content in self.data.copy().items() if name != BEGIN)
+        return sum(content.length for name, content in self.data.copy().items() if name not in (BEGIN, FILES))
 
     def contents(self) -> dict[str, bytes]:
         return {name: content.since(0) for name, content in self.data.copy().items()}

@@ -1,8 +1,7 @@
-"""Copy files of the script between two trainings, within the free room and without a wait for a hung file server."""
+"""Copy files of the script, within the free room and without a wait for a hung file server."""
 
 from __future__ import annotations
 
-import os
 import shutil
 import threading
 import time
@@ -11,7 +10,7 @@ from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 
-from rdzv.compat.swallowed import log_swallowed, suppress
+from rdzv.compat.swallowed import suppress
 from rdzv.state import exchange, meanwhile
 from rdzv.state.errors import Refused, Unreachable
 from rdzv.storage.core.retention import room_needed
@@ -58,17 +57,16 @@ class Copier:
             raise Unreachable(place.HANGS)
         result.result()
 
-    def copy(self, source: Path, target: Path, *, may_link: bool) -> None:
+    def copy(self, source: Path, target: Path) -> None:
         """Give `target` the content and the time of a file. Call this inside `run`. Raises OSError and Refused."""
-        publish(target, partial(self._write, source, may_link=may_link))
+        publish(target, partial(self._write, source))
 
-    def _write(self, source: Path, target: Path, *, may_link: bool) -> None:
-        if not may_link or not _link(source, target):
-            with source.open("rb") as old, target.open("wb") as new:
-                while chunk := old.read(CHUNK_BYTES):
-                    new.write(chunk)
-                    self._note_progress()
-            shutil.copystat(source, target)
+    def _write(self, source: Path, target: Path) -> None:
+        with source.open("rb") as old, target.open("wb") as new:
+            while chunk := old.read(CHUNK_BYTES):
+                new.write(chunk)
+                self._note_progress()
+        shutil.copystat(source, target)
         self._note_progress()
 
     def _note_progress(self) -> None:
@@ -79,12 +77,3 @@ class Copier:
 
     def _hangs(self) -> bool:
         return time.monotonic() - self._moved_at > place.PROBE_S
-
-
-def _link(source: Path, target: Path) -> bool:
-    try:
-        os.link(source, target)
-    except OSError:  # a link needs one file system
-        log_swallowed()
-        return False
-    return True

@@ -16,14 +16,14 @@ import torch
 from rdzv.compat import audit, frames, library_private
 from rdzv.rescue import launcher_link
 from rdzv.rescue.guards import last_weights, late_checks
-from rdzv.rescue.process import repeated_files
+from rdzv.rescue.process import file_calls, repeated_files
 from rdzv.rescue.torch_hooks import AllThreadHooks
 from rdzv.state import finite, tensors
 from rendezvousd.common.vitals import GRADIENTS
 
 STEPS_MAX, SECONDS_MAX = 1000, 600.0  # with spoiled weights
 _NO_CHECKPOINTS = ("rdzv", "importlib", library_private.IMPORTER, "multiprocessing", "tempfile")  # their writes
-_HOOKS = (__name__, AllThreadHooks.__module__, repeated_files.__name__)
+_HOOKS = (__name__, AllThreadHooks.__module__, file_calls.__name__, repeated_files.__name__, "rdzv.rescue.script_files")
 
 
 class Divergence:

@@ -18,7 +18,7 @@ from typing import Any, Protocol
 import torch
 from torch.nn import Module
 
-from rdzv.compat import audit, torch_private
+from rdzv.compat import audit, loaded_torch, torch_private
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue.torch_hooks import AllThreadHooks
 from rdzv.state import finite
@@ -45,7 +45,7 @@ class LateChecks:
         self._thread = os.getpid(), threading.get_ident()
         self._audit = self._before_event  # it must outlive a call in which the hook becomes idle
         self._before_write = torch.compiler.disable(self._settle_here)
-        torch_private.never_compile(self._before_event)
+        loaded_torch.never_compile(self._before_event)
         stack.callback(self._close)
         stack.callback(atexit.unregister, atexit.register(stack.close))  # rescue points have no end
 

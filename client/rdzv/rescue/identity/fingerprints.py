@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import argparse
+import dataclasses
 import hashlib
 import re
 import sys
@@ -9,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from enum import Enum
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -37,6 +40,18 @@ def digest(value: Any) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:12]
 
 
+def members_of(value: Any) -> Any:
+    """Return the members of a mapping, a dataclass, a named tuple or a namespace. None: it is none of these."""
+    kind = type(value)
+    if issubclass(kind, Mapping):
+        return value
+    if issubclass(kind, argparse.Namespace | SimpleNamespace):
+        return vars(value)
+    if dataclasses.is_dataclass(kind) and not issubclass(kind, Module):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(kind)}
+    return value._asdict() if issubclass(kind, tuple) and hasattr(kind, "_asdict") else None
+
+
 def settings_of(found: Mapping[Any, Any], prefix: str = "") -> dict[str, str]:
     """Return the numbers, flags and members of enumerations. A text may be a path or the name of a run."""
     settings: dict[str, str] = {}
@@ -46,9 +61,9 @@ def settings_of(found: Mapping[Any, Any], prefix: str = "") -> dict[str, str]:
         value: Any = None
         with suppress(Exception):  # a configuration resolves its values when they are read, and some may be missing
             value = found[name]
-        if isinstance(value, Mapping) and prefix.count(".") < DEPTH:
+        if (members := members_of(value)) is not None and prefix.count(".") < DEPTH:
             with suppress(Exception):  # it may be any mapping of the script
-                settings |= settings_of(value, f"{prefix}{name}.")
+                settings |= settings_of(members, f"{prefix}{name}.")
         elif isinstance(value, Enum):
             settings[prefix + name] = str(value.value)
         elif _is_number(value) or (
@@ -65,8 +80,8 @@ def texts_of(found: Mapping[Any, Any], depth: int = DEPTH) -> dict[str, str]:
     for name in list(found)[:SETTINGS_MAX]:
         if isinstance(name, str) and not _OF_PROCESS.search(name.lower()) and not _OF_PLACE.search(name.lower()):
             with suppress(Exception):  # as in `settings_of`
-                if isinstance(value := found[name], Mapping) and depth:
-                    texts |= {f"{name}.{key}": it for key, it in texts_of(value, depth - 1).items()}
+                if (members := members_of(value := found[name])) is not None and depth:
+                    texts |= {f"{name}.{key}": it for key, it in texts_of(members, depth - 1).items()}
                 elif type(value) is str and not value.startswith("/"):
                     texts[name] = digest(value)
     return texts

@@ -1,17 +1,18 @@
-"""Name or repair what belongs to one process and goes wrong in the next.
+"""Observe what belongs to one process or to the disk, and would go wrong in the next process.
 
-watch.py        when to look, and the lines, each once in a job
-open_files.py   flushes the files that the script keeps open, and finds those that it has emptied
-sources.py      the source code of the script's running functions
-headers.py      finds files that the script empties at its start, and opens again for each row
-timers.py       finds readings of a monotonic clock on which the script's decisions depend
-parameters.py   finds parameters that a step has replaced
-dated_folders.py, numbered_folders.py  give a resumed script its first output folder
-age.py          whether a file has changed since the start of this process
-file_calls.py   the functions with which a script changes or loads a file
+file_events.py     what the script does with files outside of its steps
+set_up.py          collects that, from the start of the process
+file_calls.py      the functions with which it changes a file in a training
+written_files.py   the files that a training has written
+new_folder.py      copies those into the output folder of a restart
 repeated_files.py  lets a repeated step remove or create a file again
-later_files.py  keeps the files of two trainings apart
-signal_flags.py finds the flags of its handler of SIGTERM, which a resume clears
+signal_flags.py    the flags that the script's handler of SIGTERM sets, which a resume clears
+watch.py           when to look at the following, and the lines, each once in a job
+open_files.py      flushes the files that the script keeps open, and finds those that it has emptied
+headers.py         finds files that the script empties at its start, and opens again for each row
+timers.py          finds readings of a monotonic clock on which the script's decisions depend
+parameters.py      finds parameters that a step has replaced
+sources.py         the source code of the script's running functions
 
 It may import rdzv.rescue.files and all parts below that.
 """

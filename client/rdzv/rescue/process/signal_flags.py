@@ -5,10 +5,11 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import partial, wraps
 from typing import Any, NamedTuple
 
 from rdzv.compat import bytecode, signals
+from rdzv.compat.swallowed import suppress
 from rdzv.page import sigterm
 
 
@@ -16,6 +17,38 @@ class Flag(NamedTuple):
     name: str
     read: Callable[[], object]
     clear: Callable[[], object]
+
+
+class Handler:
+    """Wraps the script's handler until `close`, to see which flags a signal sets. Other code may set them too."""
+
+    def __init__(self) -> None:
+        self.flags = find()
+        self._signalled: set[str] = set()  # the names of flags
+        self._own = signals.handler_of(signal.SIGTERM)
+        self._wrapper: object = None
+        if self.flags and callable(self._own):
+            self._wrapper = wraps(self._own)(partial(self._handle, self._own))
+            with suppress(ValueError):  # only the main thread can set a handler
+                signal.signal(signal.SIGTERM, self._wrapper)
+
+    def set_flags(self) -> list[str]:
+        """Return the names of those that a signal has set. All count if the script has set its handler again."""
+        is_seen = bool(self.flags) and signals.handler_of(signal.SIGTERM) is self._wrapper
+        return [flag.name for flag in self.flags if flag.read() and (flag.name in self._signalled or not is_seen)]
+
+    def close(self) -> None:
+        if self.flags and signals.handler_of(signal.SIGTERM) is self._wrapper:
+            with suppress(ValueError):
+                signal.signal(signal.SIGTERM, self._own)  # type: ignore[arg-type]
+        self.flags = []
+
+    def _handle(self, own: Callable[..., object], *args: object) -> None:
+        unset = [flag for flag in self.flags if not flag.read()]
+        try:
+            own(*args)
+        finally:
+            self._signalled.update(flag.name for flag in unset if flag.read())
 
 
 def find() -> list[Flag]:

@@ -78,7 +78,7 @@ class ProcessWatch:
                 if size > self._sizes.setdefault(path, size):
                     self._settled.add(path)
                     if not self._files.is_of_library(path):
-                        self._print_once(EMPTIED.format(path))
+                        print_once(self._folder, EMPTIED.format(path))
 
     def _name_timers(self, graph: Watch) -> None:
         running = tuple(dict.fromkeys(map(frames.file_of, sources.running())))
@@ -96,23 +96,26 @@ class ProcessWatch:
                 name = key.rpartition(".")[2]  # the key of an outer variable begins with its function
                 if name in by_module[module] and name not in self._settled:
                     self._settled.add(name)
-                    self._print_once(CLOCK.format(spelled(f"{node.name}.{key}")))
+                    print_once(self._folder, CLOCK.format(spelled(f"{node.name}.{key}")))
 
-    def _print_once(self, line: str) -> None:
-        posting.beside(partial(self._print_if_first, line))
 
-    def _print_if_first(self, line: str) -> None:
-        """The first worker that makes a marker prints the line. Lines that differ only in a number, such as a rank or
-        a date, count as one."""
-        kind = os.environ[worker.JOB_UID] + re.sub(r"\d+", "", line)
-        marker = self._folder.file(f".named-{zlib.crc32(os.fsencode(kind)):08x}")
-        try:
-            marker.touch(0o600, exist_ok=False)
-        except FileExistsError:
-            log_swallowed()
-            return
-        except OSError:
-            log_swallowed()
-            launcher_link.say_once(line)
-        else:
-            launcher_link.log.warning("rdzv: %s", line)
+def print_once(folder: Folder, line: str) -> None:
+    """Print a line about a training once in a job, from any rank."""
+    posting.beside(partial(_print_if_first, folder, line))
+
+
+def _print_if_first(folder: Folder, line: str) -> None:
+    """The first worker that makes a marker prints the line. Lines that differ only in a number, such as a rank or a
+    date, count as one."""
+    kind = os.environ[worker.JOB_UID] + re.sub(r"\d+", "", line)
+    marker = folder.file(f".named-{zlib.crc32(os.fsencode(kind)):08x}")
+    try:
+        marker.touch(0o600, exist_ok=False)
+    except FileExistsError:
+        log_swallowed()
+        return
+    except OSError:
+        log_swallowed()
+        launcher_link.say_once(line)
+    else:
+        launcher_link.log.warning("rdzv: %s", line)

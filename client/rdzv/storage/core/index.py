@@ -25,9 +25,10 @@ class Index(TypedDict, total=False):
     used_ns: int  # see `Known` for these three
     is_blind: bool
     has_twin: bool
-    has_lost_record: bool  # it trains again, although the job has got beyond it
-    births: dict[str, str]  # see rdzv.rescue.identity.deletion for these two
+    births: dict[str, str]  # see rdzv.rescue.identity.deletion for these three
     is_deleted: bool
+    is_abandoned: bool  # a person has gone back to an older checkpoint, so only `--rescue-from` takes its steps
+    is_aside: bool  # `--rescue` has stepped aside, so no round takes its steps
     at_begin: dict[str, Any]  # fingerprints of the frozen weights and of the optimizer
     given: Any  # the first settings of its optimizers; see rdzv.rescue.new_settings
     length: Any  # the end of a loop's range
@@ -46,6 +47,7 @@ class Index(TypedDict, total=False):
     best: list[Any] | None  # the path, the step and the proof of its best model
     begun: list[list[Any]]  # the paths and steps of the last saves that it has begun
     saves: dict[str, int]  # the steps at which a loop's script has saved, by the fingerprint of its weights
+    saved_files: dict[str, int]  # the steps of the newest files of those saves, by their paths
     taken: dict[str, Any]  # the items that it had taken from each of its iterators, by the step of a save
 
     has_ended: bool

@@ -115,6 +115,13 @@ def recognise(new: Identity, records: Sequence[Known], *, asks_newest: bool) -> 
     return _furthest_of([match for match in rivals if _known_of(match).identity.order == best.known.identity.order])
 
 
+def is_alike(new: Identity, match: Match) -> bool:
+    """Return whether a training has the settings and the data of the one that it continues."""
+    return (
+        match.known is not None and not match.difference and not _differing(new.details, match.known.identity.details)
+    )
+
+
 def has_twin(new: Identity, earlier: Sequence[Identity]) -> bool:
     """Return whether one of the earlier trainings of this process would pass for the new one in a later round."""
     known = Known(name="", identity=new, is_of_this_job=True, is_of_this_submission=True)

@@ -7,9 +7,10 @@ is taken back without moving a file. That of a rescue point is the script's own 
 from __future__ import annotations
 
 import shutil
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue.job import ASIDE
@@ -124,6 +125,21 @@ def move_rescue_aside(folder: Folder) -> Path | None:
     if (record := aside.read()) and record == folder.read():
         _move_side_files(folder, aside)
     return moved
+
+
+def leave_aside(folder: Folder) -> None:
+    """Let no round recognise a training again, after its steps were moved aside. Raises OSError.
+
+    The record gets no round and no token, so no late errand of a worker replaces it.
+    """
+    if (record := folder.read()) and not record.get("is_aside"):
+        rounds, _ = record.get("revision", (0, 0))
+        folder.put(".json", record | {"is_aside": True, "revision": [rounds + 1, 0], "round": "", "token": ""})
+
+
+def is_left_aside(stem: Path, record: Mapping[str, Any]) -> bool:
+    """Return whether this record has the mark of `leave_aside`. A person may still name the copy in NAME.aside."""
+    return bool(record.get("is_aside")) and stem.parent.suffix != ASIDE
 
 
 def _move_side_files(folder: Folder, aside: Folder) -> None:

@@ -21,7 +21,7 @@ NAME.draws-*  see rdzv.rescue.formats.v09_side_files
 NAME.steps-*  the records of the steps after NAME.pt, with which a later job checks its resume
 NAME.saving-* the file that a rank is saving; see rdzv.rescue.files.torn_saves
 NAME.done-*   see rdzv.rescue.process.repeated_files
-NAME.later*   see rdzv.rescue.process.later_files
+NAME.later    see rdzv.rescue.script_files. Release 0.10 has also made NAME.later-*
 NAME.named-*  a line that the job has printed; see rdzv.rescue.process.watch
 NAME.torn     such a file was removed, and the script has not saved since
 NAME.*.tmp    a rescue that is being written

@@ -77,14 +77,6 @@ def test_an_iterator_goes_on_at_its_item_through_several_failures(job, caplog, s
     assert lines(caplog) == []
 
 
-@pytest.mark.deep
-@pytest.mark.parametrize("has_epochs", mostly_slow([True, False]))
-@pytest.mark.parametrize("source", mostly_slow(["schedule", "stages", "loader", "endless loader", "arrays"]))
-def test_the_checkpoint_may_be_of_the_step_of_the_rescue(job, caplog, source, has_epochs):
-    job.resume(partial(train, make=SOURCES[source], has_epochs=has_epochs), ("backward", 8), later=[("backward", 10)])
-    assert lines(caplog) == []
-
-
 @pytest.mark.parametrize("source", ["schedule", "batches from a start"])
 def test_a_rescue_that_the_iterator_has_passed_is_not_used(job, source):
     run = partial(train, make=lambda start: SOURCES[source](start + 3 * bool(start)), has_epochs=False)

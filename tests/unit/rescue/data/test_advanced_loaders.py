@@ -90,8 +90,8 @@ def train(script, source="next", kind="shuffled", loop="steps"):  # noqa: C901  
 
 @pytest.fixture
 def resumes(job, caplog):
-    def resumes(steps, place="backward", **options):
-        first, *later = ((place, it) for it in steps)
+    def resumes(steps, **options):
+        first, *later = (("backward", it) for it in steps)
         job.resume(partial(train, **options), first, later=later)
         assert lines(caplog) == []
 
@@ -102,20 +102,14 @@ def resumes(job, caplog):
 @pytest.mark.deep
 @pytest.mark.parametrize("kind", mostly_slow(LOADERS))
 def test_the_loader_gets_its_order_and_its_processes_back(resumes, kind):
-    resumes([8, 10, 12, 13, 19], kind=kind)
+    resumes([9, 10, 13, 14, 19], kind=kind)
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("loop", ["steps", slow("epochs"), "iterable"])
+@pytest.mark.parametrize("loop", ["steps", slow("epochs")])
 @pytest.mark.parametrize("source", mostly_slow([it for it in SOURCES if it != "ahead"], every=4))
 def test_the_script_may_skip_in_several_ways(resumes, source, loop):
     resumes([9, 11, 14, 19], source=source, loop=loop)
-
-
-@pytest.mark.deep
-@pytest.mark.parametrize("source", ["next", "islice"])
-def test_the_checkpoint_may_be_a_step_ahead(resumes, source):
-    resumes([8, 12], "saved", source=source)
 
 
 @pytest.mark.deep
@@ -123,28 +117,18 @@ def test_a_wrapper_may_read_a_batch_ahead(resumes):
     resumes([9, 11, 14, 19], source="ahead")
 
 
-def test_a_rescue_is_not_used_if_the_iterator_cannot_go_back(job):
-    run = partial(train, source="ahead")
-    job.fail(run, Script(("saved", 8)))
-    with pytest.raises(RuntimeError, match="The next round goes on without it"):
-        run(Script())
-
-
-def test_an_iterable_that_is_read_on_is_checked(job):
-    def without_batch_4(loader):
-        yield from (batch for batch in loader if batch[0, 0] != 32 or not Path("skips").exists())
-
-    def run(script, start=0):
-        if start:
-            script.model.load_state_dict(torch.load("last.pt"))
-        batches = advanced(without_batch_4(iter(DataLoader(torch.arange(96.0).view(-1, 4), 2))), start)
-        for index, batch in rdzv.batches(script.state, batches):
-            script.learn(batch)
-            script.trained.append(index)
-            if start + index == 1:
-                torch.save(script.model.state_dict(), "last.pt")
-
-    job.fail(run, Script(("backward", 8)))
-    Path("skips").touch()
-    job.goes_back(partial(run, start=2), second := Script(), "restored by reading on")
-    assert second.trained == []
+@pytest.mark.parametrize(
+    ("loop", "breaks_at", "why"),
+    [
+        ("steps", ("saved", 8), "at least as far"),
+        ("steps", ("backward", 8), "at least as far"),
+        ("epochs", ("backward", 8), "at least as far"),
+        ("iterable", ("backward", 10), "may move its loop by `start`"),
+    ],
+)
+def test_a_checkpoint_that_wins_is_followed_by_each_later_step(job, caplog, loop, breaks_at, why):
+    run = partial(train, loop=loop)
+    job.fail(run, Script(breaks_at))
+    run(second := Script())
+    assert second.state.step == STEPS - 8
+    assert why in caplog.text

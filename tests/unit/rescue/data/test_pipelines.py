@@ -25,6 +25,7 @@ def compare(job, monkeypatch, caplog):
         with monkeypatch.context() as patch:
             patch.setattr(launcher_link, "is_open", lambda: False)
             pipeline.train(plain := Script())
+        job.restart()
         wanted = plain.trained[:]
         first = 0
         for kill in (*pipeline.kills, STEPS):
@@ -37,7 +38,7 @@ def compare(job, monkeypatch, caplog):
             first = kill
         assert script.result()[0] == plain.result()[0], pipeline
         assert not job.said("differs"), pipeline
-        assert [line for line in lines(caplog) if "the resume takes `start` from" not in line] == [], pipeline
+        assert lines(caplog) == [], pipeline
 
     return compare
 

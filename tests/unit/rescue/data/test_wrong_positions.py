@@ -235,11 +235,12 @@ def test_the_script_keeps_the_restart_count_of_its_round(job, monkeypatch):
     assert second.trained == [1, 1]
 
 
-def test_a_deadline_stays_and_the_integers_that_go_back_are_named(job, caplog):
+@pytest.mark.parametrize(("start", "repeated"), [(0, 2), (2, 6)])
+def test_a_loaded_start_lets_the_checkpoint_win_and_a_deadline_does_not(job, caplog, start, repeated):
     now = int(time.time())
 
     def run(script, start=0, deadline=now):
-        if start:
+        if not script.breaks_at:
             script.model.load_state_dict(torch.load("last.pt"))
         for index, batch in rdzv.batches(script.state, script.loader):
             script.learn(batch)
@@ -248,9 +249,9 @@ def test_a_deadline_stays_and_the_integers_that_go_back_are_named(job, caplog):
                 torch.save(script.model.state_dict(), "last.pt")
 
     job.fail(run, Script(KILL))
-    run(second := Script(), start=2, deadline=now + 60)
-    assert second.trained == [(0, now + 60)] * 2
-    assert "the resume takes `start` from there" in caplog.text
+    run(second := Script(), start=start, deadline=now + 60)
+    assert second.trained == [(start, now + 60)] * repeated
+    assert ("may move its loop by `start`" in caplog.text) == bool(start)
 
 
 def test_a_later_job_names_a_start_that_the_indexes_include(job, monkeypatch, caplog):
@@ -266,7 +267,7 @@ def test_a_later_job_names_a_start_that_the_indexes_include(job, monkeypatch, ca
     monkeypatch.setenv(worker.JOB_UID, "second")
     monkeypatch.setenv(worker.RESCUE_JOB, json.dumps({"adopted": ["job"]}))
     run(Script(), start=2)
-    assert "If the script adds `start` to it" in caplog.text
+    assert "may move its loop by `start`" in caplog.text
 
 
 def test_a_later_checkpoint_does_not_bring_back_the_numbers_of_another_size(job):

@@ -106,6 +106,7 @@ class ActiveRescues:
         self._has_begun = False  # the present workers have come to a training
         self.verdict = Verdict()  # about the round before that of the present or next workers
         self._has_aside = False  # as in the newest verdict
+        self._left_aside: set[str] = set()  # the trainings from before the job has stepped aside
         self._tasks: aio.TaskGroup | None = None
         self._stop: stop.PlannedStop | None = None
         self._error_text = ""  # of the workers that have failed in the last round
@@ -343,13 +344,18 @@ class ActiveRescues:
 
     async def drop(self, order: orders.DropRescue) -> None:
         folder = _folder(order.training)
+        if order.is_for_good:
+            self._left_aside.add(order.training)
         await self._moving.forget(order.training)
         if self._group_rank < RECORDERS:
             await self._moving.bucket.drop(order.training)
-        if aside := await self._slots.drop(order.training):
+        if (aside := await self._slots.drop(order.training)) and not order.is_for_good:
             self._warn(f"the snapshots are now in {aside.parent}, until the job has succeeded")
         try:
-            if moved := await run_blocking(partial(disk.move_rescue_aside, folder), within_s=FILES_S):
+            moved = await run_blocking(partial(disk.move_rescue_aside, folder), within_s=FILES_S)
+            if order.is_for_good:
+                await run_blocking(partial(disk.leave_aside, folder), within_s=FILES_S)
+            elif moved:
                 self._warn(f"the last rescue is now {moved}, until the job has succeeded")
             if order.with_record:
                 await run_blocking(partial(folder.file(".json").unlink, missing_ok=True), within_s=FILES_S)
@@ -359,6 +365,8 @@ class ActiveRescues:
     async def take_back(self) -> None:
 
         def take(folder: Folder) -> str:
+            if disk.is_left_aside(folder.stem, folder.read()):
+                return ""
             if disk.has_further_aside(folder):
                 return str(disk.aside_of(folder).stem)
             folder.undo_drop()
@@ -505,7 +513,8 @@ class ActiveRescues:
             self._warn(f"cannot record that this training has finished: {_problem(error)}; give --rescue-dir")
 
     async def _leave_aside_to_requeue(self) -> None:
-        await self._moving.bucket.take_back(self._trainings.known() if self._group_rank < RECORDERS else ())
+        trainings = [training for training in self._trainings.known() if training not in self._left_aside]
+        await self._moving.bucket.take_back(trainings if self._group_rank < RECORDERS else ())
         await self.take_back()
         if self._options.lineage and self._group_rank < RECORDERS:
             self._recorded = self._trainings.of_job

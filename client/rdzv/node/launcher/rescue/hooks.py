@@ -5,6 +5,9 @@ from rdzv.bare.wire import RESCUE_SOCKET
 _SIGNALS_OF_LIGHTNING = "trainer.connectors.signal_connector:_SignalConnector.register_signal_handlers"
 RESCUE_HOOKS = (
     f"socket={RESCUE_SOCKET}",
+    "start=rdzv.rescue.process.set_up:watch",
+    "torch.serialization:_open_zipfile_writer_file.__init__=rdzv.rescue.process.file_events:save",
+    "safetensors.torch:save_file=rdzv.rescue.process.file_events:save",
     "before=rdzv.rescue.first_update:note_first_update",
     "step=rdzv.rescue.launcher_link:note_optimizer_step",
     "end=rdzv.rescue.launcher_link:script_ends",

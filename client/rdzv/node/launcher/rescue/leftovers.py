@@ -39,7 +39,7 @@ def describe(trainings: Sequence[str], *, is_job_over: bool = True, has_hint: bo
     hint = partial(messages.how_to_continue, is_job_over=is_job_over, is_local=bool(last.read().get("is_local")))
     if has_hint and last.has_own_state():
         lines[0] += f"; {hint(str(last.stem))}"
-    if has_hint and disk.has_further_aside(last):
+    if has_hint and disk.has_further_aside(last) and not disk.is_left_aside(last.stem, last.read()):
         lines.append(f"step {disk.furthest_step(last)} is set aside; {hint(str(disk.aside_of(last).stem))}")
     return list(map(one_line, lines))
 

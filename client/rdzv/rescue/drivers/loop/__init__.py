@@ -5,6 +5,8 @@ begins there. No step is replayed, and none makes a collective of ours in the sc
 
 calls.py         the two iterators: which training they belong to, and which wrappers around them are refused
 loop.py          the epochs and passes of one training, and its boundaries
+scopes.py        the script's variables at an epoch and at a pass; iterations.py follows its iterators
+epoch_items.py   describes the item of an epoch
 resumer.py       brings a loop back to a saved boundary; v05_resumer.py does so for a rescue of release 0.5
 run.py           captures each boundary, and reads it beside the next step; boundary.py has these records
 agreement.py     copies it by the plan, and votes on it, without a wait for another rank
@@ -12,8 +14,8 @@ channel.py       the process groups of those votes; side_thread.py is their thre
 steps.py         notices forward passes and updates, and keeps the order of DDP's buckets
 declared.py      finds the models and optimizers of the `rdzv.State`, and refuses those that cannot be rescued
 place.py         where a boundary is, and whether the script has loaded a later state; pure
-loaders.py       notices that it has cut its data there
-own_stop.py    saves the last step if the script stops by itself
+own_checkpoint.py collects the facts for that; loaders.py notices that the script has cut its data
+own_stop.py      saves the last step if the script stops by itself
 exits.py         whether a step is finished where the script stops by itself
 position.py      the records with which a rank gets back to a boundary
 script_saves.py  the script's own `torch.save`: records its checkpoints, and skips one during a resume

@@ -19,6 +19,7 @@ from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Description
 from rdzv.rescue.drivers.loop.declared import DeclaredTraining
 from rdzv.rescue.drivers.loop.loop import ResumableLoop
+from rdzv.rescue.drivers.loop.script_saves import weight_keys
 from rdzv.rescue.drivers.script_checkpoint.driver import all_ranks_come
 from rdzv.rescue.identity import fingerprints
 from rdzv.rescue.run import outermost
@@ -67,7 +68,7 @@ def _epochs(state: DeclaredValues, iterable: Iterable[Any], caller: FrameType) -
         for number, item in _from_epoch(loop, iterable):
             if loop.run.is_armed:
                 with loop.declared.on_device():
-                    loop.begin_epoch(number, item if type(item) is int else None)
+                    loop.begin_epoch(number, item)
             elif loop.steps.is_open:
                 loop.unfollow()
                 loop.end_pass(loop.present)
@@ -99,6 +100,7 @@ def _batches(
             present = loop.begin_pass(iterable, caller)
         is_checked = exchange.rank() > 0 or loop.place.passes > 0 or present.index > 0
         steps = loop.steps.count
+        shift = loop.shift
         try:
             while True:
                 if not is_checked and loop.steps.count > steps:
@@ -106,7 +108,7 @@ def _batches(
                     loop.run.problem = loop.run.problem or find_counter()
                 if (found := loop.fetch(present)) is None:
                     return
-                yield found
+                yield (found[0] - shift, found[1]) if shift else found
         finally:
             with loop.declared.on_device():
                 loop.end_pass(present)
@@ -139,20 +141,21 @@ def _from_epoch(loop: ResumableLoop, iterable: Iterable[Any]) -> Iterator[tuple[
     items = iter(iterable)
     if loop.resumer is None:
         return enumerate(items)
-    number = loop.resumer.place.epoch
-    wanted = loop.resumer.place.epoch_item
-    if wanted is None:
-        return enumerate(islice(items, number, None), number)
-    if (numbers := loop.numbers) is not None and numbers.start > wanted:
-        return enumerate(chain(range(wanted, numbers.start, numbers.step), items), number)
-    skipped = []
-    for item in items:
-        if item == wanted:
-            return enumerate(chain([item], items), number)
-        skipped.append(item)
-        if len(skipped) > number and (numbers is None or wanted not in numbers):
-            break
-    return enumerate(chain(skipped, items), number + 1)
+    place = loop.resumer.place
+    if loop.numbers is not None and place.epoch_item is not None:
+        return enumerate(_from_item(items, loop.numbers, place.epoch_item, loop), place.epoch)
+    first = list(islice(items, 1))
+    if not loop.resumes_after(first):
+        return enumerate(chain(first, items))
+    return enumerate(islice(chain(first, items), place.epoch, None), place.epoch)
+
+
+def _from_item(items: Iterator[int], numbers: range, wanted: int, loop: ResumableLoop) -> Iterator[int]:
+    """A range without that number has no such epoch, as after a person has lowered its end."""
+    if wanted in numbers:
+        return islice(items, numbers.index(wanted), None)
+    loop.pass_over()
+    return items
 
 
 def _choose(state: DeclaredValues, iterable: object, caller: FrameType) -> ResumableLoop | None:
@@ -185,6 +188,7 @@ def _describe(declared: DeclaredTraining, iterable: object, caller: FrameType) -
         settings=settings,
         details=_details_of(caller, iterable) | {COUNTER + name: it for name, it in outer_counters(caller).items()},
         has_loaded_end=isinstance(iterable, range) and not iterable,
+        loaded_weights=weight_keys(declared),
     )
 
 
@@ -197,8 +201,9 @@ def _details_of(frame: FrameType, iterable: object) -> dict[str, str]:
     known = dict(frames.locals_of(frame))
     found = {"places in its script": f"{frames.function_of(frame)}:{frames.line_of(frame)}"}
     if frames.locals_of(frame) is not frames.globals_of(frame):  # those of a module have results of earlier trainings
-        arguments = frames.arguments_of(frame)
-        found |= fingerprints.settings_of({it: known.get(it) for it in arguments}, "values of ")
+        arguments = {name: known.get(name) for name in frames.arguments_of(frame)}
+        found |= fingerprints.settings_of(arguments, "values of ")
+        found |= {f"values of {name}": it for name, it in fingerprints.texts_of(arguments).items()}
     for name, value in (known | {"its loader": iterable}).items():
         if isinstance(value, DataLoader):
             found |= {f"data in {name}": it for it in fingerprints.of_data(value).values()}

@@ -5,10 +5,9 @@ from __future__ import annotations
 import re
 import sys
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from itertools import count
 from typing import NamedTuple
-
-REPEATED_MAX = 2  # steps that are repeated to reach the script's own checkpoint, which lacks the random state
 
 
 def range_in(iterable: object) -> range | None:
@@ -73,72 +72,48 @@ class Loaded:
     updates: int  # that its optimizers have counted
     start: int | None  # of the range of its outermost loop
     taken: dict[str, int] = field(default_factory=dict)  # from each iterator, up to that `step`
-    has_optimizer: bool = False  # its optimizers have a state
     is_finite: bool = True
 
-
-@dataclass(frozen=True, kw_only=True)
-class Repetition:
-    """What decides whether the steps from a boundary to the script's checkpoint would be the same again."""
-
-    unsaved_steps: int = 0  # that may have followed the boundary
-    is_resized: bool = False
-    is_of_this_job: bool = True  # so a wrong position is noticed before any update
-    has_other_data: bool = False  # the script has made other loaders, such as one over the rest of its samples
-    has_iterators: bool = False  # the script may have advanced them to its checkpoint
-    has_indexes: bool = True  # otherwise the pass is a stream, which does not show where the script has begun it
-    is_own_stop: bool = False  # see `LoopPosition`
-
     @property
-    def may_skip_twice(self) -> bool:
-        """Whether a resume from the step of the script's checkpoint may add its own skip to that of the script."""
-        return not self.has_indexes or (self.is_resized and self.has_iterators)
+    def is_checkpoint(self) -> bool:
+        """It may also be that of another run, with which each round of a fine-tuning begins."""
+        return bool(self.step or self.updates) or (self.start or 0) > 1
+
+    def marks(self) -> list[int | None]:
+        return [self.step, self.updates, self.start]
+
+    def is_new(self, marks: list[int | None] | None) -> bool:
+        """Return whether this training has saved it since the beginning of the round with these `marks`.
+
+        Releases before 0.11 have stored none.
+        """
+        return self.is_checkpoint if marks is None else self.marks() != marks and self.step != 0
 
 
-def is_later(loaded: Loaded, place: LoopPlace, step: int, repetition: Repetition, *, has_epochs: bool) -> bool:
-    """Return whether the script's own state wins over the boundary of this step.
+class Winner(Enum):
+    SNAPSHOT = auto()
+    CHECKPOINT = auto()
+    NEITHER = auto()  # the job ends
 
-    Rule "One step": Weights and data come from the same step. So a later checkpoint that the script has loaded wins,
-    unless the loop can take its data back. If it is finite and has the optimizer, that repetition must be exact too.
-    Why: The script has moved its data to its checkpoint, and older weights would never see the batches in between.
-    Checked in tests/unit/rescue/drivers/loop/test_own_stops.py.
+
+def winner(loaded: Loaded, place: LoopPlace, step: int, *, has_epochs: bool, is_new: bool, is_cut: bool) -> Winner:
+    """Return whether the loop goes on from the state that the script has loaded, or from the boundary of this step.
+
+    `is_cut`: the script has other data than at the boundary, or adds another number to the loop's index.
+
+    Rule "One step": Weights and data come from the same step. A checkpoint that the script has loaded wins if it is as
+    far as the snapshot, or if the script has moved its position by it. One that is not finite never wins.
+    Why: A resume restores only what the training has changed, and takes back nothing that the script has loaded.
+    Checked in tests/unit/rescue/drivers/loop/test_own_checkpoints.py.
     """
-    is_same_step = loaded.updates == place.updates if loaded.step is None else loaded.step == step
-    if is_same_step and loaded.is_finite and repetition.is_own_stop and repetition.may_skip_twice:
-        return True
     own = place.epoch_item if has_epochs else None if place.start is None else place.start + place.index
     starts_later = loaded.start is not None and own is not None and loaded.start > own
-    repeated = _repeatable_steps(loaded, repetition, starts_later=starts_later, has_epochs=has_epochs)
-    if loaded.step is not None:
-        return loaded.step > step + repeated
-    has_only_weights = loaded.updates < place.updates and not loaded.has_optimizer
-    if starts_later and repetition.unsaved_steps and not has_epochs and has_only_weights:  # not by `torch.save`
-        return _batches_ahead(loaded, place) > repeated * place.span
-    return starts_later or loaded.updates > place.updates + (0 if loaded.is_finite else repeated)
-
-
-def _repeatable_steps(loaded: Loaded, repetition: Repetition, *, starts_later: bool, has_epochs: bool) -> int:
-    """Return how far a checkpoint may be ahead, and still lose. `starts_later`: its position is in the loop's range."""
-    whole_gap = repetition.unsaved_steps + REPEATED_MAX
+    starts_there = is_new and own is not None and loaded.start == own and not (has_epochs and place.index)
+    has_moved = starts_later or (is_new and is_cut)
     if not loaded.is_finite:
-        return whole_gap
-    if repetition.has_other_data or (repetition.has_iterators and not repetition.is_of_this_job):
-        return 0
-    if not loaded.has_optimizer:
-        gets_its_variables = repetition.is_of_this_job or (has_epochs and not repetition.is_resized)
-        return whole_gap if starts_later or (repetition.unsaved_steps and gets_its_variables) else 0
-    if repetition.is_resized or not starts_later:
-        return 0
-    return REPEATED_MAX if repetition.has_iterators else whole_gap
-
-
-def _batches_ahead(loaded: Loaded, place: LoopPlace) -> int:
-    """Return how far after the boundary the range of a loop without epochs now begins. 0: it is no range."""
-    return 0 if loaded.start is None or place.start is None else loaded.start - place.start - place.index
-
-
-def may_be_later(loaded: Loaded, place: LoopPlace, step: int, *, has_epochs: bool) -> bool:
-    """Return whether the script's own state may have changes that the boundary of this step has not had yet."""
-    if loaded.step is not None:
-        return loaded.step >= step
-    return loaded.updates >= max(1, place.updates) or (not has_epochs and _batches_ahead(loaded, place) > 0)
+        return Winner.NEITHER if has_moved else Winner.SNAPSHOT
+    if loaded.step is None:
+        is_as_far = loaded.updates >= max(1, place.updates) or (starts_there and not any(place.earlier))
+    else:
+        is_as_far = loaded.step >= step
+    return Winner.CHECKPOINT if is_as_far or has_moved else Winner.SNAPSHOT

@@ -24,7 +24,8 @@ class LoopPosition(StoredRecord):
         "reading_s",
         "loaders",
         "is_own_stop",
-        "began_ns",
+        "loaded",
+        "items",
     )
 
     in_pass: Any = None  # `Pass.position`, as `observer.detached` returns it
@@ -33,7 +34,8 @@ class LoopPosition(StoredRecord):
     reading_s: float | None = None  # for which a resume reads data again
     loaders: dict[str, list[Any]] | None = None  # `loaders.outlines` at the beginning of the training
     is_own_stop: bool | None = None  # the script has stopped here, and may have saved this very step
-    began_ns: int | None = None  # the time at which the training has first begun
+    loaded: list[int | None] | None = None  # `Loaded.marks` of the state with which the round has begun
+    items: list[str] | None = None  # `epoch_items.describe` of the first epoch and of the present one
     place: LoopPlace
     can_skip: bool  # the pass can leave out batches without loading them
     fetched: list[tuple[str, str]] = field(default_factory=list)  # the owners and keys of members that fetches change

@@ -10,7 +10,7 @@ from itertools import count
 from typing import Any
 
 from rdzv.compat.swallowed import log_swallowed
-from rdzv.observer import EpochTop, GraphPart, LeftOut, Variables, attached, beginning, unpacked
+from rdzv.observer import EpochTop, GraphPart, LeftOut, StoredMembers, Variables, attached, beginning, unpacked
 from rdzv.rescue import launcher_link
 from rdzv.rescue.data.resumable_iterable import Pass, do_nothing
 from rdzv.rescue.data.script_iterators import ITERABLE, OF_LOOP
@@ -23,18 +23,14 @@ from rdzv.rescue.files.attachments import BEGIN, Attachment
 from rdzv.rescue.restore import Restore, ResumedStep
 from rdzv.state import exchange, generators, values
 from rdzv.state.errors import Refused
-from rdzv.storage.places.folder import Folder
-from rendezvousd.common.text import NAMES_MAX, listed
 
 OF_TOP = LeftOut("the top of its epoch has made another")
-LOADED = LeftOut("it may have the values of a later checkpoint", has_changed=False)
-RESETS = "the resume undoes the script's later checkpoint, and resets {} as in the earlier job, also if you have set it"
-KEEPS = "the resume undoes the script's later checkpoint, but takes {} for a new setting, and keeps its present value"
-GUESSES_MAX = 20  # names in a line
 
 
-def keep_beginning(folder: Folder, found: dict[str, Any]) -> None:
-    Attachment(folder, BEGIN).write_bytes(zlib.compress(values.encode(found)))
+def keep_beginning(run: LoopRun) -> None:
+    """Call this before the first step of a loop without epochs; see `LoopResumer.shifting`."""
+    with run.disabling_on_error():
+        Attachment(run.folder, BEGIN).write_bytes(zlib.compress(values.encode(beginning.read(run.state.graph))))
 
 
 class LoopResumer:
@@ -49,46 +45,23 @@ class LoopResumer:
         self._saved = saved
         self._declared = declared
         self.step = saved.step
+        self.size = saved.size
+        self.shift = 0  # the items by which the script's own range begins later than the saved one
         self._before: SmallState | None = None
-        self._loaded: dict[str, Any] | None = None  # the beginning of this round
-        self._guesses: list[beginning.Guess] = []
-        self._scopes: set[int] = set()
-        self.has_later_values = False  # from the script's checkpoint
-        self.loaded_step = 0  # of that checkpoint
         self.cut: Cut | None = None
         self.way_back: WayBack | None = None  # of the saved pass
         self.position, self.began = self._read()
         self.place = self.position.place
 
-    def restore_beginning(self, variables: Variables, *, with_variables: bool) -> None:
-        """Take back what the script has loaded from its checkpoint, as far as the boundary would not replace it."""
-        if not self.has_later_values or self._saved.size != exchange.size():
-            return
-        graph = self._run.state.graph
-        if (saved := self._beginning()) is None:
-            return
-        self._loaded = beginning.read(graph)
-        with self._run.restoring():
-            spared = () if with_variables else {id(variables.values)}
-            if not self._saved.is_of_this_job:
-                self._guesses = beginning.guesses(graph, saved, spared)
-                self._scopes.add(id(variables.values))
-            other = beginning.put(graph, saved, spared, with_settings=self._saved.is_of_this_job)
-        self._run.left_out.note(dict.fromkeys(sorted(set(other) - self._saved.names()), LOADED))
-        variables.write()
-
-    def renew_beginning(self) -> None:
-        """Record this round's beginning if the saved one has the settings of another job or size.
-
-        Each size has its own, because this round may end before it has saved a step.
-        """
-        if self._saved.is_of_this_job:
-            return
-        with self._run.disabling_on_error():
-            own = beginning.read(self._run.state.graph)
-            stored = self._stored_beginnings() or own
-            sizes = stored.get("sizes", {}) | {exchange.size(): own}
-            keep_beginning(self._run.folder, stored | {"sizes": sizes})
+    def shifting(self, variables: Variables, iterable: object, loaded_step: int) -> list[str]:
+        """Return the names of integers such as `start` in `start + index`, by which the script may have moved a loop
+        without epochs. In another job or size, one that is not the checkpoint's step may be a new setting."""
+        numbers = range_in(iterable)
+        if (numbers is not None and numbers.start != self.place.start) or (first := self._beginning()) is None:
+            return []
+        carried = StoredMembers(self._saved.row.small()["parts"])
+        found = beginning.others(self._run.state.graph, first, carried, variables)
+        return [name for name, count in found.items() if self._saved.is_of_this_job or abs(count - loaded_step) <= 1]
 
     def restore_epoch(self, variables: Variables, before: SmallState) -> None:
         """Put back the state with which the saved epoch began, before the script runs its body.
@@ -113,9 +86,6 @@ class LoopResumer:
                 if self.place.reads_model:
                     raise Refused("the script passes over its epoch")
             self._put(self._before, variables)
-            if self._loaded is not None:
-                beginning.put(self._run.state.graph, self._loaded)
-                variables.write()
 
     def restore_top(self, top: EpochTop, file: Attachment, again: Callable[[], EpochTop]) -> bytes | int | None:
         """Put back what the top of the epoch had computed, and return its record. None: the present results count."""
@@ -154,6 +124,8 @@ class LoopResumer:
             whole = range(whole.start, whole.start + self.place.length * whole.step, whole.step)
         if whole == steps:
             return iterable
+        if self._run.iterators.resume.has_checkpoint and steps.start in whole[: self.place.index + 1]:
+            self.shift = whole.index(steps.start)
         if iterable is steps or isinstance(iterable, count):
             return whole
         vars(iterable).update(iterable=whole, total=len(whole))
@@ -185,45 +157,18 @@ class LoopResumer:
             restore.restore_small(small)
             restore.restore_optimizer()
             restore.restore_large(is_last=True)
-        _name_guesses(beginning.lasting(self._run.state.graph, self._guesses, {*self._scopes, id(variables.values)}))
-        if self._counts_from_beginning(present):
-            self._correct_counts(present)
         variables.write()
         self._run.iterators.settle()
         if self.way_back is not None:
             self.way_back.settle()
 
     def _beginning(self) -> Any:
-        """Return the `beginning` of the first round of this job and size. None: the saved step does not have it."""
-        stored = self._stored_beginnings()
-        return stored and stored.get("sizes", {}).get(exchange.size(), stored)
-
-    def _stored_beginnings(self) -> Any:
-        file = Attachment(self._run.folder, BEGIN)
+        """Return the `beginning` of the saved round. None: the saved step does not have it."""
         try:
-            return unpacked(zlib.decompress(file.read_bytes())) if file.is_own else None
+            return unpacked(zlib.decompress(Attachment(self._run.folder, BEGIN).read_bytes()))
         except Exception:  # noqa: BLE001  a kill may have torn the file of an earlier release
             log_swallowed()
             return None
-
-    def _counts_from_beginning(self, present: Pass) -> bool:
-        """Return whether the indexes include the steps of the script's checkpoint, so that it must not add those."""
-        is_only_pass = self.began.epoch is None and self.place.start is None
-        is_cut = present.began.get("is_cut") and self._saved.size == exchange.size()
-        return is_only_pass and not (is_cut or present.has_caught_up)
-
-    def _correct_counts(self, present: Pass) -> None:
-        """Take back integers such as `start`. In another job or size they may be new settings, and are only named."""
-        graph = self._run.state.graph
-        resume = self._run.iterators.resume
-        is_own = resume.is_of_this_job and "counts" in present.began and not present.began.get("is_inherited")
-        if is_own and resume.has_checkpoint and (first := self._beginning()) is not None:
-            _name_counts(beginning.put_counts(graph, first))
-        elif self.loaded_step and (keys := beginning.keys_of_step(graph, self._stored_beginnings(), self.loaded_step)):
-            launcher_link.say_once(
-                f"the loop goes on at index {present.index}, which includes the steps of the script's checkpoint. If "
-                f"the script adds {_listed(keys)} to it, it counts those twice and may end early"
-            )
 
     def _read(self) -> tuple[LoopPosition, Began]:
         return LoopPosition.of(unpacked(self._saved.position)), Began.of(unpacked(self._saved.row.began or b""))
@@ -269,22 +214,3 @@ class LoopResumer:
         self._run.iterators.is_before_boundary = False
         variables.write()
         self._run.iterators.settle()
-
-
-def _name_counts(keys: list[str]) -> None:
-    """One of them may be a setting that the script changes on purpose at a restart."""
-    if keys:
-        names = _listed(keys)
-        launcher_link.say_once(f"the loop counts from its first start, so the resume takes {names} from there too")
-
-
-def _name_guesses(guesses: list[beginning.Guess]) -> None:
-    """A person may have given this job a new setting, which looks like a value of the script's checkpoint."""
-    if reset := [guess.name for guess in guesses if not guess.is_kept]:
-        launcher_link.say_once(RESETS.format(_listed(reset, limit=GUESSES_MAX)))
-    if kept := [guess.name for guess in guesses if guess.is_kept]:
-        launcher_link.say_once(KEEPS.format(_listed(kept, limit=GUESSES_MAX)))
-
-
-def _listed(keys: list[str], limit: int = NAMES_MAX) -> str:
-    return listed([f"`{key}`" for key in sorted(set(keys))], limit)

@@ -39,6 +39,8 @@ from rdzv.rescue.drivers.loop.channel import LAST_VOTES_S, SideChannel, open_cha
 from rdzv.rescue.guards import replicas
 from rdzv.rescue.identity.record import Record
 from rdzv.rescue.replica_groups import Ballot
+from rdzv.rescue.resume_check import CHECKED_STEPS
+from rdzv.rescue.resumption import go_back
 from rdzv.rescue.saved_step import RankRow, SavedStep, Stored
 from rdzv.rescue.sharing import Sharing
 from rdzv.rescue.stores.slots import pace
@@ -141,7 +143,7 @@ class LoopRun(run.Run):
         assert self.store is not None
         self._has_skipped = True
         self._gap += 1
-        if self._gap <= run.CHECKED_STEPS:
+        if self._gap <= CHECKED_STEPS:
             self._end_record(step)
         else:
             self.check.skip_step()
@@ -159,7 +161,7 @@ class LoopRun(run.Run):
         """Save the next boundary, whatever the interval is. Other ranks may learn of it only for the one after."""
         self.gap.close()
         if self._agreement is not None and self.is_armed:
-            count = 1 if is_on_all_ranks or self._size == 1 else 2
+            count = 1 if is_on_all_ranks or self.contents.size == 1 else 2
             self._agreement.request(count, passed=int(self.skipped_step is not None))
 
     @meter.metered
@@ -167,7 +169,7 @@ class LoopRun(run.Run):
         with self.disabling_on_error():
             self._carried.look(self.state.large.trained, counts=True)
         self._note_changes()
-        if self._gap < run.CHECKED_STEPS:
+        if self._gap < CHECKED_STEPS:
             self.check.begin_step(step + 1)
         else:
             self._carried.skip()
@@ -195,10 +197,10 @@ class LoopRun(run.Run):
             self._carried.skip()
         else:
             self._read_boundary(boundary, remade)
-        self._keeper.allow(self._allowed_interval_s(), capture_interval=self._interval)
+        self._keeper.allow(self._allowed_interval_s(), capture_interval=self._budget.interval)
         self._gap = 0
         self._note_changes()
-        if self._skipped < run.CHECKED_STEPS:
+        if self._skipped < CHECKED_STEPS:
             self.check.begin_step(step + 1)
         else:  # its record would replace those of the steps after the last boundary
             self.check.note_pause(ends_step=True)
@@ -313,14 +315,13 @@ class LoopRun(run.Run):
     def end_restore(self) -> None:
         assert self.resumed is not None
         self._new_settings.apply()
-        self._source = None
         self._was_own = self.resumed.is_of_this_job
-        self._stored, self.resumed, self._chosen = self.resumed.step, None, replace(self._chosen, search=None)
+        self._stored = self.resumed.step
+        self.resumption.end()
         self.iterators.resumes = False
         self.stops.announce()
-        self.own_stop.clear_flags()
-        self._compare_restored(self._stored)
-        self._note_losses()
+        self.own_stop.clear_flags(self._setup.signalled)
+        self._check_restored(self._stored)
         self.check.begin_step(self._stored + 1)
         with self.disabling_on_error():
             self._carried.look(self.state.large.trained, counts=False)
@@ -334,8 +335,8 @@ class LoopRun(run.Run):
         resume.expected = next_marks
         left_out = self.left_out
         resume.lacks_value = lambda: left_out.has_changed
-        if resume.is_of_this_job and self.may_go_back():
-            resume.reject = lambda finding: run.go_back(f"the resume differs in {Part.POSITION.value}: {finding}")
+        if resume.is_of_this_job and self.resumption.may_go_back():
+            resume.reject = lambda finding: go_back(f"the resume differs in {Part.POSITION.value}: {finding}")
 
     def note_reading(self, seconds: float) -> None:
         """Add the time for which a resume would read data again to the stated cost of a failure."""
@@ -347,11 +348,11 @@ class LoopRun(run.Run):
             raise resuming.unfit(self.folder.stem, why, is_own=True)
 
     def forget_rescue(self, why: str) -> None:
-        """The script has loaded a later state by itself."""
+        """The script goes on from its own state."""
         if self.is_branching:
             launcher_link.refuse(f"{why}, so it would not continue the rescue")
         launcher_link.not_resumed(f"{why}, so the rescue is not used after all")
-        self.resumed = None
+        self.resumption.forget()
         reporting.note_unsaved_steps(0)
         self.check.forget()
         self._processes.begin(None)
@@ -359,13 +360,13 @@ class LoopRun(run.Run):
 
     def allow_end(self) -> None:
         """The loop may end without a new step, because the script's own state or stop may have been its last one."""
-        self._inherited_step = None
+        self.resumption.inherited_step = None
 
     def leave(self, *, has_run_out: bool) -> None:
         """The script has left its loop. Its last boundary stays in the slots until another training needs them."""
         self._set_resting(False)
         self._guard = None  # it has the model
-        if self._inherited_step is not None and not self._has_updated:
+        if self.resumption.inherited_step is not None and not self._has_updated:
             resuming.note_look(self.folder.stem)
         has_only_looked = resuming.has_looked() and not self._has_updated
         if (not has_run_out and self.own_stop.may_be_why_it_leaves()) or has_only_looked:
@@ -424,7 +425,7 @@ class LoopRun(run.Run):
         self._ranks.notice = self.left_out.notice
         self._carried = CarriedTensors(self.state.graph, only_averages=False)
         run.before_next.append(self._finish)
-        self._keeper = self._new_keeper(tickets=LOOP_TICKETS if self._size > 1 else 1)
+        self._keeper = self._new_keeper(tickets=LOOP_TICKETS if self.contents.size > 1 else 1)
         try:
             self._copy_with(self._keeper, wait_for_copy=partial(self._channel.thread.wait, for_others=False))
         except NoRoom as why:
@@ -557,7 +558,7 @@ class LoopRun(run.Run):
 
     def _common_checksum(self, large: dict[Key, Tensor], sharing: Sharing) -> int:
         if self._common is None or self._common.large is not large or self._common.sharing is not sharing:
-            shared = large.keys() - sharing.own - set(self._vote.outvoted) if self._size > 1 else set()
+            shared = large.keys() - sharing.own - set(self._vote.outvoted) if self.contents.size > 1 else set()
             self._common = _CommonProbe(large, sharing, ElementProbe(locals_of(large[key] for key in sorted(shared))))
         return self._common.probe.take().digest()
 
@@ -568,7 +569,7 @@ class LoopRun(run.Run):
         if self.sharing is not None and self.sharing.division:
             return None
         plain_bytes = sum(tensor.nbytes for tensor in large.values() if not shards.is_distributed(tensor))
-        return None if self._size > 1 and plain_bytes > pace.SMALL_BYTES else 0
+        return None if self.contents.size > 1 and plain_bytes > pace.SMALL_BYTES else 0
 
     def _mark(self, boundary: Boundary, sharing: Sharing | None) -> None:
         if self.store is not None and self.is_copied:
@@ -584,7 +585,7 @@ class LoopRun(run.Run):
             self._keeper.decline(ticket, boundary.step, Reason.OTHER_TENSORS)
         else:
             step = SavedStep(step=boundary.step, unsaved_steps=ticket.gap - 1)
-            small = self._shard_record(step, {self._ranks.rank(): reading.row.stored()})
+            small = self.contents.of_shard(step, {self._ranks.rank(): reading.row.stored()})
             common = _checksum(reading.division, reading.common) if reading.division else 0
             self._keeper.copy_provisionally(ticket, boundary.step, small, Seal(*boundary.places, common))
 

@@ -82,7 +82,7 @@ class TrainerFiles:
         self.checkpoints.best_path = path
 
     def note_checkpoint_folder(self, path: str) -> None:
-        self._run.place = path
+        self._run.contents.place = path
 
     def checkpoints_since(self, step: int) -> set[str]:
         return self._run.record.begun_since(step)

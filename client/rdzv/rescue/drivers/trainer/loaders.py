@@ -47,7 +47,7 @@ class TrainerLoaders:
             is_resized = saved is not None and saved.size != exchange.size()
             state = DataState({}, is_foreign=is_foreign, carried=names)
             self._data = TrainerData(None if saved is None else saved.row.data, state, is_resized=is_resized)
-            if recorded is not None and run.may_go_back():
+            if recorded is not None and run.resumption.may_go_back():
                 self._repair = PositionRepair(recorded, self._data)
             for it in (it for it in loaders if getattr(it, "persistent_workers", False)):
                 self._processes.forks.watch(it, is_foreign)

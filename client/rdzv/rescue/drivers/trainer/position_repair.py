@@ -15,7 +15,7 @@ from rdzv.rescue.data.trainer_data import TrainerData
 from rdzv.rescue.data.way_back import REPAIRS
 from rdzv.rescue.data.ways import RecordedBatches, Way
 from rdzv.rescue.drivers.trainer.extensions import Source
-from rdzv.rescue.run import go_back
+from rdzv.rescue.resumption import go_back
 from rdzv.state import exchange, generators
 
 NAME = "the trainer's loader"

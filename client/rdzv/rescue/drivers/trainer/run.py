@@ -21,7 +21,7 @@ import os
 import pickle
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from enum import Enum, auto
 from functools import partial
@@ -40,6 +40,7 @@ from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.budget import meter
 from rdzv.rescue.capture.large_state import UPDATED
 from rdzv.rescue.check.carried import CarriedTensors
+from rdzv.rescue.contract import Compared, Facts
 from rdzv.rescue.drivers import meeting
 from rdzv.rescue.drivers.trainer import exporting
 from rdzv.rescue.drivers.trainer.checkpoints import Written
@@ -54,12 +55,14 @@ from rdzv.rescue.files.writer import Contents
 from rdzv.rescue.formats.v05_restore import V05Restore
 from rdzv.rescue.guards import replicas, unseen_updates
 from rdzv.rescue.identity.record import Record
-from rdzv.rescue.restore import Restore
-from rdzv.rescue.run import CHECKED_STEPS, Run
+from rdzv.rescue.restore import Restore, ResumedStep
+from rdzv.rescue.resume_check import CHECKED_STEPS
+from rdzv.rescue.run import Run
 from rdzv.rescue.saved_step import SavedStep, Stored
 from rdzv.rescue.stores.store import FinishedStep, Store
 from rdzv.rescue.tensor_keys import Key
-from rdzv.state import shards, tensors, values
+from rdzv.rescue.torch_hooks import TorchHooks
+from rdzv.state import exchange, shards, tensors, values
 from rdzv.state.errors import NoRoom, Refused
 from rdzv.state.exchange import RankStates
 from rdzv.state.finite import are_finite, is_capturing
@@ -127,9 +130,9 @@ class TrainerRun(Run):
         if self.resumed is not None or checkpoint is not None:
             self._guards.enter_context(self._skipping).callback(loader_private.before_each_fetch(reporting.note_skip))
         self.exports = self.is_branching and bool(self._job.export)
-        self.files.former_folders = self._chosen.former_folders
-        if self._chosen.has_ended:
-            self.files.read_end(has_later=self._chosen.has_later)
+        self.files.former_folders = self.resumption.chosen.former_folders
+        if self.resumption.chosen.has_ended:
+            self.files.read_end(has_later=self.resumption.chosen.has_later)
         return checkpoint
 
     @meter.metered
@@ -138,7 +141,7 @@ class TrainerRun(Run):
         super().begin()
         if self.is_armed:
             self._carried = CarriedTensors(self.state.graph, only_averages=True)
-            self.follow_files(self._guards, lambda: self._step.number, lambda: self._step.number)
+            self.follow_files(self._guards, TorchHooks, lambda: self._step.number)
             self.gap.reserve_hook(self._guards)
         guard = self.guard_updates(
             step=lambda: None if self.is_replaying else self._step.number,
@@ -253,10 +256,11 @@ class TrainerRun(Run):
         self._step.own = self.loaders.read(is_audit=self._step.compares_all)
         self._step.rows = None
         if self._restore is not None and self.resumed is not None and self.is_replaying:
+            self._require_place(self.resumed)
             with self.restoring():
                 self._adapter.seek(self.resumed.position)
                 self._restore.restore_rank_state()
-            self.own_stop.clear_flags()
+            self.own_stop.clear_flags(self._setup.signalled)
             if self._reloads is not None:
                 self._reloads.rebind()
         store = self.store
@@ -266,6 +270,12 @@ class TrainerRun(Run):
         if self._step.rows is not None:
             self.check.flush()
             self.left_out.print_new(self._step.rows)
+
+    def _require_place(self, saved: ResumedStep) -> None:
+        """Return only if the replayed step is at the place of the saved one."""
+        chosen = self.resumption.chosen
+        is_alike = saved.size == exchange.size() and chosen.is_alike and not self.is_branching
+        self.resumption.require(Facts(place=Compared(self._setup.batch, self._step.batch), is_alike=is_alike))
 
     def count_update(self, step: int) -> None:
         assert self.store is not None
@@ -369,7 +379,8 @@ class TrainerRun(Run):
             room.give_way()
             self.files.checkpoints.settle(self.record)  # it may have been written in the background
             self.record.begin_checkpoint(path, step)
-        yield
+        with nullcontext() if self.script_files is None else self.script_files.paused():
+            yield
         can_resume &= not self._is_unreduced and (self._step.is_read or self._reductions.check_finished())
         if can_resume and self.store is not None:
             self.store.note_checkpoint(time.monotonic() - began_at)
@@ -388,7 +399,7 @@ class TrainerRun(Run):
         rehearsal.note(rehearsal.END)
         self._stage = _Stage.ENDED
         stopping.end_delay()
-        has_only_looked = self._update.number == self._inherited_step and not self._may_end
+        has_only_looked = self._update.number == self.resumption.inherited_step and not self._may_end
         if has_only_looked:
             resuming.note_look(self.folder.stem)
             self.record = Record(None)
@@ -480,7 +491,7 @@ class TrainerRun(Run):
             with suppress(Refused):
                 store.last.verify()
                 step = store.last.step
-        if meeting.all_stop(f"{self.folder.stem.name}/exit", step, self._size):
+        if meeting.all_stop(f"{self.folder.stem.name}/exit", step, self.contents.size):
             self.save_now()
         elif self._has_skipped:
             store.name_missed_stop()
@@ -597,10 +608,10 @@ class TrainerRun(Run):
         self._look_at_carried(counts=False)
         if is_last:
             self._restore_shared(self.resumed.shared)
-            self._compare_restored(self.resumed.step)
-            self._note_losses()
-            self.resumed = self._restore = self._source = None
-            self._stage, self._chosen = _Stage.REFRESHING, replace(self._chosen, search=None)
+            self._check_restored(self.resumed.step)
+            self.resumption.end()
+            self._restore = None
+            self._stage = _Stage.REFRESHING
             self._ranks.barrier()  # all ranks have read the file
             self.make_room()
             if self.store is not None and not self._needs_slots:  # the replayed step may save a checkpoint
@@ -615,7 +626,12 @@ class TrainerRun(Run):
         position = self._adapter.position()
         parts, audits = [GraphPart.OBJECTS], self._step.is_audit
         small = self._read_step(
-            self._step.number, parts, is_audit=audits, fetch=lambda it: fetch((it, position)), gap=self._step.gap
+            self._step.number,
+            parts,
+            is_audit=audits,
+            fetch=lambda it: fetch((it, position)),
+            gap=self._step.gap,
+            batch=self._step.batch,
         )
         self._step.own = replace(self._step.own, position=position).with_small(small)
         if self._step.reads == DRY_RUN_STEP:
@@ -623,7 +639,7 @@ class TrainerRun(Run):
             self._try_shared()
         encoded = values.encode(position)
         sent = self._row(self._step.own, with_buffers, position_bytes=len(encoded))
-        if self._is_apart:  # the exchange does not copy it then
+        if self.contents.is_apart:  # the exchange does not copy it then
             self._step.own = replace(self._step.own, position=pickle.loads(encoded))
         return sent
 

@@ -358,8 +358,7 @@ def test_a_checkpoint_has_the_weights_of_its_place(job, caplog, place):
     assert (len(set(seen)), len(caplog.messages)) == (len(dict(seen[:])), 1)
 
 
-@pytest.mark.parametrize("has_file", [True, False])
-def test_a_save_with_a_rename_at_the_top_of_a_resumed_epoch_keeps_its_file(job, caplog, has_file):
+def test_a_save_with_a_rename_at_the_top_of_a_resumed_epoch_steps_aside(job):
     def run(script):
         for epoch in rdzv.epochs(script.state, range(2)):
             torch.save(script.model.state_dict(), "part")
@@ -369,13 +368,8 @@ def test_a_save_with_a_rename_at_the_top_of_a_resumed_epoch_keeps_its_file(job, 
 
     job.fail(run, Script(("begin", BATCHES + 3)))
     first = torch.load("1.pt")["0.weight"]
-    if not has_file:
-        os.remove("1.pt")
-    run(Script())
-    assert "resuming from" in caplog.text
-    assert ("has later weights" in caplog.text) is not has_file
-    assert not os.path.exists("part")
-    assert torch.equal(torch.load("1.pt")["0.weight"], first) is has_file
+    assert "changes 1.pt" in job.steps_aside(run, Script())
+    assert torch.equal(torch.load("1.pt")["0.weight"], first)
 
 
 def test_a_second_pass_of_an_epoch_gets_the_results_of_the_first(job, caplog):

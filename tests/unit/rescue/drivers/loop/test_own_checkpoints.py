@@ -1,9 +1,9 @@
 """A loop that also loads its own checkpoint resumes from the later of that and its rescue."""
 
 import os
-import sys
 from functools import partial
 from itertools import count
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -11,11 +11,33 @@ import torch
 from torch.utils.data import DataLoader
 
 import rdzv
-from rdzv.rescue.drivers.loop import loop
+from rdzv import worker
+from rdzv.rescue.drivers.loop import own_checkpoint
 from rdzv.rescue.drivers.loop.declared import DeclaredTraining
+from rdzv.rescue.drivers.loop.place import Loaded, LoopPlace, Winner, winner
 from rdzv.rescue.identity import fingerprints
 from rdzv.state import shards
 from tests.unit.rescue.loop_job import BATCHES, Notes, Script
+
+
+@pytest.mark.parametrize(
+    ("loaded", "is_cut", "found"),
+    [
+        (Loaded(step=None, updates=0, start=0), False, Winner.SNAPSHOT),
+        (Loaded(step=8, updates=8, start=1), False, Winner.SNAPSHOT),
+        (Loaded(step=8, updates=8, start=1), True, Winner.CHECKPOINT),
+        (Loaded(step=10, updates=0, start=0), False, Winner.CHECKPOINT),
+        (Loaded(step=11, updates=11, start=2), False, Winner.CHECKPOINT),
+        (Loaded(step=None, updates=16, start=0), False, Winner.CHECKPOINT),
+        (Loaded(step=None, updates=0, start=2), False, Winner.CHECKPOINT),
+        (Loaded(step=11, updates=11, start=1, is_finite=False), False, Winner.SNAPSHOT),
+        (Loaded(step=11, updates=11, start=2, is_finite=False), False, Winner.NEITHER),
+        (Loaded(step=8, updates=8, start=1, is_finite=False), True, Winner.NEITHER),
+    ],
+)
+def test_a_checkpoint_wins_if_it_is_as_far_or_has_moved_the_script(loaded, is_cut, found):
+    place = LoopPlace(epoch_item=1, index=4, updates=10)
+    assert winner(loaded, place, 10, has_epochs=True, is_new=True, is_cut=is_cut) is found
 
 
 @pytest.mark.deep
@@ -67,12 +89,15 @@ def with_checkpoints(script, *, passes_over=False):
     os.remove("last.pt")
 
 
-@pytest.mark.deep
-@pytest.mark.parametrize(
-    ("breaks_at", "first"), [(("begin", 6), (0, 5)), (("begin", 9), (1, 2)), (("after", 18), (2, 5))]
-)
-def test_the_step_before_a_checkpoint_is_repeated_for_its_random_state(job, breaks_at, first):
-    assert job.resume(with_checkpoints, breaks_at).trained[0] == first
+def test_a_snapshot_after_the_checkpoint_has_its_random_state(job):
+    assert job.resume(with_checkpoints, ("begin", 9)).trained[0] == (1, 2)
+
+
+@pytest.mark.parametrize(("breaks_at", "first"), [(("begin", 6), [(1, 0)]), (("after", 18), [])])
+def test_no_step_before_a_loaded_checkpoint_is_repeated(job, breaks_at, first):
+    job.fail(with_checkpoints, Script(breaks_at))
+    with_checkpoints(second := Script())
+    assert second.trained[:1] == first
 
 
 @pytest.mark.parametrize("is_known", [False, True])
@@ -99,16 +124,16 @@ def test_a_checkpoint_is_recognised_in_shards_of_another_size(job, monkeypatch):
 
     def note_choice(loaded, *_, **__):
         steps.append(loaded.step)
-        return False
+        return Winner.SNAPSHOT
 
     steps = Notes()
     as_shards = SimpleNamespace(**vars(shards) | {"is_distributed": lambda _: True})
     monkeypatch.setattr(fingerprints, "shards", as_shards)
     job.fail(run, Script(("begin", 4)))
     monkeypatch.setattr(DeclaredTraining, "fingerprint", lambda _: "another size")
-    monkeypatch.setattr(loop, "is_later", note_choice)
+    monkeypatch.setattr(own_checkpoint, "winner", note_choice)
     job.fail(run, Script(("begin", 5)))
-    assert steps == [4]
+    assert set(steps[:]) == {4}
 
 
 def test_a_script_may_skip_the_batches_before_its_own_checkpoint(job, caplog):
@@ -122,30 +147,44 @@ def test_a_script_may_skip_the_batches_before_its_own_checkpoint(job, caplog):
     assert len(caplog.messages) == 1
 
 
-@pytest.mark.parametrize("is_typed", [False, True])
-def test_a_later_job_names_each_value_that_may_be_a_new_setting(job, caplog, monkeypatch, name_rescue, is_typed):
+def test_a_later_job_keeps_its_options_beside_its_checkpoint(job, name_rescue):
     seen = Notes()
 
-    def run(script, eval_only=False, milestones=(3,)):
-        args = SimpleNamespace(decay=0.5)
-        milestones = list(milestones)
-        trained = 0
+    def run(script, swa_start=9):
+        args = SimpleNamespace(swa_start=swa_start)
         if os.path.exists("last.pt"):
-            args.decay, trained, weights, optimizer = torch.load("last.pt")
+            script.start, weights = torch.load("last.pt")
             script.model.load_state_dict(weights)
-            script.optimizer.load_state_dict(optimizer)
-        for _ in rdzv.epochs(script.state, range(trained // BATCHES, 2)):
-            for _, batch in rdzv.batches(script.state, script.loader):
-                script.learn(batch)
-                trained += 1
-                seen.append((eval_only, args.decay, *milestones))
-            torch.save((0.25, trained, script.model.state_dict(), script.optimizer.state_dict()), "last.pt")
+        for _, step in rdzv.batches(script.state, range(script.start, 12)):
+            script.learn(torch.rand(2, 4))
+            seen.append(args.swa_start)
+            if step == 2:
+                torch.save((3, script.model.state_dict()), "last.pt")
 
     job.fail(run, Script(("begin", 6)))
     name_rescue()
-    monkeypatch.setattr(sys, "argv", [sys.argv[0], *(["--eval-only"] if is_typed else [])])
-    run(Script(), eval_only=True, milestones=(4,))
-    assert seen[-1] == (is_typed, 0.25, 3)
-    reset, kept = ("`milestones`", "`decay`, `eval_only`") if is_typed else ("`eval_only`, `milestones`", "`decay`")
-    assert f"resets {reset} as" in caplog.text
-    assert f"takes {kept} for" in caplog.text
+    run(Script(), swa_start=7)
+    assert seen[-1] == 7
+
+
+def each_third_step(script):
+    """It loads the newest of its numbered checkpoints."""
+    if found := sorted(Path().glob("step*.pt")):
+        script.state.step, weights = torch.load(found[-1])
+        script.model.load_state_dict(weights)
+    for _, step in rdzv.batches(script.state, range(script.state.step, 12)):
+        script.trained.append(step)
+        script.learn(torch.rand(2, 4))
+        if step % 3 == 2:
+            torch.save((step + 1, script.model.state_dict()), f"step{step + 1:02}.pt")
+
+
+@pytest.mark.parametrize(("removed", "first"), [("step06.pt", 3), ("step03.pt", 7)])
+def test_a_later_job_goes_back_if_its_newest_checkpoint_is_gone(job, caplog, monkeypatch, removed, first):
+    job.fail(each_third_step, Script(("backward", 8)))
+    os.remove(removed)
+    monkeypatch.setenv(worker.JOB_UID, "later")
+    monkeypatch.setenv(worker.RESCUE_JOB, '{"latest": true}')
+    exec("run(script)", {"run": each_third_step, "script": (second := Script())})
+    assert min(second.trained[0], 7) == first, "the snapshot has step 7 or 8"
+    assert ("step06.pt is gone" in caplog.text) == ("--rescue-from=" in caplog.text) == (first == 3)

@@ -17,7 +17,7 @@ from rdzv import stopping
 from rdzv.page.layout import BYTES, Sigterm, Word
 from rdzv.rescue.drivers import meeting
 from rdzv.rescue.drivers.loop import loaders
-from rdzv.rescue.drivers.loop.place import Cut, Loaded, LoopPlace, Repetition, is_later
+from rdzv.rescue.drivers.loop.place import Cut, LoopPlace
 from rdzv.rescue.process import signal_flags
 from rdzv.rescue.stores.slots import plan
 from rdzv.storage.core import requests
@@ -224,6 +224,25 @@ def test_only_what_a_handler_sets_is_a_flag():
     assert (own.stops, items["stops"], signals) == (False, False, [])
 
 
+def test_a_flag_that_the_training_has_set_stays_set(job):
+    def train(script):
+        must_stop = False
+
+        def warn(*_):
+            nonlocal must_stop
+            must_stop = True
+
+        signal.signal(signal.SIGTERM, warn)
+        for _ in rdzv.epochs(script.state, range(2)):
+            for index, _ in rdzv.batches(script.state, range(STEPS)):
+                script.learn(torch.rand(2, 4))
+                must_stop |= index == 2
+            if must_stop:
+                break
+
+    assert job.resume(train, ("begin", 19)).state.step == STEPS
+
+
 @pytest.mark.parametrize("has_optimizer", [False, True])
 def test_one_step_holds_for_a_loader_over_the_rest_of_the_data(job, has_optimizer):
     def train(script):
@@ -276,30 +295,8 @@ def test_one_step_holds_for_a_checkpoint_that_lacks_a_second_optimizer(job, fail
     assert again.model.uses.tolist() == [1] * STEPS
 
 
-@pytest.mark.parametrize(
-    ("checkpoint", "repetition", "wins"),
-    [
-        ({}, {}, False),
-        ({}, {"is_resized": True}, True),
-        ({"step": 11, "start": 11}, {"is_resized": True}, True),
-        ({}, {"has_other_data": True}, True),
-        ({}, {"has_iterators": True}, True),
-        ({"start": 0}, {}, True),
-        ({"step": 10, "start": None}, {"is_own_stop": True}, False),
-        ({"step": 10, "start": None}, {"is_own_stop": True, "has_indexes": False}, True),
-        ({"start": 0, "is_finite": False}, {}, False),
-        ({"start": 0, "has_optimizer": False}, {}, False),
-        ({"start": 0, "has_optimizer": False}, {"is_resized": True, "is_of_this_job": False}, True),
-    ],
-)
-def test_a_checkpoint_in_the_gap_wins_unless_its_repetition_is_exact(checkpoint, repetition, wins):
-    loaded = Loaded(**{"step": 19, "updates": 19, "start": 19, "has_optimizer": True} | checkpoint)
-    place = LoopPlace(start=0, index=10, updates=10)
-    assert is_later(loaded, place, 10, Repetition(unsaved_steps=50, **repetition), has_epochs=False) == wins
-
-
 @pytest.mark.parametrize(("is_exact", "is_finite", "wins"), [(1, 1, False), (0, 1, True), (0, 0, False)])
-def test_the_same_holds_for_the_checkpoint_of_a_trainer(is_exact, is_finite, wins):
+def test_the_checkpoint_of_a_trainer_in_the_gap_wins_unless_its_repetition_is_exact(is_exact, is_finite, wins):
     own = partial(requests.Saved, written_ns=0, is_of_this_job=True)
     snapshot = own(path="snapshot", step=10, is_rescue=True, unsaved_steps=50, is_exact=is_exact)
     checkpoint = own(path="last", step=19, is_rescue=False, is_finite=is_finite)

@@ -35,6 +35,7 @@ from rdzv.storage.places.folder import OF_REHEARSAL
 from rdzv.worker import REHEARSAL
 from rendezvousd.common.model import HUNG
 from rendezvousd.common.text import one_line
+from rendezvousd.common.vitals import STEPS_ASIDE
 
 T = TypeVar("T")
 
@@ -136,6 +137,8 @@ class RehearsalNode(Launcher):
 
     def _broken(self, cause: Cause | None) -> verdict.Verdict:
         """A rank stops when its record is complete, so one that has skipped an update seems to hang."""
+        if alert := next((it for it in self._agent.alerts_printed if it.kind == STEPS_ASIDE), None):
+            return verdict.steps_aside(alert.text)
         if (seat := self._seat) and cause and cause.failure and cause.failure.kind == HUNG:
             ranks = range(seat.first_rank, seat.first_rank + seat.slots)
             if 0 < len(late := [it for it in ranks if not (self._folder / str(it)).exists()]) < len(ranks):

@@ -16,6 +16,7 @@ from rdzv.rescue.rehearsal.records import BATCHES, COMPARED, LENGTH, Take
 from rdzv.rescue.stores.slots import cover
 from rdzv.storage.core.retention import Medium
 from rendezvousd.common.text import listed
+from rendezvousd.common.verdicts import STEPPING_ASIDE
 
 SHOWN = 4  # names in a line
 _PARTS = {
@@ -88,6 +89,11 @@ def without_rescue(problem: str) -> Verdict:
     if problem == "not saved":
         return _failed("--rescue could not save this training", _SEE_ABOVE)
     return _failed("--rescue does not follow this training", f"{_SEE_ABOVE}; {_LOOP}")
+
+
+def steps_aside(alert: str) -> Verdict:
+    cause = alert.removeprefix(STEPPING_ASIDE).partition(". The snapshot of step ")[0]
+    return _failed("after a failure, --rescue would step aside", cause)
 
 
 def same(then: Take, ranks: int, rounding: float | None, harmless: Sequence[str]) -> Verdict:

@@ -1,0 +1,86 @@
+"""Observe what a script does with files outside of its steps. It needs no torch.
+
+Python's audit events show all calls, except the writes of torch and safetensors, which come through `save`. Other
+programs and other native libraries are not seen. The hook is idle during the steps, where it would cost time.
+"""
+
+from __future__ import annotations
+
+import enum
+import os
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from rdzv.compat import audit, loaded_torch
+from rdzv.compat.swallowed import suppress
+
+
+class Event(enum.Enum):
+    READS = enum.auto()
+    OVERWRITES = enum.auto()
+    REMOVES = enum.auto()  # a file or a whole folder, also by a rename
+    MAKES_FOLDER = enum.auto()
+
+
+Listener = Callable[[Event, str], None]  # gets the path as the script has given it, before the call runs
+
+_AUDITED = frozenset(("open", "os.remove", "os.rename", "os.truncate", "os.mkdir", "shutil.rmtree"))
+_listeners: list[Listener] = []  # at most one
+
+
+def listen(listener: Listener) -> None:
+    """Give all events to this function, in the place of an earlier one."""
+    _listeners[:] = [listener]
+    loaded_torch.never_compile(_audit)
+    audit.audit_with(_audit)
+
+
+def stop() -> None:
+    if _listeners:
+        _listeners.clear()
+        audit.audit_with()
+
+
+def save(stock: Callable[..., object], *args: object, **named: object) -> object:
+    """Stands for the functions of torch and safetensors that open their file outside of Python; see rdzv.bare.hooks."""
+    _report(Event.OVERWRITES, args[1] if args[1:] else named.get("filename"))
+    return stock(*args, **named)
+
+
+def real_path(path: str, *, follows_link: bool) -> str:
+    """Return the one name of a file. A write follows a link at the end of the path, and a removal does not."""
+    folder, name = os.path.split(path.rstrip("/"))
+    if follows_link or name in ("", ".", ".."):
+        return os.path.realpath(path)
+    return os.path.join(os.path.realpath(folder), name)
+
+
+def _audit(name: str, args: tuple[Any, ...]) -> None:
+    if name not in _AUDITED:
+        return
+    if name == "open":
+        path, _, flags = args
+        if flags & os.O_TRUNC:
+            _report(Event.OVERWRITES, path)
+        elif not flags & os.O_WRONLY:
+            _report(Event.READS, path)
+    elif name == "os.truncate":
+        _report(Event.OVERWRITES, args[0])
+    elif name == "os.rename":
+        source, target, source_folder, target_folder = args
+        _report(Event.REMOVES, source, source_folder)
+        _report(Event.OVERWRITES, target, target_folder)
+    else:
+        folder = args[-1] if args[1:] else None
+        _report(Event.MAKES_FOLDER if name == "os.mkdir" else Event.REMOVES, args[0], folder)
+
+
+def _report(event: Event, path: object, folder: int | None = None) -> None:
+    """`folder`: the descriptor to which the path is relative. Such a call is a part of `shutil.rmtree`."""
+    is_path = isinstance(path, str | bytes | os.PathLike) and folder in (None, -1)
+    if not is_path or threading.current_thread().name.startswith("rdzv-"):
+        return
+    for listener in _listeners.copy():
+        with suppress(OSError, ValueError):  # the script's own call reports a bad path
+            listener(event, os.fsdecode(path))  # type: ignore[arg-type]
