@@ -62,6 +62,7 @@ def search(options, run, pool):
     rate = 3600 * len(seeds) / (time.monotonic() - began)
     failed = sorted(seed for seed, trial in trials.items() if trial.verdict.problems)
     print("", printing.meetings(trials.values()), "", printing.excuses(trials.values()), sep="\n")
+    print(f"{sum(trial.verdict.has_stepped_aside for trial in trials.values()):4} x stepped aside")
     if not options.no_shrink:
         for seed, small in zip(failed, pool.map(lambda seed: shrink(trials[seed], run), failed), strict=True):
             print(f"\n# seed {seed}, shrunk\n{printing.reproduction(small)}")

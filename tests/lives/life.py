@@ -3,10 +3,12 @@
 import random
 from dataclasses import dataclass, replace
 
+from tests.lives.programs.habits.habit import THIRD_SET
 from tests.lives.programs.program import EARLY_END, EPOCH_STEPS, EVERY, Program, draw_program
 
 # Kinds of events, with their weights. The job goes on after these:
-FAULTS = {"kill_worker": 6, "kill_all_workers": 1, "exception": 1, "exception_on_all": 1, "empty_rescue_folder": 1}
+FAULTS_OF_WORKERS = {"kill_worker": 6, "kill_all_workers": 1, "exception": 1, "exception_on_all": 1}
+FAULTS = FAULTS_OF_WORKERS | {"empty_rescue_folder": 1}
 NODE_FAULTS = {"replace_killed_host": 3, "replace_warned_host": 2, "lose_host": 1, "lose_warned_host": 1}
 GROWTH = "add_host"
 # These end the submission:
@@ -105,7 +107,17 @@ def draw(seed):
             life = _with_one_of(ACTS, life, Event(""), chance)
     if life.events[-1].kind == "empty_rescue_folder":  # only a resume can show the loss
         life = life.plus(replace(life.events[-1], kind="kill_worker", step=life.events[-1].step + 4))
+    own = random.Random(f"own checkpoint {seed}")
+    if seed >= THIRD_SET and life.program.has("resume") and own.random() < 0.25:
+        life = after_own_checkpoint(life, own)
     return _with_use(life, random.Random(f"use {seed}"))
+
+
+def after_own_checkpoint(life, chance):
+    """Return the life in which a job begins at the script's checkpoint, and then resumes from a saved step."""
+    stop = Event("sigterm_launchers", 0, EPOCH_STEPS + 1, "gradients")
+    fault = Event("", 0, chance.randrange(2 * EVERY + 3, EARLY_END - 1), "begin", chance.randrange(2))
+    return _with_one_of(FAULTS_OF_WORKERS, replace(life, events=(stop, Event("delete_rescues"))), fault, chance)
 
 
 def _with_use(life, chance):

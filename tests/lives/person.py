@@ -13,6 +13,7 @@ from tests.lives.forking.interpreters import VARIABLES
 from tests.lives.history import History, Job
 from tests.lives.life import ACTS, ENDS, SHORT_INTERVAL, SHRINKING
 from tests.lives.listener import listening
+from tests.lives.oracle.stepping_aside import is_refused
 from tests.lives.programs.program import EPOCH_STEPS
 from tests.lives.submission import Submission
 
@@ -44,10 +45,10 @@ class Person:
         for acts, events in _submissions(self._life.events):
             for act in acts:
                 getattr(self, f"_{act}")()
-            job = self._submit(Job("main", acts), self._home, self._hint, events)
+            job = self._continue(Job("main", acts), self._home, self._hint, events)
             self._hint = [self._hint, *re.findall(r"--rescue-from=(/[^\s;,]+)", job.console)][-1]
             if self._copy_hint is not None:
-                self._submit(Job("copy", ["copy_folder"]), self._top / "copy", self._copy_hint)
+                self._continue(Job("copy", ["copy_folder"]), self._top / "copy", self._copy_hint)
                 self._copy_hint = None
             if job.has_succeeded or not any(happening.event.kind in ENDS for happening in job.happenings):
                 break
@@ -75,6 +76,14 @@ class Person:
             yield from uses.of_checkpoint(exporting, target, step, self._life.program.driver)
         elif use == "new_settings":
             self._source = os.path.basename(self._hint)
+
+    def _continue(self, job, home, hint, events=()):
+        """Return the last submission. After a refusal of its rescue, the job runs without one."""
+        if not is_refused(self._submit(job, home, hint, events)):
+            return job
+        if job.run == "main":
+            self._hint = self._source = ""
+        return self._submit(Job(job.run), home, None, events[len(job.happenings) :])
 
     def _submit(self, job, home, hint, events=()):
         number = len(self._history.jobs)
@@ -113,7 +122,9 @@ class Person:
         return options
 
     def _continuation(self, run, home, hint):
-        """Return the variables and the options with which a job continues its run."""
+        """Return the variables and the options with which a job continues its run. `hint` is None if it does not."""
+        if hint is None:
+            return {}, []
         way = self._life.way
         earlier = len(self._history.jobs_of("main"))
         named = [f"--rescue-from={hint or 'latest'}"]  # a job that is killed prints no path

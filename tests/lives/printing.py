@@ -14,9 +14,9 @@ from tests.lives.programs.habits import HABITS
 def headline(trial):
     life = trial.life
     events = " ".join(event.kind for event in life.events)
-    text = (
-        f"{', '.join(trial.verdict.rules) or 'right'}; {life.program.driver} [{' '.join(life.program.habits)}] {events}"
-    )
+    result = ", ".join(trial.verdict.rules) or "right"
+    aside = ", steps aside" if trial.verdict.has_stepped_aside else ""
+    text = f"{result}{aside}; {life.program.driver} [{' '.join(life.program.habits)}] {events}"
     return "\n    ".join([text, *map(str, trial.verdict.problems)])
 
 

@@ -1,12 +1,15 @@
 """The fixed seeds of CI. Several lives run at a time, and each test waits for its own."""
 
+import random
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tests.lives import printing
 from tests.lives.forking.interpreters import Interpreters
-from tests.lives.life import draw
+from tests.lives.life import LONG_INTERVAL, Life, after_own_checkpoint, draw
+from tests.lives.programs.habits.habit import DRIVERS
+from tests.lives.programs.program import Program
 from tests.lives.trial import try_life
 
 AT_A_TIME = 4
@@ -16,10 +19,21 @@ RIGHT += (20, 41, 53, 175, 229, 305, 373)
 RIGHT += (2602,)  # its ranks copy one step in different hooks
 # The rules that each seed breaks, and the fault behind that.
 WRONG = {}
+OWN_CHECKPOINTS = {
+    f"{driver}-{habit}": Program(driver).plus("dropout").plus("own_resume").plus(habit)
+    for driver in DRIVERS.split()
+    for habit in ("checkpoints", "checkpoints_at_last_batch", "checkpoints_by_epoch")
+}
 
 
 class KnownFault(Exception):
     pass
+
+
+def life_of(seed):
+    if seed in OWN_CHECKPOINTS:
+        return after_own_checkpoint(Life(OWN_CHECKPOINTS[seed], interval=LONG_INTERVAL), random.Random(seed))
+    return draw(seed)
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +44,7 @@ def trials(request):
         def run(life):
             return try_life(life, interpreters.python(life.program.driver))
 
-        yield {seed: pool.submit(run, draw(seed)) for seed in seeds}
+        yield {seed: pool.submit(run, life_of(seed)) for seed in seeds}
         pool.shutdown(cancel_futures=True)
 
 
@@ -39,7 +53,7 @@ def expected_failure(seed):
     return pytest.param(seed, marks=pytest.mark.xfail(reason=fault, raises=KnownFault, strict=True))
 
 
-@pytest.mark.parametrize("seed", [*map(expected_failure, WRONG), *RIGHT])
+@pytest.mark.parametrize("seed", [*map(expected_failure, WRONG), *RIGHT, *OWN_CHECKPOINTS])
 def test_a_life_ends_as_its_program_does_without_us(trials, seed):
     trial = trials[seed].result()
     rules, _ = WRONG.get(seed, ("", ""))

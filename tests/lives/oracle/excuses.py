@@ -35,14 +35,6 @@ EXCUSES = (
         "resuming from the snapshot",
         "interval.md#a-script-that-stops-by-itself",
     ),
-    Excuse("files in two folders", ("missing files",), "", "earlier files are in", SET_UP),
-    Excuse(
-        "file in the old folder",
-        ("restarts", "fails", "repeats"),
-        "",
-        "(?s)earlier files are in.*FileNotFoundError",
-        SET_UP,
-    ),
     Excuse(
         "suspected rescue",
         ("repeats a bug",),

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from tests.lives.life import GROWTH
 from tests.lives.oracle.problem import Problem
+from tests.lives.oracle.stepping_aside import is_refused, rounds_after
 from tests.lives.oracle.stretches import stretches_of
 
 PLANNED = ("sigterm_launchers", "sigterm_all", "replace_warned_host", "lose_warned_host", GROWTH)
@@ -28,25 +29,41 @@ def problems_of_progress(jobs, program):
     for job in jobs:
         for training in trainings:
             _note_acts(job.acts, training)
+        restarts = rounds_after(job)
         for stretch in stretches_of(job):
+            if stretch.start.round in restarts:
+                restarts.remove(stretch.start.round)
+                _release(trainings)
             training = trainings[stretch.start.training]
             if stretch.first is not None:
                 training.circumstances |= lost_files
                 yield from _problems_of_start(stretch, training, program)
                 training.kept = min(training.kept, stretch.first - 1)
                 training.circumstances = set()
-            if program.has("numbered_folder") and program.has("estimated_length"):
-                training.circumstances.add("another folder and length")
-            training.furthest = max(training.furthest, stretch.last)
-            training.weights |= stretch.weights
-            if stretch.has_finished:  # it may repeat its last interval, but it does not begin again
-                training.kept = max(training.kept, 2)
-                if program.has("numbered_folder") or program.has("estimated_length"):
-                    training.circumstances.add("finished with another set-up")
+            _note_steps(stretch, training, program)
             for happening in stretch.happenings():
                 if happening.event.kind == "empty_rescue_folder":
                     lost_files.add(happening.event.kind)
                 _note(happening, stretch, trainings, program, has_lost_files=bool(lost_files))
+        if restarts or is_refused(job):
+            _release(trainings)
+
+
+def _note_steps(stretch, training, program):
+    if program.has("numbered_folder") and program.has("estimated_length"):
+        training.circumstances.add("another folder and length")
+    training.furthest = max(training.furthest, stretch.last)
+    training.weights |= stretch.weights
+    if stretch.has_finished:  # it may repeat its last interval, but it does not begin again
+        training.kept = max(training.kept, 2)
+        if program.has("numbered_folder") or program.has("estimated_length"):
+            training.circumstances.add("finished with another set-up")
+
+
+def _release(trainings):
+    """The job has stepped aside, so no earlier step must stay."""
+    for training in trainings:
+        training.kept = 0
 
 
 def _note_acts(acts, training):

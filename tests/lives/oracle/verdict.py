@@ -8,6 +8,7 @@ from tests.lives.oracle.excuses import excuse_for
 from tests.lives.oracle.problem import Problem
 from tests.lives.oracle.progress import problems_of_progress
 from tests.lives.oracle.results import problems_of_results
+from tests.lives.oracle.stepping_aside import causes_of, is_refused, problems_of_stepping_aside, rounds_after
 from tests.lives.oracle.stretches import Start, stretches_of
 
 ROUNDS_OF_A_BUG = 7  # the first one, three without progress, a probe, and two around it
@@ -23,6 +24,7 @@ class BrokenProgram(Exception):
 class Verdict:
     problems: list[Problem] = field(default_factory=list)
     excuses: list[str] = field(default_factory=list)
+    has_stepped_aside: bool = False
 
     @property
     def rules(self):
@@ -35,7 +37,8 @@ def evaluate(program, history, reference):
     if plain.has_succeeded == program.has("bug"):
         raise BrokenProgram(plain.console)
     judged = [job for job in history.jobs if job.run != "export"]
-    problems = [problem for job in judged for problem in _problems_of_job(job, program, reference)]
+    begun = [job for job in judged if not is_refused(job)]
+    problems = [problem for job in begun for problem in _problems_of_job(job, program, reference)]
     for run, argument in (("main", "0"), ("copy", "0"), ("sibling", "1")):
         jobs = history.jobs_of(run)
         if jobs and plain.has_succeeded:
@@ -43,7 +46,8 @@ def evaluate(program, history, reference):
             if jobs[-1].has_succeeded:
                 problems += problems_of_results(jobs, program, functools.partial(reference, argument))
     problems += [Problem("saved step", complaint) for complaint in history.complaints]
-    verdict = Verdict()
+    problems += [problem for job in judged for problem in problems_of_stepping_aside(job, program)]
+    verdict = Verdict(has_stepped_aside=any(map(causes_of, judged)))
     for problem in dict.fromkeys(problems):
         if excuse := excuse_for(problem):
             verdict.excuses.append(excuse.name)
@@ -59,7 +63,7 @@ def _problems_of_job(job, program, reference):
         )
 
     was_ended = any(happening.event.kind in ENDS for happening in job.happenings)
-    rounds = max((report.round for report in job.reports), default=0)
+    rounds = max((report.round for report in job.reports), default=0) - len(rounds_after(job))
     if job.foreign_changes:
         yield problem("foreign files", f"has changed {job.foreign_changes[0]}")
     if job.has_hung:

@@ -16,6 +16,9 @@ import torch
 from safetensors.torch import load_file
 from torch.distributed.tensor import DTensor
 
+OURS = "rdzv"  # in the state of a Trainer
+TIMES = ("_runtime", "_per_second", "_time")
+
 
 def at(place, training, step, **details):
     report = {"place": place, "training": training, "step": step, **details}
@@ -63,9 +66,11 @@ def files(pattern):
 
 
 def _content(path):
-    """Return what must be in a file. None: it is not compared, because it has times or paths."""
+    """Return what must be in a file. None: it is not compared."""
     if path.suffix == ".log":
         return sorted(set(path.read_text().splitlines()))
+    if path.suffix == ".json":
+        return [json.dumps(_without_process(json.loads(path.read_text())), sort_keys=True)]
     if path.suffix not in (".safetensors", ".pt", ".ckpt"):
         return None
     try:
@@ -75,6 +80,15 @@ def _content(path):
     if path.suffix == ".ckpt":
         saved = [saved["state_dict"], saved.get("optimizer_states"), saved["global_step"]]
     return [digest(saved)]
+
+
+def _without_process(value):
+    """Leave out times, our own record, and the folders of paths."""
+    if isinstance(value, dict):
+        return {key: _without_process(it) for key, it in value.items() if key != OURS and not key.endswith(TIMES)}
+    if isinstance(value, list):
+        return list(map(_without_process, value))
+    return os.path.basename(value) if isinstance(value, str) else value
 
 
 def digest(value):

@@ -208,3 +208,22 @@ def test_an_own_stop_before_a_later_line_may_repeat_one_step_without_a_line(habi
     second = Job("main", reports=steps(first_step, 36) + end(), codes=[0])
     program = Program("loop", (*LOOP.habits, "saves_at_a_stop", *habits))
     assert evaluate(program, History([first, second]), reference).rules == rules
+
+
+ASIDE = "warning: --rescue steps aside: the script changes best.pt before a training. Give\nround 1 is over"
+
+
+@pytest.mark.parametrize(
+    ("habits", "console", "first_step", "rules"),
+    [
+        (("baseline_is_first_best",), ASIDE, 1, []),
+        (("baseline_is_first_best",), "", 1, ["repeats"]),
+        (("baseline_is_first_best",), ASIDE, 13, ["resumes aside"]),
+        ((), ASIDE, 1, ["steps aside"]),
+    ],
+)
+def test_stepping_aside_needs_its_line_and_its_habit_and_takes_no_saved_step(habits, console, first_step, rules):
+    fault = Happening(Event("last_restart_fails"), Report("begin", 0, 15), STATED)
+    first = Job("main", reports=steps(1, 15), happenings=[fault], codes=[1])
+    second = Job("main", reports=steps(first_step, 36, round=2) + end(round=2), codes=[0], console=console)
+    assert evaluate(Program("loop", habits), History([first, second]), reference).rules == rules

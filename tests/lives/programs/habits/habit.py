@@ -2,6 +2,7 @@
 
 DRIVERS = "loop trainer lightning"
 SECOND_SET = 1500  # tests name lower seeds for the faults that their lives have shown
+THIRD_SET = 3500
 
 
 class Habit:

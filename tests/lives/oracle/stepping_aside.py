@@ -1,0 +1,46 @@
+"""A job steps aside only for a habit that explains it, and then does what it would do under torchrun."""
+
+import re
+
+from tests.lives.oracle.problem import Problem
+from tests.lives.oracle.stretches import stretches_of
+
+_LINE = re.compile(r"warning: --rescue steps aside: (.*?)\. [A-Z]")
+_REFUSAL = re.compile("cannot continue the rescue of --rescue-from: (.*)")
+WRITERS = ("checkpoints", "exports_weights")
+
+
+def causes_of(job):
+    return {*_LINE.findall(job.console), *_REFUSAL.findall(job.console)}
+
+
+def is_refused(job):
+    """Return whether it has ended, because it could not continue the rescue that it names."""
+    return set(job.codes) == {2} and bool(_REFUSAL.search(job.console))
+
+
+def rounds_after(job):
+    """Return the first round after each time that the job has stepped aside."""
+    ends = (re.search(r"round (\d+) is over", job.console[line.end() :]) for line in _LINE.finditer(job.console))
+    return set() if is_refused(job) else {int(end[1]) + 1 for end in ends if end}
+
+
+def problems_of_stepping_aside(job, program):
+    for cause in sorted(causes_of(job)):
+        if not _explains(program, cause):
+            yield Problem("steps aside", f"no habit explains that {cause}")
+    for stretch in stretches_of(job):
+        if stretch.start.round in rounds_after(job) and stretch.first is not None and stretch.own_start() is None:
+            yield Problem("resumes aside", f"round {stretch.start.round} begins with step {stretch.first}")
+
+
+def _explains(program, cause):
+    writes_alike = any(map(program.has, WRITERS)) if program.driver == "loop" else program.has("exports_weights")
+    shares_paths = program.trainings > 1 and not program.has("own_folders") and writes_alike
+    if cause.startswith("the top of an epoch"):
+        return program.has("renames_at_the_top")
+    if cause.startswith("the epoch to resume"):
+        return program.has("queue_of_shards")
+    if cause.startswith("the script changes"):
+        return shares_paths or (program.has("baseline_is_first_best") and "best.pt" in cause)
+    return shares_paths and cause.startswith("the script has changed")
