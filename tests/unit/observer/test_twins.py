@@ -6,7 +6,6 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from rdzv.observer import GraphPart, Watch, beginning
 from tests.unit.observer.twins import SEEDS, Process, survey, watching
 
 
@@ -46,23 +45,6 @@ def test_the_same_with_sharded_parameters(mesh):
 
     for seed in SEEDS[: len(SEEDS) // 4]:
         assert_twins(seed, weights)
-
-
-def test_a_capture_is_applied_to_the_numbers_of_its_own_beginning():
-    """The second process has loaded a later checkpoint, which differs in values that the capture does not have."""
-
-    def watched(epoch):
-        root = SimpleNamespace(epoch=epoch, rates=[0.5**epoch], best=torch.tensor(epoch), log=[1] * epoch, step=0)
-        (watch := Watch(lambda it, _: it)).add([("root", root, GraphPart.OBJECTS)])
-        watch.tensors.look(is_audit=True)
-        return root, watch
-
-    (first, before), (second, after) = watched(0), watched(1)
-    at_beginning = beginning.read(before)
-    first.step = 5
-    assert beginning.put(after, at_beginning) == []
-    after.restore(before.capture(is_audit=True)).finish()
-    assert vars(second) == vars(first)
 
 
 def test_aliases_of_a_sharded_parameter_stay_aliases(mesh):

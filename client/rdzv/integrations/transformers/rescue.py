@@ -417,11 +417,12 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
     def _after_update(self, hooks: Callable[..., Any], args: Any, state: Any, *more: Any, **named: Any) -> Any:
         """The update has ended before any callback hears of it."""
         optimizer = self._trainer.optimizer
-        saved = self.run.resumption.step
+        is_counted = self.run.counted_step is not None
+        saved = None if is_counted else self.run.resumed
         if saved is not None and self.run.hooks.is_replaying:  # after an overflow of fp16 the schedule makes no step
             optimizer._is_overflow = saved.shared["was_skipped"]
         self._was_skipped = bool(getattr(optimizer, "step_was_skipped", False))
-        (self.run.end_update if self.run.counted_step is None else self.run.count_update)(state.global_step + 1)
+        (self.run.count_update if is_counted else self.run.end_update)(state.global_step + 1)
         return hooks(args, state, *more, **named)
 
     def _save(self, stock: Callable[..., Any], *more: Any, **named: Any) -> None:

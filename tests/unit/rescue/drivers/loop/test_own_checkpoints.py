@@ -17,6 +17,7 @@ from rdzv.rescue.drivers.loop.declared import DeclaredTraining
 from rdzv.rescue.drivers.loop.place import Loaded, LoopPlace, Winner, winner
 from rdzv.rescue.identity import fingerprints
 from rdzv.state import shards
+from tests.unit.rescue.later_job import end_job
 from tests.unit.rescue.loop_job import BATCHES, Notes, Script
 
 
@@ -181,10 +182,11 @@ def each_third_step(script):
 
 @pytest.mark.parametrize(("removed", "first"), [("step06.pt", 3), ("step03.pt", 7)])
 def test_a_later_job_goes_back_if_its_newest_checkpoint_is_gone(job, caplog, monkeypatch, removed, first):
+    monkeypatch.setenv(worker.RESCUE_JOB, '{"takes_latest": true, "owner": {"chain": "train"}}')
     job.fail(each_third_step, Script(("backward", 8)))
+    end_job(job)
     os.remove(removed)
     monkeypatch.setenv(worker.JOB_UID, "later")
-    monkeypatch.setenv(worker.RESCUE_JOB, '{"latest": true}')
     exec("run(script)", {"run": each_third_step, "script": (second := Script())})
     assert min(second.trained[0], 7) == first, "the snapshot has step 7 or 8"
     assert ("step06.pt is gone" in caplog.text) == ("--rescue-from=" in caplog.text) == (first == 3)
