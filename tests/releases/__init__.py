@@ -4,6 +4,7 @@ Each stored format has its version in one place. Data without one has version 1.
 
 a job and its store           `format` and `version` in the key `head`
 a job's history               `version` in the key `state`
+a job's timeline              `version` in the key `state`
 cordons                       the key `formats/cordons/version`
 a daemon's folder             the file `format` of each job, and the first line of each state file
 a daemon that moves           `vN,` at the start of `hint`, the key `tenure/leader/version`, and `version` in `ended`

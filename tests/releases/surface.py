@@ -168,10 +168,13 @@ def stored():
 
     kept_history = daemon_module("leader.kept_history", "kept_history")
     of_records = [records.StoredHead, *records.LISTS.values(), *records.SINGLES.values()]
-    for what, types, version in (
+    formats = [
         ("record", of_records, (records.MAJOR, records.MINOR)),
         ("history", [kept_history.State, kept_history.Events], getattr(kept_history, "VERSION", (1, 0))),
-    ):
+    ]
+    if timeline := getattr(kept_history, "timeline_records", None):  # since 0.11
+        formats.append(("timeline", [timeline.State, timeline.Points, timeline.RoundRecord], timeline.VERSION))
+    for what, types, version in formats:
         yield from (f"version {what} {version[0]}.{minor}" for minor in range(version[1] + 1))
         definitions = msgspec.json.schema_components(types)[1]
         yield from _schema(f"stored {what}", definitions)

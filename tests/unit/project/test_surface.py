@@ -22,8 +22,9 @@ def test_nothing_is_gone(today, version):
     assert gone(released(version), today) == [], "keep the old name beside the new one"
 
 
-@pytest.mark.parametrize("what", ["record", "history"])
+@pytest.mark.parametrize("what", ["record", "history", "timeline"])
 def test_a_stored_format_that_has_changed_has_a_new_version(today, what):
+    assert f"version {what} 1.0" in today
     added = today - released(list(COMMITS)[-1])
     changes = sorted(line for line in added if line.startswith(f"stored {what} "))
     assert not changes or any(line.startswith(f"version {what} ") for line in added), f"raise its version: {changes}"
