@@ -6,6 +6,7 @@ The launcher names each hook as PLACE=MODULE:FUNCTION, in its worker_env.py and 
     before, step      before and after each step of a torch optimizer, with the optimizer
     count             the same as `step`, but left out of what torch.compile traces, so that it changes no graph
     end               with the exception that ends the script or None, if the script has used the function's module
+    own_end           the same as `end`, but not in a child that the script has forked
     MODULE:NAME       in the place of this function or method, which the hook gets as its first argument
 
 `socket=VARIABLE` marks the descriptor in this variable as that of this process. For `unlisted=NAME`, see unlisted.py.
@@ -75,8 +76,9 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
             allow = functools.partial(prctl, SET_PTRACER, ctypes.c_ulong(int(target)))
             allow()
             os.register_at_fork(after_in_child=allow)
-        elif place == "end":
-            command.before_end = functools.partial(_call_if_imported, target, command.before_end)
+        elif place in ("end", "own_end"):
+            pid = os.getpid() if place == "own_end" else None
+            command.before_end = functools.partial(_call_if_imported, target, pid, command.before_end)
         elif place in ("before", "step", "count"):
             hooks.append((OPTIMIZER, functools.partial(_call_at_steps, target, place)))
         elif place not in ("start", "crashes"):
@@ -119,10 +121,10 @@ def _function_if_any(target: str) -> Any:
 
 
 def _call_if_imported(
-    target: str, earlier: Callable[[BaseException | None], object], error: BaseException | None
+    target: str, pid: int | None, earlier: Callable[[BaseException | None], object], error: BaseException | None
 ) -> None:
     earlier(error)
-    if target.partition(":")[0] in sys.modules:
+    if pid in (None, os.getpid()) and target.partition(":")[0] in sys.modules:
         _function(target)(error)
 
 
@@ -143,13 +145,27 @@ def _outside_graphs(hook: Callable[..., None], torch: ModuleType) -> Callable[..
     return at_step
 
 
+def _is_in_package(target: str) -> bool:
+    """Return whether the package of this hook has its module. Nothing is imported.
+
+    The user's own rdzv.py may hide our package, and an import would run it.
+    """
+    package, module, *_ = target.partition(":")[0].split(".")
+    if package in sys.modules:
+        return True
+    spec = importlib.util.find_spec(package)
+    if spec is None or not (folders := spec.submodule_search_locations):
+        return False
+    return importlib.machinery.PathFinder.find_spec(module, folders) is not None
+
+
 def _step_hook(target: str) -> Callable[..., None]:
     found: list[Callable[[object], object]] = []
 
     def at_step(optimizer: object, *_: object) -> None:
         if not found:
             try:
-                found.append(_function(target))
+                found.append(_function(target) if _is_in_package(target) else id)
                 if dynamo := sys.modules.get("torch._dynamo"):  # in a compiled step, it would trace the function
                     found[0] = dynamo.disable(found[0])
             except ImportError:  # the workers' Python has no rdzv, or an earlier release

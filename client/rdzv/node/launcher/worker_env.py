@@ -91,7 +91,7 @@ def worker_argv(options: Options, environ: Mapping[str, str], local_rank: int) -
 # See rdzv.bare.hooks.
 STEP_HOOKS = ("step=rdzv.reporting:report_optimizer_step",)
 COUNT_HOOKS = ("count=rdzv.page.counting:count_step",)
-END_HOOKS = ("end=rdzv.page.counting:note_end",)
+END_HOOKS = ("own_end=rdzv.page.counting:note_end",)
 DRAIN_HOOKS = ("multiprocessing.process:BaseProcess.start=rdzv.page.loaders:start_process",)
 
 

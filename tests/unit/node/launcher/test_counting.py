@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import threading
 
 import pytest
 
 from rdzv import reporting
+from rdzv.bare import hooks
 from rdzv.node.launcher.watch.pages import Pages
 from rdzv.node.launcher.watch.printed_steps import PrintedSteps
+from rdzv.node.launcher.worker_env import COUNT_HOOKS, END_HOOKS
 from rdzv.page import counting, mine
 from rdzv.page.layout import PATH
 
@@ -32,6 +36,27 @@ def train(steps, optimizers=(OPTIMIZER,)):
     for _ in range(steps):
         for optimizer in optimizers:
             counting.count_step(optimizer)
+
+
+def run_with_hooks(script, text):
+    """Run a script that makes one step, and return its stdout. A small package stands for torch, which loads slowly."""
+    optim = script.parent / "torch" / "optim"
+    optim.mkdir(parents=True)
+    (optim.parent / "__init__.py").write_text("class compiler:\n    is_compiling = bool\n")
+    (optim / "optimizer.py").write_text("import torch\nhooks = []\nregister_optimizer_step_post_hook = hooks.append\n")
+    script.write_text(f"import os, sys\nfrom torch.optim.optimizer import hooks\nhooks[0](None)\n{text}\n")
+    command = [sys.executable, "-u", hooks.__file__, ",".join(COUNT_HOOKS + END_HOOKS), sys.executable, "-u", script]
+    return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=60).stdout
+
+
+def test_a_script_with_the_name_of_our_package_runs_once(pages, tmp_path):
+    assert run_with_hooks(tmp_path / "rdzv.py", "print(__name__)") == "__main__\n"
+
+
+@pytest.mark.parametrize(("end", "has_finished"), [("os._exit(0)", False), ("sys.exit()", True)])
+def test_a_script_does_not_finish_with_its_forked_child(pages, tmp_path, end, has_finished):
+    run_with_hooks(tmp_path / "train.py", f"os.fork() or sys.exit()\nos.wait()\n{end}")
+    assert (pages.of_workers[0].count, pages.of_workers[0].has_finished) == (1, has_finished)
 
 
 def test_a_count_is_shown_and_decides_nothing(pages):
