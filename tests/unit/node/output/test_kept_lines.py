@@ -60,6 +60,13 @@ def test_secrets_and_escapes_are_removed(memory):
     assert list(log.lines) == ["key [removed] --hf_token=[removed] \\xff"]
 
 
+def test_a_secret_of_several_lines_is_removed(memory):
+    secret = "{\n  first-line-of-it\n  second-line-of-it\n}"
+    memory.feed(0, OUT, f"key {secret}\n".encode())
+    [log] = read(memory, {"PRIVATE_KEY": secret}, rank=4)
+    assert list(log.lines) == ["key {", "  [removed]", "  [removed]", "}"]
+
+
 @pytest.mark.parametrize("piece", [b"x" * (1 << 18), b"a key\n" * 40_000], ids=["one line", "many lines"])
 def test_a_huge_error_keeps_its_first_line_in_bounded_memory(memory, piece):
     tail = Tail()

@@ -13,7 +13,7 @@ from rdzv.net import credentials
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.output.kept_lines import KeptLines, OutputMemory
 from rendezvousd.common.calls import SEND_LOGS, serialize
-from rendezvousd.common.redaction import secret_values, without_secrets
+from rendezvousd.common.redaction import SECRET_MIN, secret_values, without_secrets
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 SEND_S = 3.0  # the daemon waits no longer
@@ -22,12 +22,18 @@ REPLIES_MAX = 4  # at one time; further requests get none
 LINE_CHARS = 1000
 
 
+def _as_kept(secrets: list[str]) -> list[str]:
+    """Return the secrets and each of their lines, the longest first. A private key is printed as several lines."""
+    lines = {line.strip() for secret in secrets for line in secret.splitlines()}
+    return sorted({*secrets, *(line for line in lines if len(line) >= SECRET_MIN)}, key=len, reverse=True)
+
+
 class LogReplies:
     """All calls belong to the event loop of the launcher."""
 
     def __init__(self, output: OutputMemory, environ: Mapping[str, str]) -> None:
         self._output = output
-        self._secrets = secret_values(environ)
+        self._secrets = _as_kept(secret_values(environ))
         self._replies: set[asyncio.Task[None]] = set()
 
     def reply(self, channel: Any, wanted: pb.LogsWanted) -> None:
