@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 OWN_PATH = "Give the set-up another path, or let it keep a file that exists"
+PUT_BACK = "Put that file back, or touch it to resume without it"
 AT_THE_END = "Save at the end of the epoch"
 OWN_FOLDER = "Give each training its own folder, and change no file of an earlier one"
 SAME_ITEMS = "Give rdzv.epochs() the same items in each start"
@@ -44,6 +45,7 @@ class Facts:
     """What is known of a resume at one moment. A caller leaves out what it cannot know yet."""
 
     changed_by_set_up: str = ""  # a file that the training has written before its saved step
+    changed_before: str = ""  # the same for the set-up of an earlier start, whose change is still there
     changed_at_top: str = ""  # the same for the lines of an epoch that a resume runs again
     changed_later: str = ""  # the same for a later training of the script, or the lines before that one
     has_ended: bool = False  # the training had finished, and only repeats its last steps
@@ -65,6 +67,8 @@ def decide(facts: Facts) -> Reason | None:
     if facts.changed_by_set_up:
         cause = f"the script changes {facts.changed_by_set_up} before a training that has written this file"
         return Reason(cause, OWN_PATH)
+    if facts.changed_before:
+        return Reason(f"an earlier start has changed {facts.changed_before}, which the training wrote", PUT_BACK)
     if facts.changed_at_top:
         cause = f"the top of an epoch changes {facts.changed_at_top}, and would do so with later weights"
         return Reason(cause, AT_THE_END)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,7 +14,7 @@ from rdzv.rescue.process import file_events, new_folder, set_up, watch
 from rdzv.rescue.process.file_events import Event, real_path
 from rdzv.rescue.process.new_folder import Move
 from rdzv.rescue.process.written_files import Head, Written, stamp_of
-from rdzv.rescue.script_files import ScriptFiles
+from rdzv.rescue.script_files import ScriptFiles, write_later
 from rdzv.rescue.stepping_aside import shown
 from rdzv.state import exchange, meanwhile
 from rdzv.state.exchange import Exchange
@@ -57,10 +57,13 @@ class FileCheck:
 
         `has_record` is False if a release before 0.11 has saved the step.
         """
-        later = self._folder.read(".later") if has_ended else {}
+        record = self._folder.read(".later")
+        later = record if has_ended else {}
         changed_later = later.get("changed") or v010_later.shared_path(later) or self._taken_from_repeated()
-        changed = contract.first_changed(self._saved, self._files.of_set_up)
-        self._require(Facts(changed_later=changed_later, has_ended=True, changed_by_set_up=shown(changed)))
+        self._require_unchanged(self._saved, self._files.of_set_up)
+        stamps = record.get("stamps", {})
+        before = next((path for path in stamps if path in self._saved and stamp_of(path) == stamps[path]), "")
+        self._require(Facts(changed_later=changed_later, has_ended=True, changed_before=shown(before)))
         self._has_record = has_record
         if not has_record:
             launcher_link.say_once(UNCHECKED)
@@ -99,6 +102,12 @@ class FileCheck:
             changed = real_path(path, follows_link=event is Event.OVERWRITES)
             self._require(Facts(changed_at_top=shown(contract.first_changed(self._saved, {changed}))))
 
+    def _require_unchanged(self, files: Collection[str], by_set_up: Collection[str]) -> None:
+        """The change has happened already. If the job ends here, a corrected script must not resume with it."""
+        if changed := [file for file in files if contract.first_changed([file], by_set_up)]:
+            write_later(self._folder, self._folder.read(".later") | {"stamps": {it: stamp_of(it) for it in changed}})
+            self._require(Facts(changed_by_set_up=shown(changed[0])))
+
     def _taken_from_repeated(self) -> str:
         """A new host lacks NAME.later of the earlier training, so the saved step of the later one has that file too."""
         taken = self._head.taken
@@ -119,7 +128,7 @@ class FileCheck:
         found = sorted({Move(*move) for row in rows for move in row.moves})
         targets = new_folder.targets_of(files, found)
         changed = {path for row in rows for path in row.changed}
-        self._require(Facts(changed_by_set_up=shown(contract.first_changed([*files, *targets.values()], changed))))
+        self._require_unchanged([*files, *targets.values()], changed)
         with meanwhile.voting(ranks.any):
             problem = new_folder.copy(targets) if targets else "its new folder is in doubt"
         if moved := next((move for file in files for move in new_folder.move_of(file, found)), None):

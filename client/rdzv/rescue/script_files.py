@@ -1,6 +1,7 @@
 """Record the files that a training writes, and name those that would keep a restart from resuming it.
 
-NAME.later has a file of a finished training that the script has changed since. file_check.py reads these records.
+NAME.later has a file of a finished training that the script has changed since, or the files that a restart's set-up
+has changed. file_check.py reads these records.
 """
 
 from __future__ import annotations
@@ -147,8 +148,12 @@ class ScriptFiles:
         set_up.watch()
 
 
-def _record_later_change(folder: Folder, path: str) -> None:
-    content = json.dumps(of_this_round({"changed": shown(path)})).encode()
-    posting.post(Put(os.fsencode(folder.stem), ".later", content))
+def write_later(folder: Folder, fields: dict[str, Any]) -> None:
+    """Replace NAME.later, and wait for that."""
+    posting.post(Put(os.fsencode(folder.stem), ".later", json.dumps(of_this_round(fields)).encode()))
     posting.settle()
+
+
+def _record_later_change(folder: Folder, path: str) -> None:
+    write_later(folder, {"changed": shown(path)})
     _changed_later.append(path)

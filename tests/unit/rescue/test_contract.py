@@ -30,6 +30,7 @@ OTHER = Compared("a", "b")
     [
         (Facts(), False),
         (Facts(changed_by_set_up="best.pt"), True),
+        (Facts(changed_before="best.pt"), True),
         (Facts(changed_at_top="best.pt"), True),
         (Facts(changed_later="best.pt", has_ended=True), True),
         (Facts(changed_later="best.pt"), False),
@@ -103,6 +104,21 @@ def test_a_set_up_that_changes_a_file_of_the_training_steps_aside(job, change, s
     assert "the script changes out/best.npy before a training" in job.steps_aside(run, Script())
     run(last := Script())
     assert (last.state.step, job.said("differs", "unfit")) == (40, [])
+
+
+@pytest.mark.parametrize("change", ["torch", "removal"])
+def test_a_corrected_script_does_not_resume_with_the_change_of_an_earlier_start(job, caplog, change):
+    run = with_set_up(CHANGES[change], SAVES["torch"])
+    corrected = with_set_up(lambda _: None, SAVES["torch"])
+    job.fail(run, Script(("begin", 17)))
+    for start in (run, corrected):  # the launcher of `--rescue-from` ends, and leaves the snapshot in use
+        with pytest.raises(SystemExit, match="must not resume"):
+            exec("start(script)", {"start": start, "script": Script()})
+        job.restart()
+    assert "an earlier start has changed out/best.npy" in job.said("unfit")[-1]
+    Path("out/best.npy").touch()
+    corrected(last := Script())
+    assert (last.state.step, resumed_steps(caplog)[-1]) == (40, 14)
 
 
 @each_driver
