@@ -60,8 +60,6 @@ if KIND == "trainer":
     trainer = transformers.Trainer(model, arguments, train_dataset=[{"rows": row} for row in data])
     trainer.train()
 else:
-    if WEIGHTS.exists():
-        model.load_state_dict(torch.load(WEIGHTS))
     wrapped = torch.nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.Adam(model.parameters())
     for _, index in rdzv.batches(rdzv.State(model=model, optimizer=optimizer), range(STEPS)):

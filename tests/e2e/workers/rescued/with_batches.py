@@ -111,16 +111,20 @@ class Run:
         return found | {"average": self.average and digest(self.average.state_dict()), "next": torch.rand(1).item()}
 
     def by_epochs(self):
+        """Its checkpoint has only weights. It appears when a snapshot is further, so that it never wins."""
+        pending = self.path.with_suffix(".pending")
         for epoch in rdzv.epochs(self.state, range(self.start, EPOCHS)):
             scale = 1 + torch.rand(()) / 10
             for i, batch in rdzv.batches(self.state, self.epoch_of(epoch)):
                 self.learn(i, batch, scale)
+                if i == 3 * self.case["accumulation"] and rank() == 0 and pending.exists():
+                    pending.replace(self.path)
                 if self.case["early"] and i + 1 == 4 * self.case["accumulation"]:
                     break
             if self.case["by_epoch"]:
                 self.evaluate()
             if self.resumes and rank() == 0:
-                with rdzv.publish(self.path) as temporary:
+                with rdzv.publish(pending) as temporary:
                     torch.save({"epoch": epoch, "model": self.model.state_dict()}, temporary)
             self.case.at("save", self.state.step)
             dist.barrier()
