@@ -186,6 +186,7 @@ def test_a_later_job_goes_back_if_its_newest_checkpoint_is_gone(job, caplog, mon
     job.fail(each_third_step, Script(("backward", 8)))
     end_job(job)
     os.remove(removed)
+    job.restart()
     monkeypatch.setenv(worker.JOB_UID, "later")
     exec("run(script)", {"run": each_third_step, "script": (second := Script())})
     assert min(second.trained[0], 7) == first, "the snapshot has step 7 or 8"
