@@ -16,7 +16,7 @@ from rdzv import reporting
 from rdzv.node.agent import limits
 from rdzv.node.agent.limits import TICK_S, Limits, ProgressWatch
 from rdzv.node.launcher.watch.pages import WorkerPage
-from rdzv.page.layout import NO_STEP, WAITS, Word
+from rdzv.page.layout import COUNTED, NO_STEP, WAITS, Word
 from rendezvousd.common.model import Collective
 from rendezvousd.core import excuses
 from rendezvousd.core.model import CauseKind
@@ -33,7 +33,8 @@ class Page(WorkerPage):
     """Both ends of a page."""
 
     def __init__(self):
-        self.words = [0] * (max(Word) + 1)
+        self.words = [0] * (COUNTED + max(Word) + 1)
+        self._counted = self.words[COUNTED:]
         self.words[Word.STEP], self._texts = NO_STEP, {}
 
     def write_text(self, offset, text, limit):

@@ -22,6 +22,7 @@ class SimPage(pages.WorkerPage):
 
     def __init__(self) -> None:
         self.words = [0] * WORDS  # type: ignore[assignment]
+        self._counted = [0] * WORDS  # type: ignore[assignment]
 
 
 class SimPages(pages.Pages):

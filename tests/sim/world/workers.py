@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from rdzv.node.agent import model
+from rdzv.node.output.kept_lines import OutputMemory
 from rdzv.node.output.stdio import Files
 from rdzv.node.processes import facts as process_facts
 from rdzv.node.processes import supervisor as processes
@@ -169,6 +170,7 @@ class SimStdio:
     def __init__(self, *_: object) -> None:
         self._node = current_node()
         self.log_dir = SimpleNamespace(path="")
+        self.memory = OutputMemory()
 
     async def prepare(self, seat: model.Assignment, scratch: str, envs: Mapping[int, dict[str, str]]) -> Files:
         return Files({}, [""] * seat.slots, {}, {})

@@ -10,6 +10,7 @@ from rdzv.inprocess import contents
 from rdzv.state import exchange, tensors, values
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange
+from rendezvousd.common.releases import RESCUE_WIRE
 from tests.unit.state.crowd import Crowd
 
 
@@ -42,7 +43,11 @@ def test_a_table_that_is_too_large_without_them_is_refused(monkeypatch):
 
 @pytest.mark.parametrize(
     ("byte", "error", "text"),
-    [(8, Refused, "versions 6 to 7"), (11, dist.DistBackendError, "aborted"), (30, Refused, "not arrived whole")],
+    [
+        (8, Refused, f"versions {RESCUE_WIRE} to {RESCUE_WIRE + 1}"),
+        (11, dist.DistBackendError, "aborted"),
+        (30, Refused, "not arrived whole"),
+    ],
 )
 def test_a_row_of_another_version_or_exchange_is_not_used(monkeypatch, byte, error, text):
     Crowd(monkeypatch, 3, lambda table: table[2, byte].add_(1))
