@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rdzv.net import job_notes
 from tests.certificates import make_certificates
 from tests.e2e.harness import WITH_STORE, JobHarness
 from tests.wire.ctl import Rdzvctl
@@ -9,7 +10,7 @@ from tests.wire.ctl import Rdzvctl
 SECRET = "0123456789abcdef-of-another-daemon"
 
 
-def test_it_is_closed_to_others_and_ignores_the_settings_of_another_daemon(jobs: JobHarness) -> None:
+def test_it_is_closed_to_others_and_ignores_the_settings_of_another_daemon(jobs: JobHarness, monkeypatch) -> None:
     """The user has exported the settings for the cluster's daemon."""
     make_certificates(jobs.directory)
     (jobs.directory / "token").write_text(SECRET)
@@ -26,6 +27,7 @@ def test_it_is_closed_to_others_and_ignores_the_settings_of_another_daemon(jobs:
     port = int(start["env"]["MASTER_PORT"])
     jobs.until(lambda: any(at.port == port for at in jobs.listeners()), "the store server has received the socket")
     assert jobs.listening_at() == {"127.0.0.1"}, "other machines reach no port, also not the bootstrap store"
+    monkeypatch.setattr(job_notes, "read_all", list)  # only the launcher's user can read its note with the token
     stranger = Rdzvctl(start["env"]["RENDEZVOUSD_ENDPOINT"]).run("jobs")
     assert (stranger.code, "this daemon requires a token" in stranger.error) == (1, True)
     jobs.order("finish")
