@@ -24,6 +24,7 @@ EXCUSES = (
         "(?s)unlink.*FileNotFoundError.*the rescue is set aside",
         "rescue.md#the-files",
     ),
+    Excuse("cut data", LOSS, "", "the script has cut its data at its checkpoint", "loops.md#your-own-checkpoints"),
     Excuse("damaged file", LOSS, "damage_rescue", "cannot read|is not used", "rescue.md#the-files"),
     Excuse("finished otherwise", LOSS, "finished with another set-up", "it has another folder|max_steps is", SET_UP),
     Excuse("two differences", LOSS, "another folder and length", "max_steps is", SET_UP),

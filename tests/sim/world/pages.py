@@ -15,6 +15,19 @@ from tests.sim.world.nodes import current_node
 WORDS = max(Word) + 1
 
 
+class SimRecorder:
+    """Simulates a worker without a Flight Recorder, and its dump."""
+
+    def ask(self) -> SimRecorder:
+        return self
+
+    def ask_ahead(self) -> None:
+        pass
+
+    def wait(self, _seconds: float) -> None:
+        pass
+
+
 class SimPage(pages.WorkerPage):
     """Simulates the file of a page."""
 
@@ -23,6 +36,7 @@ class SimPage(pages.WorkerPage):
     def __init__(self) -> None:
         self.words = [0] * WORDS  # type: ignore[assignment]
         self._counted = [0] * WORDS  # type: ignore[assignment]
+        self.recorder = SimRecorder()  # type: ignore[assignment]
 
 
 class SimPages(pages.Pages):
