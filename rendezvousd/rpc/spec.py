@@ -98,6 +98,8 @@ def _shared(data: bytes, timing: Timing, limits: Limits, takeover_s: float) -> S
 
 def _command(spec: pb.Spec) -> Command | None:
     """Return the command. None: the node has sent none. Raises BadRequest."""
+    if len(spec.host_command) > COMMAND_MAX:
+        raise BadRequest(f"spec.host_command has {len(spec.host_command)} characters, more than {COMMAND_MAX}")
     if not spec.HasField("command"):
         return None
     texts = {name: getattr(spec.command, name) for name in Command.__struct_fields__}
