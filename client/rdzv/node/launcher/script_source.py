@@ -17,10 +17,13 @@ def sources(options: Options) -> list[str]:
     """Return the text of the script, and then of the modules beside it that it imports, also through each other.
     Empty: it has no file here."""
     if options.module:
-        folder, script = "", _module("", options.training_script)
+        folder = ""
+        script = _module(folder, options.training_script)
     else:
-        folder, script = os.path.dirname(options.training_script), _read(options.training_script)
-    texts, seen = [script] if script else [], set[str]()
+        folder = os.path.dirname(options.training_script)
+        script = _read(options.training_script)
+    texts = [script] if script else []
+    seen: set[str] = set()
     for text in texts:  # it grows
         names = [name for name in _imported(text) if name not in seen][: MODULES_MAX - len(seen)]
         seen.update(names)

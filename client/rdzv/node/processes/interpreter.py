@@ -82,7 +82,8 @@ def problem(options: Workload, environ: Mapping[str, str]) -> str:
 
 def other_environment(environ: Mapping[str, str]) -> str:
     """Return a line if the user has activated another environment than that of the workers. Empty: it is the same."""
-    prefix, python = environ.get("VIRTUAL_ENV") or environ.get("CONDA_PREFIX"), workers_python(environ)
+    prefix = environ.get("VIRTUAL_ENV") or environ.get("CONDA_PREFIX")
+    python = workers_python(environ)
     if not prefix or environ.get("PYTHON_EXEC") or not os.path.exists(active := os.path.join(prefix, "bin", "python")):
         return ""
     if os.path.realpath(prefix) == os.path.realpath(sys.prefix):
