@@ -7,6 +7,7 @@ import compileall
 import signal
 import sys
 import sysconfig
+from functools import partial
 from pathlib import Path
 
 import rdzv
@@ -18,6 +19,7 @@ from tests.bench import (
     gpu,
     host_loss,
     late_seats,
+    peers,
     public_programs,
     real_scripts,
     rescue,
@@ -47,7 +49,7 @@ OTHERS = {
     **gpu.BENCHES,
     **rescue.BENCHES,
 }
-ALL = [*scenarios.BENCHES, "scale", "watch", "late_seats", *OTHERS]
+ALL = [*scenarios.BENCHES, "scale", "watch", "late_seats", "peers", *OTHERS]
 PUBLIC = public_programs.BENCHES
 HELP = """\
 benchmarks:
@@ -59,6 +61,7 @@ benchmarks:
   torchtitan  the same for torchtitan's debug model
   deepspeed   the same for TRL's DPO script with DeepSpeed
   real        worker SIGKILL -> first step of Trainer, DDP with scikit-learn, Lightning; time and memory of learning
+  peers       worker SIGKILL -> first step of a bare script and of Trainer; with torchrun and NVRx's ft_launcher
   cold        the first start of Trainer, and a kill before anything is learned, with and without learning
   steps       the steps of Trainer while the zygote learns
   spare       a node dies -> first step of Trainer with a spare in its place
@@ -151,6 +154,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--small", action="store_true", help="shards: use a tiny model, to test the benchmark")
     parser.add_argument("--set-up", type=float, default=15.0, metavar="S", help="late_seats: seconds of set-up (15)")
     parser.add_argument("--torchft", type=Path, metavar="DIR", help="late_seats: also measure the torchft in DIR")
+    parser.add_argument("--nvrx", type=Path, metavar="DIR", help="peers: also measure the ft_launcher in DIR")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all other measurements to FILE")
     month.add_options(parser)
     cell_options.add_to(parser)
@@ -186,6 +190,7 @@ def _run(name: str, options: argparse.Namespace, cases: list[Case], tables: dict
     if name == "failure":
         sides = [it for it in failure.SIDES if it in (options.side or failure.SIDES)]
         return failure.run(options.program or public_programs.PROGRAMS, sides, options.period, options.results)
+    others = {**OTHERS, **PUBLIC, "peers": partial(peers.run, nvrx=options.nvrx)}
     if name == "scale":
         tables[name] = scale.run(options.nodes or [1_000, 10_000], options.repeat, options.idle, options.side)
     elif name == "watch":
@@ -198,7 +203,7 @@ def _run(name: str, options: argparse.Namespace, cases: list[Case], tables: dict
         cases += rescue.shards(options.repeat, options.sharding or rescue.SHARDINGS, is_small=options.small)
     elif name == "snapshots":
         cases += rescue.snapshots(options.repeat, is_small=options.small)
-    elif bench := OTHERS.get(name) or PUBLIC.get(name):
+    elif bench := others.get(name):
         cases += bench(options.repeat)
     elif name != "saved":
         cases += scenarios.run(name, options.repeat, options.peer_repeat, options.side)

@@ -33,7 +33,7 @@ def restarts(repeat):
         memory = new_case(cases, f"real, {name}: PSS of a worker of torchrun, and what learning adds to a node", "MB")
         for side in (Torchrun(worker=worker), Ours(worker=worker)):
             with scenario() as scene:
-                first_step_at = _start(side, scene, workers=2)
+                first_step_at = start_job(side, scene, workers=2)
                 before = node_mb(scene)
                 if isinstance(side, Ours):
                     learning.add(side.name, wait_for_state(side, "learned") - first_step_at)
@@ -41,7 +41,7 @@ def restarts(repeat):
                 worker_mb = _mb(psutil.Process(scene.events()[-1].pid))
                 memory.add(side.name, node_mb(scene) - before if isinstance(side, Ours) else worker_mb)
                 for _ in range(max(repeat, KILLS)):
-                    restart.add(side.name, _kill_worker(scene))
+                    restart.add(side.name, kill_worker(scene))
                     settle(side)
                 if isinstance(side, Ours):
                     memory.add("ours, restarted", node_mb(scene) - before)
@@ -61,7 +61,7 @@ def cold(repeat):
                 side.node(scene, 0, "1", 2)
                 start.add(side.name, scene.need_world(2, began) - began)
                 time.sleep(3.0)
-                early.add(side.name, _kill_worker(scene))
+                early.add(side.name, kill_worker(scene))
     return cases
 
 
@@ -71,7 +71,7 @@ def steps(repeat):
     case = new_case(cases, "steps, trainer, 1 worker: mean time of a step", "ms", peer="afterwards")
     for _ in range(repeat):
         with scenario() as scene:
-            _start(side := Ours(worker=WORKLOADS["trainer"]), scene, workers=1)
+            start_job(side := Ours(worker=WORKLOADS["trainer"]), scene, workers=1)
             began, ended = wait_for_state(side, "learning"), wait_for_state(side, "learned")
             time.sleep(ended - began)
             instants = [float(line) for line in (scene.folder / "steps").read_text().splitlines()[:-1]]
@@ -86,7 +86,7 @@ def spare(repeat):
     case = new_case(cases, "spare, trainer, 2 nodes x 1 worker: a node dies -> first step with the spare")
     for side in (Torchrun(worker=worker), Ours(worker=worker)):
         with scenario() as scene:
-            _start(side, scene, workers=1, nodes=2)
+            start_job(side, scene, workers=1, nodes=2)
             for index in range(2, 2 + repeat):
                 victim = psutil.Process(scene.launchers[-1].pid)
                 side.node(scene, index, "2")
@@ -108,14 +108,14 @@ def new_case(cases, title, unit="s", **more):
     return cases[-1]
 
 
-def _start(side, scene, *, workers, nodes=1):
+def start_job(side, scene, *, workers, nodes=1):
     side.prepare(scene)
     for index in range(nodes):
         side.node(scene, index, str(nodes), workers)
     return scene.need_world(nodes * workers, 0.0)
 
 
-def _kill_worker(scene):
+def kill_worker(scene):
     killed_at = sigkill(max(scene.events(), key=lambda event: (event.rank, event.t)).pid)
     return scene.need_world(2, killed_at) - killed_at
 

@@ -1,9 +1,10 @@
-"""The two launchers that are compared, and how each is started."""
+"""The launchers that are compared, and how each is started."""
 
 from __future__ import annotations
 
 import shutil
 import subprocess
+import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
@@ -64,13 +65,26 @@ class Torchrun:
             "--local-addr=127.0.0.1",
         )
 
+    def _program(self) -> list[str]:
+        return [command_path("torchrun")]
+
     def _start(self, scene: Scenario, index: int, *options: str) -> subprocess.Popen[bytes]:
-        command = [command_path("torchrun"), *options, f"--max-restarts={MAX_RESTARTS}"]
+        command = [*self._program(), *options, f"--max-restarts={MAX_RESTARTS}"]
         return scene.launch(
-            f"torchrun-{index}",
+            f"{self.name}-{index}",
             [*command, *self.worker, *[str(scene.events_file)] * self.has_events],
             {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", **self.env},
         )
+
+
+@dataclass
+class FtLauncher(Torchrun):
+    """NVRx's launcher, which has torchrun's options. It does not check GPUs or wait for their memory here."""
+
+    name: str = "ft_launcher"
+
+    def _program(self) -> list[str]:
+        return [sys.executable, "-m", "tests.bench.ft_launcher", "--ft-gpu-memory-reclaim-timeout=0"]
 
 
 @dataclass

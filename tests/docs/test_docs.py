@@ -42,7 +42,7 @@ PROGRAMS: list[list[str | Path]] = [
 # of other programs: torchx, srun, axolotl, tests.bench, tests.chaos and examples/frameworks/on_ray.py
 OTHERS = {"scheduler", "script", "nodes", "gpus", "overlap", "repeat", "faults", "idle", "build-arg"}
 OTHERS |= {"only", "profile", "program", "side", "period", "plot", "sharding", "launcher", "output-dir", "network"}
-OTHERS |= {"release", "seed"}
+OTHERS |= {"release", "seed", "nvrx"}
 OTHERS |= {"torchft", "min-replicas", "join-timeout-ms"}  # the last two are of its Lighthouse
 OTHERS |= {"resume", "config-path"}  # of detectron2 and lerobot
 OTHERS |= {"shm-size"}  # of Docker
