@@ -105,6 +105,8 @@ def recognise(new: Identity, records: Sequence[Known], *, asks_newest: bool) -> 
     matches = [_match(new, it, asks_newest) for it in (*own, *others)]
     if not has_record:
         matches = [_unless_of_later_twin(new, match) for match in matches]
+    for finished in (known for known in own if _may_run_again(new, known)):
+        matches = [_unless_in_doubt(new, match, finished.identity) for match in matches]
     usable = [it for it in matches if it.is_same or (it.known is not None and it.known.has_state)]
     best = max(usable, key=lambda it: _likeness(new, it), default=Match(known=None))
     if best.known is None or not best.is_own or best.known.is_begun:
@@ -143,6 +145,26 @@ def _unless_of_later_twin(new: Identity, match: Match) -> Match:
     if match.is_own and known.has_twin and new.order < known.identity.order:
         return Match(known=known, difference="it comes earlier in the script, and has no record of its own")
     return match
+
+
+def _may_run_again(new: Identity, known: Known) -> bool:
+    """Return whether only its folder or its length keeps the new training from being the finished one of its order."""
+    old = known.identity
+    if not known.has_ended or old.order != new.order or _match(new, known, asks_newest=False).is_same:
+        return False
+    estimates = lengths.earlier_estimates({**new.settings, **new.details}, {**old.settings, **old.details})
+    as_before = replace(new.with_estimates(estimates), output=old.output)
+    return _match(as_before, known, asks_newest=False).is_same
+
+
+def _unless_in_doubt(new: Identity, match: Match, finished: Identity) -> Match:
+    """Reject a match with a later training, unless a folder or a call shows that the script has skipped `finished`."""
+    later = _known_of(match).identity
+    has_its_folder = _is_same_folder(new, later) and not _is_same_folder(new, finished)
+    has_its_call = new.call == later.call != finished.call
+    if not match.is_own or later.order <= new.order or has_its_folder or has_its_call:
+        return match
+    return Match(known=match.known, difference="it may be an earlier training of the script")
 
 
 def _furthest_of(rivals: Sequence[Match]) -> Match:

@@ -194,6 +194,22 @@ def test_a_script_may_skip_a_twin_that_has_a_record():
     assert found(replace(FIRST, weights="w1"), ENDED, later) == "it"
 
 
+@pytest.mark.parametrize(
+    ("output", "call", "wanted"),
+    [("out-2", "", None), ("out-2", "trial 1", None), ("out-2", "trial 2", "second"), ("next", "", "second")],
+)
+def test_a_finished_training_in_a_new_folder_does_not_get_the_steps_of_the_next(output, call, wanted):
+    first = replace(FIRST, output="out-1", call=call and "trial 1")
+    second = replace(FIRST, output="next", order=2, call=call and "trial 2")
+    records = known(first, has_ended=True), known(second, "second")
+    assert found(replace(FIRST, output=output, call=call), *records) == wanted
+
+
+def test_a_finished_training_with_a_new_length_does_not_get_the_steps_of_the_next():
+    second = known(replace(estimating(21), order=2, call="the next line"), "second")
+    assert found(estimating(21), known(estimating(20), has_ended=True), second) is None
+
+
 def test_the_text_of_the_script_counts_for_a_new_submission():
     old, edited = known(FIRST, is_of_this_submission=False), replace(FIRST, script="edited")
     assert recognise(FIRST, [old], asks_newest=False).is_own
