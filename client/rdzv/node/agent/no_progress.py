@@ -20,6 +20,7 @@ class Steps(Struct, frozen=True, kw_only=True):
     rounds: int = 0  # rounds in a row that broke because of a worker, without a greater step
     saved: frozenset[str] = frozenset()  # the trainings that have had a snapshot
     has_saved: bool = False  # the present round has made another one
+    has_stepped_aside: bool = False  # the script has begun again, so a new training may only repeat an earlier one
 
     def with_snapshot(self, training: str) -> Steps:
         """Return the steps after a new snapshot. A training's first one is progress, as its steps begin at 0 again.
@@ -29,7 +30,11 @@ class Steps(Struct, frozen=True, kw_only=True):
         """
         if training in self.saved:
             return replace(self, has_saved=True)
-        return Steps(saved=self.saved | {training})
+        return replace(self.with_rescue(), saved=self.saved | {training})
+
+    def with_rescue(self) -> Steps:
+        """Return the steps after a rescue that proves progress, unless the next round may begin again without it."""
+        return replace(self, has_saved=True) if self.has_stepped_aside else Steps(saved=self.saved)
 
     def after(self, round_: WorkerGroup, cause: Cause | None) -> Steps:
         """Return the steps after a round that broke for this cause. Lost nodes, growth, operators and the network
@@ -41,7 +46,7 @@ class Steps(Struct, frozen=True, kw_only=True):
         Checked in tests/unit/node/agent/test_hangs.py.
         """
         if round_.step is not None and self._is_progress(round_.step):
-            return Steps(greatest=round_.step, saved=self.saved)
+            return replace(self, greatest=round_.step, rounds=0, has_saved=False)
         counts = round_.step is not None and cause is not None and cause.kind in (WORKER_FAILED, WORKER_HUNG)
         return replace(self, rounds=self.rounds + counts, has_saved=False)
 

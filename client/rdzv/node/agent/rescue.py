@@ -269,7 +269,7 @@ def _has_written(agent: Agent, fact: RescueNews) -> tuple[Agent, list[Order]]:
 def _with_rescue(agent: Agent) -> Agent:
     """A new rescue proves progress, also in a later training of the script, whose steps begin at 0 again. After a drop
     it does not: the job may have repeated the same steps."""
-    steps = agent.steps if agent.trials.training in agent.trials.dropped else Steps(saved=agent.steps.saved)
+    steps = agent.steps if agent.trials.training in agent.trials.dropped else agent.steps.with_rescue()
     trials = replace(agent.trials, saved=agent.trials.saved | {agent.trials.training})
     return replace(agent, trials=trials, steps=steps)
 
@@ -310,7 +310,8 @@ def _step_aside(agent: Agent, why: str) -> tuple[Agent, list[Order]]:
     trainings = agent.rescue.resumed.union(agent.trainings)
     trials = replace(agent.trials, saved=frozenset(), dropped=agent.trials.dropped | trainings)
     orders: list[Order] = [DropRescue(training, is_for_good=True) for training in sorted(trainings)]
-    return replace(agent, trials=trials, rescue=replace(agent.rescue, set_aside=why)), orders
+    steps = replace(agent.steps, has_stepped_aside=True)
+    return replace(agent, trials=trials, steps=steps, rescue=replace(agent.rescue, set_aside=why)), orders
 
 
 def begin_round(agent: Agent) -> Agent:

@@ -22,6 +22,7 @@ from rdzv.node.agent.step import lease_ends, lease_ends_at, report, wakes_at
 from rdzv.page.layout import Stage
 from rendezvousd.common.model import NO_PROGRESS, Rescue, RescuePlan, RescueState, WorkerEvidence, WorkerGroupPhase
 from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pause, Pauses, StoppedPause
+from rendezvousd.common.verdicts import STEPPING_ASIDE
 from tests.unit.node.agent.agent_node import GATHERING, AgentSim, none, only
 from tests.unit.node.agent.rescuing_node import LOST, TRAINING, arm, armed, breaks, holding, says, wakes, writing
 
@@ -254,6 +255,22 @@ def test_no_progress_snapshots_on_the_way_to_the_same_step_are_none(steps, train
     for step, training in zip(steps, trainings, strict=True):
         if verdicts:
             next_round(sim, resumes=False)  # a daemon without verdicts would excuse a resumed round
+        says(sim, 0, "armed", text=training)
+        says(sim, 0, "copied")
+        fails(sim, step)
+        verdicts.append(is_stuck(sim))
+    assert verdicts == [False, False, ends]
+
+
+@pytest.mark.parametrize(("steps", "ends"), [((99, 99, 99), True), ((99, 60, 50), False)])
+def test_no_progress_a_script_that_steps_aside_and_repeats_its_bug_ends(steps, ends):
+    sim = AgentSim(1, watches_work=True, no_progress_restarts=2).running()
+    sim.now += 60
+    verdicts = []
+    for step, training in zip(steps, "abc", strict=True):
+        if verdicts:
+            sim.agent, _ = rescue.set_aside(sim.agent, f"{STEPPING_ASIDE}it changes best.pt", with_record=True)
+            next_round(sim, resumes=False)
         says(sim, 0, "armed", text=training)
         says(sim, 0, "copied")
         fails(sim, step)
