@@ -34,6 +34,7 @@ state/        what these know of a training's state
 checkpoints/  which checkpoints are complete
 samples/      which samples each step trains
 page/         the memory that a worker shares with its launcher
+links/        its sockets to the launcher
 compat/       private names of torch and CPython, frames, bytecode and ctypes
 layer_attributes.py  the numbers and flags of layers, for `rounds()` and `state.save()`
 secondary.py  which errors follow from the failure of another worker

@@ -23,7 +23,6 @@ remade.py         `state.load()`: values that are made again in each round, like
 shards.py         who has which part of a sharded tensor, and sends it
 before_loop.py    notices a script that needs its round before the loop, for --late-seats
 join.py           the same loop without rdzvrun, after `rdzv.join()`
-launcher_link.py  messages to and from the launcher, and the end of a broken round
 round_store.py    the bootstrap store, whose waits end with the round
 gloo_sockets.py   end collectives of gloo, which has no function for it
 errors.py         RoundBroken and StateLostError

@@ -12,8 +12,8 @@ from types import FrameType
 from typing import TYPE_CHECKING
 
 from rdzv.compat import frames, patching
-from rdzv.inprocess.launcher_link import ROUND_UID, VARIABLE
-from rdzv.state.link import Link, inherited
+from rdzv.links.link import Link, inherited
+from rdzv.links.rounds_link import ROUND_UID, VARIABLE
 from rdzv.worker import OF_ROUND
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ import traceback
 from typing import TYPE_CHECKING, NoReturn
 
 from rdzv.inprocess import rounds
-from rdzv.inprocess.launcher_link import AGAIN_S, ROUND_UID, LauncherLink
+from rdzv.links.rounds_link import AGAIN_S, ROUND_UID, LauncherLink
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -15,18 +15,19 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 import rdzv.publishing as publishing
 import rdzv.reporting as reporting
 from rdzv.compat import frames
-from rdzv.inprocess import before_loop, launcher_link
+from rdzv.inprocess import before_loop
 from rdzv.inprocess.errors import RoundBroken
-from rdzv.state.link import is_secondary
+from rdzv.links import rounds_link
+from rdzv.links.link import is_secondary
 
 if TYPE_CHECKING:
     from types import CodeType, TracebackType
 
     from rdzv.inprocess.channel import Channel
     from rdzv.inprocess.group import Groups
-    from rdzv.inprocess.launcher_link import LauncherLink
     from rdzv.inprocess.repeat import Step
     from rdzv.inprocess.sharing import Shared
+    from rdzv.links.rounds_link import LauncherLink
     from rdzv.state.declared_values import DeclaredValues as State  # the reference shows the public name
 
 _Place: TypeAlias = "tuple[tuple[CodeType, int], ...]"
@@ -45,7 +46,7 @@ _EXITS = (SystemExit, KeyboardInterrupt, GeneratorExit)  # torch's CheckpointExc
 class Loop:
     """What the iterations of this process have in common."""
 
-    def __init__(self, connect: Connect = launcher_link.connect) -> None:
+    def __init__(self, connect: Connect = rounds_link.connect) -> None:
         self.groups: Groups | None = None  # from the first one on
         self.has_state = False  # this process has formed a group, and so it has the state of the job
         self.holds_state: Callable[[], bool] = lambda: True  # all of it, and not torn
@@ -301,7 +302,7 @@ class World:
         loop.made += 1
         if self._state is not None:
             loop.holds_state = tracker_of(self._state).holds_state
-        waits, present = nullcontext(), (round_number(), os.environ.get(launcher_link.ROUND_UID))
+        waits, present = nullcontext(), (round_number(), os.environ.get(rounds_link.ROUND_UID))
         if "init_method" not in options:
             # Each group needs its own keys: gloo would connect to the closed ports of the last one.
             store = dist.PrefixStore(f"group/{loop.made}", _store(loop))
@@ -404,7 +405,7 @@ def round_number() -> int:
 def _has_round_store() -> bool:
     """Return whether rdzvrun serves the bootstrap store. Nodes with and without `--recovery=inprocess` use it in the
     same way, so that they can meet."""
-    return launcher_link.ROUND_UID in os.environ and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    return rounds_link.ROUND_UID in os.environ and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
 
 
 def _store(loop: Loop) -> Any:

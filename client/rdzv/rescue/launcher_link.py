@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 from rdzv.bare.wire import RESCUE_SOCKET
 from rdzv.compat import debug_log, frames, loaded_torch
 from rdzv.compat.swallowed import suppress
+from rdzv.links.link import Link, inherited, is_secondary
 from rdzv.page import counting, mine
 from rdzv.page.layout import Word
 from rdzv.rescue import messages
-from rdzv.state.link import Link, inherited, is_secondary
 from rdzv.worker import RESCUE_JOB
 from rendezvousd.common.text import one_line
 

@@ -9,7 +9,7 @@ import re
 import sys
 
 from rdzv.compat import frames
-from rdzv.state.link import is_secondary
+from rdzv.links.link import is_secondary
 
 _OF_BUGS = (
     ArithmeticError,

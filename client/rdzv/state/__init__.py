@@ -24,12 +24,11 @@ How it gets to others:
 
 exchange.py       gives each rank the small state of all ranks
 meanwhile.py      lets ranks wait for a transfer without one long collective
-link.py           the socket between a worker and its launcher
 
 clock.py          the CPU time of a thread, without its waits for a GPU
 errors.py         Refused
 
-errors.py, guard.py, link.py and meanwhile.py need no torch.
+errors.py, guard.py and meanwhile.py need no torch.
 
 It may import rdzv.compat and the small modules of a worker, but not rdzv.observer or a kind of recovery.
 """

@@ -14,9 +14,9 @@ from msgspec import msgpack
 
 from rdzv.bare.wire import RESCUE_MOVER
 from rdzv.compat.swallowed import log_swallowed, suppress
+from rdzv.links.link import inherited
 from rdzv.rescue import job
 from rdzv.state.errors import Refused, Unreachable
-from rdzv.state.link import inherited
 from rdzv.storage import errands
 from rdzv.storage.errands import Errand
 from rdzv.storage.mover_calls import SILENT_BEATS, Door, Settle

@@ -1,5 +1,5 @@
 """A small launcher that forks its workers from this process, so a job takes a fraction of a second. It speaks the
-protocol of rdzv/inprocess/launcher_link.py."""
+protocol of rdzv/links/rounds_link.py."""
 
 import json
 import os
@@ -16,7 +16,7 @@ from dataclasses import dataclass
 import torch.distributed as dist
 
 from rdzv.bare.wire import Channel, Gone
-from rdzv.inprocess.launcher_link import ROUND_UID, VARIABLE
+from rdzv.links.rounds_link import ROUND_UID, VARIABLE
 
 LIMIT_S = 120
 

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from rdzv.bare.wire import to_bytes
-from rdzv.inprocess.launcher_link import STUCK_S
+from rdzv.links.rounds_link import STUCK_S
 from tests.sim.world.nodes import NodeMachine, current_node
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from rdzv.bare.wire import Channel
-from rdzv.inprocess import launcher_link
-from rdzv.inprocess.launcher_link import ROUND_UID, VARIABLE, LauncherLink, connect
+from rdzv.links import rounds_link
+from rdzv.links.rounds_link import ROUND_UID, VARIABLE, LauncherLink, connect
 from tests.e2e.harness import until
 
 
@@ -98,25 +98,25 @@ def thread_in_torch_that(work: str) -> Iterator[int]:
     try:
         with running:
             thread.start()
-            until(lambda: launcher_link._position(thread.ident), "the thread is in torch")
+            until(lambda: rounds_link._position(thread.ident), "the thread is in torch")
             yield thread.ident
     finally:
         ended.set()
         thread.join()
 
 
-def settled_position(thread: int) -> launcher_link.Position:
+def settled_position(thread: int) -> rounds_link.Position:
     def unchanged():
-        before = launcher_link._position(thread)
-        time.sleep(2 * launcher_link.OTHERS_UNIT_S)
-        return before == launcher_link._position(thread) and before
+        before = rounds_link._position(thread)
+        time.sleep(2 * rounds_link.OTHERS_UNIT_S)
+        return before == rounds_link._position(thread) and before
 
     return until(unchanged, "the position stays the same")
 
 
 def let_compute(thread: int) -> None:
     clock = time.pthread_getcpuclockid(thread)
-    enough = time.clock_gettime(clock) + 2 * launcher_link.OTHERS_UNIT_S
+    enough = time.clock_gettime(clock) + 2 * rounds_link.OTHERS_UNIT_S
     until(lambda: time.clock_gettime(clock) > enough, "the thread has computed")
 
 
@@ -126,12 +126,12 @@ def test_a_collective_that_waits_keeps_its_position_until_another_thread_compute
         before = settled_position(waiting)
         with thread_in_torch_that("computes") as other:
             let_compute(other)
-            assert launcher_link._position(waiting) not in (before, None)
+            assert rounds_link._position(waiting) not in (before, None)
 
 
 @pytest.mark.deep
 def test_a_collective_that_computes_changes_its_position() -> None:
     with thread_in_torch_that("computes") as thread:
-        before = until(lambda: launcher_link._position(thread), "the thread is in torch")
+        before = until(lambda: rounds_link._position(thread), "the thread is in torch")
         let_compute(thread)
-        assert until(lambda: launcher_link._position(thread), "the thread is in torch") != before
+        assert until(lambda: rounds_link._position(thread), "the thread is in torch") != before

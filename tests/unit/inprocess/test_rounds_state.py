@@ -15,11 +15,11 @@ import torch.distributed as dist
 from rdzv.declared import State
 from rdzv.inprocess.errors import RoundBroken, StateLostError
 from rdzv.inprocess.group import Groups
-from rdzv.inprocess.launcher_link import ROUND_UID
 from rdzv.inprocess.repeat import Step
 from rdzv.inprocess.rounds import Loop, World
 from rdzv.inprocess.sharing import Shared
 from rdzv.inprocess.tracked_state import tracker_of
+from rdzv.links.rounds_link import ROUND_UID
 from tests.unit.inprocess.thread_ranks import Link, Threads
 
 pytestmark = pytest.mark.xdist_group("optimizers")

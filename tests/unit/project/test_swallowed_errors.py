@@ -6,7 +6,7 @@ import pytest
 
 from tests.private_names import CLIENT
 
-FOLDERS = ("rescue", "storage/places", "storage/core", "observer", "state", "integrations")
+FOLDERS = ("rescue", "storage/places", "storage/core", "observer", "state", "links", "integrations")
 
 
 def is_silent(node):

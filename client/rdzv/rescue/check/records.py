@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from rdzv.bare.wire import RESCUE_RECORDS
 from rdzv.compat.swallowed import suppress
-from rdzv.state.link import inherited
+from rdzv.links.link import inherited
 
 TRAININGS, STEPS, RECORD_BYTES = 251, 4, 4096  # only the pages that are written take memory
 CHANGES_BYTES = 4096  # the `changes` follow all records, which keep the places that release 0.7 has given them

@@ -25,6 +25,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from rdzv import reporting
 from rdzv.compat import frames, library_private, loader_private
+from rdzv.links.link import is_secondary
 from rdzv.observer import DataState, Members, OwnLoad, Positioned
 from rdzv.rescue.budget import meter
 from rdzv.rescue.data import cursors, loader_restart, read_ahead, samplers
@@ -35,7 +36,6 @@ from rdzv.rescue.data.source_parts import SourceParts
 from rdzv.rescue.data.ways import FIRST_MARKS, LAST_MARKS, Mark, Start, Trail, Way, choose
 from rdzv.state import generators, tensors, values
 from rdzv.state.changes import is_audit
-from rdzv.state.link import is_secondary
 
 log = logging.getLogger("rdzv.rescue")
 

@@ -2,6 +2,7 @@
 
 It decides nothing about a training. Workers choose which snapshot is sent, and which one a round resumes from.
 Its death costs only the copies that it keeps for another node. See docs/dead-hosts.md.
+A partner gets full copies, and may lag. Parity would save no traffic, and a rebuild would read a whole group.
 
 main.py        starts the process
 settings.py    what it gets from its launcher

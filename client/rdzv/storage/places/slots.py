@@ -12,8 +12,8 @@ from collections.abc import Collection, Sequence
 
 from rdzv.bare.wire import RESCUE_SLOTS
 from rdzv.compat.swallowed import log_swallowed, suppress
+from rdzv.links.link import inherited
 from rdzv.state.errors import Refused
-from rdzv.state.link import inherited
 from rdzv.storage.core import label
 from rdzv.storage.core.entries import Entry, State, entries_of
 from rdzv.storage.core.label import Label, Name

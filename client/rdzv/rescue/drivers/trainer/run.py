@@ -33,6 +33,7 @@ from torch import Tensor
 from rdzv import reporting, stopping
 from rdzv.compat import loader_private
 from rdzv.compat.swallowed import log_swallowed, suppress
+from rdzv.links.link import is_secondary
 from rdzv.observer import GraphPart
 from rdzv.page.layout import RESCUE
 from rdzv.rescue import launcher_link, messages, rehearsal, resuming
@@ -66,7 +67,6 @@ from rdzv.state import exchange, shards, tensors, values
 from rdzv.state.errors import NoRoom, Refused
 from rdzv.state.exchange import RankStates
 from rdzv.state.finite import are_finite, is_capturing
-from rdzv.state.link import is_secondary
 
 T = TypeVar("T")
 

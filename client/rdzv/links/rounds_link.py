@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from rdzv.bare.wire import to_bytes
 from rdzv.compat import frames
-from rdzv.state.link import Link, inherited
+from rdzv.links.link import Link, inherited
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
