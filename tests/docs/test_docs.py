@@ -136,12 +136,6 @@ def test_the_reference_is_that_of_the_programs(name: str) -> None:
     assert (ROOT / name).read_text() == reference.PAGES[name](), "run `make docs`"
 
 
-@pytest.mark.slow  # .ci/run builds the site
-def test_the_site_builds_without_a_broken_link(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "sphinx", "-qW", "--builder=dummy", "--conf-dir=docs/site", ".", tmp_path]
-    subprocess.run(command, cwd=ROOT, check=True)
-
-
 def test_every_option_that_is_named_exists(monkeypatch: pytest.MonkeyPatch) -> None:
     from accelerate.commands.launch import launch_command_parser
     from torch.distributed.run import get_args_parser

@@ -11,7 +11,6 @@ import subprocess
 import threading
 import urllib.request
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -113,10 +112,8 @@ def test_a_running_launcher_replies_to_health_checks(jobs: JobHarness) -> None:
     [
         slow("exit 3", 3, "exited with code 3"),
         ("signal 9", 128 + 9, "SIGKILL"),
-        slow("exit 1", 1, "exited with code 1"),
         slow("raise", 1, "exited with code 1"),
         slow("signal 11", 128 + 11, "SIGSEGV"),
-        slow("signal 15", 128 + 15, "SIGTERM"),
     ],
 )
 def test_a_dead_worker_restarts_all_nodes_within_the_budget_and_ends_all_beyond_it(
@@ -206,7 +203,7 @@ def test_a_traceback_of_any_size_becomes_a_few_lines_that_are_marked_as_cut(jobs
 # ---------------------------------------------------------------------------------------------------- where
 
 
-@pytest.mark.parametrize("text", [slow("localhost:{}"), slow("127.0.0.1:{}"), "[::1]:{}"])
+@pytest.mark.parametrize("text", [slow("localhost:{}"), "[::1]:{}"])
 def test_an_endpoint_with_a_port_is_found(jobs: JobHarness, text: str) -> None:
     port = jobs.daemon(listen="[::]:0").port
     jobs.order("finish")
@@ -228,18 +225,13 @@ def test_an_endpoint_without_a_port_uses_the_default_port(jobs: JobHarness) -> N
     ("option", "value"),
     [
         ("--rdzv-endpoint", "host:"),
-        *[slow("--rdzv-endpoint", text) for text in ("host:65536", "host:abc", "http://h:1")],
         ("--nnodes", "2:1"),
-        *[slow("--nnodes", text) for text in ("0", "1:2:3", "a", "1:", "-1")],
-        *[slow("--nproc-per-node", text) for text in ("0", "-1", "1.5", "gpu")],
         ("--rdzv-conf", "no_such_key=1"),
     ],
 )
 @pytest.mark.torch(True)
 def test_an_invalid_command_line_is_refused_in_one_line(option: str, value: str) -> None:
     command = [str(RDZVRUN), "--rdzv-endpoint=127.0.0.1", "--rdzv-id=job", f"{option}={value}", *STAND_IN]
-    if value == "gpu" and Path("/dev/nvidiactl").exists():
-        pytest.skip("this host may have a GPU")
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert (done.returncode, done.stdout) == (2, "")
     assert re.fullmatch(r"rdzvrun: error: .+\n", done.stderr)

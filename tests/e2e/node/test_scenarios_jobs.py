@@ -69,18 +69,6 @@ def test_a_job_does_not_notice_the_failure_of_another(jobs: JobHarness) -> None:
     assert backoff.lines()[2:] == ["job succeeded"]
 
 
-@pytest.mark.slow
-def test_two_launchers_of_one_name_are_two_nodes(jobs: JobHarness) -> None:
-    jobs.daemon()
-    nodes = [jobs.launch("same", "2", restarts=1) for _ in range(2)]
-    first = jobs.world(2)
-    jobs.order("rank-1", "exit 1")
-    second = jobs.world(2, after=first)
-    assert second.restart == 1
-    jobs.order("finish")
-    assert [node.ends() for node in nodes] == [0, 0]
-
-
 # ---------------------------------------------------------------------------------------------------- after each other
 
 

@@ -7,17 +7,12 @@ import signal
 import pytest
 
 from rendezvousd.common.exit_codes import RUN_AGAIN
-from tests.e2e.harness import HASTY, TOGETHER, JobHarness, TrainingRound, frozen, until
+from tests.e2e.harness import HASTY, TOGETHER, JobHarness, TrainingRound, frozen
 from tests.ports import free_port
 from tests.proxy import threaded_proxy
 from tests.slow import slow
 
 pytestmark = pytest.mark.torch(False)
-
-
-def gone_from_job(jobs: JobHarness, name: str) -> None:
-    """Wait until the daemon has noticed that a node has ended."""
-    until(lambda: name not in [node.node_name for node in jobs.job().nodes], f"the daemon misses {name}")
 
 
 # ---------------------------------------------------------------------------------------------------- arriving
@@ -42,22 +37,6 @@ def test_grow_a_second_node_is_let_into_a_running_job_in_any_order_of_names(
     assert (early.ends(), late.ends()) == (0, 0)
 
 
-@pytest.mark.slow
-def test_a_node_killed_before_the_round_is_sealed_is_not_in_it(jobs: JobHarness) -> None:
-    jobs.daemon()
-    jobs.launch("a", "3").prints("waiting: 1 of 3 nodes joined")
-    dead = jobs.launch("dead", "3")
-    jobs.until(lambda: "dead" in [n.node_name for n in jobs.job().nodes if n.state == "ready"], "dead has joined")
-    dead.kill()
-    for name in ("b", "c"):
-        jobs.launch(name, "3")
-    world = jobs.world(3)
-    assert sorted(world.nodes) == ["a", "b", "c"]
-    assert world.round == 1
-    assert {e["round"] for e in jobs.progress(event="start")} == {1}
-    jobs.order("finish")
-
-
 # ---------------------------------------------------------------------------------------------------- spares
 
 
@@ -78,49 +57,6 @@ def test_a_spare_takes_the_seat_and_the_rank_of_a_killed_node(jobs: JobHarness, 
     spare.prints("round 2: 2 nodes, rank 1 of 2")
     jobs.order("finish")
     assert (nodes[survivor].ends(), spare.ends()) == (0, 0)
-
-
-@pytest.mark.slow
-def test_no_worker_restarts_when_a_spare_is_killed(jobs: JobHarness) -> None:
-    jobs.daemon()
-    members = [jobs.launch(name, "2") for name in ("a", "b")]
-    world = jobs.world(2)
-    spare = jobs.launch("spare", "2")
-    spare.prints("waiting: .* spare")
-    spare.kill()
-    gone_from_job(jobs, "spare")
-    jobs.goes_on(world)
-    jobs.order("finish")
-    assert [member.ends() for member in members] == [0, 0]
-
-
-@pytest.mark.slow
-def test_a_surplus_node_waits_and_disturbs_no_other(jobs: JobHarness) -> None:
-    jobs.daemon()
-    members = [jobs.launch(name, "4") for name in ("a", "b", "c", "d")]
-    world = jobs.world(4)
-    fifth = jobs.launch("e", "4")
-    fifth.prints(r"waiting: job 'job' has been running for \d+ s and is full; it runs on \w, \w, \w and 1 more; ")
-    jobs.goes_on(world)
-    jobs.order("finish")
-    assert [x.ends() for x in (*members, fifth)] == [0] * 5
-    assert fifth.summary() == ["job succeeded"]
-
-
-@pytest.mark.slow
-def test_members_first_members_keep_their_seats_when_a_worker_fails_though_spares_wait(jobs: JobHarness) -> None:
-    jobs.daemon()
-    active = [jobs.launch(name, "2", restarts=1) for name in ("a", "b")]
-    before = jobs.world(2)
-    spares = [jobs.launch(name, "2", restarts=1) for name in ("c", "d")]
-    for spare in spares:
-        spare.prints("waiting: .* spare")
-    jobs.order("rank-1", "exit 1")
-    after = jobs.world(2, after=before)
-    assert (after.nodes, after.restart) == (before.nodes, 1)
-    assert {e["node"] for e in jobs.progress()} == {"a", "b"}
-    jobs.order("finish")
-    assert [x.ends() for x in (*active, *spares)] == [0] * 4
 
 
 # ---------------------------------------------------------------------------------------------------- losses

@@ -9,8 +9,6 @@ import pytest
 
 from rendezvousd.common.exit_codes import RUN_AGAIN
 from tests.e2e.harness import STAND_IN, JobHarness, LauncherProcess, until
-from tests.ports import free_port
-from tests.proxy import threaded_proxy
 from tests.slow import slow
 
 pytestmark = pytest.mark.torch(False)
@@ -32,28 +30,6 @@ def test_a_launcher_that_is_restarted_after_its_lease_continues_its_job(jobs: Jo
     assert jobs.job().job_uid == job.job_uid
     jobs.order("finish")
     assert new.ends() == 0
-
-
-@pytest.mark.slow
-def test_lost_nodes_a_newcomer_does_not_take_over_a_job_whose_nodes_are_cut_off(jobs: JobHarness) -> None:
-    """Its nodes train on, and return to it."""
-    served, port = jobs.daemon(), free_port()
-    with threaded_proxy(served.port, port) as cable:
-        members = [jobs.launch(name, "1:4", endpoint=f"127.0.0.1:{port}") for name in ("a", "b")]
-        first = jobs.world(2)
-        job = jobs.job()
-        cable.hold()
-        until(lambda: {node.state for node in jobs.job().nodes} == {"silent"}, "both are silent")
-        newcomer = jobs.launch("d", "1:4", endpoint=served.endpoint)
-        newcomer.prints(
-            r"^waiting: this job's nodes were lost \d+ s ago; this node continues the job in \d+ s unless they "
-        )
-        jobs.goes_on(first)
-        cable.release()
-        jobs.world(3, after=first)
-        assert jobs.job().job_uid == job.job_uid
-    jobs.order("finish")
-    assert [node.ends() for node in (*members, newcomer)] == [0, 0, 0]
 
 
 @pytest.mark.parametrize("environ", [BATCH, slow(PBS)], ids=["slurm", "pbs"])

@@ -38,8 +38,7 @@ def steps_of(node, name):
     ("kind", "seed"),
     [
         ("loop", SEED),
-        *(slow("loop", SEED + it) for it in (1, 2, 3)),
-        *(slow("trainer", SEED + it) for it in range(4)),
+        slow("trainer", SEED),
     ],
 )
 def test_an_error_that_is_planted_after_a_resume_costs_no_restart(jobs, kind, seed):

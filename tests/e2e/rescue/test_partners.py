@@ -222,7 +222,7 @@ def test_chaos_among_senders_partners_and_fetching_spares_changes_no_bit(cluster
 
 
 @SLOW
-@pytest.mark.timeout(2400)  # this also keeps its 10 GB out of the slices of CI
+@pytest.mark.timeout(2400)
 def test_gpt_2_survives_a_dead_host_over_a_limited_link(cluster, monkeypatch):
     monkeypatch.setattr("tests.e2e.harness.LIMIT_S", 600)
     for name in "abc":
