@@ -1,19 +1,22 @@
-"""How much `make test`, `make test-deep` and `make test-all` run."""
+"""How many cases CI and `make test-all` run."""
 
 from __future__ import annotations
 
 import os
+import random
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, TypeVar
 
 import pytest
+
+T = TypeVar("T")
 
 HUNT = int(os.environ.get("HUNT", "0"))  # `make test-all`: the number of histories that each random test tries
 SEED = int(os.environ.get("SEED") or 1)  # `make test-all` sets a new one
 
 
 def deep(*values: object) -> Any:
-    """Return a case that `make test-deep` runs, and `make test` does not."""
+    """Return a case that the target of its part runs, and `make test` does not."""
     return pytest.param(*values, marks=pytest.mark.deep)
 
 
@@ -25,3 +28,9 @@ def slow(*values: object) -> Any:
 def mostly_slow(cases: Iterable[object], every: int = 3) -> list[Any]:
     """Return many similar cases, of which CI runs the first one and each `every`th one after it."""
     return [slow(it) if at % every else it for at, it in enumerate(cases)]
+
+
+def sample(cases: Iterable[T], count: int) -> list[T]:
+    """Return `count` cases of a sweep, which SEED chooses. `make test-all` gets all of them."""
+    whole = list(cases)
+    return whole if HUNT else random.Random(SEED).sample(whole, min(count, len(whole)))

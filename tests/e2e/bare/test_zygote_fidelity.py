@@ -25,7 +25,7 @@ from rendezvousd.common import aio
 from tests.e2e.fidelity.cases import SCRIPTS
 from tests.e2e.processes_harness import LIMIT_S
 from tests.paths import ROOT
-from tests.slow import slow
+from tests.slow import sample, slow
 
 pytestmark = pytest.mark.xdist_group(
     "fidelity"
@@ -221,7 +221,8 @@ Outcomes: TypeAlias = dict[str, dict[str, Outcome]]  # by way, "" for exec, and 
 
 
 def _cases(names: Iterable[str]) -> Iterator[Any]:
-    """Yield each case with each way to start it."""
+    """Yield each case with its usual way to start, and a sample of the other ways."""
+    others = []
     for name in names:
         quick = name in WITH_TORCH or ("torch" not in SCRIPTS.get(name, "") and "libraries" not in PLACES.get(name, ()))
         usual = "zygote" if name in (*WITH_TORCH, *BESIDE_TORCH) else LIGHT
@@ -230,7 +231,8 @@ def _cases(names: Iterable[str]) -> Iterator[Any]:
             if quick and often:
                 yield name, way
             elif way != LIGHT:
-                yield slow(name, way)
+                others.append(slow(name, way))
+    yield from sample(others, 10)
 
 
 @pytest.fixture(scope="module")

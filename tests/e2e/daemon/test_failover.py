@@ -19,6 +19,7 @@ from tests.e2e import failover_site as sites
 from tests.e2e.failover_site import FailoverSite, about, leads, site
 from tests.e2e.harness import ALL_AT_FIRST, TOGETHER, JobHarness, LauncherProcess, until
 from tests.e2e.history import check, rounds
+from tests.slow import sample
 
 pytestmark = pytest.mark.torch(False)
 
@@ -39,19 +40,19 @@ OF_ETCD: list[Fault] = [
     sites.quorum_stopped,
 ]
 PHASES = ("gathering", "running", "worker dies", "node dies", "ending")
-QUICK = {
-    ("leader_killed", "gathering"),
-    ("leader_stopped", "node dies"),
-    ("all_daemons_killed", "worker dies"),
-    ("quorum_lost", "worker dies"),
-}
+QUICK = (
+    "leader_killed-gathering",
+    "leader_stopped-node dies",
+    "all_daemons_killed-worker dies",
+    "quorum_lost-worker dies",
+)
+PAIRS = {f"{fault.__name__}-{phase}": (fault, phase) for fault in [*OF_DAEMONS, *OF_ETCD] for phase in PHASES}
 CASES = [
-    pytest.param(fault, phase, 0.0, id=name)
-    if (fault.__name__, phase) in QUICK
-    else pytest.param(fault, phase, 30.0, id=name, marks=pytest.mark.slow)
-    for fault in [*OF_DAEMONS, *OF_ETCD]
-    for phase in PHASES
-    for name in [f"{fault.__name__}-{phase}"]
+    *(pytest.param(*PAIRS[name], 0.0, id=name) for name in QUICK),
+    *(
+        pytest.param(*PAIRS[name], 30.0, id=name, marks=pytest.mark.slow)
+        for name in sample((name for name in PAIRS if name not in QUICK), 10)
+    ),
 ]
 
 

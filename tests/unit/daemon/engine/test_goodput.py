@@ -27,7 +27,7 @@ from rendezvousd.engine.history import History
 from rendezvousd.rpc.convert import read_tally
 from rendezvousd.v1.values import tally_pb
 from tests.job_sim import failure
-from tests.slow import slow
+from tests.slow import sample
 from tests.unit.daemon.engine.recorded_sim import RecordedSim
 
 POINTS = 0.02
@@ -136,7 +136,7 @@ def new_job(monkeypatch):
         it.close()
 
 
-@pytest.mark.parametrize("seed", [*range(12), *map(slow, range(12, 500))])
+@pytest.mark.parametrize("seed", sample(range(500), 20))
 def test_each_activity_is_within_two_points_of_the_truth(new_job, seed):
     rng, job = random.Random(seed), new_job()
     step_s, every, savers = rng.choice([0.1, 0.5, 2]), rng.choice([20, 50]), rng.choice([(0,), (0, 1)])

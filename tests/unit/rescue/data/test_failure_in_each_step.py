@@ -1,13 +1,14 @@
 """A failure in each step of two epochs changes nothing. Loaders draw random numbers at their beginning and end."""
 
 from functools import partial
-from itertools import islice
+from itertools import islice, product
 
 import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Subset, WeightedRandomSampler
 
 import rdzv
+from tests.slow import sample
 from tests.unit.rescue import trainer_script as trainers
 from tests.unit.rescue.data_sets import end_loader_processes
 from tests.unit.rescue.scripts import endless, lines
@@ -107,10 +108,11 @@ def train(script, loop, order, processes):
         end_loader_processes()
 
 
-@pytest.mark.parametrize("processes", ["none", "new", "persistent"])
-@pytest.mark.parametrize("order", ORDERS)
+LOOPS = (plain, wrapped, logged, cut, from_the_top, by_steps, prefetched, begun_again, without_end, prepared)
+
+
 @pytest.mark.parametrize(
-    "loop", [plain, wrapped, logged, cut, from_the_top, by_steps, prefetched, begun_again, without_end, prepared]
+    ("loop", "order", "processes"), sample(product(LOOPS, ORDERS, ("none", "new", "persistent")), 20)
 )
 def test_the_training_is_the_same(job, caplog, loop, order, processes):
     first, *later = (("backward", step) for step in range(1, 9))

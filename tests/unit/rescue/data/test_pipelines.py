@@ -3,7 +3,7 @@
 import pytest
 
 from rdzv.rescue import launcher_link
-from tests.slow import HUNT, SEED, mostly_slow
+from tests.slow import HUNT, SEED
 from tests.unit.rescue.loop_job import Script
 from tests.unit.rescue.pipelines import STEPS, PassingLoader, Pipeline, ThreadLoader, Wrapper
 from tests.unit.rescue.scripts import lines
@@ -48,7 +48,10 @@ def test_a_known_pipeline_trains_the_same_rows(compare, name):
     compare(KNOWN[name])
 
 
+SEEDS = range(SEED, SEED + min(HUNT, 1000)) if HUNT else range(SEED, SEED + 120, 10)
+
+
 @pytest.mark.deep
-@pytest.mark.parametrize("seed", mostly_slow(range(SEED, SEED + (min(HUNT, 1000) or 120)), every=10))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_a_generated_pipeline_trains_the_same_rows(compare, seed):
     compare(Pipeline.of(seed))

@@ -2,6 +2,7 @@
 
 import logging
 from functools import partial
+from itertools import product
 from types import SimpleNamespace
 
 import numpy as np
@@ -11,6 +12,7 @@ import torch
 from rdzv import stopping
 from rdzv.observer.data_state import DataState
 from rdzv.rescue.data.trainer_data import SAMPLERS
+from tests.slow import sample
 from tests.unit.rescue.data_sets import CARRIED, LEFT_OUT, Curriculum
 from tests.unit.rescue.trainer_script import (
     OwnOrder,
@@ -22,8 +24,9 @@ from tests.unit.rescue.trainer_script import (
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("optimizers"), pytest.mark.filterwarnings("ignore")]
 
 
-@pytest.mark.parametrize("workers", [0, 2])
-@pytest.mark.parametrize("kind", [*CARRIED, "collator", "curriculum", "switched", "taught"])
+@pytest.mark.parametrize(
+    ("kind", "workers"), sample(product([*CARRIED, "collator", "curriculum", "switched", "taught"], (0, 2)), 10)
+)
 def test_what_the_data_changes_goes_on(job, monkeypatch, caplog, framework, kind, workers):
     resumes_exactly(job, monkeypatch, caplog, framework, kind, workers)
 
