@@ -13,7 +13,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: help check ci test-lives test-promises test-slice test-slow test-dependencies picture newest-torch test-newest-torch test-old-torches test-frameworks test-nfs demo test test-deep test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs manifests site bench bench-programs bench-month lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: help check ci test-lives test-promises test-release test-release-frameworks test-slow test-dependencies picture newest-torch test-newest-torch test-old-torches test-frameworks test-nfs demo test test-parts test-core test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs manifests site bench bench-programs bench-month lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -38,7 +38,7 @@ $(VENV)/.installed: pyproject.toml constraints.txt | $(BIN)/pip
 # --- Start
 
 help:  # list the targets whose comment begins with ##
-	@awk -F ':.*## ' '/^[a-z0-9-]+:[^#]*## / { printf "  %-12s%s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z0-9-]+:[^#]*## / { printf "  %-14s%s\n", $$1, $$2 }' Makefile
 	@echo
 	@echo "tests/README.md and the Makefile describe the other targets."
 
@@ -50,6 +50,7 @@ demo: $(VENV)/.installed-demo  ## train on two nodes, kill a worker and a node, 
 # Most tests wait for processes, so several fit on each core. The short ones come last and fill the gaps.
 JOBS ?= 6
 PYTEST = $(BIN)/python -m pytest --dist loadgroup --durations=10 $(WITH_JOURNAL)
+WITH_JOURNAL = --record=build/durations.jsonl
 FOLDERS = tests/e2e tests/docs tests/wire tests/sim tests/transcripts tests/unit
 
 # The decisions of the daemon, of the launcher and of the catalogue. None needs a process.
@@ -59,14 +60,23 @@ PURE_CORES = tests/unit/daemon/core tests/unit/node/agent tests/sim/test_shards.
 check: lint  ## lint, and test the pure cores, in about a minute
 	$(BIN)/python -m pytest --quiet -n 2 -m 'not deep and not slow and not system' $(PURE_CORES)
 
-test: $(VENV)/.installed  ## test each main feature, in 8 minutes on two cores; needs no root and no other programs
-	$(PYTEST) -n $(JOBS) -m 'not deep and not slow and not system' $(FOLDERS) tests/chaos
+# tests/targets.py decides which of the next targets runs a case.
+test: $(VENV)/.installed  ## test each main feature, in about 6 minutes on two cores; needs no root and no other programs
+	$(PYTEST) -n $(JOBS) --target=test $(FOLDERS) tests/chaos
 
-ci:  ## run all stages of CI, in an hour on two cores; needs root and micromamba
+ci:  ## run all stages of CI, in under an hour on two cores; needs root and micromamba
 	.ci/run
 
-test-deep: $(VENV)/.installed  # run the further jobs and simulations that CI runs; needs no root either
-	$(PYTEST) -n $(JOBS) -m 'deep and not slow and not system' $(FOLDERS) tests/chaos
+PART_TARGETS = test-daemon test-launcher test-worker test-rescue test-project
+.PHONY: $(PART_TARGETS)
+$(PART_TARGETS): test-%: $(VENV)/.installed  # run the further tests of one part; needs no root either
+	$(PYTEST) -n $(JOBS) --target=$* $(FOLDERS) tests/chaos
+
+test-parts: $(VENV)/.installed  ## run the further tests of all parts: test-daemon, -launcher, -worker, -rescue and -project
+	$(PYTEST) -n $(JOBS) $(PART_TARGETS:test-%=--target=%) $(FOLDERS) tests/chaos
+
+test-core: $(VENV)/.installed  # delete the optional parts from a copy, and test the core there
+	$(BIN)/python -m tests.core_alone
 
 HELM = build/helm/bin/helm
 $(HELM):
@@ -82,11 +92,13 @@ azurite:  # install the emulator of Azure's storage in build/; needs npm
 
 # Chaos has limits for pauses of the training, so it does not share the machine with other tests.
 test-system: $(VENV)/.installed $(WEED) $(HELM)  # run the tests that need root or the programs that .ci/run installs
-	$(PYTEST) -n 4 -m 'system and not slow' --no-skips $(FOLDERS)
-	$(PYTEST) -n 2 -m 'system and not slow' --no-skips tests/chaos
+	$(PYTEST) -n 4 --target=system --no-skips $(FOLDERS)
+	$(PYTEST) -n 2 --target=system --no-skips tests/chaos
 
 test-lives: $(VENV)/.installed  # run fixed seeds of drawn programs and faults under --rescue
-	$(BIN)/python -m pytest tests/lives
+	$(PYTEST) -m '$(LIVES)' tests/lives
+LIVES = not slow
+test-all: LIVES =
 
 LAST_RELEASE = $(shell ls tests/releases | grep '^[0-9]' | sort --version-sort | tail -n 1)
 test-promises: $(VENV)/.installed  # upgrade from the last release, and test the promises and features that have only slow cases; needs root
@@ -99,17 +111,17 @@ test-promises: $(VENV)/.installed  # upgrade from the last release, and test the
 	  'tests/unit/rescue/drivers/trainer/test_data.py::test_persistent_processes_keep_the_data_of_the_first_epoch' \
 	  'tests/unit/integrations/test_lightning_reloads.py::test_a_loader_may_serve_several_epochs[epoch]'
 
-COMMIT ?= $(shell git rev-parse HEAD)
-SLICE_SECONDS ?= 480
-test-slice: $(VENV)/.installed $(WEED)  # run the slow cases that the hash of a COMMIT chooses (the last one), for about 8 minutes
-	$(PYTEST) -n 3 -m slow -o faulthandler_timeout=1900 --slice='$(COMMIT)' --slice-seconds=$(SLICE_SECONDS) $(FOLDERS)
+test-release: $(VENV)/.installed $(WEED) $(HELM) test-release-frameworks  ## run the slow cases in tests/release.txt, and the other fixed lives; needs root
+	$(PYTEST) -n 4 --target=release --no-skips $(FOLDERS)
+	$(PYTEST) -n 2 --target=release --no-skips tests/chaos
+	$(PYTEST) -m slow tests/lives
 
 # PARTS chooses some of them. Each part fits the six hours of a job on GitHub.
 PARTS ?= rescue jobs others chaos packages
 SLOW = $(PYTEST) -m slow -o faulthandler_timeout=0
 JOURNAL ?= build/slow-journal.jsonl
 .PHONY: slow-rescue slow-jobs slow-others slow-chaos slow-packages
-test-slow:  ## run all slow cases, in hours; needs root. CONTINUE=1 leaves out those that have passed
+test-slow:  # run all slow cases, in hours; needs root. CONTINUE=1 leaves out those that have passed
 	if [ '$(CONTINUE)' != 1 ] && [ -f '$(JOURNAL)' ]; then mv '$(JOURNAL)' '$(JOURNAL).old'; fi
 	$(MAKE) --keep-going $(PARTS:%=slow-%) WITH_JOURNAL="--journal='$(JOURNAL)'"
 slow-rescue: $(VENV)/.installed-packages newest-torch $(WEED)
@@ -120,9 +132,10 @@ slow-others: $(VENV)/.installed-packages
 	$(SLOW) -n 3 $(filter-out tests/e2e,$(FOLDERS))
 slow-chaos: $(VENV)/.installed-packages
 	$(SLOW) -n 2 tests/chaos
+	$(SLOW) tests/lives
 slow-packages: CUDA_CASES = slow
 slow-packages: KEPT_TESTS += tests/e2e/inprocess/test_soak.py
-slow-packages: test-packages test-frameworks test-kept-wrappers test-cuda
+slow-packages: test-packages test-frameworks test-release-frameworks test-kept-wrappers test-cuda
 
 # Takes hours. New seeds, at least ten times as many simulated histories as `make test`, and all cases of failover.
 NEW_SEED := $(or $(SEED),$(shell date +%s))
@@ -176,14 +189,15 @@ build/frameworks/.installed build/torchtitan-0.4/.installed: | $(BIN)/pip
 	@touch $@
 
 # torchtitan needs Triton, which is installed only with the newest torch.
-test-frameworks: $(VENV)/.installed newest-torch build/frameworks/.installed build/torchtitan-0.4/.installed  # rescue torchtitan, and each driver with DeepSpeed (5 GB); needs c++
-	PYTHONPATH='$(abspath $(NEW_TORCH)):$(abspath build/frameworks)' $(PYTEST) -n 2 --no-skips \
-	  'tests/cuda/test_layouts.py::test_a_kill_changes_no_lightning_with_fsdp1_or_zero3' \
+FRAMEWORKS = $(VENV)/.installed newest-torch build/frameworks/.installed
+WITH_FRAMEWORKS = PYTHONPATH='$(abspath $(NEW_TORCH)):$(abspath build/frameworks)'
+test-frameworks: $(FRAMEWORKS)  # rescue torchtitan, and a trainer with DeepSpeed (5 GB); needs c++
+	$(WITH_FRAMEWORKS) $(PYTEST) -n 2 --no-skips \
 	  'tests/e2e/rescue/test_shards.py::test_a_kill_changes_no_training_of_torchtitan' \
-	  'tests/e2e/rescue/test_layouts.py::test_a_kill_changes_no_training_of_torchtitan_0_4' \
-	  'tests/e2e/rescue/test_shards.py::test_a_kill_changes_no_trainer_with_deepspeed' \
-	  'tests/e2e/rescue/test_sharded_loops.py::test_kills_change_no_training[accelerate:zero3:bf16]' \
-	  'tests/e2e/rescue/test_sharded_points.py::test_a_kill_changes_no_training[2-accelerate:zero2:fp16]'
+	  'tests/e2e/rescue/test_shards.py::test_a_kill_changes_no_trainer_with_deepspeed'
+
+test-release-frameworks: $(FRAMEWORKS) build/torchtitan-0.4/.installed  # run the cases of the release's list that need those frameworks
+	$(WITH_FRAMEWORKS) $(PYTEST) -n 2 --target=release-frameworks --no-skips tests/cuda tests/e2e
 
 # The last torch in which "nccl" is the older backend. The newest one does not have that backend.
 OLD_NCCL_TORCH = build/torch-2.14.1

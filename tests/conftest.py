@@ -13,9 +13,9 @@ import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
-from tests.journal import Journal
+from tests import targets
+from tests.journal import Journal, Record
 from tests.paths import python_path
-from tests.slices import Slice
 from tests.slow import HUNT, SEED
 
 # Many container images set this variable. Each daemon and launcher of the tests would then compile its source again.
@@ -89,14 +89,16 @@ def browser():
 
 def pytest_addoption(parser):
     parser.addoption("--no-skips", action="store_true", help="fail each test that would be skipped")
-    parser.addoption("--slice", metavar="COMMIT", help="run the cases that this hash chooses")
-    parser.addoption("--slice-seconds", type=float, default=480, help="the time in which cases of the slice begin")
+    parser.addoption("--target", action="append", choices=targets.TARGETS, help="run only the cases of this target")
+    parser.addoption("--record", metavar="FILE", help="record each result with its duration")
     parser.addoption("--journal", metavar="FILE", help="record each result, and leave out the cases that have passed")
 
 
 def pytest_configure(config):
-    if (commit := config.getoption("--slice")) is not None:
-        config.pluginmanager.register(Slice(commit, config.getoption("--slice-seconds")))
+    if wanted := config.getoption("--target"):
+        config.pluginmanager.register(targets.Selection(wanted))
+    if path := config.getoption("--record"):
+        config.pluginmanager.register(Record(Path(path), config))
     if path := config.getoption("--journal"):
         config.pluginmanager.register(Journal(Path(path), config))
 
@@ -116,14 +118,17 @@ def pytest_collection():
         gc.enable()
 
 
-@pytest.hookimpl(tryfirst=True)  # before `-m` selects
+@pytest.hookimpl(wrapper=True)  # before `-m` selects, and before xdist adds the groups to the names
 def pytest_collection_modifyitems(items):
     for item in items:
+        if targets.entries_of(item.nodeid):
+            item.add_marker(pytest.mark.slow)
         # Jobs cost the most time, so a new one is not in `make test` by default.
         if item.nodeid.startswith("tests/e2e/") and not item.get_closest_marker("smoke"):
             item.add_marker(pytest.mark.deep)
         if why_not := ", ".join(mark.args[0] for mark in item.iter_markers("system") if mark.args[0]):
             item.add_marker(pytest.mark.skip(reason=why_not))
+    return (yield)
 
 
 def _refuse_skip(config, report):

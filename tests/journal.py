@@ -1,4 +1,4 @@
-"""Keep the results of the slow cases, so that `make test-slow CONTINUE=1` continues where the last run has stopped.
+"""Record the result and the duration of each case. `make test-slow CONTINUE=1` continues from such a journal.
 
 Each line of the journal is one `Entry` as JSON, and a case's last line counts. A case that has passed is then left out
 at later commits too, because a fix must not repeat hours of other cases. Without CONTINUE, make begins a new journal.
@@ -49,7 +49,7 @@ def _prepare(path: Path) -> None:
             if file.tell() and not path.read_bytes().endswith(b"\n"):
                 file.write(b"\n")
     except OSError as error:
-        raise pytest.UsageError(f"--journal={path}: {error.strerror}") from None
+        raise pytest.UsageError(f"cannot write {path}: {error.strerror}") from None
 
 
 def _commit() -> str:
@@ -62,45 +62,17 @@ def _packages() -> str:
     return " ".join(folder.name for folder in folders if folder.parent.name == "build")
 
 
-class Journal:
-    """The plug-in of pytest that `--journal` adds. With xdist, only the main process reads and writes the file."""
+class Record:
+    """The plug-in of pytest that `--record` adds. With xdist, only the main process writes the file."""
 
     def __init__(self, path: Path, config: pytest.Config) -> None:
         self._path = path.absolute()
         self._packages = _packages()
         self._commit = _commit()
         self._reports: dict[str, list[pytest.TestReport]] = defaultdict(list)
-        self._has_left_out = False
         self._is_worker = hasattr(config, "workerinput")
-        if self._is_worker:
-            self._earlier = config.workerinput["journal"]
-        else:
+        if not self._is_worker:
             _prepare(self._path)
-            self._earlier = {entry.case: entry.result for entry in self._latest()}
-
-    def _latest(self) -> list[Entry]:
-        return list({entry.case: entry for entry in read(self._path) if entry.packages == self._packages}.values())
-
-    @pytest.hookimpl(optionalhook=True)
-    def pytest_configure_node(self, node):
-        """A worker that replaces a crashed one must collect the same cases."""
-        node.workerinput["journal"] = self._earlier
-
-    @pytest.hookimpl(optionalhook=True)
-    def pytest_testnodedown(self, node):
-        self._has_left_out |= getattr(node, "workeroutput", {}).get("has_left_out", False)
-
-    @pytest.hookimpl(trylast=True)  # after `-m` has selected
-    def pytest_collection_modifyitems(self, config, items):
-        """Earlier failures come last, so that a case that hangs cannot use up each run."""
-        results = {item: self._earlier.get(_GROUP.sub("", item.nodeid)) for item in items}
-        passed = [item for item in items if results[item] == "passed"]
-        config.hook.pytest_deselected(items=passed)
-        items[:] = [item for item in items if results[item] != "passed"]
-        items.sort(key=lambda item: results[item] == "failed")
-        self._has_left_out = bool(passed)
-        if self._is_worker:
-            config.workeroutput["has_left_out"] = self._has_left_out
 
     def pytest_runtest_logreport(self, report):
         if self._is_worker:
@@ -129,6 +101,42 @@ class Journal:
         )
         with self._path.open("a") as file:
             file.write(json.dumps(asdict(entry)) + "\n")
+
+
+class Journal(Record):
+    """The plug-in that `--journal` adds. It also leaves out the cases that have passed."""
+
+    def __init__(self, path: Path, config: pytest.Config) -> None:
+        super().__init__(path, config)
+        self._has_left_out = False
+        if self._is_worker:
+            self._earlier = config.workerinput["journal"]
+        else:
+            self._earlier = {entry.case: entry.result for entry in self._latest()}
+
+    def _latest(self) -> list[Entry]:
+        return list({entry.case: entry for entry in read(self._path) if entry.packages == self._packages}.values())
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_configure_node(self, node):
+        """A worker that replaces a crashed one must collect the same cases."""
+        node.workerinput["journal"] = self._earlier
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_testnodedown(self, node):
+        self._has_left_out |= getattr(node, "workeroutput", {}).get("has_left_out", False)
+
+    @pytest.hookimpl(trylast=True)  # after `-m` has selected
+    def pytest_collection_modifyitems(self, config, items):
+        """Earlier failures come last, so that a case that hangs cannot use up each run."""
+        results = {item: self._earlier.get(_GROUP.sub("", item.nodeid)) for item in items}
+        passed = [item for item in items if results[item] == "passed"]
+        config.hook.pytest_deselected(items=passed)
+        items[:] = [item for item in items if results[item] != "passed"]
+        items.sort(key=lambda item: results[item] == "failed")
+        self._has_left_out = bool(passed)
+        if self._is_worker:
+            config.workeroutput["has_left_out"] = self._has_left_out
 
     def pytest_sessionfinish(self, session):
         if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self._has_left_out:

@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [proto, pythons, checks, test, deep, frameworks, system, lives, promises, dependencies, slice]
+        stage: [proto, pythons, checks, test, core, parts, frameworks, system, lives, promises]
     uses: ./.github/workflows/stage.yml
     with:
       stage: ${{ matrix.stage }}

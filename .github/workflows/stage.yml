@@ -28,7 +28,7 @@ jobs:
           fetch-depth: 0 # the tests run earlier releases
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - if: contains(fromJSON('["pythons", "system", "slice", "slow"]'), inputs.stage)
+      - if: contains(fromJSON('["pythons", "system", "slow"]'), inputs.stage)
         uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

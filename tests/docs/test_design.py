@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests import invariants
+from tests import invariants, source_parts
 from tests.paths import ROOT
 
 DESIGN = (ROOT / "docs/design.md").read_text()
@@ -83,3 +83,24 @@ def test_every_path_exists() -> None:
     missing = [path for path in paths if not any((base / path).exists() for base in bases)]
     assert len(paths) > 10
     assert missing == []
+
+
+def test_the_sizes_of_the_parts_are_roughly_true() -> None:
+    rows = re.findall(r"^\| ([\w -]+) \| ([\d,]+) \| (optional)?", DESIGN, re.MULTILINE)
+    assert {part: int(lines.replace(",", "")) for part, lines, _ in rows} == pytest.approx(
+        dict(source_parts.sizes()), rel=0.15
+    )
+    assert {part for part, _, optional in rows if optional} == set(source_parts.OPTIONAL)
+
+
+def test_the_reading_order_has_its_length_and_stays_in_the_core() -> None:
+    section = DESIGN.partition("## Reading order")[2].partition("\n## ")[0]
+    (stated,) = re.findall(r"([\d,]+) lines", section)
+    paths = re.findall(r"`(\S+\.py)`", section)
+    assert sum(map(source_parts.lines_of, paths)) == pytest.approx(int(stated.replace(",", "")), rel=0.15)
+    assert set(map(source_parts.part_of, paths)) == {"daemon", "launcher"}
+
+
+def test_each_path_of_a_part_exists() -> None:
+    paths = [path for paths in (source_parts.CORE | source_parts.OPTIONAL).values() for path in paths]
+    assert [path for path in paths if not (ROOT / source_parts.CLIENT / path).exists()] == []

@@ -1,9 +1,10 @@
-import pytest
+from importlib.util import find_spec
 
-from rdzv.storage.places import media
+import pytest
 
 
 @pytest.fixture(autouse=True)
 def _tmp_is_a_disk(monkeypatch):
     """On many machines it is memory, or the layer of a container."""
-    monkeypatch.setattr(media, "SCRATCH", ())
+    if find_spec("rdzv.storage"):  # `make test-core` deletes it
+        monkeypatch.setattr("rdzv.storage.places.media.SCRATCH", ())
