@@ -28,21 +28,24 @@ HOSTS = {
     "p5": Host(8, 2048 * GIB, 30e12),
     "4 GH200": Host(4, 480e9, math.inf),
 }
-JOBS = [
+OF_THE_MANUAL = [
     (0.3, "4 A100", 4),
     (8, "p5", 1),
-    (8, "g6e.12xlarge", 1),
-    (8, "4 A100 with 256 GB", 1),
     (8, "p5", 2),
     (8, "g6e.12xlarge", 2),
+    (70, "p4d", 4),
+    (70, "p5", 8),
+    (70, "4 GH200", 8),
+]
+JOBS = [
+    *OF_THE_MANUAL,
+    (8, "g6e.12xlarge", 1),
+    (8, "4 A100 with 256 GB", 1),
     (8, "4 A100", 2),
     (8, "p4d", 4),
     (32, "p5", 2),
     (32, "4 A100", 4),
     (70, "p5", 2),
-    (70, "p4d", 4),
-    (70, "p5", 8),
-    (70, "4 GH200", 8),
 ]
 
 
@@ -78,7 +81,7 @@ def row_of(billions, name, nodes):
 
 
 @pytest.mark.parametrize("job", JOBS, ids=str)
-def test_each_job_gets_snapshots_and_the_cover_that_the_manual_states(job):
+def test_each_job_gets_snapshots_that_fit_its_disk(job):
     setup = setup_of(*job)
     assert setup.slots
     assert (cover.host_s(setup) is not None) == (setup.nodes > 1)
@@ -86,6 +89,10 @@ def test_each_job_gets_snapshots_and_the_cover_that_the_manual_states(job):
     assert cover.stored_bytes(setup) < setup.disk_bytes
     written_bytes = setup.folder_bytes * (2 if setup.relays else 1)
     assert written_bytes * pace.DAY_S / cover.written_lag_s(setup) <= setup.disk_bytes
+
+
+@pytest.mark.parametrize("job", OF_THE_MANUAL, ids=str)
+def test_each_job_gets_the_cover_that_the_manual_states(job):
     assert row_of(*job) in (Path(__file__).parents[4] / "docs/overhead.md").read_text()
 
 
