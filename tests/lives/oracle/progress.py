@@ -52,6 +52,8 @@ def problems_of_progress(jobs, program):
 def _note_steps(stretch, training, program):
     if program.has("numbered_folder") and program.has("estimated_length"):
         training.circumstances.add("another folder and length")
+    if program.has("queue_of_shards") or program.has("resume_with_the_rest"):
+        training.circumstances.add("cuts its data")
     training.furthest = max(training.furthest, stretch.last)
     training.weights |= stretch.weights
     if stretch.has_finished:  # it may repeat its last interval, but it does not begin again
