@@ -88,7 +88,12 @@ HABITS = [
                 hidden = hidden + self.side(hidden)
         """,
     ),
-    Habit("bug_at_one_step", share=0.02, groups="bug", forward='assert done != 27, "a label is out of range"'),
+    Habit(
+        "bug_at_one_step",
+        share=0.02,
+        groups="bug",
+        forward='assert done != 27 or not self.training, "a label is out of range"',
+    ),
     Habit(
         "recomputation",
         since=SECOND_SET,
