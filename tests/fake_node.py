@@ -21,6 +21,7 @@ from rendezvousd.common.model import (
     WorkerEvidence,
     WorkerGroupPhase,
 )
+from rendezvousd.common.services import Need
 from rendezvousd.core.assignment import Assigned, DesiredState
 from rendezvousd.core.command import Command
 from rendezvousd.core.model import (
@@ -65,6 +66,7 @@ class FakeNode:
     name: str
     job_spec: JobSpec
     spec: NodeSpec
+    needs: tuple[Need, ...] = ()
     submission: str = ""
     exclusive: bool = True  # the user set the submission, as with --rdzv-conf=submission=
     started_at: float = 0.0
@@ -120,13 +122,18 @@ class FakeNode:
         """Receive a desired state, and change to it at once."""
         self.message = message
         self.watermark = message.watermark
-        self._reply(message.hang_check)
+        self._reply(0 if self.spec.is_service else message.hang_check)
         if isinstance(message.desired_state, Ending | Departure):
             self.outcome = message.desired_state
             if isinstance(message.desired_state, Ending):
                 self.outcome_seen = message.job_uid
         self._settle()
-        if message.stop is not None and self.in_active_round and self.promise is NO_PROMISE:
+        if (
+            message.stop is not None
+            and self.in_active_round
+            and self.promise is NO_PROMISE
+            and not self.spec.is_service
+        ):
             self._promise()
 
     def _promise(self) -> None:
@@ -295,6 +302,7 @@ class FakeNode:
             name=self.name,
             job_spec=self.job_spec,
             spec=self.spec,
+            needs=self.needs,
             submission=self.submission,
             exclusive=self.exclusive and bool(self.submission),
             entry=self.entry,
@@ -322,7 +330,7 @@ def _echo(round_: Round, seat: Seat) -> Assignment:
     """Return the assignment as a node reports it. A daemon without memory rebuilds the round from it."""
     return Assignment(
         group_rank=seat.group_rank,
-        group_size=len(round_.seats),
+        group_size=len(round_.index if round_.is_service(seat.uid) else round_.seats),
         first_rank=seat.first_rank,
         slots=seat.slots,
         world_size=round_.world_size,

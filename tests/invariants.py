@@ -10,6 +10,10 @@ join the next one.
 - One roster: A round uid has one list of nodes for ever, and two rounds of a job never run at the same time.
 - Numbers grow: A round number is greater than every number that any live node was sent before.
 - Ranks tile: The ranks of a round are 0 to world size - 1 without a gap, and all members agree on them.
+- Services: Each round has exactly the services that its nodes need, and none of them has a rank. A survivor keeps its
+  index. No service counts as hung or sets an option. The job succeeds when the nodes that train have.
+- Roles: If the roles of the first round run different commands, each round has all of them. The largest rounds have
+  the same role at each rank.
 - Shape: The number of nodes of a round is a multiple of the job's. Each segment is whole, and has one domain.
 - Health: No round is sealed with a node that reports a failed check, unless most nodes fail it.
 - Namespaces: A worker never reads keys of another round, and each round has a fresh bootstrap store.
@@ -82,6 +86,8 @@ class InvariantChecker(ReportRecords):
         self.cut_off: set[NodeUid] = set()  # left out because of a broken link
         self.greatest = 0
         self.content = True  # no invariant was broken so far
+        self.roles: set[str] = set()  # of the first round, if they run different commands
+        self.places: list[str] = []  # the roles of the largest round
         self.faulty: dict[str, tuple[int, int]] = {}  # by name: rounds in a row that it caused to fail, pauses in a row
 
     def new_job(self, job: Job) -> None:
@@ -135,11 +141,16 @@ class InvariantChecker(ReportRecords):
         if isinstance(event, NodeReported) and event.report.worker_group is not None:  # it may displace new nodes
             odd = (it for it in before.nodes.values() if it.rescue_wire != event.report.rescue_wire)
             self.barred.update(it.uid for it in odd if it.uid in after.gone and it.worker_group is None)
+        if isinstance(event, NodeReported) and not after.lineup.awaits_options:
+            needed = {need.service for need in after.lineup.needs}
+            services = (word for word in self.words.values() if word.spec.is_service and word.uid in after.gone)
+            self.barred.update(word.uid for word in services if word.spec.role not in needed)
         if not isinstance(event, NodeReported) or event.uid in before.nodes or event.uid in self.barred:
             return
         if event.uid in after.gone:
             assert (
-                event.report.job_spec != before.spec
+                (event.report.job_spec != before.spec and not event.report.spec.is_service)
+                or (event.report.needs != before.lineup.needs and not event.report.spec.is_service)
                 or event.report.leaving
                 or any(it.rescue_wire != event.report.rescue_wire for it in before.nodes.values())
                 or "the limit" in after.gone[event.uid].reason
@@ -182,13 +193,14 @@ class InvariantChecker(ReportRecords):
             return
         assert self.record is not None
         assert before.round is not None
-        members = self.record.members - self.record.out
+        assert cause.uid in {"", *self.record.trainers}, "Services: none counts as hung"
+        members = self.record.trainers - self.record.out
         groups = [word.worker_group for uid in members if (word := self.words.get(uid)) is not None]
         hangs = [group.hang for group in groups if group is not None and group.hang is not None]
         assert any(it.idle_s >= it.limit_s > 0 for hang in hangs for it in hang.workers), "no worker is over its limit"
         check = before.round.hang_check
         late = check.due_at is not None and now >= check.due_at
-        assert late or len(hangs) == len(self.record.members), "a node was not asked"
+        assert late or len(hangs) == len(self.record.trainers), "a node was not asked"
         hopeless = cause.failure is not None and cause.failure.kind == "no-progress"
         self._evidence(before, Evidence(False, now, CauseKind.WORKER_HUNG, cause.uid, hopeless))
 
@@ -222,7 +234,7 @@ class InvariantChecker(ReportRecords):
         assert before.spec.grow is not Grow.NEVER
         spec = event if isinstance(event, OptionsChanged) else before.spec
         assert len(record.seats) < (spec.target_nodes or spec.max_nodes)
-        assert not record.done, "no node is let in after a member has finished"
+        assert not record.done & record.trainers, "no node is let in after a member has finished"
         strangers = self._ready_strangers(record.uid)
         assert strangers
         could = _largest(before.spec, [self.words[uid] for uid in {*strangers, *record.members} if uid in self.words])
@@ -248,6 +260,7 @@ class InvariantChecker(ReportRecords):
             and word.offer is not None
             and word.offer.after == after
             and not _gets_ready(word)
+            and not word.spec.is_service
             and uid not in self.barred
         ]
 
@@ -262,7 +275,9 @@ class InvariantChecker(ReportRecords):
         self.greatest = round_.number
         self.rosters[round_.uid] = round_.seats
         _ranks_tile(round_)
-        for seat in round_.seats:
+        self._has_services(after, round_)
+        self._has_roles(round_)
+        for seat in round_.members:
             word = self.words[seat.uid]  # raises KeyError if it is not attached
             assert seat.uid not in self.barred, "no node that left or was removed has a seat"
             assert word.offer is not None
@@ -285,7 +300,7 @@ class InvariantChecker(ReportRecords):
             self._verdict_is_complete(before, last, now)
             self._members_first(before, after, last, round_, now)
             if (
-                not last.unreachable and not after.spec.segment_size
+                not last.unreachable and not after.spec.segment_size and len({s.role for s in last.seats}) == 1
             ):  # a node that had to sit out and has returned is a newcomer
                 late = last.suspended | {
                     uid for uid in last.members & set(before.nodes) if self._could_overstay(before, uid, now)
@@ -299,10 +314,34 @@ class InvariantChecker(ReportRecords):
                 f"unreachable workers may be alive: {self.unheard}, now {now}, gone after {gone_s}"
             )
         self.unheard.clear()
-        self.record = RoundRecord(uid=round_.uid, seats=round_.seats, sealed_at=now)
+        self.record = RoundRecord(uid=round_.uid, seats=round_.seats, services=round_.services, sealed_at=now)
+
+    def _has_services(self, job: Job, round_: Round) -> None:
+        for seat in round_.seats:
+            word = self.words[seat.uid]
+            assert not word.spec.is_service, "Services: one has a rank"
+            assert word.job_spec.max_restarts == job.agreed.max_restarts, "Services: one has set the options"
+            wanted = [(need.service, index) for need in word.needs for index in range(need.count)]
+            assert [(it.role, it.role_first_rank) for it in round_.services] == wanted, "Services: not as needed"
+        before = {} if self.record is None else {seat.uid: seat.role_first_rank for seat in self.record.services}
+        for seat in round_.services:
+            assert self.words[seat.uid].spec.part == (True, seat.role), "Services: a spare of another kind"
+            assert before.get(seat.uid, seat.role_first_rank) == seat.role_first_rank, "Services: an index has moved"
+
+    def _has_roles(self, round_: Round) -> None:
+        roles = [seat.role for seat in round_.seats]
+        if self.record is None:
+            commands = {self.words[seat.uid].entry for seat in round_.seats} - {""}
+            self.roles = set(roles) if len(commands) > 1 and len(set(roles)) > 1 else set()
+            self.places = roles
+        elif self.roles:
+            assert self.roles <= set(roles), "Roles: one is missing"
+            if len(roles) >= len(self.places):
+                assert roles[: len(self.places)] == self.places, "Roles: a rank has moved to another role"
+                self.places = roles
 
     def _members_first(self, before: Job, after: Job, last: RoundRecord, round_: Round, now: float) -> None:
-        seated = {s.uid for s in round_.seats}
+        seated = {s.uid for s in round_.members}
         assert last.broken_at is not None
         retries = before.vitals.retry, after.vitals.retry  # the last report may have named the origin
         for uid in last.members - last.out - seated:
@@ -408,12 +447,12 @@ class InvariantChecker(ReportRecords):
     def _suspended(self, before: Job, after: Job, record: RoundRecord, first: Evidence, now: float) -> set[NodeUid]:
         """Return the nodes that must sit out because only their own workers keep failing, and update the records."""
         assert record.broken_at is not None
-        names = {s.uid: s.name for s in record.seats}
+        names = {s.uid: s.name for s in record.seats + record.services}
         lasted = record.broken_at - record.sealed_at >= 600
         own = [e for e in record.causes if e.kind.is_failure and e.uid and (e.spawn or not e.victim)]
         if not first.kind.is_failure:
             blamed = {first.uid} if first.kind is CauseKind.HARDWARE else set()
-        elif len({e.uid for e in own}) == 1 or 2 * len({e.uid for e in own}) < len(record.seats):
+        elif len({e.uid for e in own}) == 1 or 2 * len({e.uid for e in own}) < len(record.members):
             blamed = {e.uid for e in own}
         else:
             blamed = {e.uid for e in own if e.spawn}
@@ -444,7 +483,14 @@ class InvariantChecker(ReportRecords):
             assert is_.may_exit or not was.may_exit
         if after.ending is not None and after.ending.outcome is Outcome.SUCCEEDED and after.ending.cause is None:
             assert self.record is not None
-            assert self.record.done == self.record.members
+            assert self.record.done >= self.record.trainers or self._succeeded_late(after)
+        if after.running is not None and self.record is not None and self.record.uid == after.running.uid:
+            assert not self.record.done >= self.record.trainers, "Services: the job goes on without its trainer"
+
+    def _succeeded_late(self, job: Job) -> bool:
+        assert self.record is not None
+        is_of_service = job.round.cause.uid in self.record.members - self.record.trainers
+        return is_of_service and all(map(self._has_succeeded, self.record.trainers - self.record.done))
 
     def _one_writer(self, before: Job, after: Job) -> None:
         """Check that a new writer has the greatest step, and that no other node writes."""
@@ -514,13 +560,20 @@ def _others(before: Job, after: Job, out: set[NodeUid], now: float) -> int:
         if node.cooling_until_at is not None and node.cooling_until_at > now
     }
     others = [after.nodes[uid] for uid in set(after.nodes) - out - cooling]
-    return _largest(after.spec, [it for it in others if it.leaving is None and not it.overdue and not it.unfit])
+    usable = [it for it in others if it.leaving is None and not it.overdue and not it.unfit]
+    parts = Counter(it.spec.part for it in usable)
+    if any(parts[part] < count for part, count in after.lineup.minimums.items()):
+        return 0
+    placed = Counter(after.lineup.places) & Counter(it.spec.role for it in usable if not it.spec.is_service)
+    if placed.total() < len(after.lineup.places):
+        return placed.total()
+    return _largest(after.spec, usable)
 
 
 def _largest(spec, nodes) -> int:
     """Return the size of the largest round of the right shape that these nodes could form."""
     size = spec.segment_size or 1
-    domains = Counter(it.spec.topology if spec.segment_size else "" for it in nodes)
+    domains = Counter(it.spec.topology if spec.segment_size else "" for it in nodes if not it.spec.is_service)
     return sum(count // size * size for count in domains.values()) // spec.unit * spec.unit
 
 
@@ -549,7 +602,7 @@ def _ranks_tile(round_: Round) -> None:
     taken = [r for s in round_.seats for r in range(s.first_rank, s.first_rank + s.slots)]
     assert taken == list(range(round_.world_size)), "global ranks have no gap"
     assert [s.group_rank for s in round_.seats] == list(range(len(round_.seats)))
-    assert {s.uid: s.group_rank for s in round_.seats} == dict(round_.index.items())
+    assert {s.uid: s.group_rank for s in round_.members} == dict(round_.index.items())
     for role in {s.role for s in round_.seats}:
         seats = [s for s in round_.seats if s.role == role]
         ranks = [r for s in seats for r in range(s.role_first_rank, s.role_first_rank + s.slots)]
@@ -572,7 +625,8 @@ def _ranks_kept(last: RoundRecord, out: set[NodeUid], late: set[NodeUid], round_
 
 def _count(job: Job) -> NodeCounts:
     """Count the nodes by their fields."""
-    round_, nodes = job.round, list(job.nodes.values())
+    round_, everyone = job.round, list(job.nodes.values())
+    nodes = [n for n in everyone if not n.spec.is_service]
 
     def seated(n: Node) -> bool:
         kept = round_ is not None and n.uid in round_.index and n.uid not in round_.given_up
@@ -580,8 +634,8 @@ def _count(job: Job) -> NodeCounts:
 
     ready = [n for n in nodes if n.offer_state is OfferState.READY]
     usable = [n for n in nodes if n.leaving is None and not n.overdue and n.cooling_until_at is None and not n.unfit]
-    out = [n for n in nodes if n.leaving is None and n.cooling_until_at is not None]
-    busy = [n for n in nodes if n.offer_state is OfferState.BUSY and not n.overdue]
+    out = [n for n in everyone if n.leaving is None and n.cooling_until_at is not None]
+    busy = [n for n in everyone if n.offer_state is OfferState.BUSY and not n.overdue]
     rescues = Counter(n.work.rescue.state for n in busy if n.work is not None)
     return NodeCounts(
         members=sum(map(seated, nodes)),
@@ -597,12 +651,14 @@ def _count(job: Job) -> NodeCounts:
         rescuers=rescues[RescueState.HOLDS] + rescues[RescueState.WRITES],
         sitting_out=len(out),
         suspended=sum(n.sits_out is not SitOut.UNREACHABLE for n in out),
-        seen=sum(n.outcome_seen for n in nodes),
+        seen=sum(n.outcome_seen for n in everyone),
         training=sum(_runs(n) for n in nodes if n.offer_state is OfferState.RUNNING),
         promised=sum(seated(n) and bool(n.promise.call or n.promise.refusal) for n in nodes),
         refused=sum(seated(n) and bool(n.promise.refusal) for n in nodes),
-        unfit=sum(bool(n.unfit) for n in nodes),
-        failing=Map(Counter(it.check for n in nodes if n.health for it in n.health.findings if it.check in BUILT_IN)),
+        unfit=sum(bool(n.unfit) for n in everyone),
+        failing=Map(
+            Counter(it.check for n in everyone if n.health for it in n.health.findings if it.check in BUILT_IN)
+        ),
         holders=sum(seated(n) and n.work is not None and n.work.holds_state for n in nodes),
     )
 

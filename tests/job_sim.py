@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from rendezvousd.common.model import Grow, JobUid, WorkerGroupPhase
+from rendezvousd.common.services import Need
 from rendezvousd.core.assignment import DesiredState, active_round_uid, desired_state, hang_check
 from rendezvousd.core.command import Command
 from rendezvousd.core.events import (
@@ -48,7 +49,15 @@ def job_spec(nnodes: str = "1:4", **more: object) -> JobSpec:
 class JobSim:
     """One run id on one daemon, and the nodes that connect to it."""
 
-    def __init__(self, nnodes: str = "1:4", *, checker: InvariantChecker | None = None, **more: object) -> None:
+    def __init__(
+        self,
+        nnodes: str = "1:4",
+        *,
+        checker: InvariantChecker | None = None,
+        needs: dict[str, int] | None = None,
+        **more: object,
+    ) -> None:
+        self.needs = tuple(Need(*need) for need in sorted((needs or {}).items()))
         self.spec = job_spec(nnodes, **more)
         self.limits = Limits()
         self.now = 1000.0
@@ -104,6 +113,7 @@ class JobSim:
         entry: str = "",
         command: Command | None = None,
         host: str = "",
+        service: str = "",
         **spec: object,
     ) -> list[FakeNode]:
         """Start nodes that have not reported yet."""
@@ -111,8 +121,9 @@ class JobSim:
             FakeNode(
                 uid=NodeUid(self.mint(name)),
                 name=name,
-                job_spec=self.spec,
-                spec=NodeSpec(slots=slots, **spec),  # type: ignore[arg-type]
+                job_spec=job_spec("1") if service else self.spec,
+                spec=NodeSpec(role=service, is_service=True) if service else NodeSpec(slots=slots, **spec),  # type: ignore[arg-type]
+                needs=() if service else self.needs,
                 submission=submission,
                 exclusive=exclusive,
                 entry=entry,

@@ -51,6 +51,7 @@ class RoundRecord:
     uid: RoundUid
     seats: tuple[Seat, ...]
     sealed_at: float
+    services: tuple[Seat, ...] = ()
     causes: list[Evidence] = field(default_factory=list)
     reported: dict[NodeUid, set[object]] = field(default_factory=dict)  # the failures that each member has reported
     ended: set[NodeUid] = field(default_factory=set)
@@ -64,6 +65,10 @@ class RoundRecord:
 
     @property
     def members(self) -> set[NodeUid]:
+        return {s.uid for s in self.seats + self.services}
+
+    @property
+    def trainers(self) -> set[NodeUid]:
         return {s.uid for s in self.seats}
 
 
@@ -171,7 +176,7 @@ class ReportRecords:
         if runs or record is None or stop is None or (self._rescues() and now < stop.until_at):
             return
         if not record.causes and (after.ending is None or after.round.final):
-            ended = record.members - record.out <= record.ended
+            ended = record.trainers - record.out <= record.ended
             refused = any(word.promise.refusal for word in self.words.values())
             assert ended or refused or now >= stop.until_at, "workers had no time to save their state"
             self._evidence(before, Evidence(False, now, stop.kind, stop.uid))
@@ -306,7 +311,7 @@ class ReportRecords:
                 hopeless, spawn, victim = (
                     failure.kind.startswith("no-"),
                     failure.kind == "spawn",
-                    failure.likely_secondary,
+                    failure.likely_secondary and not report.spec.is_service,
                 )
                 fault = Evidence(victim, at, CauseKind.WORKER_FAILED, report.uid, hopeless, spawn)
                 self._evidence(before, fault)

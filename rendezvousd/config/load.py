@@ -14,6 +14,7 @@ from typing import Any
 from rendezvousd import legacy
 from rendezvousd.common.command_line import ArgumentParser, OneLineError, closest
 from rendezvousd.common.manual import page_path
+from rendezvousd.common.services import HOSTS_PREFIX
 from rendezvousd.common.text_files import read_text
 from rendezvousd.config.options import (
     CLIENT_VARIABLES,
@@ -174,7 +175,7 @@ def _from_variables(environ: Mapping[str, str]) -> dict[str, _Given]:
             continue
         option = names.get(variable)
         if option is None:
-            if SERVICE_VARIABLE.fullmatch(variable):
+            if SERVICE_VARIABLE.fullmatch(variable) or variable.startswith(HOSTS_PREFIX):
                 continue
             known = [*(option.variable for option in OPTIONS), CONFIG_VARIABLE]
             raise ConfigError(f"unknown variable {variable}{_near(variable, known)}")

@@ -46,6 +46,9 @@ WORKER_VARIABLES = frozenset(
         "INHERITED",
         "RESCUE",
         "RESCUE_JOB",
+        "RANK0_HOST",
+        "SERVICE",
+        "SERVICE_INDEX",
     )
 )
 # Variables of clients. A launcher that hosts a daemon has them, and its token is one of the daemon's.

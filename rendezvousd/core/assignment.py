@@ -51,11 +51,13 @@ def desired_state(job: Job, uid: NodeUid, now: float) -> DesiredState:
         return node.leaving
     round_ = job.running
     if round_ is not None and uid in round_.index and uid not in round_.given_up:
-        return Assigned(round_, round_.seats[round_.index[uid]])
+        return Assigned(round_, round_.seat_of(uid))
     if node is not None and node.cooling_until_at is not None:
         return _until(WaitReason.COOLDOWN, node.cooling_until_at, now)
     if node is not None and node.unfit:
         return Waiting(WaitReason.COOLDOWN, None)
+    if node is not None and node.spec.is_service and round_ is not None and not silence.is_taken_over(job):
+        return Waiting(WaitReason.SPARE, None)
     return next_decision(job, now)
 
 
@@ -76,7 +78,8 @@ def next_decision(job: Job, now: float) -> Waiting:
         return _until(WaitReason.GATHERING, due_at, now)
     if silence.is_taken_over(job):
         return _until(WaitReason.GATHERING, job.silence.reconnects_until_at, now)
-    if job.spec.grow is Grow.NEVER or not growth.has_room(job) or (job.spec.unit > 1 and not growth.joining(job)):
+    has_shape = job.spec.unit > 1 or job.lineup.places
+    if job.spec.grow is Grow.NEVER or not growth.has_room(job) or (has_shape and not growth.joining(job)):
         return Waiting(WaitReason.SPARE, None)
     return _until(WaitReason.GROWING, growth.growth_due_at(job), now)
 

@@ -17,9 +17,12 @@ from rendezvousd.common.model import RescueState, WorkerGroupPhase
 from rendezvousd.core import shape
 from rendezvousd.core.health import BUILT_IN, unfit
 from rendezvousd.core.lease_math import pace
+from rendezvousd.core.lineup import Part
 from rendezvousd.core.model import NO_PROMISE, Job, Node, NodeCounts, NodeUid, OfferState, SitOut
 
 _IN_RESCUE = {RescueState.ARMED: ("armed",), RescueState.HOLDS: ("rescuers",), RescueState.WRITES: ("rescuers",)}
+# The only counts of a whole job that include its services.
+_OF_ALL = frozenset(("busy", "inherited", "sitting_out", "suspended", "seen", "unfit"))
 
 
 def holds_seat(job: Job, node: Node) -> bool:
@@ -86,7 +89,8 @@ def update_node(job: Job, node: Node, now: float) -> Job:
     counts = _moved(job.counts, before, node)
     domains = shape.moved(job.domains, size, before, node) if (size := job.spec.segment_size) else job.domains
     nodes = job.nodes.set(node.uid, node)
-    return replace(job, nodes=nodes, counts=counts, domains=domains, scan_at=sooner(job.scan_at, node))
+    parts = _moved_part(job, job.parts, node, before, node)
+    return replace(job, nodes=nodes, counts=counts, parts=parts, domains=domains, scan_at=sooner(job.scan_at, node))
 
 
 def drop_node(job: Job, uid: NodeUid) -> Job:
@@ -95,7 +99,10 @@ def drop_node(job: Job, uid: NodeUid) -> Job:
     if node is None:
         return job
     domains = shape.moved(job.domains, size, node, None) if (size := job.spec.segment_size) else job.domains
-    return replace(job, nodes=job.nodes.delete(uid), counts=_moved(job.counts, node, None), domains=domains)
+    parts = _moved_part(job, job.parts, node, node, None)
+    return replace(
+        job, nodes=job.nodes.delete(uid), counts=_moved(job.counts, node, None), parts=parts, domains=domains
+    )
 
 
 def recompute(job: Job, now: float, silence_s: float = 0.0) -> Job:
@@ -105,13 +112,15 @@ def recompute(job: Job, now: float, silence_s: float = 0.0) -> Job:
     if size and not domains.nodes:  # as in a job that was just read
         domains = shape.count(job.nodes.values(), size)
     nodes = job.nodes.mutate()
+    parts = Map[Part, NodeCounts]()
     for uid, old in job.nodes.items():
         node = nodes[uid] = _derive(job, old, now, restart=True, silence_s=silence_s)
         scan_at = sooner(scan_at, node)
+        parts = _moved_part(job, parts, node, None, node)
         if size:
             domains = shape.moved(domains, size, old, node)
     derived = nodes.finish()
-    return replace(job, nodes=derived, counts=_count(derived.values()), domains=domains, scan_at=scan_at)
+    return replace(job, nodes=derived, counts=_count(derived.values()), parts=parts, domains=domains, scan_at=scan_at)
 
 
 def recount(job: Job) -> NodeCounts:
@@ -153,7 +162,24 @@ def _derive(job: Job, node: Node, now: float, *, restart: bool = False, silence_
 
 
 def _counted_in(node: Node) -> tuple[str, ...]:
-    """Return the fields of NodeCounts that count this node."""
+    """Return the fields of its job's NodeCounts that count this node."""
+    fields = _counted_in_part(node)
+    return tuple(name for name in fields if name in _OF_ALL) if node.spec.is_service else fields
+
+
+def _moved_part(
+    job: Job, parts: Map[Part, NodeCounts], node: Node, before: Node | None, after: Node | None
+) -> Map[Part, NodeCounts]:
+    """Return the counts of all parts after the change of this node. None: it is not in the job."""
+    if not node.spec.is_service and not job.lineup.roles:
+        return parts
+    counts = parts.get(node.spec.part, NodeCounts())
+    changes = _changes(_counted_in_part(before) if before else (), _counted_in_part(after) if after else ())
+    return parts.set(node.spec.part, replace(counts, **{name: getattr(counts, name) + by for name, by in changes}))
+
+
+def _counted_in_part(node: Node) -> tuple[str, ...]:
+    """Return the fields that count this node among those with its part."""
     state, usable, member = node.offer_state, node.usable, node.member and not node.overdue
     fields = ["usable"] if usable else []
     if member:

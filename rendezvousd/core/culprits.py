@@ -54,7 +54,7 @@ def to_blame(job: Job, round_: Round) -> dict[NodeUid, Cause]:
         return {root.uid: root}
     own = {cause.uid: cause for cause in reversed(round_.causes) if _is_own(cause)}
     count = len(failing(job, round_))
-    if count == 1 or 2 * count < len(round_.seats):
+    if count == 1 or 2 * count < len(round_.index):
         return own
     return {cause.uid: cause for cause in round_.causes if is_spawn(cause)}
 
@@ -69,7 +69,7 @@ def _has_lost_network_alone(job: Job, round_: Round) -> bool:
     """
     root = round_.causes[0]
     failure = root.failure
-    if failure is None or not is_victim(root) or root.kind is not CauseKind.WORKER_FAILED or len(round_.seats) == 1:
+    if failure is None or not is_victim(root) or root.kind is not CauseKind.WORKER_FAILED or len(round_.index) == 1:
         return False
     if timeout_in(failure.text) or failure.kind == ALONE or MembershipEnd.SUCCEEDED in round_.ends.values():
         return False  # it has waited for a peer that was busy, or had finished

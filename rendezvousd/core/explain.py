@@ -57,7 +57,7 @@ def waits_for(job: Job) -> WaitsFor | None:
         return WaitsFor.NODES
     if job.work.retry_at is not None:
         return WaitsFor.OUTAGE
-    if job.counts.members_ready < job.counts.members or sealing.ready(job) < job.spec.min_nodes:
+    if sealing.awaits_offers(job):
         return WaitsFor.READY
     return WaitsFor.WORKER_LEASE if job.unreachable_waits else WaitsFor.LAST_CALL
 
@@ -90,7 +90,9 @@ def explain_spare(job: Job, now: float, *, moves: bool = False, node: Node | Non
         return f"this node waits as a spare of job {job.run_id!r}, in which {silence.describe(job)}"
     hosts = listed([seat.name for seat in round_.seats[:NAMES_MAX]], total=len(round_.seats))
     lasted = ("" if job.timed else "more than ") + duration(now - job.began_at)
-    if len(round_.seats) >= job.spec.max_nodes:
+    if node is not None and node.spec.is_service:
+        why = f"and has all nodes of {node.spec.part}"
+    elif len(round_.seats) >= job.spec.max_nodes:
         why = "and is full"
     elif len(round_.seats) >= job.spec.wanted_nodes:
         why = f"and has the {_nodes(job.spec.target_nodes)} that an operator wants"
@@ -147,10 +149,16 @@ def _ended(job: Job) -> str:
     return f"{text}: {cause.text}" if cause is not None else text
 
 
+def size_of(round_: Round) -> str:
+    """Return "2 nodes, 16 ranks", with the number of services if the round has any."""
+    text = f"{_nodes(len(round_.seats))}, {_count(round_.world_size, 'rank')}"
+    return f"{text}, {_count(len(round_.services), 'service')}" if round_.services else text
+
+
 def _running(job: Job, round_: Round, now: float) -> str:
-    text = f"round {round_.number} runs: {_nodes(len(round_.seats))}, {_count(round_.world_size, 'rank')}"
+    text = f"round {round_.number} runs: {size_of(round_)}"
     if round_.stop is not None:
-        ended = f"{len(round_.ends)} of {_nodes(len(round_.seats))} have stopped"
+        ended = f"{round_.trainers_in(round_.ends)} of {_nodes(len(round_.seats))} have stopped"
         text += (
             f"; it stops after this step: {round_.stop.cause.text}; {ended}, {_left(round_.stop.until_at, now)} left"
         )
@@ -236,9 +244,7 @@ def _waiting(job: Job, now: float) -> str:
         case WaitsFor.NODES:
             wanted = f"{shape.usable(job)} of {spec.min_nodes} {'nodes' if spec.min_nodes > 1 else 'node'}"
             limits = (ending.too_few_due_at(job), ending.apart_due_at(job))
-            return (
-                f"{wanted} joined, {_left(min(at for at in limits if at is not None), now)} left{shape.left_over(job)}"
-            )
+            return f"{wanted} joined, {_left(min(at for at in limits if at is not None), now)} left{shape.missing(job)}"
         case WaitsFor.READY:
             slow = _names(n for n in job.nodes.values() if n.usable and n.offer_state is OfferState.UNREADY)
             return f"waiting for {slow} to be ready"

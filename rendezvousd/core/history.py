@@ -19,6 +19,7 @@ from rendezvousd.core.events import (
     OptionsChanged,
     RestartRequested,
 )
+from rendezvousd.core.explain import size_of
 from rendezvousd.core.model import Cause, CauseKind, Departure, Job, NodeUid, Round
 from rendezvousd.core.rules import rescue, rescued, verdicts
 from rendezvousd.core.rules.admit import DAEMON
@@ -91,7 +92,7 @@ def activity(job: Job) -> Activity | None:
         return Activity.RESCUING
     if job.counts.busy:
         return Activity.STOPPING
-    return Activity.FORMING if shape.usable(job) >= job.spec.min_nodes else Activity.WAITING
+    return Activity.WAITING if shape.is_short(job) else Activity.FORMING
 
 
 def what_happened(before: Job | None, job: Job, events: Iterable[Event]) -> list[JobEvent]:
@@ -196,7 +197,7 @@ def _rounds(before: Job | None, job: Job) -> Iterator[JobEvent]:
     if old is not None and follows and not old.final and job.last_cause is not None:
         yield _broke(job, old, job.last_cause)
     if new is not None and (old is None or follows):
-        text = f"round {new.number} formed: {_many(len(new.seats), 'node')}, {_many(new.world_size, 'rank')}"
+        text = f"round {new.number} formed: {size_of(new)}"
         yield JobEvent(kind=JobEventKind.ROUND_FORMED, text=text, round=new.number)
     if new is not None and new.final and new.cause is not None and (old is None or follows or not old.final):
         yield _broke(job, new, new.cause)
@@ -212,7 +213,3 @@ def _rounds(before: Job | None, job: Job) -> Iterator[JobEvent]:
 def _broke(job: Job, round_: Round, cause: Cause) -> JobEvent:
     text = "; ".join(filter(None, (f"round {round_.number} broke: {cause.text}", rescued.describe(job, round_.number))))
     return JobEvent(kind=JobEventKind.ROUND_BROKE, text=text, round=round_.number, node=cause.name, cause=cause.kind)
-
-
-def _many(count: int, what: str) -> str:
-    return f"{count} {what}{'s' * (count != 1)}"

@@ -53,7 +53,7 @@ class Hosting(Struct, frozen=True, kw_only=True):
 
     def stays_with(self, report: NodeReport) -> bool:
         """Return whether the reporting node hosts this daemon, and no other node can replace it."""
-        return report.name == self.node and (not self.moves or report.job_spec.is_alone)
+        return report.name == self.node and (not self.moves or report.is_alone)
 
     def refusal(self, command: Command | None) -> str:
         """Return why a node with this command does not belong to the job of the host. Empty: it does."""

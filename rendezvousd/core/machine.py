@@ -46,6 +46,7 @@ from rendezvousd.core.rules import (
     resize,
     root_cause,
     sealing,
+    services,
     silence,
     steering,
     timeouts,
@@ -115,6 +116,7 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = health.blame(job)
     job = bad_numbers.settle(job, now)
     job = peers.settle(job, now)
+    job = services.blame(job)
     job = notifier.settle(job)  # a job that ends keeps its notifier
     job = root_cause.fix_root_cause(job, now)
     job = bad_hosts.end_pauses(job, now)

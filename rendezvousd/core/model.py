@@ -28,10 +28,12 @@ from rendezvousd.common.model import (
     StopPromise,
     WorkerGroupPhase,
 )
+from rendezvousd.common.services import Need
 from rendezvousd.common.vitals import Description
 from rendezvousd.core.command import Command
 from rendezvousd.core.excuses import Seen
 from rendezvousd.core.ledger import Fault, Host, Kind, Ledger, Standing
+from rendezvousd.core.lineup import PLAIN, Lineup, Part
 from rendezvousd.core.pairing import Pairing
 from rendezvousd.core.ring import Ring
 from rendezvousd.core.settings import Timing
@@ -76,20 +78,20 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         """The number of nodes by which the sizes of rounds differ."""
         return math.lcm(self.node_multiple, self.segment_size or 1)
 
-    @property
-    def is_alone(self) -> bool:
-        """Whether the job has one node, whose workers may live without a daemon."""
-        return self.max_nodes == 1 and self.on_daemon_loss is OnDaemonLoss.CONTINUE
-
 
 class NodeSpec(Struct, frozen=True, kw_only=True, gc=False):
     """Options that may differ between nodes."""
 
     slots: int = 1
-    role: str = ""
+    role: str = ""  # of a service, its name
     node_rank: int | None = None
     topology: str = ""
     stop_grace_s: float = 30.0
+    is_service: bool = False
+
+    @property
+    def part(self) -> Part:
+        return Part(self.is_service, self.role)
 
 
 class Failure(Struct, frozen=True, kw_only=True):
@@ -167,6 +169,7 @@ class NodeReport(Struct, frozen=True, kw_only=True, gc=False):
     name: str
     job_spec: JobSpec
     spec: NodeSpec
+    needs: tuple[Need, ...] = ()
     submission: str = ""
     exclusive: bool = False  # the user set the submission, or did not set the run id: see admit.kept_apart
     entry: str = ""  # digest of the script and its arguments; empty: unknown
@@ -194,6 +197,12 @@ class NodeReport(Struct, frozen=True, kw_only=True, gc=False):
     outcome_seen: str = ""  # uid of the ended job whose outcome it has read
     hosts_daemon: bool = False  # its launcher has started this daemon
     unfit: str = ""  # why no job with these options may begin on this daemon; a job that already exists may continue
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether its job has one node, whose workers may live without a daemon."""
+        has_peers = self.job_spec.max_nodes > 1 or self.needs or self.spec.is_service
+        return not has_peers and self.job_spec.on_daemon_loss is OnDaemonLoss.CONTINUE
 
     def started_at(self, now: float) -> float | None:
         """Return when the launcher was started, if this is its first report to any job."""
@@ -423,8 +432,9 @@ class Round(Struct, frozen=True, kw_only=True):
 
     uid: RoundUid
     number: int
-    seats: tuple[Seat, ...]  # by group rank
-    index: Map[NodeUid, int]  # group rank by node uid
+    seats: tuple[Seat, ...]  # of the nodes that train, by group rank
+    services: tuple[Seat, ...] = ()  # their numbers continue those of `seats`, and are no ranks
+    index: Map[NodeUid, int]  # the position of each member in `members`, which is the group rank of one that trains
     world_size: int
     restart_count: int
     sealed_at: float
@@ -435,7 +445,7 @@ class Round(Struct, frozen=True, kw_only=True):
     unreachable: frozenset[NodeUid] = frozenset()  # members that could not reach the bootstrap store
     broken_at: float | None = None
     final: bool = False  # the end of every member is known, and the cause is fixed
-    done: int = 0  # members that succeeded before it broke
+    done: int = 0  # nodes that train, and have succeeded before it broke
     stop: StopPlan | None = None  # while its workers stop between two steps
     notice: str = ""  # warnings for the users of all nodes, one on each line
     # The group rank, plus 1, of the node that hosts this daemon; 0: none. Not stored, because such a daemon stores
@@ -450,6 +460,26 @@ class Round(Struct, frozen=True, kw_only=True):
     @property
     def master(self) -> Seat:
         return self.seats[0]
+
+    @property
+    def members(self) -> tuple[Seat, ...]:
+        return self.seats + self.services
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the end of every member is known."""
+        return len(self.ends) >= len(self.index)
+
+    def seat_of(self, uid: NodeUid) -> Seat:
+        at = self.index[uid]
+        return self.seats[at] if at < len(self.seats) else self.services[at - len(self.seats)]
+
+    def is_service(self, uid: NodeUid) -> bool:
+        return self.index.get(uid, 0) >= len(self.seats)
+
+    def trainers_in(self, marks: Map[NodeUid, MembershipEnd]) -> int:
+        """Return how many nodes that train are in `ends` or in `given_up`."""
+        return len(marks) - sum(seat.uid in marks for seat in self.services)
 
     @property
     def cause(self) -> Cause | None:
@@ -471,7 +501,10 @@ class Ending(Struct, frozen=True, kw_only=True):
 
 
 class NodeCounts(Struct, frozen=True, kw_only=True):
-    """Counts of the admitted nodes. counts.update_node maintains them, so that `settle` need not look at every node."""
+    """Counts of the admitted nodes. counts.update_node maintains them, so that `settle` need not look at every node.
+
+    In the counts of a whole job, the fields about seats and training leave out its services.
+    """
 
     members: int = 0  # have a seat and can use it
     members_ready: int = 0
@@ -493,6 +526,9 @@ class NodeCounts(Struct, frozen=True, kw_only=True):
     inherited: int = 0  # busy nodes that have not reported to this leader; one may write a rescue
     unfit: int = 0
     failing: Map[str, int] = Map()  # nodes that fail a built-in health check, by check
+
+
+_NO_NODES = NodeCounts()
 
 
 class Domains(Struct, frozen=True):
@@ -540,6 +576,7 @@ class Job(Struct, frozen=True, kw_only=True):
     seed: str  # random for each term of a daemon; round uids are derived from it
     spec: JobSpec
     submitted: JobSpec | None = None  # the options of its first node, if an operator has changed some
+    lineup: Lineup = PLAIN
     began_at: float
     timed: bool = True  # False: it began under an earlier daemon, some time before `began_at`
     submission: str = ""  # token of the submission that began the job; empty: none
@@ -575,6 +612,7 @@ class Job(Struct, frozen=True, kw_only=True):
     losses: tuple[Loss, ...] = ()  # the latest ones. Not stored
     vitals: JobVitals = JobVitals()  # not stored
     counts: NodeCounts = NodeCounts()
+    parts: Map[Part, NodeCounts] = Map()  # of each service, and of each role if the lineup has roles
     domains: Domains = Domains()
     distrusted: frozenset[str] = frozenset()  # health checks that most nodes fail. Not stored
     # When each condition began. None: it does not hold.
@@ -586,6 +624,9 @@ class Job(Struct, frozen=True, kw_only=True):
     lost_at: float | None = None  # no node is left, and members of the last round were lost
     hold_until_at: float | None = None  # until then, other nodes wait for the lost ones
     scan_at: float | None = None  # the earliest `due_at` or end of a pause of any node, or earlier
+
+    def counts_of(self, part: Part) -> NodeCounts:
+        return self.parts.get(part, _NO_NODES)
 
     def case_of(self, node: Node) -> Standing | None:
         """Return the standing of the host of this node. None: it is sound."""

@@ -53,14 +53,35 @@ def order(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Nod
     return [node if node is not None else next(rest) for node in places]
 
 
-def assign_ranks(nodes: Sequence[Node]) -> tuple[Seat, ...]:
-    """Return the seats of nodes that are given by group rank. Every node must have an offer."""
+def in_places(roles: Sequence[str], last: Sequence[Seat], nodes: Sequence[Node], *, keeps_first: bool) -> list[Node]:
+    """Return the nodes in such an order that they have these roles. Within a role, a node takes its place in the last
+    round, or that of its name, or its present one. `keeps_first`: the first node stays first if its role is right."""
+    by_uid = {seat.uid: at for at, seat in enumerate(last)}
+    by_name = {seat.name: at for at, seat in enumerate(last)}
+    wishes = [(0, nodes[0])] if keeps_first else []
+    wishes += [(by_uid[node.uid], node) for node in nodes if node.uid in by_uid]
+    wishes += [(by_name[node.name], node) for node in nodes if node.name in by_name]
+    places: dict[int, Node] = {}
+    left = {node.uid: node for node in nodes}
+    for at, node in (*wishes, *enumerate(nodes)):
+        if node.uid in left and at not in places and at < len(roles) and roles[at] == node.spec.role:
+            places[at] = left.pop(node.uid)
+    rest: dict[str, list[Node]] = defaultdict(list)
+    for node in left.values():
+        rest[node.spec.role].append(node)
+    return [places.get(at) or rest[role].pop(0) for at, role in enumerate(roles)]
+
+
+def assign_ranks(nodes: Sequence[Node], after: Sequence[Seat] = ()) -> tuple[Seat, ...]:
+    """Return the seats of nodes that are given by group rank. Every node must have an offer. `after`: the seats whose
+    numbers these continue."""
     role_size: dict[str, int] = defaultdict(int)
     for node in nodes:
         role_size[node.spec.role] += node.spec.slots
-    seats, first_rank = [], 0
+    seats = []
+    first_rank = sum(seat.slots for seat in after)
     role_first: dict[str, int] = defaultdict(int)
-    for group_rank, node in enumerate(nodes):
+    for group_rank, node in enumerate(nodes, len(after)):
         assert node.offer is not None
         role = node.spec.role
         seats.append(
@@ -84,7 +105,7 @@ def assign_ranks(nodes: Sequence[Node]) -> tuple[Seat, ...]:
     return tuple(seats)
 
 
-def choose(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Node], seats: int) -> list[Node]:
+def choose(last: Sequence[Seat], survivors: Sequence[Node], newcomers: Sequence[Node], seats: int) -> list[Node]:
     """Return the newcomers that get one of `seats` free seats: replacements by name first, then one from the domain of
     each node that is gone, then by arrival.
 
@@ -95,7 +116,7 @@ def choose(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[No
     if len(newcomers) <= seats:
         return list(newcomers)
     staying = {node.uid for node in survivors}
-    vacated = [seat for seat in last.seats if seat.uid not in staying] if last is not None else []
+    vacated = [seat for seat in last if seat.uid not in staying]
     names, gaps = {seat.name for seat in vacated}, Counter(seat.domain for seat in vacated if seat.domain)
     preferred, others = [], []
     for node in sorted(newcomers, key=lambda n: (n.name not in names, n.arrival)):

@@ -82,6 +82,7 @@ class _Parts:
     nodes: list[StoredNode] = field(default_factory=list)
     gone: list[StoredGone] = field(default_factory=list)
     seats: list[Seat] = field(default_factory=list)
+    services: list[Seat] = field(default_factory=list)
     round_causes: list[StoredCause] = field(default_factory=list)
     unreachable_waits: list[StoredUnreachableWait] = field(default_factory=list)
     suspects: list[StoredSuspect] = field(default_factory=list)
@@ -108,6 +109,7 @@ def _job(head: StoredHead, parts: _Parts, seed: str, now: float, answered_until_
         seed=seed,
         spec=head.spec,
         submitted=head.submitted,
+        lineup=head.lineup,
         began_at=now,
         timed=False,
         submission=head.submission,
@@ -165,6 +167,7 @@ def _read_node(job: Job, stored: StoredNode, now: float) -> Node:
             node_rank=stored.node_rank,
             topology=stored.topology,
             stop_grace_s=stored.stop_grace_s,
+            is_service=stored.is_service,
         ),
         worker_group=None
         if worker_group is None
@@ -213,15 +216,16 @@ def _read_unreachable_wait(stored: StoredUnreachableWait, read_at: float) -> tup
 
 
 def _read_round(stored: StoredRound, parts: _Parts, now: float) -> Round:
-    seats, marks = tuple(parts.seats), parts.marks
-    if not seats:
+    seats, marks = (*parts.seats, *parts.services), parts.marks
+    if not parts.seats:
         raise ValueError("a round without seats")
     return Round(
         uid=stored.uid,
         number=stored.number,
-        seats=seats,
+        seats=tuple(parts.seats),
+        services=tuple(parts.services),
         index=Map((seat.uid, seat.group_rank) for seat in seats),
-        world_size=sum(seat.slots for seat in seats),
+        world_size=sum(seat.slots for seat in parts.seats),
         restart_count=stored.restart_count,
         sealed_at=now,
         admitted=stored.admitted,

@@ -19,11 +19,13 @@ from msgspec.structs import replace
 
 from rendezvousd.core.counts import membership_open
 from rendezvousd.core.ledger import Fault
+from rendezvousd.core.lineup import PLAIN
 from rendezvousd.core.model import Cause, Job, Node, Seat, SitOut, StopPlan
 from rendezvousd.core.records import (
     END_LETTERS,
     MAJOR,
     MINOR,
+    PLAIN_MINOR,
     StoredCause,
     StoredCauses,
     StoredCommand,
@@ -108,6 +110,8 @@ def _sources(job: Job, nodes: list[Node], last: Record | None) -> dict[str, Sequ
             sources.update(_kept(last, "seats"))
         else:
             sources.update(_grouped("seats", ((seat.group_rank, (seat,)) for seat in round_.seats)))
+        if round_.services:
+            sources["services"] = round_.services
         if round_.ends or round_.given_up or round_.unreachable:
             sources["marks"] = (round_.uid, round_.ends, round_.given_up, round_.unreachable)
         if round_.causes:
@@ -196,7 +200,8 @@ def _stubs_key(job: Job) -> str:
 def _head(job: Job) -> StoredHead:
     round_, ending, recovering = job.round, job.ending, job.recovering
     return StoredHead(
-        version=(MAJOR, MINOR),
+        version=(MAJOR, PLAIN_MINOR if job.lineup == PLAIN else MINOR),
+        lineup=PLAIN if job.lineup == PLAIN else job.lineup,  # only the default itself is left out
         run_id=job.run_id,
         uid=job.uid,
         spec=job.spec,
@@ -263,6 +268,7 @@ def _nodes_part(job: Job, source: Sequence[Any]) -> list[StoredNode]:
             unreachables=node.unreachables,
             overdue=node.overdue,
             machine=node.machine,
+            is_service=node.spec.is_service,
         )
         for node in nodes
     ]
@@ -291,7 +297,7 @@ def _seats_part(job: Job, source: Sequence[Any]) -> Sequence[Seat]:
 def _marks_part(job: Job, source: Sequence[Any]) -> StoredMarks:
     assert job.round is not None
     round_uid, ends, given_up, unreachable = source
-    uids = [seat.uid for seat in job.round.seats]
+    uids = [seat.uid for seat in job.round.members]
     return StoredMarks(
         round_uid=round_uid,
         ends="".join(END_LETTERS[ends.get(uid)] for uid in uids),
@@ -355,6 +361,7 @@ _PARTS = {
     "nodes": _nodes_part,
     "gone": _gone_part,
     "seats": _seats_part,
+    "services": _seats_part,
     "marks": _marks_part,
     "round_causes": _round_causes_part,
     "causes": _causes_part,

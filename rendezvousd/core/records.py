@@ -19,6 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rendezvousd.common.model import JobUid, JobWatermark, Outcome, RoundUid, WorkerGroupPhase
+from rendezvousd.core.lineup import PLAIN, Lineup
 from rendezvousd.core.model import (
     CauseKind,
     Departure,
@@ -31,7 +32,8 @@ from rendezvousd.core.model import (
     SitOut,
 )
 
-MAJOR, MINOR = 1, 4
+MAJOR, MINOR = 1, 5
+PLAIN_MINOR = 4  # of a job with the default lineup, which has nothing of a later version
 
 
 class RecordError(Exception):
@@ -112,6 +114,7 @@ class StoredHead(Stored, frozen=True, kw_only=True):
     lost: bool = False
     apart: bool = False
     ending: StoredEnding | None = None
+    lineup: Lineup = PLAIN
 
 
 class StoredWorkers(Stored, frozen=True, kw_only=True):
@@ -141,6 +144,7 @@ class StoredNode(Stored, frozen=True, kw_only=True):
     unreachables: int = 0
     overdue: bool = False
     machine: str = ""
+    is_service: bool = False
 
 
 class StoredGone(Stored, frozen=True, kw_only=True):
@@ -197,6 +201,7 @@ LISTS: dict[str, type[Struct]] = {
     "nodes": StoredNode,
     "gone": StoredGone,
     "seats": Seat,
+    "services": Seat,
     "round_causes": StoredCause,
     "unreachable_waits": StoredUnreachableWait,
     "suspects": StoredSuspect,

@@ -1,15 +1,20 @@
-"""How many nodes a round can have, if the model needs a certain shape (Node multiple, Segments, Global batch)."""
+"""How many nodes a round can have, if the model needs a certain shape (Node multiple, Segments, Global batch).
+
+Sizes count only the nodes that train. A round also needs the parts of the job's lineup (Service, Roles).
+"""
 
 from __future__ import annotations
 
 import math
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from immutables import Map
 
-from rendezvousd.core.model import Domains, Job, Node, NodeUid, OfferState, Round
+from rendezvousd.common.text import listed
+from rendezvousd.core.lineup import Part, within_places
+from rendezvousd.core.model import Domains, Job, Node, NodeCounts, NodeUid, OfferState, Round
 
 _ABLE = (OfferState.READY, OfferState.RUNNING)
 
@@ -23,11 +28,49 @@ def seatable(job: Job) -> int:
     Why: Pipeline and expert parallelism divide the world into equal groups.
     Checked in tests/unit/daemon/core/rules/test_shape.py.
     """
-    counts = job.counts
-    able = counts.newcomers_ready + (counts.members_ready if job.running is None else counts.members)
+    able = _in_places(job, _able(job, job.counts), lambda part: _able(job, job.counts_of(part)))
     if job.spec.segment_size and job.domains.able < able:
         able = job.domains.able
     return fit(job, able)
+
+
+def _able(job: Job, counts: NodeCounts) -> int:
+    return counts.newcomers_ready + (counts.members_ready if job.running is None else counts.members)
+
+
+def _in_places(job: Job, nodes: int, count: Callable[[Part], int]) -> int:
+    """Return how many of these nodes can have a seat, if no role takes a place of another one. `count` returns how
+    many of them have a part."""
+    places = job.lineup.places
+    filled = within_places(places, {role: count(Part(False, role)) for role in set(places)}) if places else None
+    return nodes if filled is None else filled
+
+
+def least(job: Job) -> int:
+    """Return the size of the smallest round. Each needed role has a node in it."""
+    roles = len(job.lineup.roles)
+    return max(job.spec.min_nodes, roles + -roles % job.spec.unit)
+
+
+def has_ready_parts(job: Job) -> bool:
+    """Return whether enough nodes of each service and each needed role are ready."""
+    return all(_able(job, job.counts_of(part)) >= count for part, count in job.lineup.minimums.items())
+
+
+def lacking(job: Job, out: Collection[NodeUid] = ()) -> list[Part]:
+    """Return the services and roles of which too few nodes are usable, without those in `out`."""
+    return [part for part, count in job.lineup.minimums.items() if _usable_of(job, part, out) < count]
+
+
+def _usable_of(job: Job, part: Part, out: Collection[NodeUid] = ()) -> int:
+    nodes = (job.nodes[uid] for uid in out if uid in job.nodes)
+    return job.counts_of(part).usable - sum(node.usable and node.spec.part == part for node in nodes)
+
+
+def is_short(job: Job) -> bool:
+    """Return whether no round can form, even when all usable nodes are ready."""
+    has_room = not job.lineup.roles or fit(job, job.spec.wanted_nodes) >= least(job)
+    return usable(job) < least(job) or bool(lacking(job)) or not has_room
 
 
 def fit(job: Job, nodes: int) -> int:
@@ -61,14 +104,18 @@ def node_counts(job: Job, round_: Round, multiple_of: int, divisor_of: int) -> t
 def usable(job: Job) -> int:
     """Return how many nodes can get a seat in the next round, when all are ready. Rests of segments do not count."""
     nodes = job.domains.usable if job.spec.segment_size else job.counts.usable
+    nodes = _in_places(job, nodes, lambda part: _usable_of(job, part))
     return fit(job, nodes) if job.work.node_counts else nodes
 
 
 def usable_without(job: Job, out: Collection[NodeUid]) -> int:
-    """Return `usable` for the job without these nodes."""
+    """Return `usable` for the job without these nodes. 0: it would lack a service or a role."""
+    if lacking(job, out):
+        return 0
     domains, nodes = job.domains, [job.nodes[uid] for uid in out if uid in job.nodes]
     if not job.spec.segment_size:
-        return fit(job, job.counts.usable - sum(node.usable for node in nodes))
+        left = job.counts.usable - sum(node.usable and not node.spec.is_service for node in nodes)
+        return fit(job, _in_places(job, left, lambda part: _usable_of(job, part, out)))
     for node in nodes:
         domains = moved(domains, job.spec.segment_size, node, None)
     return fit(job, domains.usable)
@@ -77,7 +124,7 @@ def usable_without(job: Job, out: Collection[NodeUid]) -> int:
 def moved(domains: Domains, size: int, before: Node | None, after: Node | None) -> Domains:
     """Return the counts after a node has changed. `size`: of a segment."""
     if before is None:  # as below, in fewer steps
-        if after is None or not after.usable:
+        if after is None or not after.usable or after.spec.is_service:
             return domains
         return _added(domains, size, after.domain, 1, after.member or after.offer_state in _ABLE)
     if (
@@ -119,8 +166,8 @@ def count(nodes: Iterable[Node], size: int) -> Domains:
 
 
 def _part(node: Node | None) -> tuple[str, bool] | None:
-    """Return the domain of a usable node, and whether it is a member, is ready or runs. None: it is not usable."""
-    if node is None or not node.usable:
+    """Return the domain of a usable node, and whether it is a member, is ready or runs. None: it does not count."""
+    if node is None or not node.usable or node.spec.is_service:
         return None
     return node.domain, node.member or node.offer_state in _ABLE
 
@@ -129,14 +176,27 @@ def explain(job: Job) -> str:
     """Return what the shape demands, for people. Empty: nothing."""
     spec = job.spec
     if counts := [str(it) for it in job.work.node_counts if spec.min_nodes <= it <= job.agreed.max_nodes]:
-        listed = " or ".join(filter(None, (", ".join(counts[:-1]), counts[-1])))
-        return f"the trainer can keep its global batch only with {listed} {'node' if counts == ['1'] else 'nodes'}"
+        sizes = " or ".join(filter(None, (", ".join(counts[:-1]), counts[-1])))
+        return f"the trainer can keep its global batch only with {sizes} {'node' if counts == ['1'] else 'nodes'}"
     demands = [f"a multiple of {spec.node_multiple} nodes"] if spec.node_multiple > 1 else []
     demands += [f"whole segments of {spec.segment_size} nodes from one domain"] if spec.segment_size else []
+    demands += ["the same role at each rank"] if job.lineup.places else []
     return f"a round needs {' and '.join(demands)}" if demands else ""
 
 
-def left_over(job: Job) -> str:
+def missing(job: Job) -> str:
+    """Return what a job with too few nodes lacks besides their number, as the end of a longer line."""
+    if job.lineup.awaits_options:
+        return "; only services have joined, and no node that trains"
+    wanted = job.lineup.minimums
+    if usable(job) < min(job.counts.usable, least(job)):  # spares of other roles wait
+        wanted |= {Part(False, role): count for role, count in Counter(job.lineup.places).items()}
+    counts = {part: _usable_of(job, part) for part in wanted}
+    texts = [f"{part} ({counts[part]} of {count})" for part, count in wanted.items() if counts[part] < count]
+    return (f"; missing: {listed(texts)}" if texts else "") + ("" if job.lineup.places else _left_over(job))
+
+
+def _left_over(job: Job) -> str:
     """Return how many nodes do not count, as the end of a longer line. Empty: all do."""
     rest = job.counts.usable - usable(job)
     if rest and job.work.node_counts:

@@ -245,7 +245,7 @@ class Engine:
         if not had_lease and run_id in self.job_entries and report.uid in self.job_entries[run_id].job.nodes:
             row.away_at = now
         row.record_unanswered(now)
-        row.may_pause = report.hosts_daemon and report.job_spec.is_alone
+        row.may_pause = report.hosts_daemon and report.is_alone
         if observed[0] == self.term:
             row.record_confirmed(observed[1], now)
         if report.uptime_s:  # in seconds of this daemon's clock, to compare it with instants of this clock

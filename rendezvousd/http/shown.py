@@ -10,6 +10,7 @@ import msgspec
 
 from rendezvousd.common.redaction import without_secrets
 from rendezvousd.common.risk import interval_text, loss_text
+from rendezvousd.common.services import part_text
 from rendezvousd.common.text import listed, snapshots, upper_bound
 from rendezvousd.common.trainings import how_to_continue
 from rendezvousd.core.goodput import Spent
@@ -37,6 +38,7 @@ def job(view: pb.JobView) -> dict[str, Any]:
         "round": view.watermark.round,
         "min": view.min_nodes,
         "max": view.max_nodes,
+        "needs": [[need.service, need.count] for need in view.needs],
         "ranks": view.world_size,
         "restarts": [view.watermark.restarts_used, view.max_restarts],
         "age": view.age_ms / 1000,
@@ -63,6 +65,7 @@ def job_with_nodes(data: bytes, time_spent: Spent, recorded: Iterable[Recorded],
             "job": job(view),
             "progress": progress(view),
             "nodes": nodes(view),
+            "roles": roles(view),
             "health": health(view),
             "odd": oddities(view),
             "descriptions": descriptions(view),
@@ -114,6 +117,16 @@ def nodes(view: pb.JobView) -> list[list[Any]]:
         state_s, silent_s = node.state_ms // 1000, round(node.silent_ms / 1000, 1)
         rows.append([node.node_name, node.state, first, last, state_s, silent_s, node.address, _training(node)])
     return rows
+
+
+def roles(view: pb.JobView) -> list[str]:
+    """Return the role or the service of each row of `nodes`. Empty: all have the default role."""
+    if all(node.role == "default" for node in view.nodes):
+        return []
+    return [
+        part_text(node.role, node.service, node.service_index if node.HasField("service_index") else None)
+        for node in view.nodes
+    ]
 
 
 def health(view: pb.JobView) -> dict[str, dict[str, str]]:

@@ -120,6 +120,7 @@ def read_report(
         name=name or uid[:8],
         job_spec=specs.job,
         spec=specs.node,
+        needs=specs.needs,
         submission=submission,
         exclusive=bool(submission) and state.submission_exclusive,
         entry=specs.entry,
@@ -266,6 +267,10 @@ def _check_assignment(assigned: pb.Assigned, limits: Limits) -> None:
     check_name("worker_group.assignment.store_generation", assigned.store_generation, UID_BYTES)
     check_name("worker_group.assignment.notice", assigned.notice, NOTICE_BYTES)
     check_name("worker_group.assignment.oldest_node", assigned.oldest_node, NOTICE_BYTES)
+    check_name("worker_group.assignment.service", assigned.service, limits.name_bytes)
+    for each in assigned.services:
+        check_name("worker_group.assignment.services.service", each.service, limits.name_bytes)
+        check_name("worker_group.assignment.services.hosts", max(each.hosts, key=len, default=""), ADDRESS_BYTES)
     check_number("worker_group.assignment.host_seat", assigned.host_seat, COUNT_MAX)
 
 

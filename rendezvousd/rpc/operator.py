@@ -106,7 +106,8 @@ class OperatorService:
     async def set_options(self, request: pb.SetOptionsRequest, context: Context) -> pb.SetOptionsReply:
         async with refusals(context):
             engine = self._leader_gate.engine
-            spec = engine.job_entry(request.run_id).job.spec
+            job = engine.job_entry(request.run_id).job
+            spec = job.spec
             _log_call(context, "SetOptions", request)
             changed = OptionsChanged(
                 by=_caller(context),
@@ -122,6 +123,8 @@ class OperatorService:
                 raise BadRequest(f"min_nodes={least}, max_nodes={most}: expected 1 <= min <= max <= {limit}")
             if changed.target_nodes and not least <= changed.target_nodes <= most:
                 raise BadRequest(f"target_nodes={changed.target_nodes}: expected {least} to {most}, as in --nnodes")
+            if (changed.target_nodes or most) < len(job.lineup.roles):
+                raise BadRequest(f"this job needs a node for each of its {len(job.lineup.roles)} roles")
             check_shape(replace(spec, min_nodes=least, max_nodes=most, target_nodes=changed.target_nodes))
             await engine.apply(request.run_id, changed)
             is_kept = engine.shared is not None or decisions.are_kept(engine.job_entry(request.run_id).job)

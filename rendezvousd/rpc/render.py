@@ -225,7 +225,7 @@ class Renderer:
             if common.assigned is None:
                 common.assigned = status_pb(it, job.spec.max_restarts, engine.term)
             message = common.assigned
-            set_seat(message.assigned, it.seat)
+            set_seat(message.assigned, it.round, it.seat)
         else:
             message = status_pb(it, job.spec.max_restarts, engine.term)
         if isinstance(it, Waiting):

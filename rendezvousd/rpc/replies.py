@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import groupby
+
 from msgspec import to_builtins
 from msgspec.structs import asdict
 
@@ -69,7 +71,7 @@ def status_pb(desired_state: DesiredState, max_restarts: int, generation: str) -
     match desired_state:
         case Assigned():
             message = pb.DesiredState(assigned=_round_pb(desired_state.round, max_restarts, generation))
-            set_seat(message.assigned, desired_state.seat)
+            set_seat(message.assigned, desired_state.round, desired_state.seat)
             return message
         case Waiting():
             return pb.DesiredState(waiting=waiting_pb(desired_state))
@@ -91,7 +93,6 @@ def _round_pb(round_: model.Round, max_restarts: int, generation: str) -> pb.Ass
     return pb.Assigned(
         round=round_.number,
         round_uid=round_.uid,
-        group_size=len(round_.seats),
         world_size=round_.world_size,
         restart_count=round_.restart_count,
         max_restarts=max_restarts,
@@ -102,13 +103,20 @@ def _round_pb(round_: model.Round, max_restarts: int, generation: str) -> pb.Ass
         notice=round_.notice,
         host_seat=round_.host_seat,
         oldest_node=round_.oldest_node,
+        services=[
+            pb.ServiceHosts(service=service, hosts=[seat.address for seat in seats])
+            for service, seats in groupby(round_.services, lambda seat: seat.role)
+        ],
     )
 
 
-def set_seat(assigned: pb.Assigned, seat: model.Seat) -> None:
+def set_seat(assigned: pb.Assigned, round_: model.Round, seat: model.Seat) -> None:
     """Set the fields of an assignment that differ between members."""
     assigned.group_rank, assigned.first_rank, assigned.slots = seat.group_rank, seat.first_rank, seat.slots
     assigned.role_first_rank, assigned.role_world_size = seat.role_first_rank, seat.role_world_size
+    is_service = seat.group_rank >= len(round_.seats)
+    assigned.group_size = len(round_.index) if is_service else len(round_.seats)
+    assigned.service = seat.role if is_service else ""
 
 
 def add_work(message: pb.DesiredState, job: model.Job) -> None:

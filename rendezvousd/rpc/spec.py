@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from rendezvousd.common.model import OnDaemonLoss
 from rendezvousd.common.releases import release_of
+from rendezvousd.common.services import Need, as_service, checked_needs
 from rendezvousd.common.text import one_line
 from rendezvousd.common.values import HEARTBEAT_MIN_S, LEASE_INTERVALS_MIN
 from rendezvousd.core import model
@@ -27,7 +28,17 @@ ENTRY_BYTES = 8  # bytes of a digest that are kept, enough to distinguish script
 COMMAND_MAX = 512  # characters of each field of a command
 # Fields of a Spec that differ between most nodes of a job, and those that may differ or have no bounded size.
 _OF_EACH_NODE: Final = ("node_rank", "topology", "host", "machine", "command")
-_OF_NODE: Final = ("slots", "role", "entry_digest", "version", "options", "rescue_wire", "in_process")
+_OF_NODE: Final = (
+    "slots",
+    "role",
+    "service",
+    "needs",
+    "entry_digest",
+    "version",
+    "options",
+    "rescue_wire",
+    "in_process",
+)
 SHARED_BYTES = 1024  # a longer Spec is not cached
 
 
@@ -44,6 +55,7 @@ class Specs(Struct, frozen=True):
     rescue_wire: int = 0
     machine: str = ""  # the host's name for a scheduler
     in_process: bool = False
+    needs: tuple[Need, ...] = ()
 
 
 def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float = 0.0) -> Specs:
@@ -92,8 +104,28 @@ def _shared(data: bytes, timing: Timing, limits: Limits, takeover_s: float) -> S
     of_job.DiscardUnknownFields()
     job, unfit = _job_spec(of_job.SerializeToString(), timing, limits, takeover_s)
     node = model.NodeSpec(slots=spec.slots, role=spec.role, stop_grace_s=min(spec.stop_grace_ms / 1000, DURATION_MAX_S))
+    needs = _needs(spec)
+    if spec.service:
+        node = replace(node, role=spec.service, is_service=True)
     entry, release = spec.entry_digest[:ENTRY_BYTES].hex(), one_line(release_of(spec.version[:VERSION_MAX]))
-    return Specs(job, node, entry, "", unfit, None, release, spec.rescue_wire, in_process=spec.in_process)
+    return Specs(job, node, entry, "", unfit, None, release, spec.rescue_wire, in_process=spec.in_process, needs=needs)
+
+
+def _needs(spec: pb.Spec) -> tuple[Need, ...]:
+    """Return the services that a node needs. Raises BadRequest for these, and for a service that is invalid."""
+    try:
+        needs = checked_needs([Need(need.service, need.count) for need in spec.needs])
+    except ValueError as error:
+        raise BadRequest(f"spec.needs: invalid service or count: {error}") from None
+    try:
+        is_service = bool(spec.service and as_service(spec.service))
+    except ValueError as error:
+        raise BadRequest(f"spec.service: {error}") from None
+    if is_service and (needs or spec.slots != 1):
+        raise BadRequest("spec.service: a service has one slot, and no needs")
+    if (needs or spec.service) and (spec.in_process or spec.on_daemon_loss == pb.ON_DAEMON_LOSS_STOP):
+        raise BadRequest("spec: a job with services has neither in_process nor ON_DAEMON_LOSS_STOP")
+    return needs
 
 
 def _command(spec: pb.Spec) -> Command | None:

@@ -24,6 +24,8 @@ KNOWN_OPTIONS = frozenset(
         "--on-event",
         "--bad-hosts-file",
         "--segment-size",
+        "--service",
+        "--needs",
         "--rescue",  # only launchers of 0.5 name it
     }
 )

@@ -195,11 +195,14 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         max_nodes=job.spec.max_nodes,
         max_restarts=job.spec.max_restarts,
         target_nodes=job.spec.target_nodes,
+        needs=[pb.Need(service=need.service, count=need.count) for need in job.lineup.needs],
         # The instants of a job begin again with each daemon, and its history does not.
         age_ms=int(max(now - job.began_at, sum(spent.values())) * 1000),
         node_count=len(job.nodes),
+        service_count=sum(node.spec.is_service for node in job.nodes.values()) if job.parts else 0,
         busy=busy_worker(job),
-        left_over=job.counts.usable - shape.usable(job) // job.spec.unit * job.spec.unit,
+        left_over=(shape.usable(job) if job.lineup.places else job.counts.usable)
+        - shape.usable(job) // job.spec.unit * job.spec.unit,
         went_back=job.work.went_back,
         rescue_from=trainings.rescue_from(job),
         outage=verdicts.describe_outage(job, now, _reported_step(engine, job)),
@@ -258,12 +261,18 @@ def _nodes_view(
             unfit=_why_unfit(node),
             health_warning=_health_warning(job, node),
             domain=node.domain,
+            role="" if node.spec.is_service else node.spec.role,
+            service=node.spec.role if node.spec.is_service else "",
         )
         if job.running is not None and (rank := index.get(node.uid)) is not None:
-            shown.group_rank = rank
+            seat = job.running.seat_of(node.uid)
             # After a restart, the daemon knows only the address of the master from the reports of the round.
-            shown.address = job.running.seats[rank].address or node.host
-            shown.first_rank = job.running.seats[rank].first_rank
+            shown.address = seat.address or node.host
+            if node.spec.is_service:
+                shown.service_index = seat.role_first_rank
+                continue
+            shown.group_rank = rank
+            shown.first_rank = seat.first_rank
             if progress is not None:
                 found[rank] = progress
                 shown.progress.CopyFrom(progress_pb(progress, silent_s))

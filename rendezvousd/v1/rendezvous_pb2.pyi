@@ -1929,6 +1929,7 @@ class JobWatermark(google.protobuf.message.Message):
     round_uid: builtins.str
     """and its uid"""
     group_size: builtins.int
+    """its members, with the services"""
     restarts_used: builtins.int
     charged_round: builtins.int
     """the last round whose failure used a restart"""
@@ -1977,6 +1978,8 @@ class Spec(google.protobuf.message.Message):
     MAY_HOST_FIELD_NUMBER: builtins.int
     NODE_MULTIPLE_FIELD_NUMBER: builtins.int
     SEGMENT_SIZE_FIELD_NUMBER: builtins.int
+    SERVICE_FIELD_NUMBER: builtins.int
+    NEEDS_FIELD_NUMBER: builtins.int
     min_nodes: builtins.int
     """(job)"""
     max_nodes: builtins.int
@@ -2023,6 +2026,10 @@ class Spec(google.protobuf.message.Message):
     """(job) A round consists of groups of this many nodes with consecutive ranks, each from one domain: see `topology` and
     Health.domain. min_nodes and max_nodes are multiples of it. 0: no groups
     """
+    service: builtins.str
+    """The node runs this service. It has one slot and no ranks, and its (job) fields count only until a node that trains
+    has joined. Empty: the node trains.
+    """
     @property
     def timeouts(self) -> global___Timeouts:
         """(job)"""
@@ -2034,6 +2041,10 @@ class Spec(google.protobuf.message.Message):
     @property
     def command(self) -> global___Command:
         """absent: unknown"""
+
+    @property
+    def needs(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Need]:
+        """(job) at most 16. Their nodes do not count in min_nodes and max_nodes"""
 
     def __init__(
         self,
@@ -2061,12 +2072,36 @@ class Spec(google.protobuf.message.Message):
         may_host: builtins.bool = ...,
         node_multiple: builtins.int = ...,
         segment_size: builtins.int = ...,
+        service: builtins.str = ...,
+        needs: collections.abc.Iterable[global___Need] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "node_rank", b"node_rank", "timeouts", b"timeouts"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "entry_digest", b"entry_digest", "grow", b"grow", "host", b"host", "host_command", b"host_command", "in_process", b"in_process", "machine", b"machine", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "may_host", b"may_host", "min_nodes", b"min_nodes", "node_multiple", b"node_multiple", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "rescue_wire", b"rescue_wire", "role", b"role", "segment_size", b"segment_size", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "entry_digest", b"entry_digest", "grow", b"grow", "host", b"host", "host_command", b"host_command", "in_process", b"in_process", "machine", b"machine", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "may_host", b"may_host", "min_nodes", b"min_nodes", "needs", b"needs", "node_multiple", b"node_multiple", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "rescue_wire", b"rescue_wire", "role", b"role", "segment_size", b"segment_size", "service", b"service", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_node_rank", b"_node_rank"]) -> typing.Literal["node_rank"] | None: ...
 
 global___Spec = Spec
+
+@typing.final
+class Need(google.protobuf.message.Message):
+    """Each round has exactly this number of nodes of a service."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: builtins.int
+    COUNT_FIELD_NUMBER: builtins.int
+    service: builtins.str
+    """[a-z][a-z0-9_-]{0,31}"""
+    count: builtins.int
+    """1 to 1,024"""
+    def __init__(
+        self,
+        *,
+        service: builtins.str = ...,
+        count: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["count", b"count", "service", b"service"]) -> None: ...
+
+global___Need = Need
 
 @typing.final
 class Command(google.protobuf.message.Message):
@@ -3248,6 +3283,8 @@ class Assigned(google.protobuf.message.Message):
     NOTICE_FIELD_NUMBER: builtins.int
     HOST_SEAT_FIELD_NUMBER: builtins.int
     OLDEST_NODE_FIELD_NUMBER: builtins.int
+    SERVICE_FIELD_NUMBER: builtins.int
+    SERVICES_FIELD_NUMBER: builtins.int
     round: builtins.int
     round_uid: builtins.str
     group_rank: builtins.int
@@ -3283,6 +3320,13 @@ class Assigned(google.protobuf.message.Message):
     """"RELEASE NAME" of a node with the oldest release in this round, for the workers of newer ones. Empty: unknown. A node
     need not return it.
     """
+    service: builtins.str
+    """Set if this seat is one of a service. Its `role_first_rank` is then its index. Its `group_rank` and `first_rank`
+    continue those of the nodes that train, and only identify it. Its `group_size` counts all members. A node need not
+    return this field or the next one.
+    """
+    @property
+    def services(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ServiceHosts]: ...
     def __init__(
         self,
         *,
@@ -3304,10 +3348,33 @@ class Assigned(google.protobuf.message.Message):
         notice: builtins.str = ...,
         host_seat: builtins.int = ...,
         oldest_node: builtins.str = ...,
+        service: builtins.str = ...,
+        services: collections.abc.Iterable[global___ServiceHosts] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["first_rank", b"first_rank", "group_rank", b"group_rank", "group_size", b"group_size", "host_seat", b"host_seat", "master_addr", b"master_addr", "master_offer_id", b"master_offer_id", "master_port", b"master_port", "max_restarts", b"max_restarts", "notice", b"notice", "oldest_node", b"oldest_node", "restart_count", b"restart_count", "role_first_rank", b"role_first_rank", "role_world_size", b"role_world_size", "round", b"round", "round_uid", b"round_uid", "slots", b"slots", "store_generation", b"store_generation", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["first_rank", b"first_rank", "group_rank", b"group_rank", "group_size", b"group_size", "host_seat", b"host_seat", "master_addr", b"master_addr", "master_offer_id", b"master_offer_id", "master_port", b"master_port", "max_restarts", b"max_restarts", "notice", b"notice", "oldest_node", b"oldest_node", "restart_count", b"restart_count", "role_first_rank", b"role_first_rank", "role_world_size", b"role_world_size", "round", b"round", "round_uid", b"round_uid", "service", b"service", "services", b"services", "slots", b"slots", "store_generation", b"store_generation", "world_size", b"world_size"]) -> None: ...
 
 global___Assigned = Assigned
+
+@typing.final
+class ServiceHosts(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: builtins.int
+    HOSTS_FIELD_NUMBER: builtins.int
+    service: builtins.str
+    @property
+    def hosts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """the address of the offer of each of its nodes, by index"""
+
+    def __init__(
+        self,
+        *,
+        service: builtins.str = ...,
+        hosts: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["hosts", b"hosts", "service", b"service"]) -> None: ...
+
+global___ServiceHosts = ServiceHosts
 
 @typing.final
 class Waiting(google.protobuf.message.Message):
@@ -4283,6 +4350,8 @@ class JobView(google.protobuf.message.Message):
     OUTAGE_FIELD_NUMBER: builtins.int
     RESCUE_FROM_FIELD_NUMBER: builtins.int
     ADVICE_FIELD_NUMBER: builtins.int
+    NEEDS_FIELD_NUMBER: builtins.int
+    SERVICE_COUNT_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     job_uid: builtins.str
     phase: global___JobPhase.ValueType
@@ -4320,6 +4389,8 @@ class JobView(google.protobuf.message.Message):
     """for people: the failed tries of an outage, until a round has trained; empty: there are none"""
     rescue_from: builtins.str
     """as in Work, if the job has ended without a success"""
+    service_count: builtins.int
+    """the part of `node_count` that runs a service"""
     @property
     def watermark(self) -> global___JobWatermark: ...
     @property
@@ -4364,6 +4435,8 @@ class JobView(google.protobuf.message.Message):
     def advice(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """for people: costs that the user can avoid, with their fixes"""
 
+    @property
+    def needs(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Need]: ...
     def __init__(
         self,
         *,
@@ -4401,9 +4474,11 @@ class JobView(google.protobuf.message.Message):
         outage: builtins.str = ...,
         rescue_from: builtins.str = ...,
         advice: collections.abc.Iterable[builtins.str] | None = ...,
+        needs: collections.abc.Iterable[global___Need] | None = ...,
+        service_count: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["break_cause", b"break_cause", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["advice", b"advice", "age_ms", b"age_ms", "alerts", b"alerts", "break_cause", b"break_cause", "busy", b"busy", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "explain", b"explain", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["advice", b"advice", "age_ms", b"age_ms", "alerts", b"alerts", "break_cause", b"break_cause", "busy", b"busy", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "explain", b"explain", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
 
 global___JobView = JobView
 
@@ -4559,6 +4634,9 @@ class NodeView(google.protobuf.message.Message):
     DOMAIN_FIELD_NUMBER: builtins.int
     DESCRIPTION_FIELD_NUMBER: builtins.int
     ODDITY_FIELD_NUMBER: builtins.int
+    ROLE_FIELD_NUMBER: builtins.int
+    SERVICE_FIELD_NUMBER: builtins.int
+    SERVICE_INDEX_FIELD_NUMBER: builtins.int
     node_uid: builtins.str
     node_name: builtins.str
     group_rank: builtins.int
@@ -4585,6 +4663,12 @@ class NodeView(google.protobuf.message.Message):
     """its position in JobView.descriptions, from 1; 0: unknown"""
     oddity: builtins.str
     """it is slow, has computed bad numbers, or differs from the others; for people; empty: no"""
+    role: builtins.str
+    """empty: it is a service"""
+    service: builtins.str
+    """empty: it trains"""
+    service_index: builtins.int
+    """in the running round. A service has no `group_rank`"""
     @property
     def progress(self) -> global___Progress:
         """with `idle_ms` counted to now"""
@@ -4609,9 +4693,15 @@ class NodeView(google.protobuf.message.Message):
         domain: builtins.str = ...,
         description: builtins.int = ...,
         oddity: builtins.str = ...,
+        role: builtins.str = ...,
+        service: builtins.str = ...,
+        service_index: builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_group_rank", b"_group_rank", "group_rank", b"group_rank", "progress", b"progress"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_group_rank", b"_group_rank", "address", b"address", "alive", b"alive", "description", b"description", "domain", b"domain", "first_rank", b"first_rank", "group_rank", b"group_rank", "health_warning", b"health_warning", "node_name", b"node_name", "node_uid", b"node_uid", "oddity", b"oddity", "progress", b"progress", "silent_ms", b"silent_ms", "slots", b"slots", "state", b"state", "state_ms", b"state_ms", "unfit", b"unfit", "worker_group_phase", b"worker_group_phase"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_group_rank", b"_group_rank", "_service_index", b"_service_index", "group_rank", b"group_rank", "progress", b"progress", "service_index", b"service_index"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_group_rank", b"_group_rank", "_service_index", b"_service_index", "address", b"address", "alive", b"alive", "description", b"description", "domain", b"domain", "first_rank", b"first_rank", "group_rank", b"group_rank", "health_warning", b"health_warning", "node_name", b"node_name", "node_uid", b"node_uid", "oddity", b"oddity", "progress", b"progress", "role", b"role", "service", b"service", "service_index", b"service_index", "silent_ms", b"silent_ms", "slots", b"slots", "state", b"state", "state_ms", b"state_ms", "unfit", b"unfit", "worker_group_phase", b"worker_group_phase"]) -> None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_group_rank", b"_group_rank"]) -> typing.Literal["group_rank"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_service_index", b"_service_index"]) -> typing.Literal["service_index"] | None: ...
 
 global___NodeView = NodeView

@@ -311,6 +311,10 @@ class JobHistory(RuleBasedStateMachine):
         waits = job is not None and job.exclusive and node.submission not in ("", job.exclusive)
         return not (waits or node.leaving_for_good or node.uid in self.sim.checker.barred)
 
+    def fill_up(self) -> None:
+        willing = sum(self.may_take_part(node) for node in self.nodes())
+        self.sim.join(*"uvwxyz"[: max(0, self.sim.spec.min_nodes - willing)])
+
     def teardown(self) -> None:
         """Let the faults stop, with enough healthy nodes. The job must then run or have ended."""
         sim = self.sim
@@ -322,9 +326,46 @@ class JobHistory(RuleBasedStateMachine):
             node.cut_off = False
         end_at = sim.now + HEALED_S
         while sim.now < end_at and (sim.job_or_none is None or sim.job.gathering):
-            willing = sum(self.may_take_part(node) for node in self.nodes())
-            sim.join(*"uvwxyz"[: max(0, sim.spec.min_nodes - willing)])
+            self.fill_up()
             sim.exchange(3)
             sim.wait(1.0)
         note(f"peace: {sim.explanation}")
         assert sim.job.running is not None or sim.job.ending is not None, sim.explanation
+
+
+LEARNER, ACTOR = {"role": "learner", "entry": "learn"}, {"role": "actor", "entry": "act"}
+SERVER = {"service": "server"}
+
+
+class LineupHistory(JobHistory):
+    """The same for a job with a service, or with two roles that run different commands, or with both."""
+
+    @initialize(
+        size=st.sampled_from(["2", "2:3", "1:4"]),
+        max_restarts=st.integers(0, 3),
+        grow=st.sampled_from(Grow),
+        servers=st.integers(0, 2),
+        has_roles=st.booleans(),
+        order=st.randoms(use_true_random=False),
+    )
+    def begin(self, size: str, max_restarts: int, grow: Grow, servers: int, has_roles: bool, order: Any) -> None:  # type: ignore[override]
+        needs = {"server": servers} if servers else {}
+        self.sim = JobSim(size, needs=needs, max_restarts=max_restarts, grow=grow)
+        self.kinds = [*([LEARNER, ACTOR] if has_roles or not servers else [{}, {}]), *[SERVER] * servers]
+        for name, kind in zip("abcd", order.sample(self.kinds, len(self.kinds)), strict=False):
+            self.sim.join(name, **kind)[0].calls = 1
+        self.sim.run()
+
+    @precondition(lambda self: len(self.nodes()) < NODES_MAX)
+    @rule(name=st.sampled_from("abcdef"), who=WHO, calls=st.integers(0, 2))
+    def enters(self, name: str, who: int, calls: int) -> None:  # type: ignore[override]
+        self.sim.start(name, **pick([*self.kinds, {"service": "other"}], who))[0].calls = calls
+
+    def fill_up(self) -> None:
+        left = [node.spec.role for node in self.nodes() if self.may_take_part(node)]
+        for name, kind in zip("uvwxyz", self.kinds, strict=False):
+            role = kind.get("service") or kind.get("role", "")
+            if role in left:
+                left.remove(role)
+            else:
+                self.sim.join(name, **kind)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from hypothesis import HealthCheck, settings
 
-from tests.sim.job_history import JobHistory
+from tests.sim.job_history import JobHistory, LineupHistory
 from tests.slow import HUNT
 
 JobHistory.TestCase.settings = settings(
@@ -21,3 +21,5 @@ JobHistory.TestCase.settings = settings(
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.filter_too_much],
 )
 TestAnyHistory = JobHistory.TestCase
+LineupHistory.TestCase.settings = settings(JobHistory.TestCase.settings, max_examples=HUNT or 50)
+TestAnyHistoryWithServicesAndRoles = LineupHistory.TestCase

@@ -50,7 +50,7 @@ class Facts:
     @property
     def usable(self) -> int:
         """The number of nodes that a next round could have."""
-        return sum(node.state not in ("leaving", "cooling down", "unfit") for node in self.nodes)
+        return sum(node.state not in ("leaving", "cooling down", "unfit") for node in self.nodes if not node.service)
 
     @property
     def seatable(self) -> int:
@@ -275,6 +275,17 @@ def _no_segment(facts: Facts) -> Diagnosis | None:
     return Diagnosis(topic=Topic.TOO_FEW, text=f"{job.id} waits: {job.explain}.", todo=todo)
 
 
+def _lacks_part(facts: Facts) -> Diagnosis | None:
+    job = facts.job
+    if job.waits_for != "nodes" or not any(sign in job.explain for sign in ("; missing: ", "; only services ")):
+        return None
+    todo = f"Start the missing nodes with --rdzv-id={shlex.quote(job.id)}. A spare replaces only its own kind."
+    text = " ".join(
+        [f"{job.id} waits: {job.explain}.", *(sentence(it.text) for it in facts.absent("node-refused")[:1])]
+    )
+    return Diagnosis(topic=Topic.TOO_FEW, text=text, todo=todo)
+
+
 def _too_few(facts: Facts) -> Diagnosis | None:
     job = facts.job
     if job.waits_for != "nodes":
@@ -345,7 +356,7 @@ def _running(facts: Facts) -> Diagnosis:
         return Diagnosis(topic=Topic.JOINS, text=text, todo=todo)
     if job.kept_out:
         return _kept_out(text, facts)
-    if job.node_count < (job.target_nodes or job.max_nodes) and (token := _refused_token(text, facts)):
+    if job.trainer_count < (job.target_nodes or job.max_nodes) and (token := _refused_token(text, facts)):
         return token
     if facts.is_below_minimum:
         text += f" The next round needs {job.min_nodes} nodes, and the job has {facts.usable}."
@@ -357,7 +368,7 @@ def _running(facts: Facts) -> Diagnosis:
         full = job.round_nodes >= (job.target_nodes or job.max_nodes)
         why = "the round is full" if full else "this round lets in no more nodes"
         return _spare(facts, f"{text} Spares wait, because {why}.")
-    states = {node.state for node in facts.nodes}
+    states = {node.state for node in facts.nodes if node.state != "spare" or not node.service}
     for state, topic in (("cooling down", Topic.SITS_OUT), ("spare", Topic.JOINS)):
         if state in states:
             return Diagnosis(topic=topic, text=text, todo=remedy(topic, job=job.id))
@@ -378,6 +389,7 @@ RULES: tuple[Callable[[Facts], Diagnosis | None], ...] = (
     _stopping,
     _unfit,
     _no_segment,
+    _lacks_part,
     _too_few,
     _other_waits,
     _running,

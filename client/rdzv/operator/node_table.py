@@ -1,4 +1,4 @@
-"""The table of nodes. It has columns for the training, domains and health only if a node reports them."""
+"""The table of nodes. It has columns for roles, the training, domains and health only if a node reports them."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from rdzv.operator.durations import duration
 from rdzv.operator.records import Job, Node, Risk
 from rendezvousd.common.risk import interval_text, loss_text
+from rendezvousd.common.services import part_text
 from rendezvousd.common.text import snapshots
 
 
@@ -15,13 +16,24 @@ def node_table(
 ) -> tuple[list[str], list[list[str]]]:
     """Return the names of the columns, and a row for each node."""
     steps = any(node.progress is not None for node in nodes)
-    columns = ["NODE", *(["JOB"] * with_job), "RANKS", "STATE", "SINCE", *(["STEP"] * steps), "REPORT"]
+    has_roles = any(node.service or node.role not in ("", "default") for node in nodes)
+    columns = [
+        "NODE",
+        *(["JOB"] * with_job),
+        *(["ROLE"] if has_roles else []),
+        "RANKS",
+        "STATE",
+        "SINCE",
+        *(["STEP"] * steps),
+        "REPORT",
+    ]
     health, domains = any(map(_health, nodes)), wide and any(it.domain for it in nodes)
     columns += [*(["UID"] * wide), *(["DOMAIN"] * domains), "ADDRESS", *(["HEALTH"] * health)]
     rows = [
         [
             node.name,
             *([node.job] * with_job),
+            *([part_text(node.role, node.service, node.service_index) or "-"] if has_roles else []),
             _ranks(node),
             node.state,
             duration(node.state_s),

@@ -83,6 +83,9 @@ class Node(Struct, kw_only=True):
     domain: str = ""  # its topology label or its NVLink domain
     oddity: str = ""  # it is slow, has computed bad numbers, or differs from the others
     description: dict[str, str] = {}  # its script, versions and variables; empty: unknown
+    role: str = ""  # empty: it is a service, or the daemon is older than 0.11
+    service: str = ""  # empty: it trains
+    service_index: int | None = None  # null: it is no service of a running round
 
 
 class Description(Struct, kw_only=True):
@@ -177,6 +180,12 @@ class Job(Struct, kw_only=True):
     left_over: int = 0  # fit nodes that complete no multiple and no segment
     goodput_is_upper_bound: bool = False  # its workers have not timed steps with numbers
     advice: list[str] = []  # costs that the user can avoid, with their fixes
+    needs: dict[str, int] = {}  # the number of nodes of each service in a round. `round_nodes` leaves them out
+    service_count: int = 0  # the part of `node_count` that runs a service
+
+    @property
+    def trainer_count(self) -> int:
+        return self.node_count - self.service_count
 
 
 class Event(Struct, kw_only=True):
@@ -259,7 +268,11 @@ def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
         cordoned_hosts=dict(view.cordoned_hosts),
         round=view.watermark.round,
         node_count=view.node_count,
-        round_nodes=view.watermark.group_size if view.phase == pb.JOB_RUNNING else 0,
+        service_count=view.service_count,
+        needs={need.service: need.count for need in view.needs},
+        round_nodes=view.watermark.group_size - sum(need.count for need in view.needs)
+        if view.phase == pb.JOB_RUNNING
+        else 0,
         min_nodes=view.min_nodes,
         max_nodes=view.max_nodes,
         target_nodes=view.target_nodes,
@@ -312,6 +325,9 @@ def node(run_id: str, view: pb.NodeView, description: dict[str, str] | None = No
         domain=view.domain,
         oddity=view.oddity,
         description=description or {},
+        role=view.role,
+        service=view.service,
+        service_index=view.service_index if view.HasField("service_index") else None,
         node_rank=view.group_rank if seat else None,
         first_rank=view.first_rank if seat else None,
         progress=_progress(view.progress) if view.HasField("progress") else None,

@@ -55,7 +55,7 @@ def print_jobs(found: Sequence[Job], printer: Printer) -> None:
         [
             job.id,
             job.state,
-            f"{job.node_count}/{_span(job)}",
+            f"{job.trainer_count}/{_span(job)}",
             f"{job.restarts_used}/{job.max_restarts}",
             duration(job.age_s),
             *([str(job.round), str(job.ranks), job.master] if printer.wide else []),
@@ -89,10 +89,11 @@ def status(client: Client, options: Namespace, printer: Printer) -> None:
 
 def summary(job: Job) -> list[str]:
     """Return the state of a job in a few lines."""
-    where = f"{job.node_count} of {_span(job)} nodes"
+    where = f"{job.trainer_count} of {_span(job)} nodes"
     if job.state == "running":
         lasted = duration(job.round_age_s or 0)
         where = f"round {job.round}, {job.round_nodes} of {_span(job)} nodes, {job.ranks} ranks, for {lasted}"
+    where += "".join(f", service {name}:{count}" for name, count in job.needs.items())
     goodput = f", goodput {_goodput(job)}" if job.goodput is not None else ""
     return [
         f"{job.id} is {job.state.replace('-', ' ')}: {where}",

@@ -75,8 +75,8 @@ def scale(client: Client, options: Namespace, printer: Printer) -> None:
     )
     reply = client.call("SetOptions", request, pb.SetOptionsReply)
     printer.text(f"{job.id} runs on {nodes} nodes from now on.")
-    if target and target > job.node_count:
-        printer.text(f"It has {job.node_count}, and trains on with them until the others have arrived.")
+    if target and target > job.trainer_count:
+        printer.text(f"It has {job.trainer_count}, and trains on with them until the others have arrived.")
     _say_if_lost(reply)
 
 

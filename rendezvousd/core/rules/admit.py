@@ -9,9 +9,11 @@ from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
 from rendezvousd.common.model import JobUid, JobWatermark
+from rendezvousd.common.services import needs_text
 from rendezvousd.core.command import continues, is_same, or_entry
 from rendezvousd.core.counts import drop_node, recompute
 from rendezvousd.core.ledger import Ledger
+from rendezvousd.core.lineup import Lineup
 from rendezvousd.core.model import Departure, Job, JobSpec, Node, NodeReport, NodeUid
 from rendezvousd.core.rules import decisions, lost, restored, trainings, worker_lease
 from rendezvousd.core.rules.recover import begin, is_sole_member
@@ -86,7 +88,7 @@ def _joins(job: Job, report: NodeReport, now: float) -> bool:
         return False
     if job.nodes and not other:
         return True  # it is refused if its options differ
-    if disagreement(job.agreed, report.job_spec):
+    if _other_options(job, report):
         return False
     if job.nodes:
         return True
@@ -98,7 +100,7 @@ def _joins(job: Job, report: NodeReport, now: float) -> bool:
 
 def runs_another(job: Job, report: NodeReport) -> bool:
     """Return whether the node has another script or other arguments than the members of the last round."""
-    return not continues(or_entry(report.command, report.entry), job.commands)
+    return not report.spec.is_service and not continues(or_entry(report.command, report.entry), job.commands)
 
 
 def other_command(job: Job, report: NodeReport) -> bool:
@@ -153,7 +155,7 @@ def why_it_waits(job: Job, report: NodeReport, now: float) -> str:
     elif runs_another(job, report):
         who = "ran another script or other arguments"
     else:
-        who = f"has other options ({disagreement(job.agreed, report.job_spec)})"
+        who = f"has other options ({_other_options(job, report)})"
     if job.lost_at is not None and not job.nodes:
         ago_s, left_s = now - job.lost_at, job.lost_at + job.spec.timing.recovery_s - now
         until = (
@@ -199,6 +201,7 @@ def found(run_id: str, report: NodeReport, *, uid: JobUid, seed: str, now: float
         uid=watermark.job_uid,
         seed=seed,
         spec=report.job_spec,
+        lineup=Lineup(needs=report.needs, awaits_options=report.spec.is_service),
         began_at=now,
         timed=not watermark.round,
         watermark=watermark,
@@ -239,11 +242,13 @@ def admit(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple[Job
     Why: Nodes with different options would form rounds that no user asked for.
     Checked in tests/unit/daemon/core/rules/test_admit.py.
     """
-    difference = disagreement(job.agreed, report.job_spec)
+    difference = _other_options(job, report)
     if difference and job.ending is None:  # a node that arrives after the end only receives the outcome
         reason = f"{difference}; give all nodes of the job the same options"
         gone = Departure(by=DAEMON, reason=reason, exit_code=USAGE)
         return block(job, report.uid, gone, limits), None
+    if job.lineup.awaits_options and not report.spec.is_service and job.ending is None:
+        return block(job, report.uid, Departure(by=DAEMON, reason=report.unfit, exit_code=USAGE), limits), None
     if len(job.nodes) >= limits.nodes_per_job:
         reason = f"job {job.run_id!r} has {len(job.nodes)} nodes, the limit of this daemon (--max-nodes-per-job)"
         return block(job, report.uid, Departure(by=DAEMON, reason=reason, exit_code=RUN_AGAIN), limits), None
@@ -270,6 +275,17 @@ def block(job: Job, uid: NodeUid, departure: Departure, limits: Limits) -> Job:
 def nnodes(min_nodes: int, max_nodes: int) -> str:
     """Return the value of --nnodes as users write it."""
     return f"{min_nodes}" if min_nodes == max_nodes else f"{min_nodes}:{max_nodes}"
+
+
+def _other_options(job: Job, report: NodeReport) -> str:
+    """Return how a node's options differ from the job's, for people. A service has none of them."""
+    if report.spec.is_service or job.lineup.awaits_options:
+        return ""
+    parts = [disagreement(job.agreed, report.job_spec)]
+    if job.lineup.needs != report.needs:
+        ours, theirs = (needs_text(needs) or "not set" for needs in (job.lineup.needs, report.needs))
+        parts.append(f"--needs is {ours} in this job, {theirs} on this node")
+    return "; ".join(filter(None, parts))
 
 
 def disagreement(job: JobSpec, node: JobSpec) -> str:

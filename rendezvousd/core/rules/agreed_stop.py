@@ -142,10 +142,10 @@ def advance(job: Job, limits: Limits, now: float) -> Job:
         return job  # a success is kept
     if rescue.goes_on(job) and now < round_.stop.until_at:
         return job  # a drained node may have the only copy of its step
-    over = job.running is None or len(round_.ends) >= len(round_.seats)
+    over = job.running is None or round_.trainers_in(round_.ends) >= len(round_.seats)
     if over or counts.refused or now >= round_.stop.until_at:
         return _finish(job, round_, limits, now)
-    if round_.stop.call or counts.promised < len(round_.seats) - len(round_.given_up):
+    if round_.stop.call or counts.promised < len(round_.seats) - round_.trainers_in(round_.given_up):
         return job
     call = max(node.promise.call for node in job.nodes.values() if node.member)
     return replace(job, round=replace(round_, stop=replace(round_.stop, call=call)))
@@ -181,6 +181,6 @@ def _with_loss(job: Job, cause: Cause, round_: Round, plan: StopPlan) -> Cause:
     lost = "the last step" if job.work.has_shards else "the state"  # the nodes still write their newest snapshot
     if round_.cause is not None:
         return replace(cause, note=f"{lost} was not saved: {round_.cause.text}", failure=round_.cause.failure)
-    if len(round_.ends) < len(round_.seats):
+    if round_.trainers_in(round_.ends) < len(round_.seats):
         return replace(cause, note=f"{lost} was not saved within {plan.grace_s:g} s")
     return cause

@@ -16,6 +16,7 @@ from rendezvousd.common.vitals import (
     NETWORK,
     NO_EXIT,
     NO_FIRST_STEP,
+    SERVICE_ENDED,
     SET_UP,
     SILENCE,
     SLOW_RANK,
@@ -26,7 +27,10 @@ from rendezvousd.core.model import Job, Round, Seat
 from rendezvousd.core.vitals import RoundVitals
 
 KEPT = 32
-_OF_RUNNING_ROUND = (NO_FIRST_STEP, NO_EXIT, SET_UP, SLOW_RANK, AT_RISK, SILENCE, LONG_PAUSE, MEMORY_GROWTH, STALL)
+_OF_RUNNING_ROUND = (
+    *(NO_FIRST_STEP, NO_EXIT, SET_UP, SLOW_RANK, AT_RISK),
+    *(SILENCE, LONG_PAUSE, MEMORY_GROWTH, STALL, SERVICE_ENDED),
+)
 _UNMEASURED = RoundVitals()
 
 

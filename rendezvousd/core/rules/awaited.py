@@ -73,7 +73,8 @@ def _started_until_at(job: Job) -> float | None:
     if job.enough_at is None or not _OF_LAST_CALL.isdisjoint(job.spec.given):
         return None
     limit_at = job.enough_at + STARTED_S
-    if job.arrivals < job.work.started_nodes:
+    services = sum(counts.usable for part, counts in job.parts.items() if part.is_service)
+    if job.arrivals - services < job.work.started_nodes:
         return limit_at
     return min(limit_at, job.last_arrival_at + job.spec.timing.last_call_max_s) if job.counts.unready else None
 

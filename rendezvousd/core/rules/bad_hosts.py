@@ -169,7 +169,7 @@ def with_pause(job: Job, node: Node, now: float) -> Node:
 def end_pauses(job: Job, now: float) -> Job:
     """Return the job without pauses for failed workers, if it has too few nodes otherwise. Workers that no longer
     start keep their pause, because their tries are free."""
-    if not job.gathering or job.cause_open or not job.counts.suspended or shape.usable(job) >= job.spec.min_nodes:
+    if not job.gathering or job.cause_open or not job.counts.suspended or not shape.is_short(job):
         return job
     for node in list(job.nodes.values()):
         if node.cooling_until_at is None or node.sits_out is SitOut.UNREACHABLE:
@@ -225,7 +225,7 @@ def _is_outlasted(job: Job, round_: Round, case: Standing, now: float) -> bool:
     if job.ending is not None:
         has_succeeded = job.ending.outcome is Outcome.SUCCEEDED
         return is_of_start and has_succeeded and job.ending.at - round_.sealed_at >= case.fault.ran_s
-    holder = job.nodes.get(round_.seats[min(case.fault.group_rank, len(round_.seats) - 1)].uid)
+    holder = job.nodes.get(round_.members[min(case.fault.group_rank, len(round_.index) - 1)].uid)
     has_begun = holder is not None and holder.work is not None and holder.work.begun_round == round_.number
     return (has_begun and is_of_start) or now >= _outlasted_at(job, round_, case)
 
@@ -235,7 +235,7 @@ def _conclude(job: Job, round_: Round, case: Standing, now: float) -> Job:
     host = case.fault.host
     record = job.hosts.of(host)
     if not any(node.key == host for node in job.nodes.values() if node.uid in round_.index):
-        outlasted = Outlasted.ELSEWHERE if case.fault.group_rank < len(round_.seats) else Outlasted.WITHOUT_RANKS
+        outlasted = Outlasted.ELSEWHERE if case.fault.group_rank < len(round_.index) else Outlasted.WITHOUT_RANKS
     elif case.fault.kind is Kind.NO_START:
         starts = [fault for fault in record if fault.kind is Kind.NO_START or fault.error == case.fault.error]
         return withdraw(job, starts, "its workers start again", now)

@@ -27,11 +27,11 @@ def settle(job: Job, now: float) -> Job:
     Checked in tests/unit/daemon/core/rules/test_vitals.py.
     """
     round_, retry = job.round, job.vitals.retry
-    if round_ is None or job.ending is not None or len(round_.ends) < len(round_.seats):
+    if round_ is None or job.ending is not None or round_.trainers_in(round_.ends) < len(round_.seats):
         return job
     if retry is not None and round_.done == len(round_.seats):
         return _passed(job, retry.step + 1, now)
-    if not job.cause_open or (retry is not None and retry.round == round_.number):
+    if not job.cause_open or not round_.has_ended or (retry is not None and retry.round == round_.number):
         return job
     first = round_.causes[0]
     cause = next((it for it in round_.causes if it.failure is not None and it.failure.kind == NOT_FINITE), None)

@@ -66,7 +66,7 @@ def enter_passing_nan(job: Job, host: Host, round_number: int, step: int, now: f
     GPUs do not repeat their steps bit for bit, so the model may be the reason. The fault counts as a crash does.
     """
     round_ = job.round
-    if round_ is None or (len(round_.seats) == 1 and len(job.nodes) <= 1):
+    if round_ is None or (len(round_.index) == 1 and len(job.nodes) <= 1):
         return job
     seats = {_host_of(job, round_, seat.uid): seat for seat in round_.seats}
     seat = seats.get(host, round_.master)
@@ -87,16 +87,16 @@ def enter_passing_nan(job: Job, host: Host, round_number: int, step: int, now: f
 
 
 def _share(round_: Round, seat: Seat) -> float:
-    return max(1 / len(round_.seats), seat.slots / round_.world_size)
+    return max(1 / len(round_.index), seat.slots / round_.world_size)
 
 
 def _host_of(job: Job, round_: Round, uid: NodeUid) -> Host:
     node = job.nodes.get(uid) or next((loss.node for loss in job.losses if loss.node.uid == uid), None)
-    return Host(round_.seats[round_.index[uid]].name) if node is None else node.key
+    return Host(round_.seat_of(uid).name) if node is None else node.key
 
 
 def _fault(job: Job, round_: Round, end: RoundEnd, cause: Cause, now: float, *, was_try: bool) -> Fault:
-    seat = round_.seats[round_.index[cause.uid]]
+    seat = round_.seat_of(cause.uid)
     exception = headline(cause.failure.text) if cause.failure is not None and not cause.failure.signal else ""
     is_lost = cause.kind is CauseKind.NODE_LOST
     fault = Fault(
@@ -117,7 +117,7 @@ def _fault(job: Job, round_: Round, end: RoundEnd, cause: Cause, now: float, *, 
     before = [] if _has_returned(job.hosts, fault) else _with_same_ranks(job.hosts, fault)
     followed = sum(count > 1 for count in Counter(old.host for old in before if old.kind is Kind.UNCLEAR).values())
     is_repair = cause.kind is CauseKind.HARDWARE and alerts.of_round(job).repair is not None
-    is_alone = len(round_.seats) == 1 and len(job.nodes) <= 1
+    is_alone = len(round_.index) == 1 and len(job.nodes) <= 1
     may_be_full_disk = culprits.is_stranded(job, round_, cause.uid)
     if was_try or is_repair or is_alone or may_be_full_disk or followed >= FOLLOWED_MAX or not end.has_recaps:
         return replace(fault, kind=Kind.UNCLEAR)
@@ -154,14 +154,14 @@ def _with_same_ranks(ledger: Ledger, fault: Fault) -> list[Fault]:
 def _is_widespread(ledger: Ledger, round_: Round, fault: Fault) -> bool:
     """Return whether most hosts have had this error, one after the other."""
     others = {other.host for other in _elsewhere(ledger, fault)} - {MOST_NODES}
-    return bool(others) and 1 + len(others) > min(len(round_.seats) / 2, WIDESPREAD)
+    return bool(others) and 1 + len(others) > min(len(round_.index) / 2, WIDESPREAD)
 
 
 def _cannot_start(
     job: Job, round_: Round, blamed: dict[NodeUid, Cause], faults: dict[NodeUid, Fault], *, was_try: bool
 ) -> bool:
     """Return whether all these nodes have failed at their start, and nothing points at the script."""
-    if len(round_.seats) == 1 or not job.spec.max_restarts or pause_s(job.spec.timing, 0) <= 0:
+    if len(round_.index) == 1 or not job.spec.max_restarts or pause_s(job.spec.timing, 0) <= 0:
         return False
     for uid, cause in blamed.items():
         if cause.failure is None or not cause.failure.at_start or not cause.kind.is_failure or uid not in job.nodes:
@@ -187,7 +187,7 @@ def _as_failed_start(ledger: Ledger, fault: Fault) -> Fault:
 def _with_seats(job: Job, round_: Round, end: RoundEnd, ledger: Ledger, new: list[Fault]) -> Ledger:
     """Return the ledger in which the earlier faults of all members know of this round."""
     names = {fault.host.name for fault in ledger.faults}
-    members = {_host_of(job, round_, seat.uid) for seat in round_.seats if seat.name in names}
+    members = {_host_of(job, round_, seat.uid) for seat in round_.members if seat.name in names}
     blamed = {fault.host for fault in new}
     counted = {fault.host for fault in new if TABLE[fault.kind].evidence == BREAKS}
     has_failed = culprits.is_fault(job, round_) and round_.causes[0].kind is not CauseKind.NODE_LOST

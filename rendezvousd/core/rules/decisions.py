@@ -41,7 +41,7 @@ def adopt(job: Job, report: NodeReport, limits: Limits) -> Job:
     """
     if report.work is None or report.work.decisions.number <= job.work.decisions.number:
         return job
-    if report.watermark.job_uid != job.uid or report.uid not in job.nodes:
+    if report.watermark.job_uid != job.uid or report.uid not in job.nodes or job.lineup.awaits_options:
         return job
     kept = report.work.decisions
     steered = kept.steered

@@ -15,7 +15,7 @@ from rendezvousd.core.rules.worker_lease import longest_lease_s, stops
 
 
 def succeed(job: Job, now: float) -> Job:
-    """Return the job, ended as succeeded if every member of the running round has succeeded."""
+    """Return the job, ended as succeeded if every node that trains in the running round has succeeded."""
     round_ = job.running
     if round_ is None or round_.done < len(round_.seats):
         return job
@@ -25,17 +25,18 @@ def succeed(job: Job, now: float) -> Job:
 def succeed_late(job: Job, uid: NodeUid, now: float) -> Job:
     """Return the job after a report of this node, ended as succeeded if only that success was missing.
 
-    Rule "Late success": If a round broke because members were lost, and the workers of all members turn out to have
-    succeeded, the job has succeeded. This holds until the next round is sealed.
+    Rule "Late success": If a round broke because members were lost or because of a service, and all workers that train
+    turn out to have succeeded, the job has succeeded. This holds until the next round is sealed.
     Why: Another round would train again, and overwrite the final model.
     Checked in tests/sim/test_silence.py.
     """
     round_ = job.round
     if job.ending is not None or round_ is None or round_.cause is None or round_.uid != job.watermark.round_uid:
         return job
-    if round_.cause.kind is not CauseKind.NODE_LOST or not _reports_success(job, round_, uid):
+    may_be_harmless = round_.cause.kind is CauseKind.NODE_LOST or round_.is_service(round_.cause.uid)
+    if not may_be_harmless or not _reports_success(job, round_, uid):
         return job
-    if all(has_succeeded(job, member) or _reports_success(job, round_, member) for member in round_.index):
+    if all(has_succeeded(job, seat.uid) or _reports_success(job, round_, seat.uid) for seat in round_.seats):
         return _succeeded(job, round_, now)
     return job
 
@@ -83,7 +84,7 @@ def apart_due_at(job: Job) -> float | None:
 
 def note_short(job: Job, now: float) -> Job:
     """Return the job with `short_at` set or cleared."""
-    short = job.gathering and job.recovering is None and shape.usable(job) < job.spec.min_nodes
+    short = job.gathering and job.recovering is None and shape.is_short(job)
     if short == (job.short_at is not None):
         return job
     return replace(job, short_at=now if short else None)
@@ -104,7 +105,7 @@ def fail_if_hopeless(job: Job, now: float) -> Job:
     due_at = too_few_due_at(job)
     if due_at is not None and now >= due_at:
         text = f"{shape.usable(job)} of {spec.min_nodes} nodes for {spec.timing.join_s:g} s (join timeout)"
-        text += shape.left_over(job) + health.explain(job)
+        text += shape.missing(job) + health.explain(job)
         if job.round is not None and job.round.cause is not None:
             text += f"; the last round broke because {job.round.cause.text}"
         return end_failed(job, Cause(kind=CauseKind.JOIN_TIMEOUT, at=now, text=text), now)

@@ -26,7 +26,7 @@ def growth_due_at(job: Job) -> float | None:
         return None
     if round_.stop is not None:  # its workers save their state, and the next round lets the nodes in
         return None
-    if shape.usable(job) < spec.min_nodes:  # an operator has raised the minimum, and no round could follow
+    if shape.is_short(job):  # no round could follow, as after an operator has raised the minimum
         return None
     allowed_at = round_.sealed_at + job.backoff.required_s
     if spec.target_nodes:
@@ -82,7 +82,7 @@ def has_room(job: Job) -> bool:
 def joining(job: Job) -> int:
     """Return how many of the waiting nodes the shape of the job lets into the running round."""
     assert job.running is not None
-    if job.work.node_counts:
+    if job.work.node_counts or job.lineup.places:
         return max(0, shape.fit(job, min(job.spec.wanted_nodes, shape.seatable(job))) - len(job.running.seats))
     if job.spec.unit == 1 or not job.counts.newcomers_ready:
         return job.counts.newcomers_ready

@@ -26,7 +26,7 @@ def is_cut_off(job: Job, lost: Collection[NodeUid], hears: Callable[[NodeUid], b
         return False
     if not any(uid in round_.index and uid not in round_.given_up for uid in lost):
         return False
-    members = [seat.uid for seat in round_.seats if seat.uid not in round_.given_up or seat.uid in lost]
+    members = [seat.uid for seat in round_.members if seat.uid not in round_.given_up or seat.uid in lost]
     return 2 * sum(map(hears, members)) < len(members)
 
 

@@ -61,7 +61,7 @@ def without_degraded(job: Job, able: list[Node], size: int, doubted: str = "") -
         return able
     degraded.sort(key=lambda node: (flaws[node.uid], not node.member, ranks.get(node.uid, 0), node.arrival))
     degraded.reverse()
-    unit = job.spec.segment_size or 1
+    unit = 1 if able[0].spec.is_service else job.spec.segment_size or 1
     domains = Counter(it.domain for it in able)
     seats, out = sum(count - count % unit for count in domains.values()), set()
     for node in degraded:
@@ -84,7 +84,7 @@ def _flaws(job: Job, able: list[Node], doubted: str) -> dict[str, tuple[bool, bo
     severities = {node.uid: _severity(job, node, doubted) for node in able}
     staying = {node.uid for node in able if node.member and not severities[node.uid]}
     records = job.hosts.by_host()
-    seats = job.round.seats if job.round is not None else ()
+    seats = () if job.round is None else job.round.services if able[0].spec.is_service else job.round.seats
     free = [seat for seat in seats if seat.uid not in staying] or seats
     sizes = {(seat.slots, seat.role) for seat in free}
     descriptions = {node.description for node in able if node.member and node.description}
@@ -114,7 +114,12 @@ def _severity(job: Job, node: Node, doubted: str) -> float:
 def has_spare_for(job: Job, node: Node) -> bool:
     """Return whether a sound spare could take the seat of this member in the next round."""
     able = [it for it in job.nodes.values() if it.usable and (it.member or it.offer_state is OfferState.READY)]
-    size = shape.fit(job, min(job.spec.wanted_nodes, len(able)))
+    if node.spec.is_service or job.lineup.places:
+        able = [it for it in able if it.spec.part == node.spec.part]
+        size = sum(it.member for it in able)
+    else:
+        able = [it for it in able if not it.spec.is_service]
+        size = shape.fit(job, min(job.spec.wanted_nodes, len(able)))
     return all(it.uid != node.uid for it in without_degraded(job, able, size, node.uid))
 
 
@@ -136,7 +141,7 @@ def blame(job: Job) -> Job:
     own exception is not excused by the hardware of another node, nor by an Xid that can be harmless.
     """
     round_ = job.round
-    if round_ is None or job.ending is not None or not job.cause_open or len(round_.ends) < len(round_.seats):
+    if round_ is None or job.ending is not None or not job.cause_open or not round_.has_ended:
         return job
     cause = round_.causes[0]
     if (
@@ -147,7 +152,7 @@ def blame(job: Job) -> Job:
         return job
     # A worker that has failed by itself is not explained by the hardware of another node.
     is_own = cause.kind is CauseKind.WORKER_FAILED and not (cause.failure and cause.failure.likely_secondary)
-    uids = [cause.uid] if is_own else [cause.uid, *(seat.uid for seat in round_.seats)]
+    uids = [cause.uid] if is_own else [cause.uid, *(seat.uid for seat in round_.members)]
     for node in (job.nodes[uid] for uid in uids if uid in job.nodes):
         if fault := _fault(job, node, round_):
             own = next((it for it in round_.causes if it.uid == node.uid and it.kind.is_failure), cause)

@@ -64,4 +64,4 @@ def release(job: Job, now: float) -> Job:
 def _lost_names(job: Job) -> set[str]:
     round_ = job.round
     assert round_ is not None
-    return {round_.seats[round_.index[uid]].name for uid, end in round_.given_up.items() if end is MembershipEnd.LOST}
+    return {round_.seat_of(uid).name for uid, end in round_.given_up.items() if end is MembershipEnd.LOST}

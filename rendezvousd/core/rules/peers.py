@@ -42,7 +42,7 @@ def settle(job: Job, now: float) -> Job:
         return job
     if round_ is None or (check.members and check.round_uid != round_.uid):
         return replace(job, peer_check=PeerCheck()) if check.members or check.apart else job
-    if job.cause_open and check.round_uid != round_.uid and len(round_.ends) >= len(round_.seats):
+    if job.cause_open and check.round_uid != round_.uid and round_.has_ended:
         job = _begin(job, round_, now)
     check = job.peer_check
     if check.due_at is not None and (now >= check.due_at or _is_complete(job)):
@@ -70,7 +70,8 @@ def _begin(job: Job, round_: Round, now: float) -> Job:
     # In a large job: the nodes that failed first, and other ones in each round.
     first = round_.number * MEMBERS_MAX // 2 % len(round_.seats)
     seats = (*round_.seats[first:], *round_.seats[:first])
-    uids = dict.fromkeys((*(it.uid for it in round_.causes), *(seat.uid for seat in seats)))
+    failed = (it.uid for it in round_.causes if not round_.is_service(it.uid))
+    uids = dict.fromkeys((*failed, *(seat.uid for seat in seats)))
     able = [uid for uid in uids if (it := job.nodes.get(uid)) is not None and it.member and it.reached is not None]
     if len(able) < 2:
         return job

@@ -11,7 +11,9 @@ from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.common.model import JobWatermark, Outcome, WorkerGroupPhase
+from rendezvousd.core.command import or_entry
 from rendezvousd.core.counts import recompute
+from rendezvousd.core.lineup import Lineup, with_roles
 from rendezvousd.core.model import (
     Assignment,
     Cause,
@@ -132,8 +134,9 @@ def adopt(job: Job, now: float) -> Job:
     round_ = _round(recovery, now, host="" if host is None else host.name)
     # the job forgets its round; wait for the workers of that round
     job = wait_for_all(job, now) if job.round is not None else job
+    job = replace(job, lineup=_lineup(job, recovery, round_))
     job = replace(job, recovering=None, round=round_, short_at=None, enough_at=None, waiting_at=None)
-    missing = [seat.uid for seat in round_.seats if seat.uid not in job.nodes]
+    missing = [seat.uid for seat in round_.members if seat.uid not in job.nodes]
     if missing and _all_succeeded(recovery) and _new_host(job, recovery) is None:
         # The missing members have read the outcome and exited. It was a success, because all others have succeeded.
         return conclude(job, Ending(outcome=Outcome.SUCCEEDED, at=now, exit_code=0), now)
@@ -144,11 +147,19 @@ def adopt(job: Job, now: float) -> Job:
         job = end_membership(give_up_seat(job, uid, end), uid, end)
     job = recompute(job, now)
     if missing:
-        text = f"{len(missing)} of {len(round_.seats)} nodes did not return after the daemon was restarted"
+        text = f"{len(missing)} of {len(round_.index)} nodes did not return after the daemon was restarted"
         if host is not None and len(missing) == 1:
             text = f"node {host.name} was lost, and the daemon with it"
         return add_cause(job, Cause(kind=CauseKind.NODE_LOST, at=_lost_at(recovery, now), text=text), now)
     return _resume_stopping(job, recovery, now)
+
+
+def _lineup(job: Job, recovery: Recovery, round_: Round) -> Lineup:
+    """Return the lineup with the roles of this round, if all its members have reported."""
+    if job.lineup.roles or job.spec.segment_size or not complete(job):
+        return job.lineup
+    reports = (recovery.reports[seat.uid] for seat in round_.seats if seat.uid in recovery.reports)
+    return with_roles(job.lineup, [(report.spec.role, or_entry(report.command, report.entry)) for report in reports])
 
 
 def _lost_at(recovery: Recovery, now: float) -> float:
@@ -171,7 +182,8 @@ def _resume_stopping(job: Job, recovery: Recovery, now: float) -> Job:
 
 
 def _all_succeeded(recovery: Recovery) -> bool:
-    groups = [report.worker_group for report in recovery.reports.values() if report.worker_group is not None]
+    trainers = (report for report in recovery.reports.values() if not report.spec.is_service)
+    groups = [report.worker_group for report in trainers if report.worker_group is not None]
     return bool(groups) and all(group.phase is WorkerGroupPhase.SUCCEEDED for group in groups)
 
 
@@ -179,6 +191,7 @@ def _round(recovery: Recovery, now: float, host: str) -> Round:
     """Return the round as its members reported it. A member that did not report gets an empty seat. `host`: the name of
     the member that hosted the last daemon, if it did not report."""
     seats: dict[int, Seat] = {}
+    trainers = recovery.size
     world_size, restart_count, host_seat = 0, 0, _host_seat(recovery)
     for uid, report in recovery.reports.items():
         assert report.worker_group is not None
@@ -187,6 +200,10 @@ def _round(recovery: Recovery, now: float, host: str) -> Round:
         seats[assignment.group_rank] = _seat(uid, report, assignment)
         world_size, restart_count = assignment.world_size, assignment.restart_count
         master = assignment
+        if report.spec.is_service:  # both of its numbers count the services before it
+            trainers = assignment.group_rank - (assignment.first_rank - assignment.world_size)
+        elif report.needs:
+            trainers = assignment.group_size
     for rank in range(recovery.size):
         if rank not in seats:
             seats[rank] = _unknown_seat(rank, host if host and rank + 1 == host_seat else f"of group rank {rank}")
@@ -198,7 +215,8 @@ def _round(recovery: Recovery, now: float, host: str) -> Round:
     return Round(
         uid=recovery.uid,
         number=recovery.number,
-        seats=ordered,
+        seats=ordered[: max(1, trainers)],
+        services=ordered[max(1, trainers) :],
         index=Map(seat_index(ordered)),
         world_size=world_size,
         restart_count=restart_count,

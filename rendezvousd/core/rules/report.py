@@ -23,7 +23,7 @@ from rendezvousd.core.model import (
     OfferState,
     WorkerGroupStatus,
 )
-from rendezvousd.core.rules import bad_hosts, hangs, health, releases, vitals, work, worker_lease
+from rendezvousd.core.rules import bad_hosts, hangs, health, releases, services, vitals, work, worker_lease
 from rendezvousd.core.rules.admit import admit, block, merge_watermark, yield_to, yields_to
 from rendezvousd.core.rules.recover import add_report
 from rendezvousd.core.rules.root_cause import add_cause, end_membership, give_up_seat, has_saved, is_missed
@@ -48,6 +48,7 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
     if yields_to(job, report, now):
         job = yield_to(job, report, now)
     job = merge_watermark(job, report, now)
+    report = services.without_traits(report)
     job, node = _admitted(job, report, limits, now)
     if node is None:
         return job
@@ -98,7 +99,8 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
 
 def _admitted(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple[Job, Node | None]:
     """Return the job and the reporting node, which may be new. None: it is refused."""
-    refusals = releases.refusals(job, report)
+    before, job = job, services.take_options(job, report, now)
+    refusals = releases.refusals(job, report) | services.refusals(job, report, has_new_options=job is not before)
     for uid, refusal in refusals.items():
         job = leave(job, uid, refusal, limits, now) if uid in job.nodes else block(job, uid, refusal, limits)
     if report.uid in job.nodes or report.uid in refusals:
@@ -184,11 +186,13 @@ def _apply_worker_group(job: Job, node: Node, before: WorkerGroupStatus | None, 
         if worker_group.failures or worker_group.phase is WorkerGroupPhase.FAILED:
             job = _failures(job, node, worker_group, before, now)
         job = _troubles(job, node, worker_group, before, now)
-        job = hangs.apply(job, node, worker_group, now)
+        job = job if node.spec.is_service else hangs.apply(job, node, worker_group, now)
     if (end := _end(node, round_.uid, job.watermark.round_uid, leaves=leaves)) is None:
         return job
     if not leaves and health.awaits_check(job, node):
         return job
+    if end is MembershipEnd.SUCCEEDED and node.spec.is_service:
+        job = services.note_exit(job, node.uid)
     job = end_membership(job, node.uid, end)
     return _ended_alone(job, node, now) if end is MembershipEnd.STOPPED and not leaves else job
 
@@ -221,6 +225,8 @@ def _failures(
     reported = {f.rank for f in before.failures} if before is not None else set()
     for failure in worker_group.failures:
         if failure.rank not in reported:
+            if node.spec.is_service:  # a broken collective is then one of its own
+                failure = replace(failure, likely_secondary=False)
             if failure.likely_secondary and not failure.kind and job.round is not None and job.round.done:
                 failure = replace(failure, kind=ALONE)
             job = add_cause(job, worker_failed(node, failure, now - failure.age_s), now)
@@ -253,7 +259,7 @@ def _troubles(
 def _why_apart(job: Job, node: Node) -> str:
     """Return why this node may not reach the master of the round."""
     assert job.round is not None
-    master, address = job.round.master, job.round.seats[job.round.index[node.uid]].address
+    master, address = job.round.master, job.round.seat_of(node.uid).address
     other = job.nodes.get(master.uid)
     if address == master.address and other is not None and other.host != node.host:
         return f"both have the address {address}; {cure_for_shared(address)}"
@@ -284,5 +290,6 @@ def _ended_alone(job: Job, node: Node, now: float) -> Job:
 
 def worker_failed(node: Node, failure: Failure, at: float) -> Cause:
     """Return the cause for a failed worker."""
-    text = f"rank {failure.rank} on {node.name} {describe_end(failure)}"
+    who = node.spec.part if node.spec.is_service else f"rank {failure.rank}"
+    text = f"{who} on {node.name} {describe_end(failure)}"
     return Cause(kind=CauseKind.WORKER_FAILED, at=at, text=text, uid=node.uid, name=node.name, failure=failure)

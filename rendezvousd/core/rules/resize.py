@@ -52,7 +52,7 @@ def due_at(job: Job) -> float | None:
 def has_surplus(job: Job) -> bool:
     """Return whether the running round has more nodes than an operator wants."""
     round_ = job.running
-    return round_ is not None and len(round_.seats) - len(round_.given_up) > job.spec.wanted_nodes
+    return round_ is not None and len(round_.seats) - round_.trainers_in(round_.given_up) > job.spec.wanted_nodes
 
 
 def waits_for(job: Job) -> Node | None:
@@ -85,7 +85,7 @@ def _repair(job: Job, now: float) -> Cause | None:
 
 
 def _ask(job: Job, round_: Round, now: float) -> Change:
-    members = [node for node in job.nodes.values() if node.member]
+    members = [node for node in job.nodes.values() if node.member and not node.spec.is_service]
     change = Change(
         round_uid=round_.uid,
         asked_at=now,

@@ -41,7 +41,7 @@ def end_membership(job: Job, uid: NodeUid, end: MembershipEnd) -> Job:
     round_ = job.round
     if round_ is None or uid not in round_.index or uid in round_.ends:
         return job
-    done = round_.done + (end is MembershipEnd.SUCCEEDED and round_.broken_at is None)
+    done = round_.done + (end is MembershipEnd.SUCCEEDED and round_.broken_at is None and not round_.is_service(uid))
     return replace(job, round=replace(round_, ends=round_.ends.set(uid, end), done=done))
 
 
@@ -107,7 +107,7 @@ def fix_root_cause(job: Job, now: float) -> Job:
     round_ = job.round
     if job.ending is not None or round_ is None or round_.broken_at is None or round_.final:
         return job
-    if len(round_.ends) < len(round_.seats):
+    if not round_.has_ended:
         return job
     if job.peer_check.members:
         return job  # it may find another cause

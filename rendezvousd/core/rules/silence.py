@@ -223,7 +223,8 @@ def _fallback(job: Job) -> Fallback:
 
 
 def are_all_members_silent(job: Job) -> bool:
-    return 0 < job.counts.members <= len(job.silence.nodes)
+    services = sum(counts.members for part, counts in job.parts.items() if part.is_service)
+    return 0 < job.counts.members + services <= len(job.silence.nodes)
 
 
 def is_taken_over(job: Job) -> bool:

@@ -33,7 +33,7 @@ def blame(job: Job) -> Job:
     because each rank waits wherever it next reads a result from its GPU.
     """
     round_ = job.round
-    if round_ is None or job.ending is not None or not job.cause_open or len(round_.ends) < len(round_.seats):
+    if round_ is None or job.ending is not None or not job.cause_open or not round_.has_ended:
         return job
     failure = round_.causes[0].failure
     if failure is None or not failure.likely_secondary or job.peer_check.round_uid == round_.uid:

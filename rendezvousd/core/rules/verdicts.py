@@ -51,15 +51,17 @@ def decide(job: Job, round_: Round, end: RoundEnd, now: float) -> Trying | None:
     streak = _with_progress(replace(before, round=round_.number, age_s=before.age_s + passed_s), end)
     streak = replace(streak, typo=typos.count(before, round_.causes[0], end))
 
-    own = recap_of(job, round_, round_.causes[0].uid or round_.master.uid)
+    uid = round_.causes[0].uid
+    own = recap_of(job, round_, uid if uid and not round_.is_service(uid) else round_.master.uid)
+    of_trainer = replace(end, error=0) if round_.is_service(uid) else end  # no rescue explains the error of a service
     limit_s = 0.0
-    if resumes.acts_at_once(before.trial, end):
+    if resumes.acts_at_once(before.trial, of_trainer):
         streak = replace(streak, outage=streak.outage and replace(streak.outage, is_open=False))
     elif own is not None and job.spec.max_restarts:
         limit_s = outages.timeout_s(own.outage_timeout_s, streak.trained_s)
     waiting = outages.decide(streak.outage, end, streak.age_s, limit_s)
     streak = replace(streak, outage=waiting.outage)
-    resuming = resumes.decide(streak, end, was_try=waiting.was_try, wait_s=limit_s)
+    resuming = resumes.decide(streak, of_trainer, was_try=waiting.was_try, wait_s=limit_s)
     streak = replace(streak, trial=resuming.trial, error=end.error, was_free=waiting.was_try or resuming.is_free)
     if resuming.trial.resume is Resume.SET_ASIDE:
         streak = replace(streak, furthest=None)
@@ -161,6 +163,8 @@ def _has_spare(job: Job, round_: Round) -> bool:
     uid = round_.causes[0].uid
     if to_blame(job, round_).keys() != {uid} or is_stranded(job, round_, uid):
         return False
+    if round_.is_service(uid):
+        return uid in job.nodes and not shape.lacking(job, {uid})
     is_full = len(round_.seats) >= job.spec.wanted_nodes
     return is_full and job.counts.newcomers_ready > 0 and shape.usable_without(job, {uid}) >= len(round_.seats)
 

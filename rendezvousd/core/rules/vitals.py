@@ -20,14 +20,16 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
     new, old, round_, group = work.vitals, before.vitals, job.running, node.worker_group
     if new == old or round_ is None or not node.member or group is None or group.round_uid != round_.uid:
         return job
+    if new.has_chaos and not old.has_chaos:
+        job = alerts.measured(job, has_chaos=True)
+    if node.spec.is_service:
+        return job
     if new.quiet != old.quiet:
         job = quiet.note(job, node, new.quiet)
         job = hangs.request(job, now) if alerts.of_round(job).wants_places else job
     if new.stall != old.stall:
         job = stalls.note(job, round_, node, new.stall, now)
         job = hangs.request(job, now) if alerts.of_round(job).stall_state is StallState.FOUND else job
-    if new.has_chaos and not old.has_chaos:
-        job = alerts.measured(job, has_chaos=True)
     if new.is_at_risk != old.is_at_risk:
         job = alerts.renew(job, AT_RISK) if new.is_at_risk else alerts.end(job, AT_RISK)
     if new.speeds and new.speeds != old.speeds:

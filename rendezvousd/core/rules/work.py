@@ -33,7 +33,7 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
     job = awaited.note(job, node, work)
     job = verdicts.adopt(job, work.memo, now)
     job = trainings.note(note_reached(job, work.reached), work)
-    if job.work.change is not None and node.member:
+    if job.work.change is not None and node.member and not node.spec.is_service:
         job = replace(job, work=replace(job.work, change=answered(job.work.change, node)))
     if before is not None and before.delays_stop and not work.delays_stop and node.due_at is not None:
         job = wait_again(job, node, now)  # its other workers still have to stop

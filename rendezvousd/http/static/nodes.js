@@ -14,7 +14,8 @@ export function resetNodes() {
   [chosen, page, $("search").value] = [-1, 0, ""];
 }
 
-export function showNodes(rows, events, faults, odd, partners) {
+export function showNodes(rows, events, faults, odd, partners, roles = []) {
+  $("role-title").hidden = !roles.length;
   partnerOf = new Map(partners);
   $("partner-title").hidden = !partnerOf.size;
   const failures = new Map();
@@ -22,12 +23,12 @@ export function showNodes(rows, events, faults, odd, partners) {
     const counts = kind === "round broke" && ["worker failed", "worker hung", "node lost", "network", "hardware"].includes(cause);
     if (counts && name) failures.set(name, (failures.get(name) ?? 0) + 1);
   }
-  nodes = rows.map(([name, state, first, last, stateS, silentS, address, training]) => {
+  nodes = rows.map(([name, state, first, last, stateS, silentS, address, training], at) => {
     const fault = Object.hasOwn(faults, name) ? faults[name].unfit || faults[name].warning : "";
     const oddity = Object.hasOwn(odd, name) ? odd[name] : "";
     const health = [fault, oddity].filter(Boolean).join("; ");
     const look = oddity && state === "running" ? "slow or odd" : state;
-    return { name, state, look, first, last, stateS, silentS, address, training, health, failures: failures.get(name) ?? 0 };
+    return { name, role: roles[at] ?? "", state, look, first, last, stateS, silentS, address, training, health, failures: failures.get(name) ?? 0 };
   });
   const counts = new Map();
   for (const { look } of nodes) counts.set(look, (counts.get(look) ?? 0) + 1);
@@ -61,8 +62,8 @@ function matching(query) {
   const rank = /^rank\s+(\d+)$/.exec(query);
   if (rank) return nodes.filter(({ first, last }) => first <= Number(rank[1]) && Number(rank[1]) <= last);
   const words = query.split(/\s+/);
-  return nodes.filter(({ name, state, address, training, health }) => {
-    const text = `${name} ${state} ${address} ${training} ${health}`.toLowerCase();
+  return nodes.filter(({ name, role, state, address, training, health }) => {
+    const text = `${name} ${role} ${state} ${address} ${training} ${health}`.toLowerCase();
     return words.every((word) => text.includes(word));
   });
 }
@@ -76,7 +77,8 @@ function showTable() {
   page = Math.min(page, pages - 1);
   const part = found.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS);
   $("node-table").tBodies[0].replaceChildren(...part.map((node) => row(
-    node.name, ranks(node), marked(node.look, node.state), duration(node.stateS), node.health || "no fault known",
+    node.name, ...($("role-title").hidden ? [] : [node.role]),
+    ranks(node), marked(node.look, node.state), duration(node.stateS), node.health || "no fault known",
     `${node.failures}`, node.training, `${node.silentS} s ago`, node.address,
     ...(partnerOf.size ? [partnerOf.get(node.name) ?? ""] : []),
   )));
@@ -125,7 +127,7 @@ function describe(node) {
   if (!node) return "";
   const { name, state, stateS, training, health, silentS, address } = node;
   const seat = ranks(node) && `ranks ${ranks(node)}`;
-  return [name, state, `for ${duration(stateS)}`, seat, training, health, `last report ${silentS} s ago`, address].filter(Boolean).join(" · ");
+  return [name, node.role, state, `for ${duration(stateS)}`, seat, training, health, `last report ${silentS} s ago`, address].filter(Boolean).join(" · ");
 }
 
 function showChosen() {

@@ -76,7 +76,7 @@ function showJobs({ jobs: served, ended = [], daemon }) {
 
 // ------------------------------------------------------------------------------------------------------- one job
 
-function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, descriptions = [], partners = [], blamed = [], earlier = [], timeline, now }) {
+function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, descriptions = [], partners = [], blamed = [], roles = [], earlier = [], timeline, now }) {
   $("jobs").hidden = true;
   $("job").hidden = false;
   document.title = `${job.phase}: ${job.id}`;
@@ -89,8 +89,10 @@ function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, 
   if (isNew("alerts", job.alerts ?? [])) $("alerts").replaceChildren(...alertItems(job));
   $("alerts").hidden = !$("alerts").children.length;
   const isLive = ["waiting", "running"].includes(job.phase);
+  const trainers = rows.filter((_, at) => !roles[at]?.startsWith("service "));
   showFacts({
-    ...(isLive ? { Nodes: nodeCount(job, rows, new Map(blamed)), Ranks: job.ranks || "none" } : {}),
+    ...(isLive ? { Nodes: nodeCount(job, trainers, new Map(blamed)), Ranks: job.ranks || "none" } : {}),
+    ...(job.needs?.length ? { Services: job.needs.map(([name, count]) => `${name}: ${count}`).join(", ") } : {}),
     Round: job.round || "none",
     "Restarts used": `${job.restarts[0]} of ${job.restarts[1]}`, Age: duration(job.age),
     Goodput: `${job.stepsMeasured ? "" : "at most "}${percent(spent, "training")}`, ...progress,
@@ -100,7 +102,7 @@ function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, 
   $("upper-bound").textContent = job.upperBound ?? "The goodput is an upper bound.";
   showPlot(timeline, now, job.stepsCounted);
   showRounds(job.id, job.uid, timeline.rounds);
-  showNodes(rows, events, health, odd, partners);
+  showNodes(rows, events, health, odd, partners, roles);
   if (isNew("earlier", earlier)) showEarlier(earlier);
   if (isNew("descriptions", descriptions)) showDescriptions(descriptions);
   if (isNew("events", [job.uid, events.at(-1)])) showEvents(events);

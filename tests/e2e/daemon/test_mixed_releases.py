@@ -192,7 +192,16 @@ def test_an_earlier_daemon_serves_all_options_that_it_has_served_to_any_release(
 def test_each_option_that_a_daemon_may_refuse_is_tried_with_the_earlier_ones():
     tried = [it for some in SERVED_SINCE.values() for it in some]
     untried = {name for name in KNOWN_OPTIONS if not any(it.startswith(name) for it in tried)}
-    assert untried == set()
+    assert untried == {"--service", "--needs"}, "the next test has these"
+
+
+@pytest.mark.parametrize("option", ["--service=server", "--needs=server"])
+@pytest.mark.parametrize("version", [slow(version) for version in COMMITS])
+def test_an_earlier_daemon_runs_no_process_of_a_job_with_services(jobs, old, option):
+    node = launch(jobs, "a", serve(jobs, *DAEMON, env=old), option, *STAND_IN, nnodes="1")
+    assert node.ends() == USAGE
+    assert node.printed("upgrade the daemon first")
+    assert not jobs.progress()
 
 
 @pytest.mark.slow

@@ -153,6 +153,8 @@ def take_part(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
     group, wanted = agent.worker_group, agent.desired_state.agreed_stop if agent.desired_state is not None else None
     if group is None or wanted is None or agent.away is not None or not agent.is_current:
         return agent, []
+    if agent.config.service:  # it serves until the workers that train have stopped
+        return agent, []
     succeeded = group.phase is WorkerGroupPhase.SUCCEEDED  # then the order to stop was only for leftovers
     if (group.stop_at is not None and not succeeded) or agent.leaving_for_good:
         return agent, []

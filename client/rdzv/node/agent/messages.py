@@ -14,7 +14,7 @@ from rdzv.node.processes.facts import NotPreloaded, SlowImport
 from rendezvousd.common.exit_codes import RUN_AGAIN
 from rendezvousd.common.model import COLLECTIVE, NOT_FINITE, PROBED, SPAWN, Outcome
 from rendezvousd.common.releases import REPORTS_WIRE, cannot_mix, is_before
-from rendezvousd.common.text import headline, one_line, size_text
+from rendezvousd.common.text import headline, listed, one_line, size_text
 from rendezvousd.common.verdicts import Resume, Verdict
 
 DAEMON = "rendezvousd"  # `Removed.by` if the daemon itself removed the node
@@ -52,8 +52,8 @@ def stopping(left_s: float) -> str:
     return f"waiting for the workers to stop, SIGKILL in {max(0.0, left_s):.0f} s"
 
 
-def killed_after_grace(rank: int, grace_s: float) -> str:
-    return f"rank {rank} was killed: it did not stop within {grace_s:g} s; --shutdown-timeout gives it more time"
+def killed_after_grace(who: str, grace_s: float) -> str:
+    return f"{who} was killed: it did not stop within {grace_s:g} s; --shutdown-timeout gives it more time"
 
 
 def formed(seat: Assignment, note: str = "") -> str:
@@ -62,6 +62,10 @@ def formed(seat: Assignment, note: str = "") -> str:
     text = f"round {seat.round}: 1 node, {ranks}"
     if seat.group_size > 1:
         text = f"round {seat.round}: {seat.group_size} nodes, {ranks} of {seat.world_size}, master {seat.master_addr}"
+    if seat.service:
+        text = f"round {seat.round}: service {seat.service}, index {seat.role_first_rank}, rank 0 on {seat.master_addr}"
+    else:
+        text += "".join(f", {each.service} on {listed(each.hosts)}" for each in seat.services)
     text = f"{text}, restart {seat.restart_count}/{seat.max_restarts}" if seat.restart_count else text
     return f"{text}\n  {note}" if note else text
 
@@ -449,15 +453,16 @@ def nothing_stored(tried_s: float, trouble: str, worker_group: WorkerGroup | Non
     return _gave_up(f"the daemon has stored nothing for {tried_s:.0f} s: {trouble}", worker_group)
 
 
-def failed_without_daemon(failure: Failure) -> str:
-    return f"{_how_it_ended(failure)}; a restart needs a daemon"
+def failed_without_daemon(seat: Assignment, failure: Failure) -> str:
+    return f"{_how_it_ended(seat, failure)}; a restart needs a daemon"
 
 
-def _how_it_ended(failure: Failure) -> str:
+def _how_it_ended(seat: Assignment, failure: Failure) -> str:
+    who = seat.who(failure.local_rank) if seat.service else f"rank {failure.rank}"
     if failure.kind in (COLLECTIVE, NOT_FINITE, PROBED, SPAWN):  # no process has ended
-        return f"rank {failure.rank} has failed"
+        return f"{who} has failed"
     ended = f"was killed by signal {failure.signal}" if failure.signal else f"exited with code {failure.exit_code}"
-    return f"rank {failure.rank} {ended}"
+    return f"{who} {ended}"
 
 
 def _gave_up(text: str, worker_group: WorkerGroup | None) -> Exit:
@@ -465,10 +470,11 @@ def _gave_up(text: str, worker_group: WorkerGroup | None) -> Exit:
         return Exit(code=RUN_AGAIN, text=text)
     failure = worker_group.failures[0]
     code = 128 + failure.signal if failure.signal else failure.exit_code or 1
-    cause = Cause(kind="", failure=failure, text=_how_it_ended(failure))
+    cause = Cause(kind="", failure=failure, text=_how_it_ended(worker_group.assignment, failure))
     return Exit(code=code, text=f"{text}\n{cause.text}", cause=cause)
 
 
+NO_SERVICES = "this daemon does not know services: upgrade the daemon first"
 NO_RESTART = "a failed worker will end this job after its rescue; with --max-restarts=N the job resumes by itself"
 NO_CRASH_STACK = "with --no-python, set PYTHONFAULTHANDLER=1 to see the Python stack of a crash"
 NO_ANSWER = "a worker did not answer"

@@ -31,6 +31,7 @@ from rendezvousd.common.model import (
 from rendezvousd.common.partners import Partners
 from rendezvousd.common.paths import Paths
 from rendezvousd.common.pauses import NO_PAUSES, Pauses
+from rendezvousd.common.services import ServiceHosts
 from rendezvousd.common.verdicts import Recap, Resume, Verdict
 from rendezvousd.common.vitals import Alert, Description, ReplicaSum, Vitals
 
@@ -70,6 +71,16 @@ class Assignment(Struct, frozen=True, kw_only=True):
     notice: str = ""  # warnings about the nodes of this round, one per line
     host_seat: int = 0  # of the node that hosts the daemon, for the next daemon
     oldest_node: str = ""  # "RELEASE NAME"; empty: unknown
+    service: str = ""  # that this node runs, with `role_first_rank` as its index; empty: it trains
+    services: tuple[ServiceHosts, ...] = ()
+
+    @property
+    def has_peers(self) -> bool:
+        return self.group_size > 1 or bool(self.services)
+
+    def who(self, local_rank: int) -> str:
+        """Return how lines name a process of this node."""
+        return f"service {self.service}" if self.service else f"rank {self.first_rank + local_rank}"
 
     @property
     def is_seat(self) -> bool:

@@ -125,8 +125,8 @@ def _after_worker(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
         return replace(agent, worker_group=worker_group, leaving=leaving), []
     orders = [] if fact.exit_code or fact.signal else survivors.peer_finished(agent)
     if _has_used_up_grace(agent, worker_group, fact):
-        rank = worker_group.assignment.first_rank + fact.local_rank
-        orders.append(LogLine(Topic.WARN, messages.killed_after_grace(rank, agent.config.stop_grace_s)))
+        who = worker_group.assignment.who(fact.local_rank)
+        orders.append(LogLine(Topic.WARN, messages.killed_after_grace(who, agent.config.stop_grace_s)))
     agent = replace(agent, learned_imports=agent.learned_imports.after_worker(fact))
     return replace(agent, worker_group=_worker_ended(agent, worker_group, fact)), orders
 

@@ -89,8 +89,7 @@ def _give_up_daemon(agent: Agent, now: float) -> Step:
     if at is None or now < at:
         return agent, []
     assert agent.away is not None
-    assert agent.config.daemon_loss_timeout_s is not None
-    reason = messages.daemon_given_up(agent.config.endpoints, agent.config.daemon_loss_timeout_s, agent.away.text)
+    reason = messages.daemon_given_up(agent.config.endpoints, at - agent.away.since, agent.away.text)
     asked = LeaveRequested(signal=0, reason=reason)
     logged: list[Order] = (
         [] if agent.no_processes else [LogLine(Topic.WARN, messages.leaving(asked, agent.config.stop_grace_s))]
@@ -98,9 +97,21 @@ def _give_up_daemon(agent: Agent, now: float) -> Step:
     return replace(agent, leaving=asked), logged
 
 
+def daemon_loss_timeout_s(agent: Agent) -> float | None:
+    """Return how long the processes of this node go on without a daemon. None: without a limit.
+
+    No collective ends a service. If its daemon can only be lost together with a member, its round is over by then.
+    """
+    config, group = agent.config, agent.worker_group
+    has_lost_member = group is not None and group.assignment.host_seat and not config.daemon_moves
+    if config.daemon_loss_timeout_s is None and config.service and has_lost_member and not agent.no_processes:
+        return config.join_timeout_s
+    return config.daemon_loss_timeout_s
+
+
 def _daemon_given_up_at(agent: Agent) -> float | None:
     """Return when a node that once had a daemon, and has not succeeded, stops waiting for it. None: never."""
-    timeout_s = agent.config.daemon_loss_timeout_s
+    timeout_s = daemon_loss_timeout_s(agent)
     if (
         timeout_s is None
         or agent.away is None
@@ -213,9 +224,11 @@ def _take_seat(agent: Agent, now: float) -> Step:
     # Round numbers only grow, so this seat was taken before if its number is not greater than the last one.
     if seat.round_uid != desired_state.active_round_uid or (last is not None and seat.round <= last.assignment.round):
         return agent, []
+    if agent.config.has_services and not seat.services:  # release 0.1 ignores options that it does not know
+        return replace(agent, refused=messages.NO_SERVICES), []
     offer = agent.offer
     worker_group = WorkerGroup(assignment=seat, verdict=verdicts.before(agent, seat))
-    if not worker_group.is_probe:  # a probe loses no step
+    if not worker_group.is_probe and not seat.service:  # these lose no step
         worker_group = replace(worker_group, after_step=work.step_before(agent, seat))
     agent, noticed = verdicts.begin_round(agent, seat, desired_state.cause)
     agent = note_hang(rescue.begin_round(late_seats.seated(agent)), desired_state)
@@ -240,7 +253,7 @@ def _take_seat(agent: Agent, now: float) -> Step:
         worker_group = replace(worker_group, phase=WorkerGroupPhase.STOPPED, terminated=True, store_lost=True)
         logged = LogLine(Topic.WARN, messages.own_store_lost(seat))
         return replace(agent, worker_group=worker_group, worker_lease=None, idle_at=now), [*drops, *noticed, logged]
-    if not seat.store_served:
+    if not seat.store_served or seat.service:
         agent, spawn = survivors.spawn(replace(agent, worker_group=replace(worker_group, spawned=True)), seat)
         return agent, [*drops, *noticed, logged, spawn]
     own_port = (offer.port or 0) if offer is not None else 0
@@ -366,7 +379,7 @@ def _name_failure(agent: Agent, _: float) -> Step:
     failure = next((failure for failure in group.failures if not failure.victim), None)
     if failure is None:
         return agent, []
-    text = messages.failed_without_daemon(failure)
+    text = messages.failed_without_daemon(group.assignment, failure)
     return replace(agent, cause_printed=(group.round_uid, text)), [LogLine(Topic.WARN, text)]
 
 

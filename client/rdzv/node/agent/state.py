@@ -68,6 +68,8 @@ class Config(Struct, frozen=True, kw_only=True):
     started_nodes: int = 0  # launchers that the scheduler has started with this one; 0: unknown
     snapshot_nodes: int = 0  # the only number that can load the snapshot of an earlier job; 0: any
     on_step_loss: str = "warn"  # "fail": the job ends
+    service: str = ""  # that this node runs; empty: it trains
+    has_services: bool = False  # it runs or needs one
     rescue: bool = False
     rescue_from: str = ""  # a path
     rescue_from_bucket: str = ""
@@ -176,9 +178,11 @@ class Agent(Struct, frozen=True, kw_only=True):
 
     @property
     def succeeded(self) -> bool:
-        """Return whether all workers of this node succeeded, and their round is still the active one."""
+        """Return whether all workers of this node succeeded, and their round is still the active one. A service has
+        no success of its own."""
         return (
             self.is_current
+            and not self.config.service
             and self.worker_group is not None
             and self.worker_group.phase is WorkerGroupPhase.SUCCEEDED
             and not self.worker_group.store_lost

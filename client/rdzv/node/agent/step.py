@@ -72,6 +72,7 @@ from rdzv.node.agent.model import Cause, DesiredState, Ended, LoopPhase, Removed
 from rdzv.node.agent.orders import DropStore, LogLine, Order, SendReport, SignalWorkers, Stop, Topic
 from rdzv.node.agent.rules import (
     Step,
+    daemon_loss_timeout_s,
     lease_ends,
     lease_ends_at,
     may_start,
@@ -326,7 +327,7 @@ def _apply_daemon_away(agent: Agent, fact: DaemonAway, now: float) -> Step:
     elif agent.rescue.goes_on or agreed_stop.gate_opens_at(replace(agent, away=away)) is not None:
         text = messages.away_while_held(fact.text)
     else:
-        text = messages.away_while_training(fact.text, agent.config.daemon_loss_timeout_s)
+        text = messages.away_while_training(fact.text, daemon_loss_timeout_s(agent))
     return replace(agent, away=replace(away, reported=True)), [LogLine(Topic.WARN, text)]
 
 

@@ -22,6 +22,8 @@ def watch(agent: Agent) -> Watch | None:
     group, desired = agent.worker_group, agent.desired_state
     if not agent.config.watches_work or group is None or desired is None or agent.leaving_for_good:
         return None
+    if agent.config.service:
+        return None
     if agent.held_stop is not None:
         return Watch.LEAVE
     if agent.is_current:

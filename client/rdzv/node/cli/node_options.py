@@ -20,6 +20,7 @@ from rdzv.node.cli.arguments import UsageError
 from rdzv.node.cli.command import Command, Entry, describe, scheduler_step, working_directory
 from rdzv.node.cli.rdzv_conf import TORCH_STORE, RdzvConf
 from rdzv.node.cli.scheduler import scheduler_host, scheduler_job, scheduler_place, scheduler_submission
+from rendezvousd.common.services import Need
 
 SHUTDOWN_TIMEOUT_S = 30.0  # torchrun's
 
@@ -62,6 +63,8 @@ class NodeOptions:
     late_seats: bool = False  # new workers set up while the others train
     outage_timeout_s: float | None = None  # None: auto
     rescue: bool = False  # a survivor of a broken round saves the last finished step
+    service: str = ""  # that this node runs; empty: it trains
+    needs: tuple[Need, ...] = ()
 
     # `complete` sets these.
     run_id_given: bool = False  # otherwise the scheduler's job id, or a random id if standalone
@@ -75,6 +78,15 @@ class NodeOptions:
     def place(self) -> Place:
         """Return where the daemon is found."""
         return self.arbiter or self.endpoints
+
+    @property
+    def has_services(self) -> bool:
+        return bool(self.service or self.needs)
+
+    @property
+    def has_peers(self) -> bool:
+        """Return whether the rounds of this node may have other members."""
+        return self.max_nodes > 1 or self.has_services
 
     @property
     def standalone(self) -> bool:
@@ -153,8 +165,9 @@ def _round_sizes(given: NodeOptions) -> tuple[int, int]:
 
 def _command(given: NodeOptions, entry: Entry, environ: Mapping[str, str]) -> Command:
     """Return what this node runs. Other commands may have its run id if that comes from Slurm's allocation or from the
-    default endpoint. Nodes with a role are meant to run different commands."""
+    default endpoint. Nodes with a role or with services are meant to run different commands."""
     is_shared = (given.is_default_endpoint or environ.get("SLURM_JOB_ID")) and not given.run_id and not given.role
+    is_shared = is_shared and not given.has_services
     follows = given.is_default_endpoint and given.node_rank  # it means the job of node 0
     return describe(
         entry.name,

@@ -99,6 +99,23 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument("module", None, "run a module, like python -m", short="-m"),
         Argument("log-dir", "DIR", "directory for log files of the workers", as_text),
     ),
+    "services": (
+        Argument(
+            "needs",
+            "NAME[:COUNT],...",
+            "services that each round needs beside the nodes that train, and the number of nodes of each (1)",
+            variable=False,
+            ours=True,
+            is_list=True,
+        ),
+        Argument(
+            "service",
+            "NAME",
+            "run the command as this service of the job: it has no ranks, and restarts and ends with the trainer",
+            variable=False,
+            ours=True,
+        ),
+    ),
     "hosts with ssh": (
         Argument(
             "hosts",

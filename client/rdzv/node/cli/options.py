@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 from rdzv.node.agent import hardware
 from rdzv.node.agent.limits import Limits
+from rdzv.node.cli import services
 from rdzv.node.cli.arguments import CommandLine, Given, UsageError, read
 from rdzv.node.cli.chaos import Chaos
 from rdzv.node.cli.command import Entry, working_directory
@@ -152,11 +153,19 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
 def interpret(line: CommandLine, environ: Mapping[str, str]) -> Options:
     """Return the options of a command line without --wrap. Raises UsageError."""
     notes: list[str] = []
+    services.check(line)
+    line = services.without_trainer_options(line, notes)
+    service, needs = services.read(line)
     options = Options(
         **_plain_fields(line, environ), training_script=line.script, training_script_args=line.script_args
     )
+    options = replace(options, service=service, needs=needs)
     options = _with_rendezvous(options, line, environ, notes)
     options = _with_workers(options, line, environ, notes)
+    if options.has_services and options.standalone:
+        raise UsageError("a trainer and its services need a place to meet: give all the same --rdzv-endpoint=HOST")
+    if service:  # nothing is preloaded for it, and nothing watches its steps
+        options = replace(options, start_method="exec", counts_steps=False, hang_limits=Limits(), warns_of_size=False)
     numa = line.take("numa_binding", "", choice("node", "socket", "exclusive", "core-complex"))
     entry = Entry(
         "module" if options.module else "program" if options.no_python else "script", line.script, line.script_args
@@ -170,6 +179,7 @@ def interpret(line: CommandLine, environ: Mapping[str, str]) -> Options:
 
 def check_alone(line: CommandLine, environ: Mapping[str, str]) -> None:
     """Raises UsageError for options that are wrong whatever the script and the place of the rendezvous are."""
+    services.check(line)
     _plain_fields(line, environ)
     line.take("nnodes", (1, 1), as_nnodes)
     line.take("rdzv_id", "", as_name)

@@ -104,7 +104,7 @@ def _at_master(options: Described, line: CommandLine, environ: Mapping[str, str]
     address = one_address(address, notes, has_port=False)
     endpoint = address.read(quoting(lambda text: parse_endpoint(text, port or DEFAULT_PORT)))
     # Scripts for one node often name this host as the master, although no daemon runs there.
-    if options.max_nodes > 1 or not _is_this_host(endpoint.host):
+    if options.has_peers or not _is_this_host(endpoint.host):
         return replace(options, endpoints=(endpoint,), is_master_addr=True)
     if not port:
         notes.append(f"{address.source} has no effect: one node needs no daemon, and its workers meet on a free port")

@@ -22,6 +22,7 @@ def agent_config(options: NodeOptions, node_uid: str, endpoints: tuple[Endpoint,
     return agents.Config(
         **{name: getattr(options, name) for name, _ in typed},
         node_uid=node_uid,
+        has_services=options.has_services,
         endpoints=format_place(options.arbiter or endpoints, ", "),
         daemon_moves=options.arbiter is not None,
         stop_grace_s=options.shutdown_timeout_s,

@@ -49,6 +49,7 @@ from rendezvousd.common.paths import Path, Paths
 from rendezvousd.common.pauses import NO_PAUSES
 from rendezvousd.common.redaction import secret_values, without_values
 from rendezvousd.common.releases import RESCUE_WIRE
+from rendezvousd.common.services import ServiceHosts
 from rendezvousd.common.text import cut, one_line
 from rendezvousd.common.trainings import remember
 from rendezvousd.common.verdicts import Recap, Resume, Verdict
@@ -88,8 +89,9 @@ def _shared(
     return lambda source: dict(zip(names, read(source), strict=True))
 
 
-_assignment_fields = _shared(Assignment, pb.Assigned)
-_returned_fields = _shared(Assignment, pb.Assigned, without=("notice", "oldest_node"))  # no daemon needs these
+_assignment_fields = _shared(Assignment, pb.Assigned, without=("services",))
+# No daemon needs the other fields back.
+_returned_fields = _shared(Assignment, pb.Assigned, without=("notice", "oldest_node", "service", "services"))
 _watermark_fields = _shared(JobWatermark, pb.JobWatermark)
 _failure_fields = _shared(Failure, pb.Failure)
 _bad_host_fields = _shared(BadHost, pb.BadHost)
@@ -120,6 +122,8 @@ def identity(options: NodeOptions, node_uid: str) -> Identity:
         max_restarts=options.max_restarts,
         slots=options.nproc_per_node,
         role=options.role,
+        service=options.service,
+        needs=[pb.Need(service=need.service, count=need.count) for need in options.needs],
         node_rank=options.node_rank,
         topology=options.topology,
         node_multiple=options.node_multiple,
@@ -171,6 +175,8 @@ def _needs_daemon(options: NodeOptions) -> list[str]:
         "--bad-hosts-file": bool(options.bad_hosts_file),
         "--outage-timeout": bool(options.outage_timeout_s),
         "--segment-size": options.segment_size > 0,
+        "--service": bool(options.service),
+        "--needs": bool(options.needs),
         "--on-daemon-loss=stop": options.on_daemon_loss == "stop",
         "--rdzv-conf=grow=polite": options.rdzv_conf.grow == "polite",
     }
@@ -401,7 +407,8 @@ def desired_state(message: pb.DesiredState, now: float, sent_at: float | None = 
 def _status(message: pb.DesiredState, now: float) -> Status | None:
     match message.WhichOneof("status"):
         case "assigned":
-            return Assignment(**_assignment_fields(message.assigned))
+            services = tuple(ServiceHosts(each.service, tuple(each.hosts)) for each in message.assigned.services)
+            return Assignment(**_assignment_fields(message.assigned), services=services)
         case "waiting":
             reason = WAITS.get(message.waiting.reason, WaitReason.UNKNOWN)
             return Waiting(reason=reason, left_s=message.waiting.left_ms / 1000)

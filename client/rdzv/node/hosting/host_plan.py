@@ -91,8 +91,8 @@ def host_plan(options: NodeOptions) -> HostPlan | None:
         endpoints=options.endpoints,
         node_rank=options.node_rank,
         is_master_addr=options.is_master_addr,
-        one_node=options.max_nodes == 1,
-        is_open=options.max_nodes > 1 and opens(options.endpoints, options.local_addr, os.environ),
+        one_node=not options.has_peers,
+        is_open=options.has_peers and opens(options.endpoints, options.local_addr, os.environ),
         # the other nodes may have only --master-addr, whose default port is another one
         second_port=DEFAULT_PORT if options.is_default_endpoint and options.endpoints[0] == MASTER else 0,
     )

@@ -86,7 +86,7 @@ def _is_taken(name: str) -> bool:
 def at_first_host(options: Described, environ: Mapping[str, str]) -> Described:
     """Return the options with the step's first host as the endpoint, if a batch script has looked up that host's name
     there. `localhost` stays, because it may mean a job on each host, or a tunnel."""
-    if [it.host for it in options.endpoints] != [_HOST_NAME] or options.max_nodes == 1 or options.host_daemon != "auto":
+    if [it.host for it in options.endpoints] != [_HOST_NAME] or not options.has_peers or options.host_daemon != "auto":
         return options
     if not (host := first_host(environ)) or environ.get("SLURM_NODEID", "0") == "0":
         return options

@@ -35,7 +35,7 @@ def meet(options: NodeOptions, environ: MutableMapping[str, str] | None = None) 
         ttl_s = conf.leader_ttl_s or folder_tree.default_ttl_s(arbiter.path)
         try:
             vouch = "" if conf.trusts_folder else "--rdzv-conf=trust_folder=1"
-            folder_tree.prepare(arbiter.path, shared=options.max_nodes > 1, vouch=vouch)
+            folder_tree.prepare(arbiter.path, shared=options.has_peers, vouch=vouch)
             tree = folder_tree.tree_of(arbiter.path, options.run_id)
             if added := folder_repair.complete(tree, ttl_s):
                 warnings.append(folder_repair.describe(tree, added))

@@ -122,7 +122,7 @@ class Launcher(NodeDriver):
         self._options = options
         self._early: list[facts.Fact] | None = []  # facts from before the agent existed
         self._endpoints = options.endpoints
-        self._may_be_closed = options.max_nodes > 1 and bool(options.endpoints)  # until it is checked
+        self._may_be_closed = options.has_peers and bool(options.endpoints)  # until it is checked
         self._daemon_log = DaemonLog(options.log_dir, self._warn)
         self._meeting, self._watch = meeting, watch_leader(meeting, self._left_out)
         plan, log = host_plan(options), self._daemon_log.put
@@ -139,7 +139,7 @@ class Launcher(NodeDriver):
         self._node_uid = uuid.uuid4().hex
         self._stores: StoreServer | FreePorts = (
             StoreServer(fork=options.start_method == "zygote")
-            if interpreter.has_torch(options, environ)
+            if not options.service and interpreter.has_torch(options, environ)
             else FreePorts()
         )
         self._processing = asyncio.Lock()
@@ -301,7 +301,7 @@ class Launcher(NodeDriver):
             enforced_checks=options.enforced_checks,
             check_limit_s=self._health.limit_s,
             watches_work=True,
-            started_nodes=started_nodes(self._environ),
+            started_nodes=0 if options.service else started_nodes(self._environ),
         )
 
     def _start_watching(self, workers: Workers) -> None:
@@ -311,12 +311,13 @@ class Launcher(NodeDriver):
         self._tasks.create_task(self._cpu_wait.watch())
         self._tasks.create_task(self._checks.run())
         self._tasks.create_task(self._watch_for_drain())
-        if options.max_nodes > 1 and options.endpoints:
+        if options.has_peers and options.endpoints:
             self._tasks.create_task(self._warn_of_loopback())
         self._tasks.create_task(self._watcher.run())
         vitals = VitalsWatcher(options, workers.pages, self._apply, self._watcher.pids, workers.output)
-        self._tasks.create_task(vitals.run(lambda: self._agent))
-        self._tasks.create_task(watch_leaks(lambda: self._agent, workers.pages, self._watcher.pids, self._apply))
+        if not options.service:
+            self._tasks.create_task(vitals.run(lambda: self._agent))
+            self._tasks.create_task(watch_leaks(lambda: self._agent, workers.pages, self._watcher.pids, self._apply))
         if options.warns_of_size and not self._never_replaced and (text := size_warning(options, self._environ)):
             self._apply_soon(facts.Alerted(JOB_SIZE, text))
         pages, group = workers.pages, lambda: self._agent.worker_group
@@ -366,7 +367,7 @@ class Launcher(NodeDriver):
             gathers = isinstance(status, model.Waiting) and status.reason is WaitReason.GATHERING
             if gathers and is_late:
                 self._warn_if_closed()
-            is_alone = gathers or (isinstance(status, model.Assignment) and status.group_size == 1)
+            is_alone = gathers or (isinstance(status, model.Assignment) and not status.has_peers)
             hosts = self._host is not None and self._host.hosts
             if is_alone and hosts and (text := hosts_alone(self._options, self._environ, is_late=is_late)):
                 self._warn(text)
@@ -376,7 +377,7 @@ class Launcher(NodeDriver):
         super()._apply(fact)
         if isinstance(fact, facts.DesiredStateReceived) and isinstance(fact.desired_state.status, model.Assignment):
             hosts = fact.desired_state.hosted_by == self._options.node_name
-            if hosts and fact.desired_state.status.group_size == 1 and self._options.local_addr is None:
+            if hosts and not fact.desired_state.status.has_peers and self._options.local_addr is None:
                 self._warn_if_closed()  # with --nnodes=1:N it does not wait for the others
             self._may_be_closed = False
 
@@ -483,7 +484,7 @@ class Launcher(NodeDriver):
         self._apply_soon(facts.Signalled(signal=int(number)))
         if self._early is not None and self._workers is not None and number in SIGNALS:
             self._workers.rescues.hurry()
-        hosts = self._host is not None and self._host.hosts and self._options.max_nodes > 1
+        hosts = self._host is not None and self._host.hosts and self._options.has_peers
         if hosts and was_member and self._agent.leaving is not None:
             self._inform(messages.host_leaves(str(self._endpoints[0])))
 

@@ -38,7 +38,7 @@ async def given_address(options: Options, endpoints: tuple[Endpoint, ...], warn:
     given = options.local_addr
     if given is None:
         return None
-    peers_at = endpoints if options.max_nodes > 1 else ()
+    peers_at = endpoints if options.has_peers else ()
     with suppress(TimeoutError):
         if problem := await run_blocking(lambda: given_address_problem(given, peers_at), within_s=NAMES_S):
             warn(messages.given_address(problem))

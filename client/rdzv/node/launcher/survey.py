@@ -65,7 +65,7 @@ class Survey:
         warn: Callable[[str], None],
     ) -> None:
         self._environ, self._tasks, self._apply, self._warn = environ, tasks, apply, warn
-        self._describer, self._has_peers = Describer(options, environ), options.max_nodes > 1
+        self._describer, self._has_peers = Describer(options, environ), options.has_peers
         self._description: Description = frozenset()
         self._describing: asyncio.Task[None] | None = None
         self._described_at = 0.0

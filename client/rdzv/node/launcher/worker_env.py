@@ -13,12 +13,14 @@ from rdzv.bare.wire import RESCUE_MOVER, RESCUE_RECORDS, RESCUE_SLOTS, RESCUE_SO
 from rdzv.bare.wrapped.variables import ASKED_NODES
 from rdzv.net import credentials
 from rdzv.node.agent.model import UNSERVED
+from rdzv.node.cli import services
 from rdzv.node.cli.devices import visibility_variable
 from rdzv.node.cli.nesting import marked
 from rdzv.node.processes.facts import ZygotePlan
 from rdzv.node.processes.interpreter import has_rdzv, is_python, is_recent, workers_python
 from rdzv.page.layout import PATH
 from rdzv.worker import OF_ROUND, OLDEST_NODE, RESCUE_JOB
+from rendezvousd.common.services import hosts_variable
 
 if TYPE_CHECKING:
     from rdzv.node.agent.model import Assignment
@@ -26,6 +28,9 @@ if TYPE_CHECKING:
 
 _ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 _HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+_RANK0_HOST = "RENDEZVOUSD_RANK0_HOST"
+# With these, a server would join the trainer's process group, or wait for a store that no process opens.
+_NOT_FOR_SERVICES = ("NODE_RANK", "TORCHELASTIC_RUN_ID", PATH)
 # Matches ${local_rank} and $local_rank. A second dollar sign escapes it, as in torchrun. All other dollar signs belong
 # to the script and stay (torchrun also turns each "$$" into "$").
 _LOCAL_RANK = re.compile(r"\$(\$)?(?:\{local_rank\}|local_rank(?![A-Za-z0-9_]))")
@@ -74,13 +79,32 @@ def worker_environment(
         "RENDEZVOUSD_STORE_GENERATION": assignment.store_generation,
         OLDEST_NODE: assignment.oldest_node,
         PATH: page,  # also if it is empty: this launcher may itself be a worker's child
+        **_service_variables(assignment),
     }
+    if assignment.service:
+        for name in (*torchruns_variables(assignment, local_rank, role=role), *_NOT_FOR_SERVICES):
+            found.pop(name, None)
     return marked(found if assignment.is_seat else {name: it for name, it in found.items() if name not in OF_ROUND})
 
 
-def worker_argv(options: Options, environ: Mapping[str, str], local_rank: int) -> tuple[str, ...]:
-    """Return the command of worker `local_rank`, program first. ${local_rank} is replaced in the script's arguments."""
+def _service_variables(seat: Assignment) -> dict[str, str]:
+    """Return the variables with which a trainer and its services find each other."""
+    found = {hosts_variable(each.service): ",".join(each.hosts) for each in seat.services}
+    if seat.service:
+        found |= {"RENDEZVOUSD_SERVICE": seat.service, "RENDEZVOUSD_SERVICE_INDEX": str(seat.role_first_rank)}
+    return found | {_RANK0_HOST: seat.master_addr} if found else found
+
+
+def worker_argv(
+    options: Options, environ: Mapping[str, str], local_rank: int, seat: Assignment | None = None
+) -> tuple[str, ...]:
+    """Return the command of worker `local_rank`, program first. ${local_rank} is replaced in the script's arguments,
+    and so are the macros for the services of `seat`. Raises ValueError for a macro without a value."""
     args = tuple(_with_local_rank(arg, local_rank) for arg in options.training_script_args)
+    if seat is not None and seat.services:
+        hosts = {each.service: each.hosts for each in seat.services}
+        index = seat.role_first_rank if seat.service else None
+        args = services.expand(args, services.macros(seat.master_addr, hosts, index))
     if options.no_python:
         return (options.training_script, *args)
     python = workers_python(environ)
@@ -108,7 +132,7 @@ def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...
 
     rdzv.bare.hooks runs in the place of the command, which is possible only for Python source.
     """
-    if not options.is_source or not is_recent(environ):
+    if not options.is_source or not is_recent(environ) or options.service:
         return ()
     hooks: list[str] = []
     if options.reports_steps:
@@ -170,6 +194,8 @@ def zygote_plan(options: Options, environ: Mapping[str, str]) -> ZygotePlan | No
     if as_deepspeed:  # this one is the same in all rounds
         defaults["LOCAL_SIZE"] = str(options.nproc_per_node)
     varies: tuple[str, ...] = (*VARIES, *(("CROSS_RANK", "CROSS_SIZE") if as_deepspeed else ()))
+    if options.needs:
+        varies += (_RANK0_HOST, *(hosts_variable(need.service) for need in options.needs))
     if options.virtual_local_rank:
         varies += tuple(sorted({"CUDA_VISIBLE_DEVICES", visibility_variable(environ)}))
     return ZygotePlan(

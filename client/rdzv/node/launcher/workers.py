@@ -162,7 +162,7 @@ class Workers:
             if can_rescue(options, self._environ):
                 pass_fds += self.rescues.connect(seat.round_uid, local_rank, env, after=len(pass_fds))
             stdout, stderr = stdio[local_rank]
-            argv = worker_argv(options, self._environ, local_rank)
+            argv = worker_argv(options, self._environ, local_rank, seat)
             commands.append(
                 WorkerCommand(
                     local_rank=local_rank,
@@ -212,7 +212,7 @@ class Workers:
             preparing.cancel()
 
     async def _make_files(self, seat: model.Assignment, address: str) -> Files:
-        self._interface_variables = await self._interfaces(address) if seat.group_size > 1 else {}
+        self._interface_variables = await self._interfaces(address) if seat.has_peers else {}
         await self.rescues.prepare_round()
         scratch = await self._scratch_dir()
         envs = {
@@ -323,7 +323,7 @@ class Workers:
         size = used = 0
         with suppress(OSError):
             size, used, _ = shutil.disk_usage(BASE)
-        who = f"rank {seat.first_rank + ended.local_rank} on {self._options.node_name}"
+        who = f"{seat.who(ended.local_rank)} on {self._options.node_name}"
         had_oom = moved(self._oom_kills, oom_kills())
         return symptoms.of_failure(
             ended, who, shm=(used, size), had_oom=had_oom, memory_bytes=limit_bytes(), is_first_node=not seat.group_rank
@@ -343,7 +343,7 @@ class Workers:
     def _explain(self, local_rank: int, text: str) -> None:
         """Explain a failure that is hard to understand, once per round."""
         seat, found = self._master, _WRONG_STORE.search(text)
-        if seat is not None and found is not None and int(found[2]) != seat.master_port:
+        if seat is not None and not seat.service and found is not None and int(found[2]) != seat.master_port:
             self._master = None
             self._warn(messages.wrong_master_port(seat, local_rank, found[1], found[2]))
 

@@ -39,10 +39,12 @@ class HealthChecks:
         self._supervisor, self._tasks, self._apply = supervisor, tasks, apply
         has_gpus = options.health_checks != "off" and environ.get(VISIBLE) != "" and has_nvidia_driver(environ)
         # One node alone does not use its network.
-        has_ports = options.health_checks != "off" and options.max_nodes > 1 and os.path.isdir(ROOT)
+        has_ports = options.health_checks != "off" and options.has_peers and os.path.isdir(ROOT)
         choice = script_choice(options) if has_gpus or has_ports else ScriptChoice()
         visible, are_used = choice.gpus(environ.get(VISIBLE))
         count = options.nproc_per_node if are_used else None
+        if options.service:  # its one process may use all GPUs that it sees
+            count = len(visible.split(",")) if visible and are_used else None
         self._gpus = Gpus(environ, visible, count, supervisor, tasks) if has_gpus else None
         chosen = {name: value for name, value in choice.variables.items() if value}
         ports = Ports({**environ, **chosen}) if has_ports else None

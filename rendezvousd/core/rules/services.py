@@ -1,0 +1,74 @@
+"""What differs for members without ranks (Service). core.shape counts them, and rules.sealing gives them seats."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rendezvousd.common.exit_codes import USAGE
+from rendezvousd.common.text import listed
+from rendezvousd.common.vitals import SERVICE_ENDED
+from rendezvousd.core.counts import recompute
+from rendezvousd.core.model import Departure, Job, MembershipEnd, Node, NodeReport, NodeUid, Seat
+from rendezvousd.core.rules import alerts
+from rendezvousd.core.rules.admit import DAEMON
+
+
+def take_options(job: Job, report: NodeReport, now: float) -> Job:
+    """Return the job with the options of this node, if it is the first one that trains.
+
+    Rule "Service": A service is a member of the round without ranks. A round forms only with the services that the
+    nodes that train need, and they set all options of the job. A service breaks its round as any member does, but
+    never counts as hung. The job succeeds when the nodes that train have.
+    Why: A server must restart with its trainer, but takes no part in its collectives, and never finishes.
+    Checked in tests/unit/daemon/core/rules/test_services.py.
+    """
+    if not job.lineup.awaits_options or report.spec.is_service or job.ending is not None:
+        return job
+    if report.unfit and not report.watermark.round:
+        return job  # it is refused
+    lineup = replace(job.lineup, needs=report.needs, awaits_options=False)
+    return recompute(replace(job, spec=report.job_spec, submitted=None, lineup=lineup, short_at=None), now)
+
+
+def without_traits(report: NodeReport) -> NodeReport:
+    """Return the report of a service without what nodes are compared by, and any other report as it is."""
+    return replace(report, entry="", command=None, description=frozenset()) if report.spec.is_service else report
+
+
+def refusals(job: Job, report: NodeReport, *, has_new_options: bool) -> dict[NodeUid, Departure]:
+    """Return the services that must leave, because the job does not need them."""
+    if job.lineup.awaits_options or job.ending is not None:
+        return {}
+    needed = [need.service for need in job.lineup.needs]
+    nodes: list[Node | NodeReport] = [*job.nodes.values()] if has_new_options else [report]
+    unneeded = (node for node in nodes if node.spec.is_service and node.spec.role not in needed)
+    return {node.uid: _refusal(job, node.spec.role, needed) for node in unneeded}
+
+
+def _refusal(job: Job, service: str, needed: list[str]) -> Departure:
+    others = f"it needs {listed(needed)}" if needed else f"give the nodes that train --needs={service}"
+    return Departure(by=DAEMON, reason=f"job {job.run_id!r} does not need service {service}; {others}", exit_code=USAGE)
+
+
+def note_exit(job: Job, uid: NodeUid) -> Job:
+    """Return the job with a line for all nodes, after this service has exited with 0."""
+    if job.running is None or uid in job.running.ends:
+        return job
+    return alerts.add(job, SERVICE_ENDED, f"{_named(job.running.seat_of(uid))} exited with code 0; the round goes on")
+
+
+def blame(job: Job) -> Job:
+    """Return the job in which the failure of a trainer names the services that had exited with 0."""
+    round_ = job.round
+    if round_ is None or not round_.services or job.ending is not None or not job.cause_open or not round_.has_ended:
+        return job
+    cause = round_.causes[0]
+    exited = [_named(seat) for seat in round_.services if round_.ends[seat.uid] is MembershipEnd.SUCCEEDED]
+    text = f"; {listed(exited)} had exited with code 0"
+    if not exited or not cause.kind.is_failure or round_.is_service(cause.uid) or text in cause.text:
+        return job
+    return replace(job, round=replace(round_, causes=(replace(cause, text=cause.text + text), *round_.causes[1:])))
+
+
+def _named(seat: Seat) -> str:
+    return f"service {seat.role} on {seat.name}"
