@@ -59,7 +59,7 @@ MUTATIONS: dict[str, Mutation] = {
     ),
     "the first promise counts": (
         daemon.advance,
-        "counts.promised < len(round_.seats) - len(round_.given_up)",
+        "counts.promised < len(round_.seats) - round_.trainers_in(round_.given_up)",
         "not counts.promised",
     ),
     "the smallest promise counts": (daemon.advance, "call = max(", "call = min("),

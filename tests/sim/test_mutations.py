@@ -68,20 +68,19 @@ BY_HISTORIES: dict[str, Mutation] = {
         " or (job.ending is None and membership_open(job, node))",
         "",
     ),
-    "sealing does not wait for members": (sealing.blocked, " or counts.members_ready < counts.members", ""),
+    "sealing does not wait for members": (sealing.blocked, "or _awaits_member(job)", ""),
     "the timer of the last call runs while others are waited for": (
         sealing.seal_due_at,
         "blocked(job)",
         "job.enough_at is None",
     ),
     "newcomers are seated before members": (
-        sealing._members,
-        "if job.spec.segment_size:",
-        "survivors = sorted(survivors, key=lambda n: n.arrival)[: max(0, size - len(candidates))]\n"
-        "    if job.spec.segment_size:",
+        sealing._chosen,
+        "return [",
+        "survivors = sorted(survivors, key=lambda n: n.arrival)[: max(0, size - len(candidates))]\n    return [",
     ),
     "more nodes than max are seated": (
-        sealing._members,
+        sealing._chosen,
         "size - len(survivors)",
         "size",
     ),
@@ -93,7 +92,7 @@ BY_HISTORIES: dict[str, Mutation] = {
     "ranks leave a gap": (ranks.assign_ranks, "first_rank += node.spec.slots", "first_rank += node.spec.slots + 1"),
     "the root cause does not wait for all ends": (
         root_cause.fix_root_cause,
-        "len(round_.ends) < len(round_.seats)",
+        "not round_.has_ended",
         "False",
     ),
     "a lost node is charged": (
@@ -154,7 +153,7 @@ BY_STORIES: dict[str, Mutation] = {
     "survivors get other ranks": (ranks.order, "rank < size", "rank < 0"),
     "grow=never grows": (growth.growth_due_at, "spec.grow is Grow.NEVER or ", ""),
     "a node with live workers is not busy": (counts.offer_state, "node.alive or ", ""),
-    "sealing does not wait for old workers": (sealing.blocked, "or counts.busy > 0", ""),
+    "sealing does not wait for old workers": (sealing.blocked, "or job.counts.busy > 0", ""),
     "a late node is waited for again": (node_loss._give_up, ", offer_state=offer_state(job, node)", ""),
     "the loss of a done node breaks the round": (node_loss.remove_lost, "if missed else job", ""),
     "a node is let in though others are done": (growth.has_room, " and round_.done == 0", ""),
@@ -162,7 +161,7 @@ BY_STORIES: dict[str, Mutation] = {
     "the join timeout runs while the root cause is open": (ending.too_few_due_at, " or job.cause_open", ""),
     "half of all nodes fail and sit out": (
         culprits.to_blame,
-        "count == 1 or 2 * count < len(round_.seats)",
+        "count == 1 or 2 * count < len(round_.index)",
         "True",
     ),
     "a bad host comes back by another launcher": (bad_hosts.with_pause, "now < until_at", "False"),

@@ -79,7 +79,7 @@ def test_any_history_keeps_the_shape_and_seats_only_fit_nodes():
 MUTATIONS = {
     "any number of nodes": (shape.seatable, "fit(job, able)", "able"),
     "rests of segments count": (shape.seatable, "job.domains.able < able", "False"),
-    "segments mix domains": (sealing._members, "if job.spec.segment_size:", "if False:"),
+    "segments mix domains": (sealing._trainers, "if job.spec.segment_size:", "if False:"),
     "a round breaks for a rest": (growth.joining, "job.spec.unit == 1 or", "True or"),
     "newcomers fill gaps before members": (segments.arrange, "if id(it) in given_up", "if id(it) in ()"),
     "an unfit node gets a seat": (counts._derive, "if node.health is not None or node.unfit:", "if False:"),

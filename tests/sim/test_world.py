@@ -18,6 +18,7 @@ A fifth of the seeds from a million on may be jobs with node multiples, segments
 A seventh of those from two million on are jobs with --rescue (world/rescuers.py, world/one_writer.py).
 Most of those from three million on are jobs with --late-seats, whose new workers set up, or fail to, without a round.
 An eleventh of those from four million on have only events that torchrun sits out (world/calm.py).
+One in 23 of those from five million on are jobs with a service (world/services.py).
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from tests.paths import ROOT
 from tests.sim.marks import KILLS_PROCESSES
 from tests.sim.world.bugs import BUGS
 from tests.sim.world.cluster import carry_out, run, shrink, story
-from tests.sim.world.wide import LATE_FROM, RESCUED, RESCUED_FROM, SHAPED, SHAPED_FROM, plan
+from tests.sim.world.wide import LATE_FROM, RESCUED, RESCUED_FROM, SERVED, SERVED_FROM, SHAPED, SHAPED_FROM, plan
 from tests.slow import HUNT, SEED, mostly_slow
 
 pytestmark = KILLS_PROCESSES
@@ -78,6 +79,14 @@ def test_no_invariant_is_broken_in_jobs_with_rescues() -> None:
 def test_no_invariant_is_broken_in_jobs_with_late_seats() -> None:
     first = LATE_FROM + SEED % 900_000
     failed = [report for seed in range(first, first + (SEEDS if HUNT else SEEDS // 3)) if (report := run(seed)).failure]
+    assert not failed, story(failed[0])
+
+
+@pytest.mark.deep
+def test_no_invariant_is_broken_in_jobs_with_services() -> None:
+    first = SERVED_FROM + SERVED * SEED
+    seeds = range(first, first + SERVED * (SEEDS if HUNT else SEEDS // 3), SERVED)
+    failed = [report for seed in seeds if (report := run(seed)).failure]
     assert not failed, story(failed[0])
 
 

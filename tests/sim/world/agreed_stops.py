@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from rendezvousd.common.exit_codes import DRAINED
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.sim.world.machines import Process
+from tests.sim.world.services import is_service
 from tests.sim.world.training import Worker
 
 if TYPE_CHECKING:
@@ -123,7 +124,8 @@ class AgreedStops:
             it.what == "restart" and not it.number for it in checker.job.plan.faults
         ):
             return  # another restart, without a grace
-        living = [str(it) for node in checker.job.nodes.values() for it in node.living() if it.round_uid == round_uid]
+        trainers = [node for node in checker.job.nodes.values() if not is_service(node.name)]
+        living = [str(it) for node in trainers for it in node.living() if it.round_uid == round_uid]
         slack_s = SLACK_S + (COMMITS_S if checker.cluster.etcd is not None else 0.0)
         if living and checker.world.now < stop.wanted_at + checker.job.plan.wide.grace_s - slack_s:
             checker.world.fail("Agreed stop", f"{round_uid[:6]} breaks ({cause.text}) while {', '.join(living)} live")
@@ -155,6 +157,6 @@ class AgreedStops:
         now, words = checker.world.now, checker.words.get(daemon.name, {})
         there = {uid for uid, word in words.items() if word.over_at is None and now - word.at < SILENT_S}
         there |= {uid for uid in checker.instances.last_members(daemon) if checker.is_up(uid)}
-        others = sorted((nodes & there) - self.requested - checker.barred.keys())
+        others = sorted(it for it in (nodes & there) - self.requested - checker.barred.keys() if not is_service(it))
         if others:
             self._checker.world.fail("Outcome", f"the job ends as drained, and {', '.join(others)} was not drained")

@@ -83,10 +83,9 @@ BUGS: dict[str, Bug] = {
     ),
     "a spare is seated before a member": _bug(
         202,
-        sealing._members,
-        "if job.spec.segment_size:",
-        "survivors = sorted(survivors, key=lambda n: n.arrival)[: max(0, size - len(candidates))]\n"
-        "    if job.spec.segment_size:",
+        sealing._chosen,
+        "return [",
+        "survivors = sorted(survivors, key=lambda n: n.arrival)[: max(0, size - len(candidates))]\n    return [",
     ),
     "a round's number is taken for its identity": _bug(
         0,
@@ -170,7 +169,7 @@ BUGS: dict[str, Bug] = {
     # These need workers that call should_stop().
     "workers stop at the first promise": _bug(39, agreed_stop.advance, "call = max(", "call = min("),
     "workers have no time to save their state": _bug(
-        3, agreed_stop.advance, "len(round_.ends) >= len(round_.seats)", "round_.stop.call > 0"
+        3, agreed_stop.advance, "round_.trainers_in(round_.ends) >= len(round_.seats)", "round_.stop.call > 0"
     ),
     "a drained node that was lost returns": Bug(
         (
@@ -206,7 +205,10 @@ BUGS: dict[str, Bug] = {
     ),
     # These need world/shapes.py.
     "a round has any number of nodes": _bug(1_000_040, shape.seatable, "fit(job, able)", "able"),
-    "segments mix racks": _bug(1_000_080, sealing._members, "if job.spec.segment_size:", "if False:"),
+    "segments mix racks": _bug(1_000_080, sealing._trainers, "if job.spec.segment_size:", "if False:"),
+    "a round forms without its services": _bug(
+        0, sealing.has_enough, " and shape.has_ready_parts(job)", "", faults_of=5_000_000
+    ),
     "an unfit node gets a seat": _bug(
         1_000_020, counts._derive, "if node.health is not None or node.unfit:", "if False:"
     ),

@@ -18,6 +18,7 @@ from tests.sim.world.machines import Process, World
 from tests.sim.world.one_writer import OneWriter
 from tests.sim.world.round_record import Facts, ObservedRound, Word
 from tests.sim.world.seats import FOLD_S, Seats
+from tests.sim.world.services import Services
 from tests.sim.world.shapes import Shapes
 from tests.sim.world.survival import Survival
 from tests.sim.world.texts import place_text, state_text
@@ -48,6 +49,7 @@ class HistoryChecker:
         self.instances = Instances(self)
         self.stops = AgreedStops(self)
         self.seats = Seats(self)
+        self.services = Services(self)
         self.shapes = Shapes(self)
         self.survival = Survival(self)
         self.rescues = OneWriter(self)
@@ -360,7 +362,8 @@ class HistoryChecker:
         lost = self.cluster.node_of(cause.node_uid)
         if not cause.node_uid:  # some did not return to a new daemon
             record = self.books.get(valid)
-            known = record is not None and record.sent is not None and len(record.seats) == record.sent[1]
+            services = self.job.plan.wide.services
+            known = record is not None and record.sent is not None and len(record.members) == record.sent[1] + services
             names = (
                 {uid.partition(".")[0] for uid in record.members} if record is not None and known else self.job.nodes
             )
@@ -411,7 +414,7 @@ class HistoryChecker:
             return
         seat_facts = (
             seat.round,
-            seat.group_size,
+            seat.group_size - (self.job.plan.wide.services if seat.service else 0),
             seat.world_size,
             seat.master_addr,
             seat.master_port,
@@ -421,6 +424,9 @@ class HistoryChecker:
         record.sent = record.sent or seat_facts
         if record.sent != seat_facts:
             self.world.fail("One roster", f"members of {seat.round_uid[:6]} receive {record.sent} and {seat_facts}")
+        self.services.assigned(record, node, seat)
+        if seat.service:
+            return
         desired_state = (uid, seat.first_rank, seat.slots)
         first = seat.group_rank not in record.seats
         if record.seats.setdefault(seat.group_rank, desired_state) != desired_state:
@@ -438,6 +444,7 @@ class HistoryChecker:
     def worker_started(self, worker: Worker) -> None:
         self.started += 1
         self.world.log(f"{worker} {'starts' if worker.before is None else 'goes on'}")
+        self.services.started(worker)
         if worker.before is not None:
             self.survival.goes_on(worker)
         for other in [other for node in self.job.nodes.values() for other in node.acting()]:
@@ -452,7 +459,10 @@ class HistoryChecker:
         record = self.books.get(worker.round_uid)
         if record is None or record.sent is None:
             self.world.fail("One roster", f"{worker} starts, of a round that was never assigned")
-        elif (worker.world_size, *worker.master, worker.restart_count) != (*record.sent[2:5], record.sent[6]):
+        elif not worker.is_service and (worker.world_size, *worker.master, worker.restart_count) != (
+            *record.sent[2:5],
+            record.sent[6],
+        ):
             self.world.fail("One roster", f"{worker} received other values than its round's members")
 
     def _sealed_at(self, worker: Worker) -> float:

@@ -13,6 +13,7 @@ from tests.sim.world.machines import Process, World
 from tests.sim.world.network import Network
 from tests.sim.world.nodes import NodeMachine
 from tests.sim.world.plan import Plan
+from tests.sim.world.services import PREFIX, SERVICE, is_service
 from tests.sim.world.training import Training, Worker
 
 if TYPE_CHECKING:
@@ -49,6 +50,10 @@ class JobRun:
         for i in range(plan.nodes):
             ahead_s, rate = plan.clocks[i]
             self.add_node(f"{plan.names}{i}", {"ahead_s": ahead_s, "rate": rate})
+        self._services = [
+            self.add_node(f"{PREFIX}{i}", {"ahead_s": 9.0, "rate": 1.0})
+            for i in range(len(plan.wide.service_arrivals_s))
+        ]
 
     def add_node(self, name: str, clock: dict[str, float], kind: str = "same") -> NodeMachine:
         """Add a node. `kind`: the option in which it differs from the plan."""
@@ -81,7 +86,8 @@ class JobRun:
         return (
             *([f"SLURM_JOB_ID={token}"] if token and scheduled else []),
             f"--nnodes={plan.size}",
-            f"--nproc-per-node={plan.slots}",
+            f"--service={SERVICE}" if is_service(name) else f"--nproc-per-node={plan.slots}",
+            *((f"--needs={SERVICE}:{plan.wide.services}",) if plan.wide.services and not is_service(name) else ()),
             f"--max-restarts={plan.max_restarts + (kind == 'options')}",
             f"--rdzv-endpoint={self.cluster.endpoints}",
             f"--rdzv-id={plan.run_id}",
@@ -95,7 +101,7 @@ class JobRun:
             *(("--on-daemon-loss=stop",) if plan.wide.stop else ()),
             *(("--recovery=inprocess",) if self._survives(name) else ()),
             *(("--late-seats",) if plan.wide.late_seats and self._survives(name) and name[-1] != "3" else ()),
-            *(("--rescue",) if self._rescues(name) else ()),
+            *(("--rescue",) if self._rescues(name) and not is_service(name) else ()),
             *(("--hang-timeout=1",) if plan.seed % 2 else ()),
             *(("--drain-signals=USR1", f"--drain-grace={plan.wide.grace_s:g}") if plan.wide.grace_s else ()),
         )
@@ -150,7 +156,8 @@ class JobRun:
     # ----------------------------------------------------------------------------------------------------- the end
 
     def begin(self) -> None:
-        for at, node in zip(self.plan.arrivals_s, list(self.nodes.values()), strict=True):
+        arrivals_s = self.plan.arrivals_s + self.plan.wide.service_arrivals_s
+        for at, node in zip(arrivals_s, list(self.nodes.values()), strict=True):
             self.world.after(at, node.boot)
 
     def fill_up(self) -> None:
@@ -158,7 +165,11 @@ class JobRun:
         plan = self.plan
         if self.cluster.host in self.nodes and any(node.up for node in self.nodes.values()):
             self.cluster.restart_node(self.nodes[self.cluster.host])  # without it there is no daemon
-        willing = sum(node.up for node in self.nodes.values() if node.kind in ("same", "name"))
+        for node in self._services:
+            if not self.checker.endings and not any(text.startswith("job ") for _, text in node.exits):
+                node.boot()
+        trainers = [node for node in self.nodes.values() if node not in self._services]
+        willing = sum(node.up for node in trainers if node.kind in ("same", "name"))
         needed = plan.min_nodes if plan.wide.shape is None else plan.nodes + 2  # whole segments, whichever have joined
         for i in range(plan.min_nodes + 8):
             if willing >= needed or self.checker.endings:
@@ -197,7 +208,11 @@ class JobRun:
 
     def _check_failure(self, uid: str, text: str) -> None:
         failures = sum(1 for record in self.checker.books.values() if record.failures) + self.checker.failed_set_ups
-        by_worker = "rank" in text and "rounds in a row" not in text and "join timeout" not in text
+        by_worker = (
+            ("rank" in text or f"service {SERVICE} on" in text)
+            and "rounds in a row" not in text
+            and "join timeout" not in text
+        )
         if by_worker and failures <= self.plan.max_restarts:
             self.world.fail("Outcome", f"{uid}: {text}, after {failures} rounds with failures")
 
@@ -232,7 +247,7 @@ class Checkers:
     def stored(self, daemon: Process, job: Any) -> None:
         """A daemon stores a job in its memory."""
         sealed = job.round is not None and job.round.uid == job.watermark.round_uid
-        roster = [str(seat.uid) for seat in job.round.seats] if sealed else []
+        roster = [str(seat.uid) for seat in job.round.members] if sealed else []
         if job.run_id in self._jobs:
             self._jobs[job.run_id].checker.stored(daemon, job.watermark.round_uid, roster)
 

@@ -169,7 +169,7 @@ class NodeMachine:
 
     def lose_stores(self) -> None:
         """Kill its store server."""
-        if self.process is not None and self.up and self.supervisor is not None:
+        if self.process is not None and self.up and self.supervisor is not None and not self.options.service:
             self.world.log(f"the stores of {self.uid} are lost")
             self.stores.clear()
             self.supervisor.helper = False
@@ -231,6 +231,16 @@ class SimStoreServer:
             self._node.stores.clear()
 
 
+class SimFreePorts(SimStoreServer):
+    """Simulates ports.FreePorts, with which a service offers itself."""
+
+    async def start(self, supervisor: Supervisor) -> None:
+        pass
+
+    async def open(self, offer_id: str, ports: object, address: str = "") -> int:
+        return self._node.open_store(offer_id)
+
+
 class _NoAnswer(Exception):
     pass
 
@@ -288,6 +298,7 @@ def patches() -> list[tuple[Any, str, Any]]:
     return [
         (blocking, "threading", SimpleNamespace(Thread=_inline_thread)),
         (launcher, "StoreServer", SimStoreServer),
+        (launcher, "FreePorts", SimFreePorts),
         (launcher, "remove_stale", lambda _=None: 0),
         (launcher, "run_blocking", run_blocking),
         (survey, "run_blocking", run_blocking),

@@ -71,7 +71,12 @@ class SimPages(pages.Pages):
         """Return one step for each second in which the workers train."""
         node = self._node
         stepped_at = node.training.stepped_at(self.round_uid)
-        if not node.workers or stepped_at is None or not node.checker.job.plan.wide.reports_steps:
+        if (
+            not node.workers
+            or node.options.service
+            or stepped_at is None
+            or not node.checker.job.plan.wide.reports_steps
+        ):
             return None
         return Progress(workers=1, step=int(stepped_at), idle_s=node.world.now - int(stepped_at), step_s=1.0)
 

@@ -67,6 +67,8 @@ class Wide:
     rescue: float = 0.0  # the share of nodes with --rescue
     old_daemon: bool = False  # it ignores what nodes report of a rescue
     shape: Shape | None = None
+    services: int = 0  # the nodes of a service that each round needs
+    service_arrivals_s: tuple[float, ...] = ()  # of these and of spares
     is_calm: bool = False  # see calm.py
     join_s: float = 60.0
     lease_s: float = 0.0  # that the user has set; 0: none

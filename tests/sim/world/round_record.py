@@ -51,6 +51,7 @@ class ObservedRound:
     number: int = 0
     sent: Any = None  # the part that all its members must receive alike
     seats: dict[int, tuple[str, int, int]] = field(default_factory=dict)  # by group rank
+    services: dict[int, str] = field(default_factory=dict)  # by index
     failures: list[Worker] = field(default_factory=list)
     successes: int = 0  # of its workers
     broken_at: float | None = None  # when it was first reported as over
@@ -58,4 +59,8 @@ class ObservedRound:
 
     @property
     def members(self) -> set[str]:
+        return self.trainers | set(self.services.values())
+
+    @property
+    def trainers(self) -> set[str]:
         return {uid for uid, _, _ in self.seats.values()}

@@ -63,9 +63,9 @@ class Seats:
 
     def _members_first(self, record: ObservedRound) -> None:
         last = self._checker.books.get(record.before)
-        if last is None or last.broken_at is None or not last.seats or not record.members - last.members:
+        if last is None or last.broken_at is None or not last.seats or not record.trainers - last.trainers:
             return
-        for uid in sorted(last.members - record.members):
+        for uid in sorted(last.trainers - record.trainers):
             fact = record.facts.get(uid)
             if (
                 fact is None
@@ -109,7 +109,7 @@ class Seats:
         ranks = [
             {uid.partition(".")[0]: (rank, uid) for rank, (uid, *_) in found.seats.items()} for found in (last, record)
         ]
-        others = last.members & record.members
+        others = last.trainers & record.trainers
         if host in ranks[0] and host in ranks[1] and 0 < len(others) == last.sent[1] - 1:
             (before, old), (rank, new) = ranks[0][host], ranks[1][host]
             if old != new and before != rank:

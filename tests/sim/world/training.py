@@ -77,7 +77,12 @@ class Worker:
         return replace(self, env=env, **_from(env), alive=True, waits=False, before=self)
 
     def __str__(self) -> str:
-        return f"rank {self.rank} of {self.round_uid[:6]} on {self.node.name}"
+        who = "the service" if self.is_service else f"rank {self.rank}"
+        return f"{who} of {self.round_uid[:6]} on {self.node.name}"
+
+    @property
+    def is_service(self) -> bool:
+        return "RENDEZVOUSD_SERVICE" in self.env
 
     @property
     def acts(self) -> bool:
@@ -86,8 +91,9 @@ class Worker:
 
 
 def _from(env: Mapping[str, str]) -> dict[str, Any]:
-    if "RENDEZVOUSD_ROUND_UID" not in env:
-        return {"round_uid": "", "counts_for": "", "rank": -1, "world_size": 0, "master": ("", 0), "restart_count": 0}
+    if "RENDEZVOUSD_ROUND_UID" not in env or "RENDEZVOUSD_SERVICE" in env:
+        uid = env.get("RENDEZVOUSD_ROUND_UID", "")
+        return {"round_uid": uid, "counts_for": uid, "rank": -1, "world_size": 0, "master": ("", 0), "restart_count": 0}
     return {
         "round_uid": env["RENDEZVOUSD_ROUND_UID"],
         "counts_for": env["RENDEZVOUSD_ROUND_UID"],
@@ -143,7 +149,8 @@ class Training:
             worker.loop.set_up()
             return
         self.on_start(worker)
-        self.world.after(self._chance.uniform(0.05, 0.3), self._begin, worker)
+        if not worker.is_service:  # which serves until it is stopped
+            self.world.after(self._chance.uniform(0.05, 0.3), self._begin, worker)
 
     def _begin(self, worker: Worker) -> None:
         if worker.alive:
@@ -307,7 +314,7 @@ class Training:
     def _gone(self, worker: Worker, *, finished: bool) -> None:
         """A worker no longer takes part in its round. The others notice it."""
         group = self._groups.get(worker.round_uid)
-        if group is None or worker.rank not in group.ranks or (group.met and finished):
+        if group is None or not (worker.rank in group.ranks or worker.is_service) or (group.met and finished):
             return  # a rank that has finished is not missed
         self._keep(group)
         for peer in group.ranks.values():
@@ -334,7 +341,7 @@ class Training:
     def hang(self, worker: Worker) -> None:
         """Let a worker stop making progress. All of them notice it by a timeout."""
         group = self._groups.get(worker.round_uid)
-        if group is None or not worker.acts or group.since is None:
+        if group is None or not worker.acts or group.since is None or worker.is_service:
             return
         self._keep(group)
         group.hangs, worker.own_fault = worker, True

@@ -11,6 +11,7 @@ from typing import TypeAlias
 from tests.sim.world import plan as plans
 from tests.sim.world.calm import calm
 from tests.sim.world.plan import QUIET_AT_S, Fault, Mode, Plan, Wide
+from tests.sim.world.services import served
 from tests.sim.world.shapes import shaped
 
 # Known limitations of the daemon are not drawn: "defaults" that differ from daemon to daemon, and some sequences.
@@ -25,6 +26,7 @@ SHAPED_FROM, SHAPED = 10**6, 5  # one seed in so many is a job on GPUs
 RESCUED_FROM, RESCUED = 2 * 10**6, 7  # one seed in so many is a job with --rescue
 LATE_FROM = 3 * 10**6  # a million jobs have --late-seats unless they have --rescue, and some of the later ones
 CALM_FROM, CALM = 4 * 10**6, 11  # one seed in so many has only events that torchrun sits out
+SERVED_FROM, SERVED = 5 * 10**6, 23  # one seed in so many is a job with a service
 DRIFT = 0.0005  # of the clocks where workers end with a lease; the code allows for twice as much
 
 
@@ -34,8 +36,9 @@ def plan(seed: int, mode: Mode | None = None) -> Plan:
     if seed >= CALM_FROM and (seed - CALM_FROM) % CALM == 0:
         return calm(narrow, random.Random(f"calm {seed}"))
     chance = random.Random(f"plan2 {seed}")
-    found = narrow if chance.random() < 0.5 else _widened(narrow, chance)
-    is_plain = found.nodes == narrow.nodes and found.wide.beside is None and not found.wide.story
+    serves = seed >= SERVED_FROM and (seed - SERVED_FROM) % SERVED == 0
+    found = narrow if chance.random() < 0.5 or serves else _widened(narrow, chance)
+    is_plain = found.nodes == narrow.nodes and found.wide.beside is None and not found.wide.story and not serves
     if is_plain and seed >= SHAPED_FROM and seed % SHAPED == 0:
         found = shaped(found, random.Random(f"shaped {seed}"))
     chance = random.Random(f"hosted {seed}")
@@ -43,9 +46,11 @@ def plan(seed: int, mode: Mode | None = None) -> Plan:
     may_host = several and not found.members and found.wide.beside is None and not found.wide.story
     found = _hosted(found, chance) if may_host and chance.random() < HOSTED else found
     rescues = seed >= RESCUED_FROM and (seed - RESCUED_FROM) % RESCUED == 0
-    found = found if rescues else _surviving(found, random.Random(f"survive {seed}"))
-    found = _polite(found, random.Random(f"polite {seed}")) if seed % POLITE == POLITE - 1 else found
+    found = found if rescues or serves else _surviving(found, random.Random(f"survive {seed}"))
+    is_polite = (seed // SERVED if serves else seed) % POLITE == POLITE - 1
+    found = _polite(found, random.Random(f"polite {seed}")) if is_polite else found
     found = _rescued(found, random.Random(f"rescue {seed}")) if rescues else found
+    found = served(found, random.Random(f"served {seed}")) if serves else found
     chance = random.Random(f"full {seed}")
     return _full(found, chance) if found.members and chance.random() < FULL else found
 

@@ -46,7 +46,7 @@ def without_trainer_options(line: CommandLine, notes: list[str]) -> CommandLine:
 
 def read(line: CommandLine) -> tuple[str, tuple[Need, ...]]:
     """Return the service that this node runs, and those that it needs. Raises UsageError."""
-    needs = line.take("needs", (), _as_needs)
+    needs: tuple[Need, ...] = line.take("needs", (), _as_needs)
     if needs:
         hosts = {need.service: [""] * need.count for need in needs}
         try:

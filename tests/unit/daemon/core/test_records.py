@@ -23,11 +23,13 @@ from rendezvousd.common.model import (
     RoundUid,
     WorkerGroupPhase,
 )
+from rendezvousd.common.services import Need
 from rendezvousd.core.command import Command
 from rendezvousd.core.counts import membership_open, offer_state, recompute, recount
 from rendezvousd.core.events import NodeLost, NodeReported
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.ledger import Ledger
+from rendezvousd.core.lineup import PLAIN, Lineup
 from rendezvousd.core.machine import step
 from rendezvousd.core.model import (
     LONG_AGO_S,
@@ -158,6 +160,8 @@ JOBS = every(
     unreachable_waits=st.dictionaries(UIDS.map(NodeUid), every(UnreachableWait), max_size=3).map(Map),
     hosts=st.just(Ledger()),
     counts=st.just(NodeCounts()),
+    lineup=st.just(PLAIN) | every(Lineup, needs=st.lists(every(Need), max_size=2).map(tuple)),
+    parts=st.just(Map()),
     commands=st.lists(every(Command), max_size=2).map(tuple),
 )
 
@@ -175,13 +179,15 @@ def jobs(draw: st.DrawFn) -> Job:
 @st.composite
 def rounds(draw: st.DrawFn, uids: list[NodeUid]) -> Round:
     seats = tuple(replace(draw(SEATS), uid=uid, group_rank=rank) for rank, uid in enumerate(uids))
+    trainers = draw(st.integers(1, len(seats)))
     ends = st.dictionaries(st.sampled_from(uids), st.sampled_from(MembershipEnd)).map(Map)
     round_ = draw(
         every(
             Round,
-            seats=st.just(seats),
+            seats=st.just(seats[:trainers]),
+            services=st.just(seats[trainers:]),
             index=st.just(Map((seat.uid, seat.group_rank) for seat in seats)),
-            world_size=st.just(sum(seat.slots for seat in seats)),
+            world_size=st.just(sum(seat.slots for seat in seats[:trainers])),
             given_up=ends,
             ends=ends,
             causes=st.lists(CAUSES, max_size=2).map(tuple),

@@ -33,7 +33,7 @@ LINES: dict[str, list[str]] = {
     ],
     "how_to_end_job": ["this node waits as a spare" + messages.how_to_end_job("myjob", HEAD, "node-a")],
     "stopping": [messages.stopping(30)],
-    "killed_after_grace": [WARNINGS + messages.killed_after_grace(1234, 300)],
+    "killed_after_grace": [WARNINGS + messages.killed_after_grace("rank 1234", 300)],
     "formed": [messages.formed(SEAT), messages.formed(SEAT, "node-abd gets ready while the others train")],
     "gets_ready": [messages.gets_ready(12)],
     "set_up_ended": [messages.set_up_ended(ENDED)],
@@ -108,7 +108,7 @@ LINES: dict[str, list[str]] = {
     "refused": [messages.refused("--nnodes: 2:4 here, 4:4 in the job")],
     "removed": [messages.removed(Removed(by="admin", reason="its GPU is broken", exit_code=1))],
     "ended": [messages.ended(Ended(outcome=Outcome.FAILED, exit_code=137, cause=CAUSE))],
-    "failed_without_daemon": [WARNINGS + messages.failed_without_daemon(FAILURE)],
+    "failed_without_daemon": [WARNINGS + messages.failed_without_daemon(SEAT, FAILURE)],
     "no_daemon_found": [messages.no_daemon_found(HEAD, 600, AWAY, None).text],
     "unreachable_store": [WARNINGS + messages.unreachable_store("10.20.30.40:40123", "Connection refused")],
     "nothing_to_watch": [

@@ -1,0 +1,65 @@
+"""Jobs with services: their plans, and whether each round has its services beside the nodes that train."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from tests.sim.world.plan import Fault, Plan
+from tests.sim.world.round_record import ObservedRound
+from tests.sim.world.training import Worker
+
+if TYPE_CHECKING:
+    from tests.sim.world.checker import HistoryChecker
+
+SERVICE = "generator"
+PREFIX = "ns"  # of the names of its nodes
+
+
+def served(plan: Plan, chance: random.Random) -> Plan:
+    """The job needs a service, which may have a spare. The service gets some of the faults of nodes."""
+    count = chance.choice((1, 1, 2))
+    arrivals_s = tuple(chance.choice((0.0, 1.0, 8.0)) * chance.random() for _ in range(count + chance.randrange(2)))
+
+    def moved(name: str) -> str:
+        is_planned = name in {f"n{i}" for i in range(plan.wide.hosted, plan.nodes)}
+        return f"{PREFIX}{chance.randrange(len(arrivals_s))}" if is_planned and chance.random() < 0.5 else name
+
+    faults = [replace(fault, who=moved(fault.who), other=moved(fault.other)) for fault in plan.faults]
+    what = chance.choice(("fail", "kill", "power", "leave", "early"))
+    faults.append(Fault(chance.uniform(3.0, 20.0), what, f"{PREFIX}0", "", chance.choice((0.2, 8.0)), 1))
+    wide = replace(plan.wide, services=count, service_arrivals_s=arrivals_s, stop=False)
+    return replace(plan, wide=wide, faults=tuple(sorted(faults, key=lambda fault: fault.at)))
+
+
+def is_service(name: str) -> bool:
+    return name.startswith(PREFIX)
+
+
+class Services:
+    def __init__(self, checker: HistoryChecker) -> None:
+        self._checker, self._world = checker, checker.world
+        self._hosts: dict[str, list[str]] = {}  # by round
+
+    def assigned(self, record: ObservedRound, node: Any, seat: Any) -> None:
+        """Check that the round has the needed services, and that only these nodes have their seats."""
+        hosts = [host for each in seat.services for host in each.hosts]
+        needed = self._checker.job.plan.wide.services
+        if len(set(filter(is_service, hosts))) != needed or self._hosts.setdefault(record.uid, hosts) != hosts:
+            self._world.fail("Services", f"{node.uid} receives {hosts} for {record.uid[:6]}, which needs {needed}")
+        elif is_service(node.name) != bool(seat.service):
+            self._world.fail("Services", f"{node.uid} has a seat of another kind in {record.uid[:6]}")
+        elif seat.service:
+            index = seat.role_first_rank
+            if hosts[index] != node.name or record.services.setdefault(index, node.uid) != node.uid:
+                self._world.fail("Services", f"{node.uid} has index {index} of {hosts}")
+            self._checker.seats.seated(record, node.uid)
+
+    def started(self, worker: Worker) -> None:
+        """Check the variables of a process."""
+        hosts = ",".join(self._hosts.get(worker.round_uid, ()))
+        if worker.env.get(f"RENDEZVOUSD_HOSTS_{SERVICE.upper()}", "") != hosts:
+            self._world.fail("Services", f"{worker} does not get the hosts {hosts}")
+        if worker.is_service and not worker.env.keys().isdisjoint({"RANK", "WORLD_SIZE", "MASTER_ADDR"}):
+            self._world.fail("Services", f"{worker} gets the variables of a rank")
