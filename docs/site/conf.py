@@ -26,7 +26,7 @@ NAVIGATION = {
         " worker-api"
     ),
     "Clusters": "ssh slurm kubernetes spot hosting daemon security daemon-loss gpu bad-hosts",
-    "Concepts": "elastic rescue overhead interval dead-hosts silence outages in-process zygote inside",
+    "Concepts": "elastic services rescue overhead interval dead-hosts silence outages in-process zygote inside",
     "Troubleshooting": "start crashes operations alerts rescue-messages debugging",
     "Reference": "rdzvrun rdzvctl cli api protocol metrics limits versions benchmarks upgrading glossary ../CHANGELOG",
     "Internals": "design adapters transcripts/README ../CONTRIBUTING ../tests/README ../SECURITY",

@@ -3364,7 +3364,9 @@ class ServiceHosts(google.protobuf.message.Message):
     service: builtins.str
     @property
     def hosts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """the address of the offer of each of its nodes, by index"""
+        """The address of the offer of each of its nodes, by index. Each is empty if the daemon has learned the round from its
+        members, which have them already.
+        """
 
     def __init__(
         self,

@@ -10,6 +10,7 @@ import pytest
 
 from rendezvousd.common.exit_codes import USAGE
 from tests.e2e.harness import RDZVRUN, WORKERS, JobHarness, LauncherProcess
+from tests.paths import ROOT
 from tests.ports import free_port
 
 pytestmark = pytest.mark.torch(False)
@@ -103,3 +104,37 @@ def test_rdzvctl_shows_roles_and_services(jobs: JobHarness) -> None:
     assert (job["needs"], job["round_nodes"]) == ({"gen": 2}, 1)
     shown = [(node["role"], node["service"], node["service_index"], node["first_rank"]) for node in job["nodes"]]
     assert shown == [("learner", "", None, 0), ("", "gen", 0, None), ("", "gen", 1, None), ("", "gen", None, None)]
+
+
+@pytest.mark.slow
+def test_a_new_daemon_goes_on_with_the_round_and_replaces_a_service(jobs: JobHarness) -> None:
+    served = jobs.daemon()
+    trainer, service = jobs.launch("a", options=("--needs=gen",)), serve(jobs, "x")
+    world = jobs.world(1)
+    started(jobs, "x", 1)
+    served.process.kill()
+    served.process.wait()
+    jobs.daemon(listen=served.endpoint)
+    spare = serve(jobs, "y")
+    spare.prints("has all nodes of service gen")
+    jobs.goes_on(world)
+    service.kill()
+    started(jobs, "y", 2)
+    jobs.world(1, after=world)
+    jobs.order("finish")
+    assert (trainer.ends(), spare.ends()) == (0, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.torch(True)
+def test_a_trainer_with_rescue_keeps_its_steps_when_its_service_fails(jobs: JobHarness) -> None:
+    jobs.daemon()
+    options = ("--needs=gen", "--rescue", f"--rescue-dir={jobs.directory / 'rescues'}")
+    script = (str(ROOT / "examples/tutorial/rescued.py"), "3")
+    trainer, service = jobs.launch("a", nproc=2, restarts=1, options=options, worker=script), serve(jobs, "x")
+    jobs.until(lambda: "epoch 0, batch 19" in trainer.text(), "an epoch is over")
+    jobs.order("service-x", "3")
+    assert (trainer.ends(), service.ends()) == (0, 0)
+    assert trainer.printed("round 1 is over: service gen on x exited with code 3")
+    assert trainer.printed("^round 2: ")
+    assert trainer.text().count("epoch 0, batch 9:") == 1

@@ -41,10 +41,14 @@ class Services:
     def __init__(self, checker: HistoryChecker) -> None:
         self._checker, self._world = checker, checker.world
         self._hosts: dict[str, list[str]] = {}  # by round
+        self._seated: set[tuple[str, str]] = set()  # rounds and nodes
 
     def assigned(self, record: ObservedRound, node: Any, seat: Any) -> None:
         """Check that the round has the needed services, and that only these nodes have their seats."""
         hosts = [host for each in seat.services for host in each.hosts]
+        if not any(hosts) and (record.uid, node.uid) in self._seated:
+            return  # a daemon that has learned the round from its members does not know the hosts
+        self._seated.add((record.uid, node.uid))
         needed = self._checker.job.plan.wide.services
         if len(set(filter(is_service, hosts))) != needed or self._hosts.setdefault(record.uid, hosts) != hosts:
             self._world.fail("Services", f"{node.uid} receives {hosts} for {record.uid[:6]}, which needs {needed}")

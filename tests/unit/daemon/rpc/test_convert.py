@@ -33,6 +33,8 @@ def filled(message: type[M]) -> M:
     for field in message.DESCRIPTOR.fields:
         if field.type == FieldDescriptor.TYPE_STRING:
             values[field.name] = f"the {field.name}"
+        elif field.type == FieldDescriptor.TYPE_MESSAGE:
+            values[field.name] = [{}]  # a list of one empty message
         else:
             values[field.name] = True if field.type == FieldDescriptor.TYPE_BOOL else field.number
     return message(**values)
@@ -95,16 +97,17 @@ def read_by_the_daemon(message: pb.Assigned) -> pb.Assigned:
     return pb.Assigned(**{name: getattr(kept, name) for name in kept.__struct_fields__})
 
 
+OF_SERVICES = {"service", "services"}  # no node returns them, and the round above has none
 # what converts a message to our value and back, and the fields that are left out on purpose
 CONVERSIONS: dict[str, tuple[type[Message], Callable[[Any], Message], set[str]]] = {
-    "launcher: assignment": (pb.Assigned, through_the_launcher, {"notice", "oldest_node"}),
+    "launcher: assignment": (pb.Assigned, through_the_launcher, {"notice", "oldest_node", *OF_SERVICES}),
     "launcher: watermark": (pb.JobWatermark, watermark_through_the_launcher, set()),
     "launcher: failure": (pb.Failure, lambda f: node._failure_pb(node._failure(f, NOW), f.age_ms), set()),
-    "daemon: assignment": (pb.Assigned, assigned_by_the_daemon, set()),
+    "daemon: assignment": (pb.Assigned, assigned_by_the_daemon, OF_SERVICES),
     "daemon: reported assignment": (
         pb.Assigned,
         read_by_the_daemon,  # the worker group has the round; the job has the others
-        {"round", "round_uid", "max_restarts", "store_generation", "notice", "oldest_node"},
+        {"round", "round_uid", "max_restarts", "store_generation", "notice", "oldest_node", *OF_SERVICES},
     ),
     "daemon: watermark": (
         pb.JobWatermark,
