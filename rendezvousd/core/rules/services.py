@@ -1,4 +1,7 @@
-"""What differs for members without ranks (Service). core.shape counts them, and rules.sealing gives them seats."""
+"""What differs for members without ranks (Service).
+
+core.shape counts them, and rules.sealing gives them seats.
+"""
 
 from __future__ import annotations
 

@@ -18,11 +18,12 @@ from rdzv.node.wrap.translation import Request, translate
 from tests.programs import ARGUMENTS, FORMS, write_programs
 from tests.releases import check_out
 
-# These choose the form, or run no program.
-LEFT_OUT = {"module", "no_python", "run_path", "wrap", "self_test", "print_completion"}
+# These choose the form, run no program, or cannot be wrapped.
+LEFT_OUT = {"module", "no_python", "run_path", "wrap", "self_test", "print_completion", "service"}
 # An option gets each word of its placeholder in the help, and "2" for a word in capitals. These need other values.
 VALUES = {
     "nnodes": ["1:2"],
+    "needs": ["gen"],
     "nproc_per_node": ["2", "cpu"],
     "rdzv_endpoint": ["localhost"],
     "rdzv_backend": ["c10d"],
@@ -41,6 +42,7 @@ NEEDS = {
     **{name: [*SEVERAL_NODES, "--nnodes=4"] for name in ("node_rank", "node_multiple", "segment_size")},
     **{name: ["--rescue", "--rescue-from=2"] for name in ("rescue_export", "rescue_settings")},
     "nnodes": SEVERAL_NODES,
+    "needs": SEVERAL_NODES,
     "host_daemon": SEVERAL_NODES,
     "rdzv_endpoint": ["--rdzv-id=job"],
     "rehearse_after": ["--rehearse"],
