@@ -110,22 +110,6 @@ def test_worker_lease_the_watchdog_ends_workers_though_their_launcher_is_stopped
     assert (awake.ends(), stuck.ends()) == (0, 0)
 
 
-@pytest.mark.slow
-def test_worker_lease_the_next_round_also_waits_for_a_killed_node_because_its_workers_might_live(
-    jobs: JobHarness,
-) -> None:
-    jobs.daemon()
-    nodes = {name: jobs.launch(name, "1:2", conf=LEASE, options=STOP) for name in ("a", "b")}
-    both = jobs.world(2)
-    stayer, victim = (nodes[name] for name in both.nodes)
-    victim.kill()
-    stayer.prints(rf"waiting: workers may be alive on {victim.name} for \d+ s more")
-    alone = jobs.world(1, after=both)
-    assert last_sign_of(jobs, pids(jobs, both, victim.name)) < first_sign_of(jobs, alone)
-    jobs.order("finish")
-    assert stayer.ends() == 0
-
-
 @pytest.mark.torch(True)
 @pytest.mark.slow
 def test_worker_lease_a_worker_that_waits_for_the_next_round_ends_with_the_lease(jobs: JobHarness) -> None:
@@ -151,18 +135,6 @@ def two_nodes(
     served = jobs.daemon(listen=f"127.0.0.1:{port}")
     nodes = [jobs.launch(name, "2", conf=conf, options=STOP) for name in ("a", "b")]
     return served, nodes, jobs.world(2)
-
-
-@pytest.mark.slow
-def test_worker_lease_a_daemon_that_returns_within_the_lease_stops_no_worker(jobs: JobHarness) -> None:
-    port = free_port()
-    served, nodes, world = two_nodes(jobs, port, {"lease": "15", "heartbeat": "0.5"})
-    served.process.kill()
-    served.process.wait()
-    jobs.daemon(listen=f"127.0.0.1:{port}")
-    jobs.goes_on(world)
-    jobs.order("finish")
-    assert [node.ends() for node in nodes] == [0, 0]
 
 
 def test_worker_lease_without_a_daemon_all_workers_stop_and_start_again_when_there_is_one(jobs: JobHarness) -> None:

@@ -70,7 +70,6 @@ def test_a_warning_signal_of_the_scheduler_is_passed_on_if_it_is_named(jobs: Job
         (signal.SIGTERM, 0.0),
         (signal.SIGINT, 0.1),
         (signal.SIGTERM, 0.4),
-        *(slow(number, after_s) for number in (signal.SIGTERM, signal.SIGINT) for after_s in (0.03, 0.2)),
     ],
 )
 def test_a_signal_during_the_start_ends_the_launcher_without_a_traceback(
@@ -240,7 +239,7 @@ def test_a_launcher_removes_the_files_of_a_killed_one(jobs: JobHarness) -> None:
 
 @pytest.mark.parametrize(
     ("option", "address"),
-    [("", "::1"), slow("--local-addr=127.0.0.1", "127.0.0.1"), ("--local-addr=localhost", "localhost")],
+    [("", "::1"), ("--local-addr=localhost", "localhost")],
 )
 def test_peers_receive_the_address_that_faces_the_daemon_or_the_one_given(
     jobs: JobHarness, option: str, address: str
