@@ -23,10 +23,17 @@ from tests.unit.rescue.trainer_script import (
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("optimizers"), pytest.mark.filterwarnings("ignore")]
 
+WITH_PACKAGES = ("images", "transformed")  # the usual environment lacks PIL and datasets
+KINDS = [*(kind for kind in CARRIED if kind not in WITH_PACKAGES), "collator", "curriculum", "switched", "taught"]
 
-@pytest.mark.parametrize(
-    ("kind", "workers"), sample(product([*CARRIED, "collator", "curriculum", "switched", "taught"], (0, 2)), 10)
-)
+
+@pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.parametrize("kind", WITH_PACKAGES)
+def test_data_of_other_packages_goes_on(job, monkeypatch, caplog, framework, kind, workers):
+    resumes_exactly(job, monkeypatch, caplog, framework, kind, workers)
+
+
+@pytest.mark.parametrize(("kind", "workers"), sample(product(KINDS, (0, 2)), 10))
 def test_what_the_data_changes_goes_on(job, monkeypatch, caplog, framework, kind, workers):
     resumes_exactly(job, monkeypatch, caplog, framework, kind, workers)
 
