@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import select
 import signal
 import socket
@@ -334,6 +335,19 @@ def test_a_new_spawner_has_its_own_zygote(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
+def test_only_the_zygotes_imports_see_that_the_thread_of_ucx_is_off(tmp_path: Path) -> None:
+    getenv = "import ctypes; read = lambda: bool(ctypes.CDLL(None).getenv(b'UCX_VFS_ENABLE'))"
+    script(tmp_path / "fabric.py", [getenv, "WAS_SET = read()"])
+
+    async def story() -> None:
+        async with warm(tmp_path, "fabric", env={"PYTHONPATH": str(tmp_path)}) as n:
+            asks = n.script("asks.py", "import fabric, sys", "sys.exit(10 * fabric.WAS_SET + fabric.read())")
+            await n.supervisor.spawn("r1", [n.forked(0, asks, PYTHONPATH=str(tmp_path))])
+            assert (await n.fact(WorkerExited)).exit_code == 10
+
+    asyncio.run(story())
+
+
 @pytest.mark.parametrize("name", ["sitecustomize", "torch"])
 def test_threads_that_forked_workers_would_lack_are_explained(tmp_path: Path, name: str) -> None:
     """They are started before the script, or by torch, whose profiler's daemon has some."""
@@ -344,7 +358,7 @@ def test_threads_that_forked_workers_would_lack_are_explained(tmp_path: Path, na
         async with warm(tmp_path, "torch", env={"PYTHONPATH": str(tmp_path)}) as n:
             asks = n.script("asks.py", "import sys, threading", "sys.exit(threading.active_count())")
             await n.supervisor.spawn("r1", [n.forked(0, asks, PYTHONPATH=str(tmp_path))])
-            assert "thread(s), which forked workers would lack" in (await n.fact(ZygoteEnded)).text
+            assert re.search("would lack: `.+`\nturn that thread off", (await n.fact(ZygoteEnded)).text)
             assert (await n.fact(WorkerExited)).exit_code == (2 if name == "sitecustomize" else 1)
 
     asyncio.run(story())

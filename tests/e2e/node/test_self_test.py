@@ -32,7 +32,7 @@ def test_two_nodes_pass(jobs):
             "health": "ok 2 nodes with nothing to check",
             "ports": "ok 2 connections",
             "rescue": "ok rank 1 on b was killed; no finished step was lost",
-            "restart": "ok rank 1 on b was killed; all workers were started again",
+            "restart": "ok rank 1 on b was killed; all workers were started again, as forks",
             "in-process": "ok rank 1 on b was killed; all others kept their processes",
         }
         assert re.search(r"^rendezvousd \S+, Linux .*, torch .*\nself-test passed$", node.text(), re.MULTILINE)

@@ -34,6 +34,7 @@ HARMLESS_CUDA_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 # --preload-later imports with a quarter of one processor. (Forked workers would inherit a lower priority, and imports
 # in a thread would leave thread-local state behind.)
 RESTS = 3
+NO_THREAD = "turn that thread off in its library, as UCX_VFS_ENABLE=n does for `fuse`, or give --start-method=exec"
 
 
 class Unfit(Exception):
@@ -51,7 +52,7 @@ class Importer(Observer):
         """`is_too_late`: whether the script sets a variable that a module has read for good. None: the module can read
         it again. Raises Unfit."""
         if more := process_state.threads() - 1:
-            raise Unfit(f"sitecustomize or a .pth file {process_state.starts_threads(more)}")
+            raise Unfit(f"sitecustomize or a .pth file {process_state.has_started_threads(more)}\n{NO_THREAD}")
         self.report = report
         self._is_too_late = is_too_late
         os.environ.setdefault(HARMLESS_CUDA_CHECK, "1")
@@ -77,7 +78,8 @@ class Importer(Observer):
         with self._recording(checks=False):
             self._import(name)
         if problem := process_state.fork_problem():
-            raise Unfit(f"import {name}: it {problem}")
+            remedy = "" if problem == process_state.USES_CUDA else f"\n{NO_THREAD}"
+            raise Unfit(f"import {name}: it {problem}{remedy}")
 
     def run(self, task: Task, option: str) -> None:
         """Import more modules. `option`: the one with which the user has named some of them. Raises Unfit, after which

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 
 # Only C code sees these variables, and only during the zygote's imports. pyarrow's jemalloc would start a thread that
 # returns unused memory. Without it, allocations do this work, as in any forked child of a process with pyarrow.
-LOAD_VARIABLES = {"JE_ARROW_MALLOC_CONF": "background_thread:false"}
+# UCX, which torch loads in NVIDIA's image, would start one for a file system that shows its objects.
+LOAD_VARIABLES = {"JE_ARROW_MALLOC_CONF": "background_thread:false", "UCX_VFS_ENABLE": "n"}
 
 # Modules and packages whose use of the pid, the time or random numbers at import does no harm.
 _HARMLESS = ONLY_ONCE | {

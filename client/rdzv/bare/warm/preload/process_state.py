@@ -51,6 +51,15 @@ def starts_threads(count: int) -> str:
     return f"starts {count} thread(s), which forked workers would lack"
 
 
+def has_started_threads(count: int) -> str:
+    """Return the same for the newest threads of this process, with their names."""
+    names = []
+    for task in os.listdir("/proc/self/task")[-count:]:
+        with contextlib.suppress(OSError), open(f"/proc/self/task/{task}/comm", errors="replace") as file:
+            names.append(f"`{file.read().strip()}`")
+    return f"{starts_threads(count)}: {', '.join(dict.fromkeys(names))}"
+
+
 def fork() -> int:
     with warnings.catch_warnings():
         # Python 3.12 and newer warn about threads; these are OpenBLAS's.
@@ -68,7 +77,7 @@ def fork_problem(known_threads: int = 1) -> str:
     if os.waitpid(pid, 0)[1] or has_cuda():
         return USES_CUDA
     more = _lasting_threads(known_threads) - known_threads
-    return starts_threads(more) if more > 0 else ""
+    return has_started_threads(more) if more > 0 else ""
 
 
 def _lasting_threads(expected: int) -> int:

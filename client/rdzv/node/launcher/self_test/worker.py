@@ -229,11 +229,14 @@ class Test:
         """Record a recovery. Only the node of the killed worker can measure it, because clocks differ."""
         killed = self._files["killed"].read_text()
         seconds = time.monotonic() - float(killed) if killed else None
-        workers = self._share(step, {"name": self._node["name"], "survived": has_survived, "seconds": seconds})
+        mine = {"name": self._node["name"], "survived": has_survived, "seconds": seconds, "is_forked": _is_forked()}
+        workers = self._share(step, mine)
         text = f"rank {self._size - 1} on {workers[-1]['name']} was killed; "
         lost = [f"rank {rank} on {it['name']}" for rank, it in enumerate(workers[:-1]) if not it["survived"]]
         if step == RESTART:
-            self._record(Row(step, OK, workers[-1]["seconds"], f"{text}all workers were started again"))
+            slow = list(dict.fromkeys(worker["name"] for worker in workers if not worker["is_forked"]))
+            how = f"but not forked on {listed(slow)}, which is slower" if slow else "as forks"
+            self._record(Row(step, OK, workers[-1]["seconds"], f"{text}all workers were started again, {how}"))
         elif lost:
             self._record(Row(step, FAILED, workers[-1]["seconds"], f"{text}{listed(lost)} did not survive"))
         else:
@@ -301,6 +304,11 @@ def _connect(peer: dict[str, Any]) -> str:
     except OSError as error:
         return f"cannot reach {peer['name']} at {peer['address']} port {peer['port']} ({error.strerror or error})"
     return ""
+
+
+def _is_forked() -> bool:
+    """Only a zygote installs this finder."""
+    return any(type(finder).__module__.endswith(".preload.hidden") for finder in sys.meta_path)
 
 
 def _family() -> socket.AddressFamily:
