@@ -11,6 +11,7 @@ import socket
 import struct
 import sys
 import threading
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from operator import add
@@ -157,11 +158,14 @@ class AbortTimer:
 
 
 def user_quota(folder: os.PathLike[str]) -> tuple[int, int, int]:
-    """Return the bytes that this user has on a folder's file system, the soft limit and the hard one. 0: unknown."""
+    """Return the bytes that this user has on a folder's file system, the soft limit and the hard one.
+
+    0: unknown, or a soft limit in its grace period.
+    """
     reply = (ctypes.c_uint64 * _QUOTA_WORDS)()
     with suppress(OSError):
         fd = os.open(folder, os.O_PATH)
         _libc.syscall(_QUOTACTL_FD, fd, ctypes.c_uint(_GET_USER_QUOTA), ctypes.c_uint(os.geteuid()), reply)
         os.close(fd)
-    hard_kib, soft_kib, used_bytes, *_ = reply
-    return used_bytes, 1024 * soft_kib, 1024 * hard_kib
+    hard_kib, soft_kib, used_bytes, _, _, _, grace_ends_at, *_ = reply
+    return used_bytes, 0 if time.time() < grace_ends_at else 1024 * soft_kib, 1024 * hard_kib

@@ -19,13 +19,13 @@ pytestmark = pytest.mark.slow
 STATE_BYTES = 16 * 1025 * 1024 * 12
 
 
-def launch(jobs, folder, *words, before):
+def launch(jobs, folder, *words, before, options=()):
     jobs.daemon()
     worker = ("-m", "tests.e2e.workers.sharded_large", str(folder), *words)
     # Otherwise the script's own heap grows by two states after its first step.
     env = {"OMP_NUM_THREADS": "1", "MALLOC_MMAP_THRESHOLD_": "131072"}
     more = {"restarts": 1, "env": env, "worker": worker, "before": before}
-    return jobs.launch("a", "1", nproc=2, options=("--rescue",), **more)
+    return jobs.launch("a", "1", nproc=2, options=("--rescue", *options), **more)
 
 
 def reach(jobs, node, step):
@@ -95,7 +95,7 @@ def test_slots_give_way_to_a_peak_of_the_script(jobs, cgroup, words, spare, line
 
 
 @pytest.mark.system(needs.root() or needs.program("nsenter"))
-def test_a_launcher_that_leaves_a_small_disk_writes_no_shard(jobs):
+def test_a_launcher_that_leaves_a_small_disk_writes_its_shards_and_the_next_job_can_save(jobs):
     with small_disk(disk := jobs.directory / "disk", size=str(int(2.5 * STATE_BYTES))) as inside:
         node = launch(jobs, disk, "at=5", "save", before=inside)
         reach(jobs, node, 5)
@@ -103,8 +103,11 @@ def test_a_launcher_that_leaves_a_small_disk_writes_no_shard(jobs):
         node.send(signal.SIGTERM)
         jobs.order("go")
         assert node.ends() == 128 + signal.SIGTERM
-        assert node.printed("cannot write this node's shards .* with room for checkpoints")
-        assert not subprocess.check_output([*inside, "find", disk, "-name", "*.shard"])
+        assert subprocess.check_output([*inside, "find", disk, "-name", "*.shard"])
+        path = re.findall(r"--rescue-from=[^\s;]+", node.text())[-1]
+        later = launch(jobs, disk, "at=5", "save", before=inside, options=[path])
+        assert later.ends() == 0
+        assert later.printed("resuming from")
 
 
 @pytest.mark.system(needs.root() or needs.program("nsenter"))

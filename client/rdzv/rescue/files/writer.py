@@ -65,14 +65,14 @@ def write(folder: Folder, target: Path, snapshot: Snapshot[Contents]) -> str:
     dense = (it for it in leaves(dict(contents.files)) if it.layout == torch.strided)
     total = sum({it.untyped_storage().data_ptr(): it.nbytes for it in dense}.values())
     with folder.publish(target, **{"step": step, **contents.facts}) as temporary, _with_checksums():
-        if total + contents.spare > (free := quota.free_bytes(temporary.parent)):
-            own = f" beside {size_text(contents.spare)} for the script's own files" if contents.spare else ""
-            raise Hopeless(f"it needs {size_text(total)}{own}, and the disk of {target} has {size_text(free)} left")
+        if contents.spare and total + contents.spare > (free := quota.free_bytes(temporary.parent)):
+            needed = f"{size_text(total)} beside {size_text(contents.spare)} for the script's own files"
+            raise Hopeless(f"it needs {needed}, and the disk of {target} has {size_text(free)} left")
         paths = {temporary / name: value for name, value in contents.files.items()}
         with _flushing(list(paths), f"{who()} rescues step {step}", total):
             for path, value in paths.items():
                 path.parent.mkdir(exist_ok=True)
-                torch.save(value, path)
+                _save(value, path)
             if not all(map(is_finite, leaves(contents.finite))):  # only now, while the disk works
                 raise Hopeless(f"the state of step {step} is not finite")
             snapshot.verify()
@@ -80,6 +80,16 @@ def write(folder: Folder, target: Path, snapshot: Snapshot[Contents]) -> str:
         for path in {*paths, temporary}:
             flush(path)
     return f"{who()} has rescued step {step}: {size_text(total)} in {time.monotonic() - began_at:.1f} s, to {target}"
+
+
+def _save(value: Any, path: Path) -> None:
+    """No estimate of the room refuses a rescue. It only explains torch's error, which names no cause."""
+    try:
+        torch.save(value, path)
+    except RuntimeError as error:
+        if quota.may_explain(str(error)) and (free := quota.free_bytes(path.parent)) < quota.PROBE_BYTES:
+            raise Hopeless(f"its write has failed, and its disk has {size_text(free)} left") from error
+        raise
 
 
 @contextmanager

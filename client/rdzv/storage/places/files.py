@@ -49,7 +49,7 @@ class Files:
 
     `training`: see `Folder.stem`. `is_local`: each node has its own shards, on its own disk.
     `workers`: those of this node; the default is right in a worker.
-    `may_fill_disk`: a write leaves no room for checkpoints.
+    `may_fill_disk`: a write is tried, whatever room seems to be left.
     """
 
     def __init__(self, training: str, *, is_local: bool = False, workers: int = 0, may_fill_disk: bool = False) -> None:
@@ -58,16 +58,14 @@ class Files:
         self.is_local = is_local
         self.training, self.path = training, Path(training + ENDING)
 
-    def for_rescue(self, slot: Slot, shard: Label) -> Files:
+    def for_rescue(self) -> Files:
         """Return the files for a write that keeps a step from being lost, while no script runs.
 
-        Like a survivor's file, the snapshot that replaces it needs only its own size, and gives way after its resume.
+        Rule "Try the last write": No estimate of the room refuses such a write. Its files give way after their resume.
+        Why: A quota that is read wrongly would cost all steps since the last checkpoint.
+        Checked in tests/unit/rescue/stores/test_slots.py.
         """
-        with suppress(Refused):
-            manifest = Body.in_file(slot.fd, shard).manifest
-            if manifest is not None and manifest.replaces_survivor:
-                return Files(self.training, is_local=self.is_local, workers=self._workers, may_fill_disk=True)
-        return self
+        return Files(self.training, is_local=self.is_local, workers=self._workers, may_fill_disk=True)
 
     def is_tidied_by(self, rank: int) -> bool:
         return os.environ.get("LOCAL_RANK", "0") == "0" if self.is_local else rank == 0
@@ -126,7 +124,8 @@ class Files:
             return
         with suppress(Refused):
             Folder(Path(self.training)).put_if_missing(Body.in_file(slot.fd, shard).index())
-        self.require_room(shard)
+        if not self.may_fill_disk:
+            self.require_room(shard)
         if self.free_bytes() < room_needed(self.bytes_of(shard)) + SPARE_BYTES:
             self.discard_spare()
         try:
@@ -207,13 +206,12 @@ class Files:
 
     def require_room(self, shard: Label) -> None:
         """Raises Refused if the rest of this shard's snapshot would take the room of checkpoints, and OSError."""
-        needed = self.bytes_of(shard) if self.may_fill_disk else room_needed(self.bytes_of(shard)) + SPARE_BYTES
+        needed = room_needed(self.bytes_of(shard)) + SPARE_BYTES
         if self.free_bytes() >= needed:
             return
         needed -= min(self.written_bytes(shard.name), self.bytes_of(shard))  # other nodes may have begun
         if (free := self.free_bytes() + sum(map(self.written_bytes, self._spares()))) < needed:
-            purpose = "" if self.may_fill_disk else " with room for checkpoints"
-            raise Refused(f"it has {free / 1e9:.2f} GB left, and needs {needed / 1e9:.2f} GB{purpose}")
+            raise Refused(f"it has {free / 1e9:.2f} GB left, and needs {needed / 1e9:.2f} GB with room for checkpoints")
 
     def written_bytes(self, name: Name | None = None) -> int:
         """Return the size of the files of one snapshot or of all, with those that are being written."""

@@ -26,7 +26,13 @@ ABSENT_S = 600.0  # the same if it has shown no quota
 LATE_S = 60.0  # without a question after one that has timed out
 PROBE_BYTES = 4 << 20
 _OF_TORCH_SAVE = "inline_container.cc"  # in its errors, which do not say why a write has failed
-_ROW = re.compile(r"\s(\d+)\*?\s+(\d+)\s+(\d+)\s")  # the used KiB, the soft limit and the hard one
+# The file system, and then the same four columns for KiB and for files. `quota` leaves an unused grace empty.
+_ROW = re.compile(
+    r"^ *\S*/\S*\s+(?P<used>\d+)\*? +(?P<soft>\d+) +(?P<hard>\d+) +(?:(?P<grace>\S*[^\d\s*]\S*) +)?"
+    r"\d+\*? +\d+ +\d+(?: +\S+)? *$",
+    re.MULTILINE,
+)
+_GRACE_LEFT = re.compile(r"\d")  # as in 6d23h, 6days or 13:20, and unlike -, none or expired
 
 
 class Quota(NamedTuple):
@@ -101,11 +107,14 @@ def _command_for(folder: Path) -> tuple[str, ...]:
 def _ask(command: tuple[str, ...]) -> Quota | None:
     """The exit code does not count, because it also reports an exceeded quota."""
     reply = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=REPLY_S, check=False)
-    row = _ROW.search(reply.stdout.decode(errors="replace"))
-    return None if row is None else _within(*(1024 * int(number) for number in row.groups()))
+    row = _ROW.search(reply.stdout.decode(errors="replace").expandtabs())
+    if row is None:  # also with numbers in brackets, which lack the servers that have not replied
+        return None
+    soft_kib = 0 if _GRACE_LEFT.match(row["grace"] or "") else int(row["soft"])
+    return _within(1024 * int(row["used"]), 1024 * soft_kib, 1024 * int(row["hard"]))
 
 
 def _within(used_bytes: int, soft_bytes: int, hard_bytes: int) -> Quota | None:
-    """A soft limit counts too, because it becomes hard within days. 0 stands for no limit."""
+    """A soft limit counts, so that our files begin no grace period. 0 stands for no limit, or for one in its grace."""
     limits = [limit for limit in (soft_bytes, hard_bytes) if limit]
     return Quota(min(limits), used_bytes) if limits else None

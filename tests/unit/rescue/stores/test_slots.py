@@ -143,19 +143,14 @@ def small_disk(monkeypatch, size):
     monkeypatch.setattr(Files, "free_bytes", lambda it: size - it.written_bytes())
 
 
-def test_a_launcher_that_leaves_keeps_the_room_of_the_checkpoints(rank, launcher, monkeypatch, caplog):
-    small_disk(monkeypatch, 600_000)  # for two and a half snapshots
+def test_try_the_last_write_a_launcher_that_leaves_heeds_no_estimate(rank, launcher, monkeypatch):
+    small_disk(monkeypatch, 0)
     rank.step(2)
     assert rank.keeper.keep_now(2, lambda: {"ranks": {0: {}}})
-    assert not rank.keeper.can_be_filed()
+    assert (rank.keeper.can_be_filed(), rank.files.labels()) == (True, [])
     asyncio.run(launcher.promise())
-    with sitting_out():
-        monkeypatch.setattr(finding, "QUIET_S", 0)
-        assert rank.found() is None
-    assert "the node that has left cannot write its shards" in caplog.text
     asyncio.run(launcher.leave())
-    assert rank.files.written_bytes() == 0
-    assert "with room for checkpoints" in launcher.warnings[0]
+    assert ([shard.name.step for shard in rank.files.labels()], launcher.warnings) == ([2], [])
 
 
 def test_the_shards_of_other_nodes_do_not_take_the_room_of_their_own_snapshot(rank, monkeypatch):

@@ -319,7 +319,7 @@ class Slots:
         for training, shards in held.items():
             files = Files(training, is_local=self._is_local, workers=len(self._slots))
             if is_rescue:
-                files = files.for_rescue(*shards[-1])
+                files = files.for_rescue()
             delivery = Delivery(
                 promise,
                 files,

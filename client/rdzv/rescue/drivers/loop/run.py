@@ -322,6 +322,8 @@ class LoopRun(run.Run):
         self.stops.announce()
         self.own_stop.clear_flags(self._setup.signalled)
         self._check_restored(self._stored)
+        if self.store is not None:
+            self.store.release_resumed()
         self.check.begin_step(self._stored + 1)
         with self.disabling_on_error():
             self._carried.look(self.state.large.trained, counts=False)

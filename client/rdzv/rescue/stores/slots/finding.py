@@ -40,7 +40,6 @@ from rdzv.storage.places.slots import Memory, Slot
 from rendezvousd.common.vitals import CHECKPOINT
 
 STALL_S = 15.0  # without progress of a launcher that has promised a shard
-QUIET_S = 2.0  # after this, a lack of room is taken for the reason
 AWAIT_S = 300.0  # in all
 POLL_S = 0.05
 
@@ -285,7 +284,7 @@ class Search:
             raise Unreachable(self._away_doubt.line)
         if self._task.must_write:
             slot, label = self._slot_of(shard.name)
-            filing.write(posting.door(), self._files.for_rescue(self._slots[slot], label), self._slots[slot], label)
+            filing.write(posting.door(), self._files.for_rescue(), self._slots[slot], label)
         if self._chooser.sources is not None:
             self._await(self._chooser.sources.awaited)
 
@@ -298,19 +297,10 @@ class Search:
             if (now := self._files.written_bytes()) != written:  # a launcher writes its older shards first
                 written = now
                 grown_at = time.monotonic()
-            elif time.monotonic() > grown_at + QUIET_S:
-                self._require_room(missing[0])
             if time.monotonic() > min(grown_at + STALL_S, began_at + AWAIT_S):
                 raise Refused(f"the node that has left with the shard of rank {missing[0].ranks[0]} has not written it")
             meanwhile.beat()
             time.sleep(POLL_S)
-
-    def _require_room(self, shard: Label) -> None:
-        """Raises Refused."""
-        try:
-            self._files.require_room(shard)
-        except Refused as why:
-            raise Refused(f"the node that has left cannot write its shards to {self._files.path}: {why}") from None
 
     def _load(self, shard: Label) -> Resumed:
         slot = None

@@ -243,15 +243,12 @@ class SlotKeeper:
         return self._vote().has_saved
 
     def can_be_filed(self) -> bool:
-        """Return whether the folder has room for the newest snapshot, which launchers write if they leave."""
+        """Return whether the folder answers, to which launchers write the newest snapshot if they leave."""
         whole = self.voter.plan.whole
         why = ""
         try:
             if whole is not None and whole.boundary and exchange.rank() == 0:
                 within(PROBE_S, partial(record.restore, Folder(Path(self._files.training))))
-                shard = self.voter.shelf.labels[whole.slot]
-                files = self._files.for_rescue(self.voter.shelf.slots[whole.slot], shard)
-                within(PROBE_S, partial(files.require_room, shard))
         except (OSError, Refused) as error:
             why = reason(error)
         why = self._ranks.first(why)

@@ -291,7 +291,6 @@ class Voter:
             run_id=self._job.run_id,
             command=self._job.command,
             saved_at=time.time(),
-            replaces_survivor=self.has_other_store,
         )
         return Tail(image.packed_small(small), manifest, self._attachments.descriptions | self._attachments.data)
 

@@ -9,6 +9,7 @@ import zipfile
 from collections import namedtuple
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -136,6 +137,7 @@ def _poison(worker, _):
 
 def _fill_disk(_, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: namedtuple("Usage", "free")(10))
+    monkeypatch.setattr(torch, "save", Mock(side_effect=RuntimeError("[enforce fail at inline_container.cc:672]")))
 
 
 def _fill_disk_later(_, monkeypatch):
@@ -168,6 +170,13 @@ def test_a_failed_rescue_says_why_and_leaves_the_earlier_checkpoint(worker, monk
     assert (word, why in text) == ("failed", True)
     assert worker.path.read_bytes() == b"earlier"
     assert not list(worker.path.parents[1].rglob("*.tmp"))
+
+
+def test_no_estimate_of_the_room_refuses_a_rescue(worker, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: namedtuple("Usage", "free")(0))
+    worker.train(2)
+    worker.ask("write")
+    assert torch.load(worker.path)["step"] == 2
 
 
 def test_a_rescue_is_skipped_if_repeating_is_quicker(worker, monkeypatch):
