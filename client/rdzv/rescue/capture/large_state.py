@@ -17,6 +17,7 @@ from torch import Tensor
 from rdzv.compat import torch_private
 from rdzv.observer import GraphPart, Watch
 from rdzv.rescue.adapter import Masters
+from rdzv.rescue.stores.gpu import may_pin
 from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
 from rdzv.state import shards, tensors
 from rdzv.state.changes import ElementProbe, Probe, checksums
@@ -128,6 +129,7 @@ class LargeState:
             if shards.is_distributed(tensor):
                 copy = torch.empty_like(tensor, requires_grad=False)
             else:
-                copy = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=tensor.is_cuda)
+                is_pinned = tensor.is_cuda and may_pin()
+                copy = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=is_pinned)
         self._staged[name] = copy.copy_(tensor, non_blocking=True)
         return copy

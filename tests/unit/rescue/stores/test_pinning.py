@@ -1,5 +1,6 @@
 """Slots are allocated and pinned in pieces, beside the steps (Pin beside the steps)."""
 
+import math
 import mmap
 import os
 import threading
@@ -8,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from rdzv.rescue.stores import gpu
 from rdzv.rescue.stores.slots import chunks, mapped
 from rdzv.state import meanwhile
 from rdzv.state.exchange import Exchange
@@ -19,20 +21,26 @@ PIECE = 16 * mmap.PAGESIZE
 @pytest.fixture
 def driver(rank, monkeypatch):
     """Let the rank's slots be pinned as for a GPU."""
-    driver = SimpleNamespace(pinned={}, threads=set())
+    driver = SimpleNamespace(pinned={}, threads=set(), limit=math.inf)
 
     def register(address, size, _):
         driver.threads.add(threading.current_thread().name)
+        if len(driver.pinned) >= driver.limit:
+            return 2
         driver.pinned[address] = size
         return 0
 
     runtime = SimpleNamespace(cudaHostRegister=register, cudaHostUnregister=driver.pinned.pop)
     monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
     monkeypatch.setattr(mapped, "enter_gpu", id)
+    monkeypatch.setattr(mapped, "_refusal", threading.Event())
     monkeypatch.setattr(mapped, "PIECE_BYTES", PIECE)
     driver.slots = rank.keeper.voter.shelf.copier.slots
     driver.slots._gpu = 0
     yield driver
+    rank.keeper.wait()
+    driver.slots._gpu = None
+    driver.slots.wait()
     driver.slots.unmap()
 
 
@@ -47,6 +55,23 @@ def test_pin_beside_the_steps_the_first_copy_is_unpinned_and_only_used_slots_fol
 
     driver.slots.release(rank.keeper.voter.shelf.slots[1:2])
     assert sum(driver.pinned.values()) == sizes[0]
+
+
+def test_after_a_refused_pin_all_pins_are_given_back(rank, driver, caplog):
+    driver.limit = 5  # more than one slot
+    for _ in range(4):
+        rank.step()
+        driver.slots.wait()
+    assert (driver.pinned, driver.threads, rank.found()) == ({}, {"rdzv-pin"}, 4)
+    assert caplog.text.count("refuses to pin") == 1
+
+
+def test_nothing_is_pinned_under_wsl2(rank, driver, monkeypatch):
+    monkeypatch.setattr(gpu, "WSL_DEVICE", os.devnull)
+    monkeypatch.setattr(mapped, "may_pin", gpu.may_pin.__wrapped__)
+    rank.step(3)
+    driver.slots.wait()
+    assert (driver.threads, rank.found()) == (set(), 3)
 
 
 def test_a_rank_votes_while_its_slot_is_allocated(rank, monkeypatch):

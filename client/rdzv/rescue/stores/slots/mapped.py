@@ -6,19 +6,21 @@ import mmap
 import threading
 import time
 from collections.abc import Sequence
-from functools import cache
 
 import torch
 
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.rescue import launcher_link
-from rdzv.rescue.stores.gpu import allow_captures
+from rdzv.rescue.stores.gpu import allow_captures, may_pin
 from rdzv.storage.places.slots import Slot
 
 PIECE_BYTES = 16 << 20  # a driver pins this much in 2 to 16 ms
 SPARE_BYTES = 1 << 20  # behind the tensors, for the rest of most shards
 BUSY_POLL_S = 0.005
+REFUSED = "rdzv: the GPU's driver refuses to pin the memory for snapshots, so each copy is slower"
 _POPULATE_WRITE = 23  # for madvise, since Linux 5.14
+
+_refusal = threading.Event()  # of a pin in this process
 
 
 class MappedSlot:
@@ -46,7 +48,8 @@ class MappedSlot:
 
     @property
     def needs_work(self) -> bool:
-        is_ready = self.is_allocated if self._gpu is None else self.pinned_bytes == self.size
+        is_pinned = self._gpu is not None and may_pin() and not _refusal.is_set()
+        is_ready = self.pinned_bytes == self.size if is_pinned else self.is_allocated
         return not (is_ready or self._is_given_up)
 
     def allocate_piece(self) -> None:
@@ -69,9 +72,13 @@ class MappedSlot:
         return 0.0
 
     def close(self) -> None:
+        with self.lock:
+            self._is_given_up = True
+        self.unpin()
+
+    def unpin(self) -> None:
         """CUDA keeps an error in its thread, whose next kernel would raise it. So another thread unpins."""
         with self.lock, suppress(RuntimeError):  # Python starts no thread while it exits
-            self._is_given_up = True
             if self.pinned_bytes:
                 thread = threading.Thread(target=self._unpin, name="rdzv-unpin", daemon=True)
                 thread.start()
@@ -83,8 +90,8 @@ class MappedSlot:
         size = min(PIECE_BYTES, self.size - self.pinned_bytes)
         began_at = time.monotonic()
         if int(torch.cuda.cudart().cudaHostRegister(self.memory.data_ptr() + self.pinned_bytes, size, 0)):
-            self._is_given_up = True
-            _name_refused_pin()
+            _refusal.set()
+            launcher_link.log.warning(REFUSED)  # on each worker, because only its host may refuse
             return 0.0
         took_s = time.monotonic() - began_at
         self.pinned_bytes += size
@@ -97,6 +104,7 @@ class MappedSlot:
         for offset in range(0, self.pinned_bytes, PIECE_BYTES):
             torch.cuda.cudart().cudaHostUnregister(self.memory.data_ptr() + offset)
         self.pinned_bytes = 0
+        self.pinning_s = 0.0
 
 
 class MappedSlots:
@@ -163,7 +171,10 @@ class MappedSlots:
         return [mapped for mapped in list(self.by_fd.values()) if mapped.needs_work]
 
     def _prepare_all(self) -> None:
-        """Each pin gets a rest of its own length, because it stalls the other calls of the driver."""
+        """Each pin gets a rest of its own length, because it stalls the other calls of the driver.
+
+        After a refused pin all slots are unpinned, because the script's loaders need pinned memory too.
+        """
         while (unready := self._unready()) and not self.have_given_way and threading.main_thread().is_alive():
             idle = [mapped for mapped in unready if not mapped.lock.locked()]
             rest_s = BUSY_POLL_S
@@ -171,15 +182,11 @@ class MappedSlots:
                 mapped = min(idle, key=lambda mapped: mapped.is_allocated)
                 with mapped.lock:
                     rest_s = mapped.prepare_piece() if mapped.needs_work else 0.0
+            for mapped in list(self.by_fd.values()) if _refusal.is_set() else ():
+                mapped.unpin()
             time.sleep(rest_s)
 
 
 def enter_gpu(index: int) -> None:
     torch.cuda.set_device(index)  # of this thread
     allow_captures()
-
-
-@cache
-def _name_refused_pin() -> None:
-    """Each worker prints this once, because only its host may refuse."""
-    launcher_link.log.warning("rdzv: the GPU's driver refuses to pin the memory for snapshots, so each copy is slower")
