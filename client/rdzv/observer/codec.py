@@ -92,6 +92,7 @@ class Encoder:
         self.owners: Owners | None = None  # None: it looks for no aliases
         self.logs: Logs | None = None  # the caller keeps them from step to step
         self.records: dict[str, Callable[[object], Any]] = {}  # by name: see `Columns.rows_with`
+        self.dropped: dict[str, str] = {}  # the attributes of new tensors that no result has, each with one such key
         self._meshes: dict[object, dict[object, str]] = {}  # a named DTensor of each form
         self.result = Encoded()
 
@@ -105,6 +106,7 @@ class Encoder:
         (encoder := Encoder(self._named, self._names, self._is_large)).records = self.records
         encoder.refused = self.refused
         encoder.owners = self.owners
+        encoder.dropped = self.dropped
         return encoder
 
     def take(self) -> Encoded:
@@ -472,10 +474,23 @@ class Encoder:
         if is_large:
             self.result.large[key] = plain.detach() if plain.grad_fn is not None else plain
         self.result.is_volatile |= not is_large
-        form = str(value.dtype), list(value.shape), tensors.dense_strides(plain), value.device.type
+        form = str(value.dtype), list(value.shape), tensors.dense_strides(plain), self._device_of(value, key)
         tensors.await_pinned(() if is_large else [plain])
         content = None if is_large else plain.detach().clone()
         return "tensor", *form, isinstance(value, Parameter), value.requires_grad and value.is_leaf, content
+
+    def _device_of(self, value: Tensor, key: str) -> str:
+        """Return the kind of device on which a restore makes a new tensor, and note the attributes that it will lack.
+
+        torch takes a paged moment of bitsandbytes for one of the CPU. That library loads it as a plain one of the GPU.
+        """
+        attributes = vars(value)
+        if attributes.get("is_paged") is True and "page_deviceid" in attributes:
+            return "cuda"
+        for name in attributes:
+            if policy.is_state_of_weight(name) and not name.startswith(policy.NAMED_LAST):
+                self.dropped.setdefault(name, key)
+        return str(value.device.type)
 
     def _like(self, value: Any) -> tuple[str, Any]:
         """Return a named DTensor with the same mesh, and the form of this one if it has another."""

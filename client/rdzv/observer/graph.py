@@ -117,6 +117,7 @@ class ObjectGraph:
         self._dropped: dict[str, str] = {}  # the names of those, and of states that cannot be read, with the reason
         self._unseen: set[str] = set()  # the names of objects with memory in an extension
         self.unreadable: dict[str, str] = {}  # the names of objects whose visit has raised, with the error
+        self._of_new_tensors: dict[str, str] = {}  # see `Encoder.dropped`
         self._unjoined: set[str] = set()  # the names of tensors that a restore would part from another one
         self._in_states: dict[GraphPart, dict[str, Tensor]] = {}  # all tensors of the objects with their own state
         self._early_moments: dict[str, Tensor] = {}  # made for their aliases, until the optimizers get them
@@ -251,6 +252,7 @@ class ObjectGraph:
         encoder = Encoder(self.named, self.names, codec.always if part is GraphPart.MOMENTS else codec.is_large)
         encoder.records = self._sections[GraphPart.OBJECTS].records
         encoder.refused = self.refused
+        encoder.dropped = self._of_new_tensors
         encoder.owners = self.tensors.owners
         return encoder
 

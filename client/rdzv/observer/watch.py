@@ -72,6 +72,8 @@ class Watch(ObjectGraph):
         found = dict.fromkeys(sorted(self._unseen), LeftOut(UNSEEN, has_changed=False))
         found |= {name: LeftOut(OF_SETUP, has_changed=False) for it in parts for name in self.section(it).guesses}
         found |= {name: LeftOut(error, has_changed=False) for name, error in self.unreadable.items()}
+        for attribute, key in self._of_new_tensors.items():
+            found[f"{key}.{attribute}"] = LeftOut("an attribute of a new tensor", has_changed=False)
         found |= dict.fromkeys(sorted(self._unjoined), LeftOut(codec.SHARES_MEMORY))
         found |= {name: LeftOut(what) for name, (what, _) in self.uncarried(parts).items()}
         return found | {name: LeftOut(what) for name, what in self._dropped.items()}
