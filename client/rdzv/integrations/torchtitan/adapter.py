@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
 import torch.distributed.checkpoint as dcp
 
 from rdzv import reporting
+from rdzv.compat.swallowed import suppress
+from rdzv.integrations.torchtitan.private import OFFLOAD
 from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.drivers.trainer import follow
@@ -24,6 +27,14 @@ def version() -> str:
     return str(getattr(sys.modules["torchtitan"], "__version__", "0"))
 
 
+def setting_of(config: Any, names: Iterable[str]) -> Any:
+    """Return the value of a setting by the first of its names that this version has. None: it has none of them."""
+    for name in names:
+        with suppress(AttributeError):
+            return attrgetter(name)(config)
+    return None
+
+
 def obstacle_of(optimizers: Any) -> str:
     """Return why a training with this container of optimizers cannot be followed, or an empty text."""
     if (kind := type(optimizers).__name__) != "OptimizersContainer":  # it updates at other moments
@@ -33,11 +44,13 @@ def obstacle_of(optimizers: Any) -> str:
 
 def name_untested(trainer: Any, sizes: Any, config: Any) -> None:
     """Print a line for each feature that no test has. `sizes` has the degrees of parallelism."""
+    offload = setting_of(config, OFFLOAD)
     untested = {
         type(trainer).__name__: type(trainer).__name__ != "Trainer",
         "HSDP": sizes.dp_replicate_enabled and sizes.dp_shard_enabled,
         "context parallelism": sizes.cp_enabled,
-        "offload": config.training.enable_cpu_offload,
+        "offload": offload,
+        f"configuration without {OFFLOAD[-1]}": offload is None,
         "SDC replay": getattr(config, "sdc_replayer", None) is not None,
     }
     for name in filter(untested.get, untested):

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from rdzv.compat import frames
 from rdzv.integrations.torchtitan import adapter
-from rdzv.integrations.torchtitan.private import ENGINE_NAMES
+from rdzv.integrations.torchtitan.private import ENGINE_NAMES, UPDATE_GRAPH
 from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.identity import fingerprints
 
 ADVICE = "a checkpointer in its configuration would use it"
-_SHAPING = ("optim", "training", "parallelism", "debug", "dataloader")  # sections of its configuration
+_SHAPING = ("optim", "training", "parallelism", "debug", "dataloader", "precision")  # sections of its configuration
 
 
 def load_checkpoint(stock: Callable[[Any], bool], engine: Any) -> bool:
@@ -36,11 +36,19 @@ def _obstacle(trainer: Any) -> str:
         roots["manager"] = engine.checkpointer
     if why := ENGINE_NAMES.obstacle("torchtitan", adapter.version(), roots):
         return why
-    if engine.config.optim.enable_cuda_graph:  # its replays call no hook
-        return "torchtitan with optim.enable_cuda_graph is not covered"
-    if getattr(engine.optim.ema, "offload_to_cpu", False):  # another stream still writes it during the next step
-        return "torchtitan with optim.ema.offload_to_cpu is not covered"
-    return adapter.obstacle_of(engine.optim.optimizers)
+    # The replays of a graph call no hook, and another stream still writes an offloaded average during the next step.
+    why = _mode_obstacle(engine.config, UPDATE_GRAPH)
+    if engine.optim.ema is not None:
+        why = why or _mode_obstacle(engine, ["optim.ema.offload_to_cpu"])
+    return why or adapter.obstacle_of(engine.optim.optimizers)
+
+
+def _mode_obstacle(root: Any, names: Sequence[str]) -> str:
+    """Return an empty text only if the setting with one of these names is known to be off."""
+    for name in names:
+        if (is_on := adapter.setting_of(root, [name])) is not None:
+            return f"torchtitan with {name} is not covered" if is_on else ""
+    return f"torchtitan {adapter.version()} has no {names[-1]}"
 
 
 class EngineAdapter(adapter.TitanAdapter):
@@ -86,6 +94,8 @@ class EngineAdapter(adapter.TitanAdapter):
         settings = fingerprints.settings_of({name: sections.get(name) for name in _SHAPING})
         for at, optimizer in enumerate(config.optim.optimizer.optimizers):
             settings |= fingerprints.settings_of(optimizer.to_dict(), f"optimizer{at or ''}.")
+        if not hasattr(config.training, "max_context_length"):  # since 0.5
+            settings["model.max_context_length"] = str(adapter.setting_of(config, ["model.max_context_length"]))
         settings["the model"] = type(config.model).__qualname__
         settings["the data set"] = " ".join(_sources_in(sections["dataloader"]))
         output = os.path.join(config.dump_folder, getattr(config.checkpointer, "folder", "checkpoint"))

@@ -8,6 +8,10 @@ from __future__ import annotations
 
 from rdzv.integrations.private_names import PrivateNames
 
+# Settings of its configuration, each with its name before 0.5 and since then.
+OFFLOAD = ("training.enable_cpu_offload", "parallelism.fsdp_enable_cpu_offloading")
+UPDATE_GRAPH = ("optim.enable_cuda_graph", "optim.enable_accelerator_graph")
+
 NAMES = PrivateNames(
     tested=("0.2", "0.3"),
     replaced=(
@@ -25,7 +29,6 @@ NAMES = PrivateNames(
         "exporter._flattened_model_states_sd",
         "manager._should_save",
         "config.checkpoint.folder",
-        "config.training.enable_cpu_offload",
         "config.training.steps",
         "trainer.model_parts",
         "trainer.ntokens_seen",
@@ -34,7 +37,7 @@ NAMES = PrivateNames(
 )
 
 ENGINE_NAMES = PrivateNames(
-    tested=("0.4", "0.4"),
+    tested=("0.4", "0.5"),
     replaced=(
         "engine.load_checkpoint",  # in its class
         "engine.close",
@@ -50,9 +53,7 @@ ENGINE_NAMES = PrivateNames(
         "exporter._flattened_model_states_sd",
         "manager._should_save",
         "engine.config.checkpointer",
-        "engine.config.optim.enable_cuda_graph",
         "engine.config.optim.optimizer.optimizers",
-        "engine.config.training.enable_cpu_offload",
         "engine.config.training.steps",
         "engine.model_parts",
         "engine.ntokens_seen",
