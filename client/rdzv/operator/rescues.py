@@ -8,30 +8,36 @@ import shlex
 import signal
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer
 from rdzv.operator.questions import confirm
-from rdzv.saved import listing
+from rdzv.saved import listing, own_checkpoints
 from rdzv.saved.assembly import NeedsScript
 from rdzv.saved.export import export as write_export
 from rdzv.saved.listing import Missing, Rescue
 from rdzv.state.errors import Refused
 from rdzv.storage.core.retention import DEAD_S
+from rendezvousd.common.manual import page_path
 from rendezvousd.common.text import age_text, listed, one_line, size_text
 
-COLUMNS = ("STEP", "AGE", "SIZE", "WHOLE", "JOB", "STATE", "TO CONTINUE", "COMMAND")
+COLUMNS = ("STEP", "AGE", "SIZE", "WHOLE", "RUN ID", "STATE", "TO CONTINUE", "COMMAND")
 IN_USE = f"its job still trains. A job that was killed counts as stopped after {age_text(DEAD_S)}"
 
 
 def show(options: Namespace, printer: Printer) -> None:
+    def warn(why: str) -> None:
+        line = f"the search was cut, so rescues may be missing: {why}. Name the job's output folder or its --rescue-dir"
+        sys.stderr.write(f"rdzvctl: {one_line(line)}\n")
+
     with _failing("list", options.place):
-        found = [training.describe() for training in listing.trainings_in(options.place)]
+        found = [training.describe() for training in listing.trainings_in(options.place, warn)]
     found = [rescue for rescue in found if rescue.size_bytes or rescue.is_whole or rescue.is_training]
     found.sort(key=lambda rescue: math.inf if rescue.age_s is None else rescue.age_s)
     if printer.for_programs or printer.form == "name":
@@ -66,7 +72,12 @@ def export(options: Namespace, printer: Printer) -> None:
         raise Failure(ExitCode.USAGE, "OUT must be a path on this host")
     with _failing("export", options.path), _exiting_on_signals(), _progress_bar() as advance:
         training = listing.training_at(options.path)
-        done = write_export(training, Path(options.out), with_optimizer=options.optimizer, show=advance)
+        record = training.record()
+        advice = _advice(record, training.path)
+        try:
+            done = write_export(training, Path(options.out), with_optimizer=options.optimizer, show=advance)
+        except NeedsScript as why:
+            raise Refused(f"{why}. {advice}") from None
     printer.text(f"Step {done.step} is in {options.out}.", wraps=False)
     if done.lacking:
         kinds = dict.fromkeys(re.sub(r"(?<=\.)\d+(?=\.)", "*", key) for key in done.lacking)
@@ -76,6 +87,19 @@ def export(options: Namespace, printer: Printer) -> None:
         )
     if done.uneven:
         printer.text(f"The ranks differ in {listed(done.uneven)}, and the export has the values of the first one.")
+    if done.others:
+        printer.text(f"The snapshot also has {listed(done.others)}, which the export leaves out. {advice}", wraps=False)
+    if difference := own_checkpoints.difference(record, done.keys, has_own_save=done.has_own_save):
+        printer.text(f"{difference}. {advice}", wraps=False)
+
+
+def _advice(record: Mapping[str, Any], path: str) -> str:
+    """Return how the script itself can export a step. A rescue point has no identity."""
+    option = f"--rescue-from={shlex.quote(path)}"
+    is_loop = record.get("identity", {}).get("settings", {}).get("the trainer") == "a loop"
+    if is_loop or "saved_after" in record:
+        return f"Run the job with --rescue {option}, and let the script save as in {page_path('saved-steps.md')}"
+    return f"To get the trainer's own checkpoint, run the job with {option} --rescue-export=DIR"
 
 
 def _row(rescue: Rescue) -> list[str]:
@@ -99,8 +123,6 @@ def _failing(verb: str, place: str) -> Iterator[None]:
         yield
     except (Refused, OSError, MemoryError) as error:
         line = f"cannot {verb} {place}: {str(error) or 'this host lacks the memory'}"
-        if isinstance(error, NeedsScript):
-            line += "; run its command with --rescue-from and --rescue-export=DIR"
         raise Failure(ExitCode.NOT_FOUND if isinstance(error, Missing) else ExitCode.FAILED, one_line(line)) from None
 
 

@@ -57,6 +57,7 @@ class Objects:
     kept_frozen: Sequence[Tensor] = ()  # weights below adapters that a regular checkpoint has too
     masters: Masters | None = None
     needs_copies: bool = False  # the weights change before `begin_update`, so no survivor could write them
+    has_own_save: bool = False  # see `Names`
     is_portable: bool = True  # False: its position holds only for this number of ranks
 
 

@@ -75,7 +75,7 @@ def present() -> Job:
         owner=given.get("owner", given),  # a launcher before release 0.9 has two of its fields
         continues=given.get("continues", False),
         trainings=in_use(map(Path, given.get("trainings", ()))),
-        run_id=given.get("run_id", ""),
+        run_id=given.get("run_id") or os.environ.get("TORCHELASTIC_RUN_ID", ""),
         command=given.get("command_line", ""),
         adopted=tuple(given.get("adopted", ())),
         interval_s=given.get("interval_s", 0.0),

@@ -6,6 +6,7 @@ assembly.py     decides whether the parts of all ranks are one tensor, and puts 
 safetensors.py  writes that format as the parts arrive
 with_torch.py   reads the small state and a survivor's file, and writes the file of `--optimizer`
 export.py       chooses the tensors of each model, and publishes the result
+own_checkpoints.py  compares its keys with those of the trainer's checkpoints
 
 Only with_torch.py imports torch or reads a pickle.
 """

@@ -9,17 +9,19 @@ from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from importlib.util import find_spec
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from rdzv.publishing import flush
-from rdzv.rescue.tensor_keys import WEIGHT
+from rdzv.rescue.tensor_keys import OTHER, WEIGHT
 from rdzv.saved import safetensors
 from rdzv.saved.assembly import Assembly, NeedsScript
 from rdzv.saved.listing import InBucket, OnDisk
 from rdzv.saved.shards import SavedShard, Source
 from rdzv.state.errors import Refused
 from rdzv.storage.core.manifest import Part
+from rendezvousd.common.whole_files import write_whole
 
 if TYPE_CHECKING:
     from rdzv.saved.with_torch import SmallState
@@ -29,6 +31,9 @@ class Exported(NamedTuple):
     step: int
     lacking: list[str]  # keys of `state_dict()` that the step does not have
     uneven: list[str]  # see `Assembly`
+    others: list[str]  # the owners of saved weights outside of the models, such as an average
+    keys: set[str]  # of all models, with the lacking ones
+    has_own_save: bool  # see `Names`
 
 
 def export(
@@ -61,7 +66,7 @@ def _publish(step: _Step, target: Path, *, with_optimizer: bool) -> Exported:
         _require_free(target)
         written.rename(target)
     flush(target.parent)
-    return Exported(step.number, step.lacking, sorted(step.assembly.uneven))
+    return step.result()
 
 
 class _Step:
@@ -80,6 +85,29 @@ class _Step:
         self.lacking: list[str] = []
         self._models = self._find_models()
 
+    def result(self) -> Exported:
+        return Exported(
+            step=self.number,
+            lacking=self.lacking,
+            uneven=sorted(self.assembly.uneven),
+            others=self._others(),
+            keys={key for entries in self._models.values() for key in entries}.union(self.lacking),
+            has_own_save=self._names[0].has_own_save,
+        )
+
+    def _others(self) -> list[str]:
+        """An average may be a module, a list or a dictionary. Its tensors have the shapes of the model's."""
+        exported = {part.name: tuple(part.whole) for entries in self._models.values() for part in entries.values()}
+        shapes = set(exported.values())
+        of_models = tuple(f"{model}." for names in self._names for model in names.models)
+        by_root: dict[str, list[list[str]]] = {}
+        for name, (part, *_) in self.assembly.parts.items():
+            is_weight = part.key == WEIGHT or (part.key == OTHER and tuple(part.whole) in shapes)
+            if is_weight and name not in exported and not name.startswith(of_models):
+                path = re.sub(r"[@^*]|<\w+>|\[.*", "", name).strip(".").split(".")
+                by_root.setdefault(".".join(path[: 1 + (path[0] == "state")]), []).append(path)
+        return [f"`{'.'.join(_common_start(paths))}`" for paths in by_root.values()]
+
     def write_weights(self, folder: Path, *, is_one_file: bool) -> Path:
         """Return what to publish."""
         names = {part.name for entries in self._models.values() for part in entries.values()}
@@ -88,14 +116,20 @@ class _Step:
         with ExitStack() as stack:
             writer = safetensors.Writer(folder, self.number, stack)
             for name, entries in self._models.items():
-                writer.add_model(re.sub(r"[^\w.\[\]-]", "_", name) if len(self._models) > 1 else "model", entries)
+                writer.add_model(self._file_name(name), entries)
             files = list(folder.iterdir())
             if is_one_file and len(files) > 1:
                 raise Refused(f"it needs {len(files)} files, so name a folder")
             self.assembly.copy(names, writer.put, advance)
             writer.flush()
+        for name, config in self._names[0].configs.items():
+            prefix = f"{self._file_name(name.removeprefix('state.'))}." if len(self._models) > 1 else ""
+            write_whole(folder / f"{prefix}config.json", config.encode(), is_durable=True)
         flush(folder)
         return files[0] if is_one_file else folder
+
+    def _file_name(self, model: str) -> str:
+        return re.sub(r"[^\w.\[\]-]", "_", model) if len(self._models) > 1 else "model"
 
     def write_checkpoint(self, path: Path) -> None:
         small = self._small_state(0)
@@ -155,6 +189,11 @@ class _Step:
             self.assembly.require_whole(name)
         total = self.assembly.bytes_to_read(names)
         return lambda count: self._show(count, total)
+
+
+def _common_start(paths: list[list[str]]) -> list[str]:
+    columns = takewhile(lambda parts: len(set(parts)) == 1, zip(*paths, strict=False))
+    return [parts[0] for parts in columns]
 
 
 def _require_free(target: Path) -> None:

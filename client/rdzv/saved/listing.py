@@ -5,14 +5,16 @@ from __future__ import annotations
 import os
 import time
 import zipfile
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from rdzv.rescue.job import ASIDE
+from rdzv.saved.assembly import NeedsScript
 from rdzv.saved.shards import BucketShard, FileShard, SavedShard
 from rdzv.state.errors import Refused
 from rdzv.storage.core import choice, retention
@@ -24,6 +26,7 @@ from rdzv.storage.places.bucket import Bucket
 from rdzv.storage.places.disk import Disk
 from rdzv.storage.places.files import Files
 from rdzv.storage.places.folder import Folder
+from rendezvousd.common.text import listed
 
 
 class Missing(Refused):
@@ -44,21 +47,27 @@ class Rescue(Struct, frozen=True, kw_only=True):
 
 
 class OnDisk:
-    def __init__(self, folder: Folder) -> None:
+    def __init__(self, folder: Folder, names: list[str] | None = None) -> None:
+        """`names`: those of its files. Without them, each description reads the whole folder."""
         self._folder = folder
+        self._names = names
         self.path = str(folder.stem)
 
     def describe(self) -> Rescue:
         record = self._folder.read()
         found = Rescue(
             path=self.path,
-            size_bytes=self._folder.state_bytes(),
+            size_bytes=self._folder.state_bytes(self._names),
             is_training=self._is_training(),
             run_id=record.get("run_id", ""),
             command=record.get("command_line", ""),
         )
         steps = [*self._in_snapshot(found), *self._in_file(found)]
         return max(steps, key=lambda rescue: (rescue.is_whole, rescue.step or 0), default=found)
+
+    def record(self) -> dict[str, Any]:
+        """Return its `Index`. Empty: it is not known."""
+        return self._folder.read() or _record_in(self)
 
     def file(self) -> Path | None:
         """Return the survivor's file, unless a whole snapshot is as far."""
@@ -99,7 +108,7 @@ class OnDisk:
 
     def _in_snapshot(self, found: Rescue) -> Iterator[Rescue]:
         files = Files(self.path)
-        entries = [self._without_short(entry) for entry in Disk().entries(self.path)]
+        entries = [self._without_short(entry) for entry in Disk().entries(self.path, names=self._names)]
         if (entry := _best(entries)) is None:
             return
         found = replace(found, step=entry.name.step, is_whole=_is_whole(entry))
@@ -146,6 +155,9 @@ class InBucket:
         except (FileNotFoundError, Refused):
             return replace(found, is_whole=False)
 
+    def record(self) -> dict[str, Any]:
+        return _record_in(self)
+
     def file(self) -> None:
         return None
 
@@ -167,18 +179,24 @@ class InBucket:
         return retention.life_of(has_left=False, idle_s=time.time() - self._index.alive_at(self._key)) is Life.ALIVE
 
 
-def trainings_in(place: str) -> list[OnDisk | InBucket]:
-    """Return the trainings of a bucket, or those that `nearby.trainings_near` finds. Raises Missing."""
+def trainings_in(place: str, on_cut: Callable[[str], object] = id) -> list[OnDisk | InBucket]:
+    """Return the trainings of a bucket, or those that `nearby.Search` finds. Raises Missing.
+
+    `on_cut` gets the reason if the search has left folders out.
+    """
     place = place.rstrip("/") or "/"
     if "://" in place:
         return [*_in_bucket(place)]
     if nearby.is_training(Folder(Path(os.path.realpath(place)))):
         return [training_at(place)]
-    folders = nearby.trainings_near(Path(place))
-    if not folders and not os.path.isdir(place):
+    search = nearby.Search(Path(place))
+    if not search.trainings and not os.path.isdir(place):
         raise Missing("there is no such folder")
-    folders += list(filter(nearby.is_training, map(disk.aside_of, folders)))
-    return [*map(OnDisk, folders), *_in_bucket(os.path.abspath(place))]
+    if search.cuts:
+        on_cut(listed(search.cuts, separator="; "))
+    found = [OnDisk(folder, search.names_of(folder)) for folder in search.trainings]
+    aside = filter(nearby.is_training, map(disk.aside_of, search.trainings))
+    return [*found, *map(OnDisk, aside), *_in_bucket(os.path.abspath(place))]
 
 
 def training_at(path: str) -> OnDisk | InBucket:
@@ -204,6 +222,13 @@ def _in_bucket(place: str) -> list[InBucket]:
     return [InBucket(bucket, index, key) for key in sorted(keys)]
 
 
+def _record_in(training: OnDisk | InBucket) -> dict[str, Any]:
+    """Return the copy that a shard has."""
+    with suppress(Refused, OSError):
+        return training.shards()[0].body.index()
+    return {}
+
+
 def _is_whole(entry: Entry) -> bool:
     """For a job, a node's own disk is whole with the shards of that node."""
     return bool(entry.shards) and choice.is_complete(entry.shards)
@@ -225,7 +250,7 @@ def _for_export(entries: Collection[Entry]) -> Entry:
         if entry.damage and entry.is_in_use and entry.name >= best.name and not _is_whole(entry):
             raise Refused(entry.damage[0])
     if not _is_whole(best):
-        raise Refused(f"step {best.name.step} lacks shards here. If other hosts have them, use rdzvrun --rescue-export")
+        raise NeedsScript(f"step {best.name.step} lacks shards here, which other hosts may have")
     return best
 
 

@@ -133,6 +133,12 @@ def read_file(path: Path) -> tuple[Source, SmallState]:
     return Tensors(saved.tensors or {}, msgspec.json.decode(saved.tensor_names, type=Names)), SmallState(saved)
 
 
+def keys_in(path: Path) -> list[str]:
+    """Return the keys of the weights in a trainer's own file, without reading them. Raises what `torch.load` does."""
+    content = torch.load(path, map_location="meta", weights_only=True, mmap=True)
+    return list(content.get("state_dict", content))
+
+
 class Checkpoint:
     """The file of `--optimizer`. All its tensors are in memory."""
 

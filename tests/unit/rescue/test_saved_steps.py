@@ -1,5 +1,6 @@
 """`rdzvctl rescues` on the files of a real loop, and on the parts of many ranks."""
 
+import copy
 import errno
 import itertools
 import json
@@ -11,17 +12,17 @@ from pathlib import Path
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from torch.testing import assert_close
 
 from rdzv import ctl
-from rdzv.saved import safetensors
+from rdzv.saved import own_checkpoints, safetensors
 from rdzv.saved.assembly import Assembly, NeedsScript
 from rdzv.saved.with_torch import Tensors
 from rdzv.storage.core.manifest import MAGIC
 from rdzv.storage.core.owner import Owner
 from rdzv.storage.mover_calls import keyed
-from rdzv.storage.places import claims
+from rdzv.storage.places import claims, nearby
 from rdzv.storage.places.bucket import Bucket
 from rdzv.storage.places.shards import InSlot
 from tests.unit.rescue.later_job import end_job, files_of
@@ -146,6 +147,60 @@ def test_the_frozen_weights_below_an_adapter_are_named(job, rdzvctl):
     job.fail(Varied.by_epochs, script)
     assert "such as frozen ones: frozen." in rdzvctl("export", end_job(job).stem, "adapter.safetensors")
     assert script.model.load_state_dict(load_file("adapter.safetensors"), strict=False) == (["frozen"], [])
+
+
+class Averaged(Script):
+    def __init__(self, breaks_at):
+        super().__init__(breaks_at)
+        self.ema = copy.deepcopy(self.model)
+        self.teacher = copy.deepcopy(self.model)
+
+    def learn(self, batch):
+        super().learn(batch)
+        with torch.no_grad():
+            for average, weight in zip(self.ema.parameters(), self.model.parameters(), strict=True):
+                average.lerp_(weight, 0.1)
+
+
+def test_an_average_outside_of_the_state_is_named_with_the_advice_for_a_loop(job, rdzvctl):
+    job.fail(Averaged.by_epochs, Averaged(("backward", STEP)))
+    output = rdzvctl("export", end_job(job).stem, "weights")
+    assert "also has `self.ema`, which" in output
+    assert ("let the script save" in output, "--rescue-export" in output) == (True, False)
+
+
+@pytest.mark.parametrize("file", ["model.safetensors", "pytorch_model.bin", ""])
+def test_other_keys_of_a_trainers_checkpoint_are_named(tmp_path, file):
+    weights = {"weight": torch.ones(1)}
+    checkpoint = tmp_path if file else tmp_path / "last.ckpt"
+    save = save_file if file.endswith("safetensors") else torch.save
+    save(weights if file else {"state_dict": weights}, checkpoint / file)
+    record = {"checkpoints": [{"path": str(checkpoint)}, {"path": str(tmp_path / "gone")}]}
+    assert not own_checkpoints.difference(record, {"weight", "tied"}, has_own_save=True)
+    line = own_checkpoints.difference(record, {"encoder.weight"}, has_own_save=False)
+    assert line.endswith("such as `weight`, and has others such as `encoder.weight`")
+    assert own_checkpoints.difference({}, {"weight"}, has_own_save=True) == own_checkpoints.MAY_DIFFER
+
+
+@pytest.mark.parametrize(("limit", "why"), [("FOLDERS_MAX", "3 folders"), ("ENTRIES_MAX", "3 entries")])
+def test_a_search_that_is_cut_says_so(rdzvctl, tmp_path, monkeypatch, limit, why):
+    for number in range(4):
+        (tmp_path / str(number)).mkdir()
+    assert "was cut" not in rdzvctl("list", tmp_path)
+    monkeypatch.setattr(nearby, limit, 3)
+    assert f"was cut, so rescues may be missing: {tmp_path} has more than {why}" in rdzvctl("list", tmp_path)
+
+
+def test_the_list_reads_a_folder_once_and_counts_unfinished_files(saved, rdzvctl, monkeypatch):
+    before = saved.state_bytes()
+    saved.file(".0123abcd.tmp").write_bytes(b"half")
+    monkeypatch.setattr("rdzv.storage.places.folder.forget_cached", id)  # it only opens the folder
+    read = []
+    for name in ("scandir", "listdir"):
+        stock = getattr(os, name)
+        monkeypatch.setattr(os, name, lambda path, stock=stock: read.append(str(path)) or stock(path))
+    (row,) = json.loads(rdzvctl("list", "-o", "json"))
+    assert (read.count(str(saved.stem.parent)), row["size_bytes"]) == (1, before + 4)
 
 
 def test_the_files_of_another_program_are_not_removed(rdzvctl, tmp_path):

@@ -57,6 +57,12 @@ def _put_estimates(args: Any, estimates: Mapping[str, int]) -> None:
     vars(args).update({name: value for name, value in estimates.items() if name in vars(args)})
 
 
+def has_own_save(trainer: Any) -> bool:
+    """Return whether a subclass decides which weights a checkpoint has."""
+    stock = transformers.Trainer
+    return any(getattr(type(trainer), name, None) is not getattr(stock, name, None) for name in ("_save", "save_model"))
+
+
 def saved_embeddings(model: Any) -> list[Tensor]:
     """Return the frozen embeddings that peft puts into a checkpoint: those with an adapter, or with new rows."""
     layers: list[Any] = []

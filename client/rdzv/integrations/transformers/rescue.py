@@ -25,7 +25,7 @@ from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.global_batch import FREE
 from rdzv.integrations.transformers import RendezvousCallback, branching, callback_of, train_with_callback
 from rdzv.integrations.transformers.batch import fixed_in, recording_in
-from rdzv.integrations.transformers.description import describe, saved_embeddings
+from rdzv.integrations.transformers.description import describe, has_own_save, saved_embeddings
 from rdzv.integrations.transformers.fetches import Fetches, skip_first_batches
 from rdzv.integrations.transformers.old_logs import OldLogs, with_old_logs
 from rdzv.integrations.transformers.old_loop import OldLoop, is_old, running_loop
@@ -345,6 +345,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             others=[("trainer", trainer), *callbacks, *added],
             stateful=[it for it in (trainer.lr_scheduler, trainer.accelerator.scaler) if it is not None],
             kept_frozen=saved_embeddings(trainer.model) if hasattr(trainer.model, "peft_config") else (),
+            has_own_save=has_own_save(trainer),
         )
         return deepspeed.with_engine(found, trainer.model_wrapped) if trainer.is_deepspeed_enabled else found
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -22,10 +24,24 @@ def entries_of(module: Module, prefix: str = "") -> Iterator[tuple[str, Tensor]]
         if is_persistent and buffers[name] is not None:
             yield prefix + name, buffers[name]
     for name, child in torch_private.children_of(module).items():
-        is_wrapped = name in torch_private.WRAPPED_CHILDREN or isinstance(
-            module, DistributedDataParallel | DataParallel
-        )
-        yield from entries_of(child, prefix if is_wrapped else f"{prefix}{name}.")
+        yield from entries_of(child, prefix if _is_wrapped(module, name) else f"{prefix}{name}.")
+
+
+def config_of(model: Module) -> str:
+    """Return the `config.json` of a model of Transformers, as its `save_pretrained()` would write it. Empty: none."""
+    base = getattr(sys.modules.get("transformers.modeling_utils"), "PreTrainedModel", ())
+    while not isinstance(model, base):
+        wrapped = [child for name, child in torch_private.children_of(model).items() if _is_wrapped(model, name)]
+        if not wrapped:
+            return ""
+        model = wrapped[0]
+    config = json.loads(vars(model)["config"].to_json_string())
+    config["architectures"] = [type(model).__name__.removeprefix("FSDP")]
+    return json.dumps(config, indent=2) + "\n"
+
+
+def _is_wrapped(parent: Module, name: str) -> bool:
+    return name in torch_private.WRAPPED_CHILDREN or isinstance(parent, DistributedDataParallel | DataParallel)
 
 
 def groups_of(optimizer: Any, large: Mapping[Key, Tensor]) -> list[list[Optimized]]:

@@ -24,7 +24,7 @@ from rdzv.rescue import launcher_link
 from rdzv.rescue.adapter import Objects
 from rdzv.rescue.capture.large_state import LargeState
 from rdzv.rescue.capture.layer_hooks import LayerHooks
-from rdzv.rescue.capture.names import entries_of, groups_of
+from rdzv.rescue.capture.names import config_of, entries_of, groups_of
 from rdzv.rescue.tensor_keys import COPIES, Key
 from rdzv.state import generators, modules, shards, tensors, values
 from rdzv.state.declared_values import per_rank_of
@@ -93,9 +93,13 @@ class TrainingState:
         self.graph.tensors.look(is_audit=True)
         self.required = set(self.graph.tensors.large)  # each saved step has these, unless the training replaces them
         self._entries: dict[str, dict[str, str]] = {}
+        self._configs: dict[str, str] = {}
         for name, model in objects.models.items():  # now, because FSDP replaces the weights during a step
             with suppress(RecursionError):  # such a model has no `state_dict()`
                 self._entries[name] = {key: self.graph.names.get(id(tensor), "") for key, tensor in entries_of(model)}
+            with suppress(Exception):  # a script may put anything into a configuration, and no resume needs it
+                if config := config_of(model):
+                    self._configs[name] = config
 
     def add(
         self,
@@ -147,7 +151,13 @@ class TrainingState:
     def names(self, large: Mapping[Key, Tensor]) -> Names:
         """Any thread may call this between two updates."""
         optimizers = {self.graph.names[id(optimizer)]: groups_of(optimizer, large) for optimizer in self.optimizers}
-        return Names(models=self._entries, optimizers=optimizers, is_flattened=bool(self._masters or self._lenders))
+        return Names(
+            models=self._entries,
+            optimizers=optimizers,
+            is_flattened=bool(self._masters or self._lenders),
+            configs=self._configs,
+            has_own_save=self.objects.has_own_save,
+        )
 
     def state_bytes(self) -> int:
         """Return about the size of this rank's part of a checkpoint."""

@@ -35,7 +35,6 @@ class Manifest(Struct, frozen=True, kw_only=True):
     run_id: str
     command: str  # without secrets
     saved_at: float  # Unix time
-    replaces_survivor: bool = False  # without slots, a survivor would write this step; see `Files.for_rescue`
     attachments: dict[str, Attached] = {}
 
 
@@ -68,6 +67,8 @@ class Names(Struct, frozen=True, kw_only=True):
     models: dict[str, dict[str, str]] = {}
     optimizers: dict[str, list[list[Optimized]]] = {}  # their groups
     is_flattened: bool = False  # the tensors are the buffers of DeepSpeed or FSDP1, and not parts of the weights
+    configs: dict[str, str] = {}  # the config.json of each model of Transformers
+    has_own_save: bool = False  # the class of its trainer overrides how the weights are saved
 
 
 def encode(manifest: Manifest) -> bytes:

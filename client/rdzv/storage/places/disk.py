@@ -33,9 +33,10 @@ class KeptStep:
 class Disk:
     """The `Lasting` place of all folders that this host sees."""
 
-    def entries(self, training: str, whole: Collection[Name] = ()) -> list[Entry]:
+    def entries(self, training: str, whole: Collection[Name] = (), names: list[str] | None = None) -> list[Entry]:
+        """`names`: see `generations.read`."""
         is_local = bool(Folder(Path(training)).read().get("is_local"))
-        dropped = generations.read(training).dropped
+        dropped = generations.read(training, names).dropped
         found = Files(training, is_local=is_local).entries(whole)
         return [entry if entry.name.generation > dropped else replace(entry, state=State.VOID) for entry in found]
 

@@ -32,6 +32,7 @@ A file server has its own clock, so the time of a file is only ever compared wit
 
 from __future__ import annotations
 
+import fnmatch
 import glob
 import json
 import os
@@ -324,9 +325,11 @@ class Folder:
             return False
         return any(map(Path.exists, chain(map(self.file, (".pt", ".ckpt")), self.file(".shards").glob("*/*"))))
 
-    def state_bytes(self) -> int:
-        """Return the size of its rescues and snapshots."""
-        whole = [*map(self.file, _OF_STATE), *self.stem.parent.glob(f"{glob.escape(self.stem.name)}.*.tmp")]
+    def state_bytes(self, names: list[str] | None = None) -> int:
+        """Return the size of its rescues and snapshots. `names`: those of its files, if the caller has listed them."""
+        pattern = f"{glob.escape(self.stem.name)}.*.tmp"
+        listed = map(self.stem.with_name, fnmatch.filter(names or (), pattern))
+        whole = [*map(self.file, _OF_STATE), *(self.stem.parent.glob(pattern) if names is None else listed)]
         total = 0
         for path in chain(whole, *(it.rglob("*") for it in whole), self.file(".shards").glob("*/*")):
             with suppress(OSError):

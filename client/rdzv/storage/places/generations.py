@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from rdzv.compat.swallowed import suppress
@@ -18,9 +18,9 @@ from rdzv.storage.core.choice import Generations
 TRIES = 5  # another node may rename the file first
 
 
-def read(training: str) -> Generations:
-    """Raises OSError."""
-    return _greatest(_files(training))
+def read(training: str, names: Iterable[str] | None = None) -> Generations:
+    """`names`: those of the training's files, if the caller has listed them. Raises OSError."""
+    return _greatest(_files(training, names))
 
 
 def change(training: str, how: Callable[[Generations], Generations]) -> Generations:
@@ -39,10 +39,12 @@ def change(training: str, how: Callable[[Generations], Generations]) -> Generati
     raise OSError(f"cannot write {path}")
 
 
-def _files(training: str) -> dict[Path, Generations]:
-    stem, names = Path(training), []
-    with suppress(FileNotFoundError):
-        names = os.listdir(stem.parent)
+def _files(training: str, names: Iterable[str] | None = None) -> dict[Path, Generations]:
+    stem = Path(training)
+    if names is None:
+        names = []
+        with suppress(FileNotFoundError):
+            names = os.listdir(stem.parent)
     found = (re.fullmatch(rf"{re.escape(stem.name)}\.generation-(\d+)-(\d+)", it) for it in names)
     return {stem.with_name(it[0]): Generations(last=int(it[1]), dropped=int(it[2])) for it in found if it}
 

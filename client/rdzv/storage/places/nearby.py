@@ -6,13 +6,11 @@ import itertools
 import os
 import re
 from collections import deque
-from collections.abc import Iterator
 from pathlib import Path
 
 from rdzv.compat.swallowed import suppress
 from rdzv.storage.places.files import ENDING
 from rdzv.storage.places.folder import Folder
-from rdzv.storage.places.place import names_in
 
 DEPTH = 4  # of an output folder below the top
 FOLDERS_MAX = 2000  # a data set may have millions
@@ -22,17 +20,60 @@ _PLACE = re.compile(r"((\..+)?\.rescue|.*-[0-9a-f]{8})(-\d+)?")
 _SKIPPED = ("__pycache__", "node_modules", "site-packages")
 
 
+class Search:
+    """One bounded search, which reads each folder once."""
+
+    def __init__(self, top: Path) -> None:
+        self.trainings: list[Folder] = []  # of this user, that belong to the folder or to the output folders in it
+        self._names: dict[Path, list[str]] = {}  # of the files of trainings, by their path up to the first dot
+        self.cuts: list[str] = []  # why it may have missed some
+        top = Path(os.path.realpath(top))
+        for ending in ("", f"-{os.geteuid()}"):
+            self._read(top.parent / f".{top.name}.rescue{ending}")
+        self._walk(top)
+
+    def names_of(self, training: Folder) -> list[str]:
+        """Return the names of the files of one of `trainings`."""
+        return self._names[training.stem.parent / training.stem.name.partition(".")[0]]
+
+    def _walk(self, top: Path) -> None:
+        """Read the nearest folders first. An output folder is often a link to another disk."""
+        waiting = deque([(top, 0)])
+        seen: set[Path] = set()
+        while waiting:
+            folder, depth = waiting.popleft()
+            is_leaf = depth > DEPTH or (depth and folder.name.startswith("."))
+            if folder in seen or (is_leaf and not _PLACE.fullmatch(folder.name)):
+                continue
+            if len(seen) == FOLDERS_MAX:
+                self.cuts.append(f"{top} has more than {FOLDERS_MAX} folders")
+                return
+            seen.add(folder)
+            entries = self._read(folder)
+            for entry in () if is_leaf else entries:
+                with suppress(OSError):
+                    if entry.name not in _SKIPPED and entry.is_dir():
+                        _queue(waiting, entry, depth + 1)
+
+    def _read(self, folder: Path) -> list[os.DirEntry[str]]:
+        """Return the entries of a folder, and note its trainings."""
+        is_place = _PLACE.fullmatch(folder.name) is not None
+        entries: list[os.DirEntry[str]] = []
+        with suppress(OSError), os.scandir(folder) as found:
+            entries += itertools.islice(found, None if is_place else ENTRIES_MAX)
+            if next(found, None) is not None:
+                self.cuts.append(f"{folder} has more than {ENTRIES_MAX} entries")
+        names = sorted(entry.name for entry in entries) if is_place else []
+        for name in names:
+            self._names.setdefault(folder / name.partition(".")[0], []).append(name)
+        stems = dict.fromkeys(Path(name).stem for name in names if name.endswith((".json", ENDING)))
+        with suppress(OSError):
+            self.trainings += filter(is_training, (Folder(folder / stem) for stem in stems))
+        return entries
+
+
 def trainings_near(top: Path) -> list[Folder]:
-    """Return the trainings of this user that belong to a folder, or to the output folders in it."""
-    top = Path(os.path.realpath(top))
-    beside = [top.parent / f".{top.name}.rescue{ending}" for ending in ("", f"-{os.geteuid()}")]
-    found: list[Folder] = []
-    for place in (*beside, *itertools.islice(_folders_in(top), FOLDERS_MAX)):
-        if _PLACE.fullmatch(place.name):
-            with suppress(OSError):
-                names = {Path(name).stem for name in names_in(place) if name.endswith((".json", ENDING))}
-                found += filter(is_training, (Folder(place / name) for name in sorted(names)))
-    return found
+    return Search(top).trainings
 
 
 def is_training(folder: Folder) -> bool:
@@ -42,27 +83,12 @@ def is_training(folder: Folder) -> bool:
     return any(folder.file(ENDING).glob("[0-9]*-[0-9]*-step-[0-9]*/[0-9]*.shard"))
 
 
-def _folders_in(top: Path) -> Iterator[Path]:
-    """Yield the nearest ones first. An output folder is often a link to another disk."""
-    waiting = deque([(top, 0)])
-    seen = set()
-    while waiting:
-        folder, depth = waiting.popleft()
-        if folder in seen:
-            continue
-        seen.add(folder)
-        yield folder
-        if depth > DEPTH or (depth and folder.name.startswith(".")):
-            continue
-        with suppress(OSError), os.scandir(folder) as entries:
-            for entry in itertools.islice(entries, ENTRIES_MAX):
-                if entry.name in _SKIPPED or not entry.is_dir():
-                    continue
-                inner = Path(entry.path)
-                if entry.is_symlink():
-                    inner = inner.resolve()
-                    waiting.appendleft((inner.parent / f".{inner.name}.rescue", depth + 1))
-                if _PLACE.fullmatch(inner.name):
-                    waiting.appendleft((inner, depth + 1))
-                else:
-                    waiting.append((inner, depth + 1))
+def _queue(waiting: deque[tuple[Path, int]], entry: os.DirEntry[str], depth: int) -> None:
+    inner = Path(entry.path)
+    if entry.is_symlink():
+        inner = inner.resolve()
+        waiting.appendleft((inner.parent / f".{inner.name}.rescue", depth))
+    if _PLACE.fullmatch(inner.name):
+        waiting.appendleft((inner, depth))
+    else:
+        waiting.append((inner, depth))
