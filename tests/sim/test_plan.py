@@ -8,20 +8,22 @@ Invariants:
 - Pinned: a slot keeps its shard while it is sent, and while the partners have no newer one.
 - As said: ranks that keep in step lose no more steps than the plan promises, unless it has said that memory is short.
 - Saves again: ranks that are far apart still have a recent step in common.
-- Pays: a healthy job that keeps in step votes within a gap only during a transfer.
+- Pays: a healthy job that keeps in step votes at most ten times within a gap, apart from a transfer.
 - Requested: ranks that keep in step save the boundary of a request.
 
 Each round changes at random between saving each step, the automatic interval and a given one.
 """
 
 import random
+from collections import Counter
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 
 from rdzv.rescue.stores.slots import plan
 from rdzv.rescue.stores.slots.announcements import REASONS, describe
-from rdzv.rescue.stores.slots.pace import SLOTS_MAX, Pace
+from rdzv.rescue.stores.slots.pace import LOOKS, SLOTS_MAX, Pace
 from rdzv.rescue.stores.slots.plan import LOOP_TICKETS, Destination, Reason, Sender, Vote, decide, first_plan
 from rdzv.storage.core import choice
 from rdzv.storage.core.label import Label, Name, Seal
@@ -63,6 +65,7 @@ class Round:
         self.has_lost_memory = False
         self.is_regrown = False  # since the last saved step
         self.mode = chance.choice(MODES)
+        self.looks = Counter()  # the votes within each gap
         self.requests = []  # one after each decision, as rank 0 of a loop sends them
         fitting = [SLOTS_MAX] * (RANKS - 1) + [chance.choice((1, 1, 2, 3, 3, 4, 8))]
         self.has_own_disks = self.has_partner and chance.random() < 0.5
@@ -196,7 +199,8 @@ class Round:
         whole = rank.plan.whole
         copy_s = self.copy_s * (ticket.boundary - 1 in self.copied)
         if rank.plan.gap > 1 and not (self.distance or rank.plan.sending):
-            assert ticket.reason in (Reason.NONE, Reason.NO_FREE_SLOT, Reason.NO_MEMORY), "Pays"
+            self.looks[rank.number, whole] += ticket.reason not in (Reason.NONE, Reason.NO_FREE_SLOT, Reason.NO_MEMORY)
+            assert self.looks[rank.number, whole] <= LOOKS, "Pays"
         return Vote(
             **self.mode,
             spent_us=30_000,
@@ -280,7 +284,7 @@ BUGS = {
     "a shorter interval counts at once": ((plan._set_pace, "plan.promised_steps - 1", "1"), "As said"),
     "transfers take all slots": ((plan._transfers_to_begin, "plan.slot_count - SLOTS_MIN", "9"), "As said"),
     "the promise lacks the gap": ((plan._open_tickets, "ticket.gap)", "2 * ticket.gap - 1)"), "As said"),
-    "ranks vote in each gap": ((plan._ask_about_transfers, "not plan.sending or ", ""), "Pays"),
+    "ranks vote in each step of a gap": ((plan._ask_in_gap, "+ distance", "+ 1"), "Pays"),
     "a request waits for the gap": ((plan._end_gap, "next_copy=requested.start, ", ""), "Requested"),
     "the last slot needs no write": ((plan.Plan.kept, " and self.has_stored", ""), "The last slot"),
     "a failed write counts": ((plan._end_transfers, "STORAGE in arrived", "STORAGE in ended"), "The last slot"),
@@ -316,7 +320,7 @@ def healthy_plan(healthy_s, **more):
     usual = usual._replace(**more)
     for _ in range(300):
         present = decide(present, [usual._replace(reached=present.tickets[0].boundary)]).plan
-    return present, usual
+    return replace(present, tickets=present.tickets[-1:]), usual
 
 
 @pytest.mark.parametrize(
@@ -336,6 +340,26 @@ def test_the_interval_is_young_and_dalys_within_its_limits(healthy_s, more, gap)
     present, _ = healthy_plan(healthy_s, **more)
     assert present.tickets[0].boundary - present.whole.boundary == gap
     assert present.promised_steps == gap + 1
+
+
+@pytest.mark.parametrize("tickets_max", [1, LOOP_TICKETS])
+@pytest.mark.parametrize("slows_at", range(500, 600, 7))
+@pytest.mark.parametrize("factor", [1, 1.5, 4.4])
+def test_by_the_clock_an_interval_holds_when_steps_get_slower(tickets_max, slows_at, factor):
+    def clock_us(boundary):
+        return round(100_000 * (boundary + (factor - 1) * max(0, boundary - slows_at)))
+
+    present = first_plan(slot_count=3, tickets_max=tickets_max, resumed_step=None)
+    saved = [0]
+    while (boundary := present.tickets[0].boundary) < 900:
+        mean_us = (clock_us(boundary) - clock_us(saved[-1])) // (boundary - saved[-1])
+        times = {"mean_step_us": mean_us, "step_us": clock_us(boundary) - clock_us(boundary - 1)}
+        decision = decide(present, [Vote(reached=boundary, needs_each_step=False, interval_us=10**7, **times)])
+        present = decision.plan
+        saved += [boundary] * decision.has_saved
+    gaps_s = [(clock_us(later) - clock_us(earlier)) / 1e6 for earlier, later in pairwise(saved) if earlier > 100]
+    assert max(gaps_s) <= 10 + 1.2 * (factor - 1)
+    assert min(gaps_s) >= 9
 
 
 def test_a_failed_copy_does_not_wait_for_another_interval():

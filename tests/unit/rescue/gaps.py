@@ -22,6 +22,7 @@ STEPS = 40
 def gaps(monkeypatch):
     monkeypatch.setenv(worker.RESCUE_JOB, '{"interval_s": 60}')
     monkeypatch.setattr(pace.Interval, "steps", property(lambda own: GAP if own.is_timed and own.seconds else 1))
+    monkeypatch.setattr(pace.Interval, "steps_to_look", lambda *_: GAP)  # a busy machine would add votes
     monkeypatch.setattr(Writes, "state", lambda _: Sender.RESTING)  # the time of a write would move the votes
     monkeypatch.setattr(divergence, "of_process", divergence.Divergence())
     monkeypatch.setattr("rdzv.rescue.drivers.trainer.run.is_secondary", lambda error: isinstance(error, Broken))

@@ -16,6 +16,7 @@ from torch.utils.data._utils.fetch import _MapDatasetFetcher
 import rdzv
 from rdzv import reporting, stopping
 from rdzv.bare import hooks
+from rdzv.compat import loader_private
 from rdzv.node.launcher.rescue.hooks import RESCUE_HOOKS
 from rdzv.page import layout, mine
 from rdzv.rescue import launcher_link
@@ -59,6 +60,7 @@ def test_a_counted_step_makes_few_calls_for_any_size_of_model(job, monkeypatch, 
     monkeypatch.setattr(mine, "page", lambda: opened)
     monkeypatch.setattr(reporting, "_reporter", reporting._Reporter())
     monkeypatch.setattr(stopping, "_state", stopping._State())
+    monkeypatch.setattr(loader_private._hooks(), "fetches", [])  # another test may have left a trainer open
     monkeypatch.setattr("rdzv.rescue.guards.speed_probe.EVERY_S", 3600)
     if train is loop:  # an earlier trainer of this process has wrapped it for good
         monkeypatch.setattr(_MapDatasetFetcher, "fetch", inspect.unwrap(_MapDatasetFetcher.fetch))

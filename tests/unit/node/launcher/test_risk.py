@@ -182,3 +182,13 @@ def test_a_write_that_holds_the_copies_up_raises_the_alert_only_when_it_is_overd
     assert not training.alerts
     training.train(100, in_memory=1010, pause_s=300)
     assert training.alerts
+
+
+def test_the_stated_seconds_follow_the_clock_when_steps_get_slower():
+    training = Training(step_s=0.1)
+    training.train(1000, every=100)
+    for _ in range(90):
+        training.spend(0.5, updates=1, reported=1)
+    assert training.watch.risk(training.now).worker.ms == pytest.approx(45_000, abs=500)
+    training.spend(3600)  # a hang adds no step to repeat
+    assert training.watch.risk(training.now).worker.ms == pytest.approx(45_000, abs=500)

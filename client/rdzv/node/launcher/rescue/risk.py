@@ -6,9 +6,11 @@ its steps in any way, so no step of the page is ever compared with one of a mess
 
 from __future__ import annotations
 
+import bisect
 import statistics
 from collections import deque
 from dataclasses import dataclass, field, replace
+from operator import itemgetter
 
 from rdzv.rescue import messages
 from rendezvousd.common.risk import Loss, Risk, loss_text
@@ -20,6 +22,7 @@ LASTS_S = 60.0  # a broken promise raises the alert after this time of training
 LASTS_STEPS = 3  # and after this many steps
 SAMPLE_S = 0.5  # between two measurements of the pace; the launcher may read several messages at once
 SAMPLES = 9
+INSTANTS = 4096  # of past steps
 
 SILENT = "the ranks no longer agree on a snapshot"
 NOT_FOLLOWED = "--rescue does not follow this training"
@@ -41,6 +44,7 @@ class _Pace:
     last: tuple[int, Counters] | None = None
     seconds: deque[float] = field(default_factory=lambda: deque(maxlen=SAMPLES))
     updates: deque[float] = field(default_factory=lambda: deque(maxlen=SAMPLES))
+    instants: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=INSTANTS))  # each with its step
 
     def add(self, step: int, now: Counters) -> None:
         if self.last is not None:
@@ -50,6 +54,13 @@ class _Pace:
             self.seconds.append((now.at - then.at) / (step - earlier))
             self.updates.append((now.updates - then.updates) / (step - earlier))
         self.last = (step, now)
+        self.instants.append((step, now.at))
+
+    def ended_at(self, step: int) -> float:
+        """Return about when a step has ended, by the nearest later one that is known, or else by the last one."""
+        place = bisect.bisect_left(self.instants, step, key=itemgetter(0))
+        known, at = self.instants[min(place, len(self.instants) - 1)]
+        return at - self.time_of(known - step)
 
     def time_of(self, steps: int) -> float:
         return steps * statistics.median_low(self.seconds or [0.0])
@@ -70,6 +81,7 @@ class TrainingRisk:
         self._pace = _Pace()
         self._saved: messages.Snapshots | None = None  # None: a survivor would write the step
         self._received = now  # when `_saved` arrived
+        self._moved = now  # when its updates were last seen to grow
         self._first_step: int | None = None  # of this round
         self._given_up = ""  # why
         self._broken_since: Counters | None = None
@@ -94,6 +106,8 @@ class TrainingRisk:
     def risk(self, now: Counters) -> Risk:
         """Return what a failure would cost."""
         saved = self._saved
+        if now.updates != self._moved.updates:
+            self._moved = now
         if self._given_up:
             return Risk(worker=self._loss(0, now), host=self._loss(0, now), why=self._given_up)
         if saved is None:
@@ -145,7 +159,10 @@ class TrainingRisk:
         """Return the loss if the job went back to this saved step. 0: it has none."""
         steps = self._steps_after(step or self._first_step or 0, now)
         reading_s = self._saved.reading_s if step and self._saved is not None else 0.0
-        return Loss(steps=steps, ms=round(1000 * (self._pace.time_of(steps) + reading_s)), to_checkpoint=not step)
+        seconds = self._pace.time_of(steps)
+        if step and steps > USUAL_STEPS and self._pace.instants:  # the steps may have become slower
+            seconds = max(seconds, self._moved.at - self._pace.ended_at(step))
+        return Loss(steps=steps, ms=round(1000 * (seconds + reading_s)), to_checkpoint=not step)
 
     def _steps_after(self, step: int, now: Counters) -> int:
         finished = 0 if self._saved is None else self._saved.finished

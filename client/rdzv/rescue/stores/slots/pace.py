@@ -36,6 +36,8 @@ PROBATION_S = 600.0  # of training without a fault, in which each step is saved
 INTERVAL_MAX_S = 300.0  # of the automatic interval
 WARM_UP_SAVES = 3  # of a round, before any interval. They check its resume, and time its steps
 TIMED_SAVES = 5
+LOOKS = 10  # at the clock, in one interval
+LOOK_MIN_S = 1.0  # between two of them
 STEP_MIN_S = 1e-4
 
 
@@ -194,6 +196,13 @@ class Interval:
             return 1
         step_s = max(self.steps_s[-1], statistics.median(self.steps_s), STEP_MIN_S)
         return max(1, int(self.seconds / step_s))
+
+    def steps_to_look(self, passed_s: float, step_s: float) -> int:
+        """Return the steps until the ranks next compare their clocks with the interval. 0: it is over."""
+        left_s = self.seconds - passed_s
+        if left_s <= 0:
+            return 0
+        return math.ceil(min(left_s, max(LOOK_MIN_S, self.seconds / LOOKS)) / max(step_s, STEP_MIN_S))
 
     def after_save(self, cost_s: float, step_s: float) -> Interval:
         """Return the interval with the measurements of one more saved step."""

@@ -66,7 +66,7 @@ class Reason(IntEnum):
     NO_MEMORY = 10  # its node has no room for the slot, or has freed it for the script. Also: the plan has no slots
     ERROR = 11  # the copy has raised an exception, which ends the rescue
 
-    # The ticket is in a gap, and only asks whether a transfer has ended.
+    # The ticket is in a gap, and only asks whether a transfer or the interval has ended.
     INTERVAL = 12
 
     # The ticket has no slot, because there is only one.
@@ -343,11 +343,11 @@ def decide(plan: Plan, votes: Iterable[Vote]) -> Decision:
 
     if tally.must_copy:
         plan = replace(plan, tickets=(), last_ticket=tally.reached, next_copy=0, stride=Stride())
-    elif had_gaps and (has_failed or tally.has_given_way or not plan.slot_count):
+    elif had_gaps and (has_failed or tally.has_given_way or not plan.slot_count or _is_overdue(plan, tally)):
         plan = _retry_soon(plan, tally.reached)
     is_warming_up = bool(plan.healthy.given_s) and not plan.healthy.is_timed
     plan = _open_tickets(plan, tally.reached, is_warming_up=is_warming_up)
-    plan = _ask_about_transfers(plan, tally.reached)
+    plan = _ask_in_gap(plan, tally)
 
     # This changes only later tickets, so that `may_copy` holds.
     plan = _set_pace(plan, tally, has_failed=has_failed)
@@ -388,7 +388,7 @@ def _end_gap(plan: Plan, requested: range) -> Plan:
 
 
 def _retry_soon(plan: Plan, reached: int) -> Plan:
-    """A lost copy does not wait for another gap. The step in progress has begun unread, so it cannot be saved."""
+    """A lost or overdue copy ends the gap. The step in progress has begun unread, so it cannot be saved."""
     soon = reached + 1 + plan.stride.boundaries
     if any(ticket.slot is not None and ticket.boundary <= soon for ticket in plan.tickets):
         return plan
@@ -396,12 +396,32 @@ def _retry_soon(plan: Plan, reached: int) -> Plan:
     return replace(plan, tickets=(), last_ticket=reached, next_copy=soon, gap=gap, requested=range(0))
 
 
-def _ask_about_transfers(plan: Plan, reached: int) -> Plan:
-    """Vote within a gap while a transfer runs, at doubling distances. Only a vote shows its end, or its failure."""
+def _steps_to_look(plan: Plan, tally: Vote, whole: Snapshot) -> int:
+    """Return the steps until the next vote on the clock. 0: the interval is over.
+
+    Rule "By the clock": The ranks vote ten times in a gap, and end it if its seconds have passed before its steps.
+    Why: A gap is counted in steps, and steps can get slower.
+    Checked in tests/sim/test_plan.py.
+    """
+    steps = tally.reached - whole.boundary
+    passed_s = steps * tally.mean_step_us / 1e6
+    until_look = plan.healthy.steps_to_look(passed_s, max(tally.mean_step_us, tally.step_us) / 1e6)
+    return max(until_look, plan.interval - steps)
+
+
+def _is_overdue(plan: Plan, tally: Vote) -> bool:
+    return plan.gap > 1 and plan.whole is not None and not _steps_to_look(plan, tally, plan.whole)
+
+
+def _ask_in_gap(plan: Plan, tally: Vote) -> Plan:
+    """Vote on the clock, and at doubling distances while a transfer runs. Only a vote shows its end, or its failure."""
     following = plan.tickets[0]
-    if plan.gap == 1 or not plan.sending or plan.whole is None or following.reason is Reason.INTERVAL:
+    if plan.gap == 1 or plan.whole is None or following.reason is Reason.INTERVAL:
         return plan
-    boundary = reached + max(1, reached - plan.whole.boundary)
+    distance = _steps_to_look(plan, tally, plan.whole) or plan.gap
+    if plan.sending:
+        distance = min(distance, max(1, tally.reached - plan.whole.boundary))
+    boundary = tally.reached + distance
     if boundary >= following.boundary:
         return plan
     return replace(plan, tickets=(Ticket(boundary, None, Reason.INTERVAL), *plan.tickets))
