@@ -1,6 +1,7 @@
 """examples/frameworks/curves.py leaves one curve in each logger. wandb is offline, and MLflow writes to a folder."""
 
 import json
+import re
 import subprocess
 import sys
 from importlib.util import find_spec
@@ -67,3 +68,13 @@ def test_a_restart_and_a_requeue_leave_one_curve(jobs, monkeypatch, driver):
     first = int(driver == "transformers")
     for curve in json.loads(output):
         assert [step for step, _ in curve] == list(range(first, first + 12)), "each step has one value"
+
+
+def test_each_recipe_of_the_page_is_a_part_of_the_example():
+    page = (ROOT / "docs/curves.md").read_text()
+    source = (ROOT / "examples/frameworks/curves.py").read_text()
+    rows = re.findall(r"^\| (?:TensorBoard|wandb|MLflow) \|.*", page, re.MULTILINE)
+    calls = [call for row in rows for call in re.findall("`(.*?)`", row)]
+    naming = re.search(r"```py\n(.*?)```", page, re.DOTALL)[1].splitlines()
+    assert len(calls) == 9
+    assert [text for text in (*calls, *naming) if text not in source.replace("loss.item()", "loss")] == []
