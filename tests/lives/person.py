@@ -76,6 +76,7 @@ class Person:
             yield from uses.of_checkpoint(exporting, target, step, self._life.program.driver)
         elif use == "new_settings":
             self._source = os.path.basename(self._hint)
+            uses.feign_other_schedule(self._hint)
 
     def _continue(self, job, home, hint, events=()):
         """Return the last submission. After a refusal of its rescue, the job runs without one."""

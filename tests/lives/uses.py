@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from pathlib import Path
 
 from safetensors.numpy import load_file
 
@@ -43,3 +44,10 @@ def of_checkpoint(job, target, step, driver):
         yield f"--rescue-export has ended with {job.codes}, and has left {found}"
     if any(report.place == "finished" for report in job.reports):
         yield "--rescue-export has run code after the training"
+
+
+def feign_other_schedule(path):
+    """Let --rescue-settings=new see a change, although the plain run stays the reference."""
+    record = Path(f"{path}.json")
+    if record.exists():
+        record.write_text(json.dumps(json.loads(record.read_text()) | {"schedules": "another"}))

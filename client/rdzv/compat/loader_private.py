@@ -193,6 +193,15 @@ def keeps_iterator(loader: Any) -> bool:
     return any(isinstance(it, dataloader._BaseDataLoaderIter) for it in own)
 
 
+def around_next(function: Callable[[Callable[[Any], Any], Any], Any]) -> patching.Patch:
+    """Let a function stand for `__next__` of the iterators of all DataLoaders. It gets that method, and an iterator."""
+    return patching.wrap(dataloader._BaseDataLoaderIter, "__next__", function)
+
+
+def data_of(batches: Any) -> object:
+    return batches._dataset
+
+
 def yielded(batches: Any) -> int:
     """Return how many batches the iterator of a DataLoader has returned."""
     return int(batches._num_yielded)

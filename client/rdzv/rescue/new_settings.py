@@ -15,6 +15,7 @@ from rdzv.compat import heap
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue import job, launcher_link
 from rdzv.rescue.branching import Source
+from rdzv.rescue.identity import fingerprints
 from rdzv.rescue.identity.record import Record
 from rdzv.state import modules
 from rdzv.state.errors import Refused, reason
@@ -24,10 +25,15 @@ GIVEN = "given"  # the field of a record that `record_given` writes
 GROUPS_MAX = 256  # in a record
 UNCHANGED_SHARE = 0.1  # of the way to a new rate, within which an update still has the old one
 LOADED = "the script has loaded its own checkpoint over its schedule. Let it skip that load, and the rescue has all"
+UNCHANGED = (
+    "it sees no change of a learning rate, a schedule, a weight decay, the batch or the length. "
+    "--rescue-settings=saved goes on with the saved ones"
+)
 
 _SCALED = ("lr", "weight_decay")
 _OF_SCHEDULE = ("lr", "initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum")
 _OF_PLATEAU = ("factor", "patience", "threshold", "cooldown", "min_lrs", "default_min_lr")
+_COUNTS = ("last_epoch", "T_cur")
 _PARTS = ("_schedulers", "lr_lambdas")
 _OF_SETUP = ("base", "init", "max", "min", "total", "warm", "decay", "gamma")  # in the names of a scheduler's members
 
@@ -36,7 +42,7 @@ def record_given(record: Record, optimizers: Sequence[Any], length: int | None) 
     """Record the settings of a training before its first step or restore, unless an earlier round has done so."""
     if record.is_kept and not record.fields.get(GIVEN):
         with suppress(Exception):  # a script may have any kind of optimizer
-            record.update(given=_given_to(optimizers), length=length)
+            record.update(given=_given_to(optimizers), length=length, schedules=_schedules_of(optimizers))
 
 
 def _given_to(optimizers: Sequence[Any]) -> list[dict[str, Any]] | None:
@@ -45,6 +51,14 @@ def _given_to(optimizers: Sequence[Any]) -> list[dict[str, Any]] | None:
         return None
     groups = [_plain(group) for optimizer in optimizers for group in optimizer.param_groups]
     return groups if len(groups) <= GROUPS_MAX else None
+
+
+def _schedules_of(optimizers: Sequence[Any]) -> str:
+    """Return a digest of the numbers of all schedulers, which may change only a later rate. Empty: there are none."""
+    schedulers = [scheduler for optimizer in optimizers for scheduler in _schedulers_of(modules.innermost(optimizer))]
+    parts = [part for scheduler in schedulers for part in (scheduler, *_parts_of(scheduler))]
+    states = sorted(repr((type(part).__name__, _plain(getattr(part, "__dict__", {})))) for part in parts)
+    return fingerprints.digest(states) if states else ""
 
 
 class NewSettings:
@@ -57,6 +71,7 @@ class NewSettings:
         self._optimizers: list[_Optimizer] = []
         self._unapplied: Source | None = None
         self._length: int | None = None
+        self._has_other_schedule = False
 
     def read(self, optimizers: Sequence[Any], source: Source | None, length: int | None) -> None:
         """Call this before a restore overwrites the settings of the script. `length`: the end of a loop's range."""
@@ -67,12 +82,14 @@ class NewSettings:
             for number, optimizer in enumerate(map(modules.innermost, optimizers)):
                 earlier = [next(recorded, None) for _ in optimizer.param_groups]
                 self._optimizers.append(_Optimizer(optimizer, earlier, _earlier_defaults(source.record, number)))
+        schedules = _schedules_of(optimizers)
+        self._has_other_schedule = source.record.get("schedules", schedules) != schedules
         self._unapplied = source
         self._length = length
         self.is_pending = True
 
     def apply(self) -> None:
-        """Call this when the optimizers and schedulers are restored. It prints the changes."""
+        """Call this when the optimizers and schedulers are restored. It prints the changes, or ends the job."""
         source = self._unapplied
         if source is None:
             return
@@ -82,7 +99,9 @@ class NewSettings:
         changes = [*source.changes, *dict.fromkeys(applied)]
         if source.record.get("length") not in (None, self._length):
             changes.append(Change("the end of its range", source.record["length"], str(self._length)))
-        launcher_link.log_on_rank_0(f"the new settings change {', '.join(map(str, changes)) or 'nothing at this step'}")
+        if not (changes or self._has_other_schedule):
+            launcher_link.refuse(UNCHANGED)
+        launcher_link.log_on_rank_0(f"the new settings change {', '.join(map(str, changes)) or 'only later rates'}")
 
     def confirm(self) -> None:
         """Call this before each update."""
@@ -185,6 +204,8 @@ class _Optimizer:
         if any("initial_lr" not in group for group in filter(None, self._earlier)):
             raise Refused("the saved training had no scheduler, so the step of the new one is not known")
         for part, state in self._first_states:
+            if any(type(state.get(name)) is int and type(getattr(part, name)) is float for name in _COUNTS):
+                raise Refused(f"the script gives fractional epochs to its {type(part).__name__}")
             _put(getattr(part, "__dict__", {}), state)
         for group, given in zip(self._optimizer.param_groups, self._given, strict=True):
             _put(group, {name: given[name] for name in _OF_SCHEDULE if name in given})

@@ -10,7 +10,7 @@ from torch.nn import Module
 from rdzv.observer import LeftOut
 from rdzv.rescue import launcher_link, messages, rehearsal, resuming
 from rdzv.rescue.capture.training_state import TrainingState
-from rdzv.rescue.check import left_out, records
+from rdzv.rescue.check import inputs, left_out, records
 from rdzv.rescue.check.differences import Difference, Part
 from rdzv.rescue.check.steps import StepCheck
 from rdzv.rescue.contract import Facts
@@ -36,6 +36,7 @@ class ResumeCheck:
         self._resumption = resumption
         self._processes = processes
         self._is_loop = is_loop
+        self.changed = inputs.Changed()  # since the last round
 
     def begin(self, ranks: Exchange) -> None:
         """Find the records of the steps that this round repeats. All ranks call this."""
@@ -59,6 +60,16 @@ class ResumeCheck:
                     "the job has another size" if saved.size != size else "the next step has no record to compare with"
                 )
         self.steps.begin(training, earlier, origin, is_retry=is_retry())
+
+    def compare_inputs(self, ranks: Exchange, record: Record, lengths: Mapping[str, int]) -> None:
+        """Name the code and the data that have changed since the last round. All ranks call this."""
+        changed = inputs.compare(record, lengths)
+        if self._resumption.step is None:  # a script may cut its data at its own checkpoint
+            changed = changed._replace(data="")
+        else:
+            self.changed = inputs.Changed(*ranks.of_rank_0(tuple(changed)))
+        if any(changed):
+            launcher_link.say_once(f"since the last round, {', and '.join(filter(None, changed))}")
 
     def name_unread_generators(self, model: Module) -> None:
         kinds = {weight.device.type for weight in model.parameters()}
@@ -102,7 +113,8 @@ class ResumeCheck:
         if difference.part in (Part.POSITION, Part.BATCH):
             self.note_other_batch()
         self.left_out.note(self._processes.left_out())
-        text = difference.text(self.left_out.names(), has_changed=self.left_out.has_changed)
+        other_inputs = ", and ".join(filter(None, self.changed))
+        text = difference.text(self.left_out.names(), has_changed=self.left_out.has_changed, other_inputs=other_inputs)
         is_explained = self.left_out.has_changed and not difference.may_be_rounding
         # The sources of a loop check their own positions; see rdzv.rescue.data.way_back.
         is_misplaced = difference.part is Part.POSITION and not difference.may_be_chance and not self._is_loop

@@ -97,6 +97,7 @@ class Run:
         self.record = Record(None)
         self.is_shared = False  # all nodes see the folder
         self.length: int | None = None  # the end of a loop's range
+        self.data_lengths: dict[str, int] = {}  # the samples of each data set, on rank 0
         self.problem = ""  # an obstacle of this rank, which the next exchange reports to all
         self._adapter = adapter
         self._job = job.present()
@@ -179,6 +180,8 @@ class Run:
             self.contents.attachments = attachments.by_training[str(self.folder.stem)] = self.resumption.attachments()
             self._setup = Setup.of(self.resumed)
         self.record = Record(chosen.folder, chosen.record)
+        if self.record.is_kept:
+            self.data_lengths = fingerprints.lengths_of(description.data)
         self.record.update()  # the mover repeats a write that has failed
         reporting.note_unsaved_steps(0 if self.resumed is None else self.resumed.unsaved_steps)
         has_its_size = self.resumed is not None and self.resumed.size == exchange.size()  # or the batches are others
@@ -254,6 +257,7 @@ class Run:
         if self.resumed is None or self.is_branching:
             new_settings.record_given(self.record, objects.optimizers, self.length)
         self._new_settings.read(objects.optimizers, self.resumption.source, self.length)
+        self.resume_check.compare_inputs(self._ranks, self.record, self.data_lengths)
         self.resume_check.begin(self._ranks)
         self.resume_check.name_unread_generators(self.model)
         if not self.is_shared and self.resumed is None:

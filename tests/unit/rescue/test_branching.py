@@ -1,8 +1,11 @@
 """A named rescue continues with new settings, becomes a trainer's checkpoint, or is only looked at."""
 
 import gc
+import json
+import os
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -10,6 +13,7 @@ from torch.optim import lr_scheduler as schedules
 from torch.utils.data import DataLoader
 
 import rdzv
+from rdzv import worker
 from rdzv.rescue import launcher_link
 from tests.unit.rescue.later_job import Refusal, files_of
 from tests.unit.rescue.loop_job import Broken, Notes
@@ -186,6 +190,46 @@ def test_a_change_that_cannot_be_applied_is_refused_before_any_update(job, name_
             exec("train(training)", {"train": train, "training": (training := Training(**change))})
         assert len(training.used) == 0
         job.restart()
+
+
+@pytest.mark.parametrize("driver", ["loop", "transformers", "lightning"])
+def test_new_settings_without_a_change_are_refused_and_the_saved_ones_go_on(job, name_rescue, plainly, driver):
+    train = getattr(Training, driver)
+    job.fail(train, Training(breaks_at=SAVED))
+    name_rescue(has_new_settings=True)
+    with pytest.raises(Refusal, match=r"sees no change .* --rescue-settings=saved goes on"):
+        exec("train(training)", {"train": train, "training": (training := Training())})
+    assert len(training.used) == (driver != "loop")  # a trainer makes its saved step again
+    job.restart()
+    given = json.loads(os.environ[worker.RESCUE_JOB]) | {"has_new_settings": False, "launcher": "third"}
+    with mock.patch.dict(os.environ, {worker.RESCUE_JOB: json.dumps(given), worker.JOB_UID: "third"}):
+        train(last := Training())
+    assert len(last.used) <= 12 - SAVED + 1
+    assert last.weights() == plainly(train, Training()).weights()
+
+
+def test_a_schedule_that_differs_only_later_is_a_change(job, name_rescue, plainly, monkeypatch):
+    for step in (8, 10):
+        monkeypatch.setitem(SCHEDULES, step, lambda optimizer, _, at=step: schedules.MultiStepLR(optimizer, [at]))
+    job.fail(Training.loop, Training(schedule=8, breaks_at=SAVED))
+    name_rescue(has_new_settings=True)
+    Training.loop(last := Training(schedule=10))
+    assert last.weights() == plainly(Training.loop, Training(schedule=10)).weights()
+
+
+def test_a_scheduler_with_fractional_epochs_is_refused(job, name_rescue, plainly):
+    def train(training):
+        optimizer, _ = training.optimize()
+        scheduler = schedules.CosineAnnealingWarmRestarts(optimizer, 3)
+        for step, rows in rdzv.batches(rdzv.State(model=training.net, optimizer=optimizer), list(ROWS)):
+            training.loss(rows, step, optimizer).backward()
+            optimizer.step()
+            scheduler.step(step / 4)
+
+    job.fail(train, Training(schedule="none", breaks_at=SAVED))
+    name_rescue(has_new_settings=True)
+    with pytest.raises(Refusal, match="fractional epochs"):
+        train(Training(schedule="none", rate=0.05))
 
 
 def test_a_rate_from_a_restored_variable_is_refused(job, name_rescue):

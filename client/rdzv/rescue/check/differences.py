@@ -31,11 +31,16 @@ class Difference(NamedTuple):
     may_be_rounding: bool = False  # on a GPU whose kernels claim to be deterministic
     may_be_chance: bool = True  # False: no shuffle without a seed would make a recorded batch again
 
-    def text(self, left_out: str, *, has_changed: bool) -> str:
-        """Return the line for people. `left_out` lists the values that no rescue has, of which one `has_changed`."""
+    def text(self, left_out: str, *, has_changed: bool, other_inputs: str = "") -> str:
+        """Return the line for people. `left_out` lists the values that no rescue has, of which one `has_changed`.
+
+        `other_inputs`: a sentence about the code and the data that differ from the last round's.
+        """
         cause = "a kernel that is not deterministic" if self.may_be_rounding else CAUSES[self.part]
         if has_changed and not self.may_be_rounding:
             cause = f"{left_out}, which no rescue has"
         elif left_out:
             cause = f"{cause}. It may also be {left_out}, which no rescue has"
+        if other_inputs:
+            cause = f"that {other_inputs}. Another one is {cause}"
         return f"the resume differs in {self.part.value}: {self.detail}. The likely cause is {cause}"

@@ -17,9 +17,13 @@ POLL_S = 1.0  # between two readings of the helpers' clocks
 LEAST_S = 2.0  # a shorter reading gets no line
 TOO_LONG = (
     "after a failure, the job reads {name} again from its beginning. That now takes {reading}, which is longer than a "
-    "restart, and grows with each step. Give it state_dict() and load_state_dict(), as torchdata's StatefulDataLoader "
-    "has, or pass a plain DataLoader with a sampler to rdzv.batches()"
+    "restart, and grows with each step. {advice}"
 )
+FOR_LOOP = (
+    "Give it state_dict() and load_state_dict(), as torchdata's StatefulDataLoader has, or pass a plain DataLoader "
+    "with a sampler to rdzv.batches()"
+)
+FOR_TRAINER = "A data set with __len__() and __getitem__() needs no such reading"
 _USER_TIME = 11  # the fields of /proc/PID/stat after the name
 _SYSTEM_TIME = 12
 _START_TIME = 19
@@ -65,12 +69,13 @@ def restart_s() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME) - _seconds_in("self", _START_TIME)
 
 
-def name_if_long(times: dict[str, float], record: Record) -> None:
+def name_if_long(times: dict[str, float], record: Record, advice: str = FOR_LOOP) -> None:
     """Print one line for the whole job, once its sources take longer than a restart. `times` has them by name."""
     seconds = sum(times.values())
     if record.is_kept and seconds > max(LEAST_S, restart_s()) and not record.fields.get("has_named_reading"):
         record.update(has_named_reading=True)
-        launcher_link.log_on_rank_0(TOO_LONG.format(name=max(times, key=times.__getitem__), reading=age_text(seconds)))
+        name = max(times, key=times.__getitem__)
+        launcher_link.log_on_rank_0(TOO_LONG.format(name=name, reading=age_text(seconds), advice=advice))
 
 
 def announce(seconds: float, record: Record) -> None:

@@ -152,6 +152,13 @@ def of_data(data: object) -> dict[str, str]:
     return {"data": digest(found)} if found else {}
 
 
+def lengths_of(data: object) -> dict[str, int]:
+    """Return the samples of each data set that `of_data` finds, by its number. -1: it has no length."""
+    with suppress(Exception):  # as there
+        return {str(number): _length(found) for number, found in enumerate(_data_sets(data))}
+    return {}
+
+
 def _data_sets(data: Any) -> list[Any]:
     if isinstance(data, DataLoader):
         return [data.dataset, *([data.sampler.indices] if hasattr(data.sampler, "indices") else [])]

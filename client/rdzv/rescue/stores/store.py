@@ -106,6 +106,9 @@ class Store(ABC):
         """Count this block as a part of the cost of the next saved step."""
         return nullcontext()
 
+    def note_reading(self, seconds: float) -> None:
+        """Add the time for which a resume would read data again to the stated cost of a failure."""
+
     def release_resumed(self) -> None:
         """Let the files of the resumed step give way to those of the script. All ranks must have restored it."""
 

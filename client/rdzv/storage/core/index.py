@@ -30,6 +30,8 @@ class Index(TypedDict, total=False):
     is_abandoned: bool  # a person has gone back to an older checkpoint, so only `--rescue-from` takes its steps
     is_aside: bool  # `--rescue` has stepped aside, so no round takes its steps
     at_begin: dict[str, Any]  # fingerprints of the frozen weights and of the optimizer
+    inputs: dict[str, Any]  # of its last round; see rdzv.rescue.check.inputs
+    schedules: str  # a digest of the first state of its schedulers
     given: Any  # the first settings of its optimizers; see rdzv.rescue.new_settings
     length: Any  # the end of a loop's range
     source: str  # the training whose step it has begun with; see rdzv.rescue.branching

@@ -178,6 +178,7 @@ class ResumableLoop:
         """Choose between the rescue and the state that the script has loaded."""
         run = self.run
         checkpoint = self._checkpoint = OwnCheckpoint(run, self.declared, self.caller, iterable, has_epochs=has_epochs)
+        run.data_lengths = {name: samples for name, (samples, _) in checkpoint.loaders.items() if samples is not None}
         resumer = None
         if (saved := run.resumed) is not None:
             resumer = (V05LoopResumer if saved.has_old_format else LoopResumer)(run, saved, self.declared)

@@ -69,6 +69,7 @@ class OwnCheckpoint:
             launcher_link.refuse("it cannot change the loader or the batch of a loop")
         if self.wins(resumer, OTHER_DATA if has_other_data else ""):
             return True
+        resumer.may_have_been_cut = self.loaded.is_behind(resumer.position.loaded)
         if 0 < self.step <= resumer.step:
             resumer.cut = Cut(resumer.step - self.step, has_other_data)
         return False

@@ -33,12 +33,18 @@ class LoopPlace:
     updates: int = 0  # calls of the busiest optimizer, with those before a checkpoint that the script had loaded
     reads_model: bool = False  # the beginning of the epoch's body uses the model
 
-    def index_at(self, length: int | None, sizes: tuple[int, int], cut: Cut | None = None) -> int:
-        """Return the batch at which a pass of this length goes on. `sizes`: of the saved world, and of this one."""
+    def index_at(
+        self, length: int | None, sizes: tuple[int, int], cut: Cut | None = None, *, may_have_been_cut: bool = False
+    ) -> int:
+        """Return the batch at which a pass of this length goes on. `sizes`: of the saved world, and of this one.
+
+        `may_have_been_cut`: the saved pass may have begun at a checkpoint that this round has not loaded.
+        """
         if not length or not self.length or self.start is not None:
             return self.index
         if sizes[0] == sizes[1]:  # the script may skip the batches before its own checkpoint
-            return max(0, self.index + length - self.length)
+            has_grown = length > self.length and not may_have_been_cut
+            return self.index if has_grown else max(0, self.index + length - self.length)
         index = self.index
         old_length = self.length
         if cut is not None and (since := cut.steps * self.span) <= index:
@@ -81,6 +87,10 @@ class Loaded:
 
     def marks(self) -> list[int | None]:
         return [self.step, self.updates, self.start]
+
+    def is_behind(self, marks: list[int | None] | None) -> bool:
+        """Return whether the round with these `marks` may have begun with a later checkpoint."""
+        return marks is None or any((then or 0) > (now or 0) for then, now in zip(marks, self.marks(), strict=True))
 
     def is_new(self, marks: list[int | None] | None) -> bool:
         """Return whether this training has saved it since the beginning of the round with these `marks`.

@@ -49,6 +49,7 @@ class LoopResumer:
         self.shift = 0  # the items by which the script's own range begins later than the saved one
         self._before: SmallState | None = None
         self.cut: Cut | None = None
+        self.may_have_been_cut = False  # see `LoopPlace.index_at`
         self.way_back: WayBack | None = None  # of the saved pass
         self.position, self.began = self._read()
         self.place = self.position.place
@@ -184,7 +185,7 @@ class LoopResumer:
             began=self.began.of_pass,
             position=position,
             index=place.index,
-            index_at=partial(place.index_at, sizes=sizes, cut=self.cut),
+            index_at=partial(place.index_at, sizes=sizes, cut=self.cut, may_have_been_cut=self.may_have_been_cut),
             length=place.length,
             can_skip=self.position.can_skip,
             expected=resume.expected.get(ITERABLE),
@@ -206,6 +207,13 @@ class LoopResumer:
                 "may repeat or leave out some samples. The global batch and the schedule change too, unless the script "
                 "adapts them"
             )
+        elif place.length and present.length and present.length != place.length and place.start is None:
+            may_be_cut = resume.has_checkpoint if present.length < place.length else self.may_have_been_cut
+            if not may_be_cut or self._run.resume_check.changed.data:
+                launcher_link.log_on_rank_0(
+                    f"the epoch has {present.length} batches instead of {place.length}, and goes on at batch "
+                    f"{present.index}. The saved step has ended before batch {place.index}"
+                )
 
     def _put(self, small: SmallState, variables: Variables) -> None:
         self._run.iterators.is_before_boundary = True

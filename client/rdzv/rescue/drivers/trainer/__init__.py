@@ -5,6 +5,7 @@ extensions.py  four optional parts, for a framework with hooks, changing loaders
 run.py         reads the state at each update, and resumes by replaying the saved step
 step.py        the state of one step: replayed, saved, recorded or only counted
 loaders.py     lets the loaders go on where they were
+stream_time.py measures for how long a resume would read their streams again
 files.py       keeps what follows the last step, such as the best model
 checkpoints.py records its regular checkpoints and its best one
 exporting.py   publishes the checkpoint of `--rescue-export`

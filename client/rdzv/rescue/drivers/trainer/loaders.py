@@ -17,6 +17,7 @@ from rdzv.rescue.data.processes import ProcessStates
 from rdzv.rescue.data.trainer_data import PARTS, TrainerData
 from rdzv.rescue.drivers.trainer.extensions import Source
 from rdzv.rescue.drivers.trainer.position_repair import PositionRepair
+from rdzv.rescue.drivers.trainer.stream_time import StreamTime
 from rdzv.rescue.run import Run
 from rdzv.rescue.saved_step import RankRow
 from rdzv.state import exchange
@@ -28,6 +29,7 @@ class TrainerLoaders:
     def __init__(self, run: Run, ranks: exchange.Exchange, processes: ProcessStates) -> None:
         self._run, self._ranks, self._processes = run, ranks, processes
         self._data: TrainerData | None = None
+        self._streams = StreamTime(run)
         self._table: exchange.RankStates | None = None  # of the last `gather`
         self._gathered: list[Any] = []
         self._repair: PositionRepair | None = None  # until the first batch after the replayed step
@@ -52,6 +54,7 @@ class TrainerLoaders:
             for it in (it for it in loaders if getattr(it, "persistent_workers", False)):
                 self._processes.forks.watch(it, is_foreign)
         self._data.follow(loaders, parts_of)
+        self._streams.follow(it for it in loaders if isinstance(it, DataLoader) and "dataset" in parts_of(it))
 
     def forget(self, loaders: list[Any]) -> None:
         self._processes.forget(loaders)
@@ -147,6 +150,7 @@ class TrainerLoaders:
 
     def close(self) -> None:
         self._processes.close()
+        self._streams.close()
         if self._data is not None:
             self._data.close()
         self._data = None

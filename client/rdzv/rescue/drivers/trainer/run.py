@@ -276,6 +276,8 @@ class TrainerRun(Run):
         chosen = self.resumption.chosen
         is_alike = saved.size == exchange.size() and chosen.is_alike and not self.is_branching
         self.resumption.require(Facts(place=Compared(self._setup.batch, self._step.batch), is_alike=is_alike))
+        if self.resume_check.changed.data and self._setup.batch:
+            launcher_link.log_on_rank_0(f"the saved step had {self._setup.batch}, and goes on as {self._step.batch}")
 
     def count_update(self, step: int) -> None:
         assert self.store is not None
@@ -614,7 +616,7 @@ class TrainerRun(Run):
             self._stage = _Stage.REFRESHING
             self._ranks.barrier()  # all ranks have read the file
             self.make_room()
-            if self.store is not None and not self._needs_slots:  # the replayed step may save a checkpoint
+            if self.store is not None:  # the replayed step may save a checkpoint
                 self.store.release_resumed()
 
     def _read_row(self, fetch: Callable[[object], None], with_buffers: bool) -> Stored:

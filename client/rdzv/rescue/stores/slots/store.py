@@ -88,6 +88,9 @@ class SlotStore(Store):
     def reading(self) -> AbstractContextManager[None]:
         return self._keeper.voter.times.reading()
 
+    def note_reading(self, seconds: float) -> None:
+        self._keeper.note_reading(seconds)
+
     def release_resumed(self) -> None:
         self._keeper.voter.release_resumed()
 
