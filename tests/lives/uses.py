@@ -30,9 +30,9 @@ def of_export(folder, path, target, samples_of):
     if done.returncode:
         yield done.stderr
         return
-    models = [load_file(file) for file in target.iterdir()]
+    models = [load_file(file) for file in target.glob("*.safetensors")]
     counts = [tensor for model in models for name, tensor in model.items() if name.endswith("uses")]
-    if "lacks" in done.stdout or not any(uses.sum() == samples_of(len(uses)) for uses in counts):
+    if "snapshot lacks" in done.stdout or not any(uses.sum() == samples_of(len(uses)) for uses in counts):
         yield f"the export is not the listed step: {done.stdout}"
 
 

@@ -77,7 +77,7 @@ def test_a_named_step_outlives_a_requeued_job_with_new_settings_and_is_exported(
     cluster.kill("a")
     path = rdzvctl("list", URL, "-o", "name")
     options = (f"--rescue-from={path}", "--rescue-settings=new", often)
-    env = store.env | {"RENDEZVOUSD_LINEAGE": "task-2"}
+    env = store.env | {"RENDEZVOUSD_LINEAGE": "task-2", "RATE": "5e-4"}
     cluster.start("b", *options, nnodes="1", env=env, run_id="second")
     step = cluster.delivers("storage")
     cluster.nodes["b"].send(signal.SIGTERM)

@@ -19,13 +19,14 @@ pytestmark = pytest.mark.slow
 STATE_BYTES = 16 * 1025 * 1024 * 12
 
 
-def launch(jobs, folder, *words, before, options=()):
-    jobs.daemon()
+def launch(jobs, folder, *words, before, options=(), name="a"):
+    if name == "a":
+        jobs.daemon()
     worker = ("-m", "tests.e2e.workers.sharded_large", str(folder), *words)
     # Otherwise the script's own heap grows by two states after its first step.
     env = {"OMP_NUM_THREADS": "1", "MALLOC_MMAP_THRESHOLD_": "131072"}
     more = {"restarts": 1, "env": env, "worker": worker, "before": before}
-    return jobs.launch("a", "1", nproc=2, options=("--rescue", *options), **more)
+    return jobs.launch(name, "1", nproc=2, run_id=name, options=("--rescue", *options), **more)
 
 
 def reach(jobs, node, step):
@@ -105,7 +106,8 @@ def test_a_launcher_that_leaves_a_small_disk_writes_its_shards_and_the_next_job_
         assert node.ends() == 128 + signal.SIGTERM
         assert subprocess.check_output([*inside, "find", disk, "-name", "*.shard"])
         path = re.findall(r"--rescue-from=[^\s;]+", node.text())[-1]
-        later = launch(jobs, disk, "at=5", "save", before=inside, options=[path])
+        subprocess.run([*inside, "find", disk, "-name", "checkpoint-4-*", "-delete"], check=True)
+        later = launch(jobs, disk, "save", before=inside, options=[path], name="later")
         assert later.ends() == 0
         assert later.printed("resuming from")
 

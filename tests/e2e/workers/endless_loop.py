@@ -95,7 +95,7 @@ def main(kind="fsdp2", width="64"):
         wrapped = fully_shard(model, mesh=mesh)
     else:
         wrapped = fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
-    optimizer = torch.optim.AdamW(model.parameters())
+    optimizer = torch.optim.AdamW(model.parameters(), float(os.environ.get("RATE", "1e-3")))
     torch.manual_seed(1 + dist.get_rank())
     for _, step in rdzv.batches(rdzv.State(model=model, optimizer=optimizer), range(100_000)):
         note(step, model, optimizer, is_whole=is_small)

@@ -1,4 +1,4 @@
-"""torchtitan 0.4 with its own Trainer and debug model, on the CPU."""
+"""torchtitan 0.4 or 0.5 with its own Trainer and debug model, on the CPU."""
 
 from pathlib import Path
 
@@ -31,14 +31,19 @@ def configure(words):
     DATASETS["c4_test"].source.load_dataset_kwargs["data_files"] = str(Path("inputs/texts/train.jsonl").absolute())
     config = llama3_debugmodel(16, parallelism=parallelism, attn_backend="flex")
     del config.model.layers[2:]
-    config.model.local_compile_regions = []
     config.hf_assets_path = "inputs"
     config.training.steps = STEPS
-    config.training.mixed_precision_param = "float32"
     config.debug.seed = 0
     config.checkpointer = CheckpointManager.Config(interval=3) if "saves" in words else None
     config.optim.ema = EMA.Config(decays=[0.9]) if "average" in words else None
-    config.optim.enable_cuda_graph = "graph" in words
+    if hasattr(config, "precision"):  # since 0.5
+        config.model.local_compile = type(config.model.local_compile)()
+        config.precision.param_dtype = "float32"
+        config.optim.enable_accelerator_graph = "graph" in words
+    else:
+        config.model.local_compile_regions = []
+        config.training.mixed_precision_param = "float32"
+        config.optim.enable_cuda_graph = "graph" in words
     return config
 
 

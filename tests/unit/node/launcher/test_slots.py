@@ -5,6 +5,7 @@ import mmap
 import os
 import threading
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -183,7 +184,7 @@ def test_a_python_without_memfd_create_has_slots(tmp_path, monkeypatch):
 def test_a_write_that_has_failed_before_the_notice_is_repeated_at_the_exit(tmp_path, monkeypatch):
     async def fail_and_leave():
         with monkeypatch.context() as patch:
-            patch.setattr(Files, "free_bytes", lambda _: 0)
+            patch.setattr(Files, "_write", Mock(side_effect=OSError("No space left on device")))
             node.launcher.store()
             await node.launcher.wait()
         assert node.state() == ([], 4)
