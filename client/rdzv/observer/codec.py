@@ -441,6 +441,9 @@ class Encoder:
         if self._recalls_aliases and self.owners is not None and (known := self.owners.recall(value)) is not None:
             self._link(value, known.owner)
             return known.definition
+        if _is_paged(value):
+            return self._with_elements(value, key)
+        self._note_attributes(value, key)
         local = _memory_of(value)
         if local is not None and (alias := self._alias(value, local, key)) is not None:
             return alias
@@ -474,23 +477,17 @@ class Encoder:
         if is_large:
             self.result.large[key] = plain.detach() if plain.grad_fn is not None else plain
         self.result.is_volatile |= not is_large
-        form = str(value.dtype), list(value.shape), tensors.dense_strides(plain), self._device_of(value, key)
+        device = "cuda" if _is_paged(value) else value.device.type
+        form = str(value.dtype), list(value.shape), tensors.dense_strides(plain), device
         tensors.await_pinned(() if is_large else [plain])
         content = None if is_large else plain.detach().clone()
         return "tensor", *form, isinstance(value, Parameter), value.requires_grad and value.is_leaf, content
 
-    def _device_of(self, value: Tensor, key: str) -> str:
-        """Return the kind of device on which a restore makes a new tensor, and note the attributes that it will lack.
-
-        torch takes a paged moment of bitsandbytes for one of the CPU. That library loads it as a plain one of the GPU.
-        """
-        attributes = vars(value)
-        if attributes.get("is_paged") is True and "page_deviceid" in attributes:
-            return "cuda"
-        for name in attributes:
+    def _note_attributes(self, value: Tensor, key: str) -> None:
+        """The attributes of a subclass that can be flattened are its parts."""
+        for name in () if hasattr(value, "__tensor_flatten__") else vars(value):
             if policy.is_state_of_weight(name) and not name.startswith(policy.NAMED_LAST):
                 self.dropped.setdefault(name, key)
-        return str(value.device.type)
 
     def _like(self, value: Any) -> tuple[str, Any]:
         """Return a named DTensor with the same mesh, and the form of this one if it has another."""
@@ -503,6 +500,11 @@ class Encoder:
             raise Uncarried("a new DTensor")
         self.result.names.add(like := same or next(iter(forms.values())))
         return like, None if same else (list(value.shape), [getattr(it, "dim", None) for it in value.placements])
+
+
+def _is_paged(tensor: Tensor) -> bool:
+    """torch takes a paged moment of bitsandbytes for a view on the CPU. That library loads it as one of the GPU."""
+    return vars(tensor).get("is_paged") is True and "page_deviceid" in vars(tensor)
 
 
 def _is_global_member(member: Enum) -> bool:

@@ -501,7 +501,10 @@ SLOW_CHAIN = "waiting for the file system, to see whether this training has fini
 
 
 def finished_before(mark: str) -> str:
-    return f"this training has already succeeded; to train again, leave out --rescue-from=latest; or remove {mark}"
+    return (
+        "this training has already succeeded, so the script does not run, and changed settings were not read; "
+        f"to train again, leave out --rescue-from=latest; or remove {mark}"
+    )
 
 
 def changed(what: str, since_round: int) -> str:

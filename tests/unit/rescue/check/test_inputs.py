@@ -53,7 +53,7 @@ def test_data_of_another_length_is_named_and_no_batch_is_skipped(job, caplog, sa
 def test_a_paged_moment_is_made_on_the_gpu_and_other_attributes_are_named(job, caplog):
     from rdzv.observer import codec
 
-    paged = torch.zeros(4)
+    paged = torch.zeros(4).view(2, 2)
     vars(paged).update(is_paged=True, page_deviceid=0)
     encoder = codec.Encoder({}, {}, codec.always)
     encoder.encode(paged, "moment")
