@@ -37,7 +37,7 @@ NAMES = PrivateNames(
 )
 
 ENGINE_NAMES = PrivateNames(
-    tested=("0.4", "0.5"),
+    tested=("0.4", "0.4"),  # 0.5 has all these names, but has not run
     replaced=(
         "engine.load_checkpoint",  # in its class
         "engine.close",
