@@ -1,12 +1,16 @@
-"""The accelerators that torch does not call `cuda`, such as Intel's XPU, Gaudi and Ascend."""
+"""The accelerators that torch does not call `cuda`, such as Intel's XPU, Gaudi and Ascend, and pinning for all."""
 
 from __future__ import annotations
 
+import os
+from functools import cache
 from typing import Any
 
 import torch
 
 from rdzv.compat import torch_private
+
+WSL_DEVICE = "/dev/dxg"
 
 
 def in_use() -> dict[str, Any]:
@@ -24,3 +28,9 @@ def modules() -> dict[str, Any]:
     kinds = ("xpu", "hpu", "mtia", torch_private.plugin_device_type())
     known = vars(torch)
     return {kind: known[kind] for kind in kinds if hasattr(known.get(kind), "is_available")}
+
+
+@cache
+def may_pin() -> bool:
+    """Return False under WSL2, where all pinned memory has a limit of about 1 GB that the script needs."""
+    return not os.path.exists(WSL_DEVICE)

@@ -12,6 +12,7 @@ import transformers
 from torch import Tensor
 
 from rdzv.compat.swallowed import suppress
+from rdzv.integrations.transformers.private import SAVES
 from rdzv.rescue.adapter import Description
 from rdzv.rescue.identity import fingerprints
 
@@ -60,7 +61,7 @@ def _put_estimates(args: Any, estimates: Mapping[str, int]) -> None:
 def has_own_save(trainer: Any) -> bool:
     """Return whether a subclass decides which weights a checkpoint has."""
     stock = transformers.Trainer
-    return any(getattr(type(trainer), name, None) is not getattr(stock, name, None) for name in ("_save", "save_model"))
+    return any(getattr(type(trainer), name, None) is not getattr(stock, name, None) for name in SAVES)
 
 
 def saved_embeddings(model: Any) -> list[Tensor]:

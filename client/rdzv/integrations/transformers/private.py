@@ -58,3 +58,4 @@ OLD_NAMES = replace(
     NAMES,
     replaced=(*(it for it in NAMES.replaced if it not in _SINCE_5_2), "trainer._load_best_model", "trainer.store_flos"),
 )
+SAVES = ("_save", "save_model")  # the methods with which a subclass may write other weights

@@ -17,9 +17,9 @@ from torch import Tensor
 from rdzv.compat import torch_private
 from rdzv.observer import GraphPart, Watch
 from rdzv.rescue.adapter import Masters
-from rdzv.rescue.stores.gpu import may_pin
 from rdzv.rescue.tensor_keys import MOMENT, OTHER, WEIGHT, Key
 from rdzv.state import shards, tensors
+from rdzv.state.accelerators import may_pin
 from rdzv.state.changes import ElementProbe, Probe, checksums
 from rdzv.state.shards import locals_of
 

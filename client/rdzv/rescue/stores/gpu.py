@@ -6,12 +6,10 @@ share a few hardware queues: only one with CUDA_DEVICE_MAX_CONNECTIONS=1. So the
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cache
 
 import torch
 
@@ -21,7 +19,6 @@ from rdzv.state.errors import Refused
 
 GPU_S = 3.0  # for the kernels of the last update
 HIGH_PRIORITY = -1
-WSL_DEVICE = "/dev/dxg"
 
 
 def allow_captures() -> None:
@@ -75,9 +72,3 @@ class Gpu:
                 if time.monotonic() > until:
                     raise Refused("the GPU has not finished the optimizer's step")
                 time.sleep(0.005)
-
-
-@cache
-def may_pin() -> bool:
-    """Return False under WSL2, where all pinned memory has a limit of about 1 GB that the script needs."""
-    return not os.path.exists(WSL_DEVICE)

@@ -9,9 +9,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from rdzv.rescue.stores import gpu
 from rdzv.rescue.stores.slots import chunks, mapped
-from rdzv.state import meanwhile
+from rdzv.state import accelerators, meanwhile
 from rdzv.state.exchange import Exchange
 from rdzv.storage.places import slots
 
@@ -67,8 +66,8 @@ def test_after_a_refused_pin_all_pins_are_given_back(rank, driver, caplog):
 
 
 def test_nothing_is_pinned_under_wsl2(rank, driver, monkeypatch):
-    monkeypatch.setattr(gpu, "WSL_DEVICE", os.devnull)
-    monkeypatch.setattr(mapped, "may_pin", gpu.may_pin.__wrapped__)
+    monkeypatch.setattr(accelerators, "WSL_DEVICE", os.devnull)
+    monkeypatch.setattr(mapped, "may_pin", accelerators.may_pin.__wrapped__)
     rank.step(3)
     driver.slots.wait()
     assert (driver.threads, rank.found()) == (set(), 3)

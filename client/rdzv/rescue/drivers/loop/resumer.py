@@ -209,6 +209,7 @@ class LoopResumer:
             )
         elif place.length and present.length and present.length != place.length and place.start is None:
             may_be_cut = resume.has_checkpoint if present.length < place.length else self.may_have_been_cut
+            may_be_cut |= bool(self.began.of_pass.get("counts"))  # its length may shrink with each batch
             if not may_be_cut or self._run.resume_check.changed.data:
                 launcher_link.log_on_rank_0(
                     f"the epoch has {present.length} batches instead of {place.length}, and goes on at batch "

@@ -11,7 +11,8 @@ import torch
 
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.rescue import launcher_link
-from rdzv.rescue.stores.gpu import allow_captures, may_pin
+from rdzv.rescue.stores.gpu import allow_captures
+from rdzv.state.accelerators import may_pin
 from rdzv.storage.places.slots import Slot
 
 PIECE_BYTES = 16 << 20  # a driver pins this much in 2 to 16 ms
