@@ -109,7 +109,7 @@ def test_a_launcher_that_leaves_a_small_disk_writes_its_shards_and_the_next_job_
         subprocess.run([*inside, "find", disk, "-name", "checkpoint-4-*", "-delete"], check=True)
         later = launch(jobs, disk, "save", before=inside, options=[path], name="later")
         assert later.ends() == 0
-        assert later.printed("resuming from")
+        assert "resuming from the snapshot" in later.text()
 
 
 @pytest.mark.system(needs.root() or needs.program("nsenter"))
