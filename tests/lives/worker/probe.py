@@ -16,7 +16,8 @@ import torch
 from safetensors.torch import load_file
 from torch.distributed.tensor import DTensor
 
-OURS = "rdzv"  # in the state of a Trainer
+# In the state of a Trainer: our record, the norm that its repeated step logs, and the flags of its loop.
+NOT_COMPARED = ("rdzv", "grad_norm", "TrainerControl")
 TIMES = ("_runtime", "_per_second", "_time")
 
 
@@ -83,9 +84,10 @@ def _content(path):
 
 
 def _without_process(value):
-    """Leave out times, our own record, and the folders of paths."""
+    """Leave out times, the folders of paths, and NOT_COMPARED."""
     if isinstance(value, dict):
-        return {key: _without_process(it) for key, it in value.items() if key != OURS and not key.endswith(TIMES)}
+        keys = [key for key in value if key not in NOT_COMPARED and not key.endswith(TIMES)]
+        return {key: _without_process(value[key]) for key in keys}
     if isinstance(value, list):
         return list(map(_without_process, value))
     return os.path.basename(value) if isinstance(value, str) else value
