@@ -101,7 +101,7 @@ def load(results, period_s):
 
 
 def table(costs):
-    """Return the lines of the table in docs/benchmarks.md."""
+    """Return the lines of a table of these costs."""
     rows = [("program", "fault", "launcher", *PARTS, "in all", "ratio"), ("---",) * (len(PARTS) + 5)]
     for program in PROGRAMS:
         for fault in FAULTS:
