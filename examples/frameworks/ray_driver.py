@@ -38,7 +38,7 @@ def main() -> None:
 
     # The launcher ends the processes of the head together with this one.
     start = ["ray", "start", "--head", f"--node-ip-address={head}", "--num-cpus=0", "--include-dashboard=false"]
-    subprocess.run(start, check=True)
+    subprocess.run([*start, "--no-monitor"], check=True)  # the job has a fixed size
     ray.init(f"{head}:6379")
     group = placement_group([{"CPU": 1}] * len(others), strategy="STRICT_SPREAD")  # ready when all have joined
     actor = ray.remote(Sampler).options(num_cpus=1, scheduling_strategy=PlacementGroupSchedulingStrategy(group))

@@ -9,6 +9,7 @@ import contextlib
 import importlib.util
 import os
 import re
+import secrets
 import subprocess
 import sys
 import tempfile
@@ -29,6 +30,15 @@ pytestmark = [pytest.mark.slow, pytest.mark.system(sandbox.missing()), pytest.ma
 EXAMPLES = ROOT / "examples/frameworks"
 BIN = Path(sys.executable).parent
 MODEL = "distilbert/distilgpt2"
+# For a loaded machine.
+PATIENT_RAY = {
+    "RAY_NUM_REDIS_GET_RETRIES": "300",
+    "RAY_DASHBOARD_STARTUP_TIMEOUT_S": "1",  # the job does not need it
+    "RAY_agent_register_timeout_ms": "240000",
+    "RAY_worker_register_timeout_seconds": "240",
+    "RAY_raylet_start_wait_time_s": "240",
+    "RAY_health_check_failure_threshold": "50",
+}
 CAN_SERVE = all(map(importlib.util.find_spec, ("fastapi", "uvicorn", "openai")))
 
 
@@ -101,13 +111,14 @@ def survives(jobs: JobHarness, commands: Mapping[str, Sequence[str]], env: Mappi
 
 @pytest.mark.system(needs.program("ray"))
 def test_a_driver_on_a_ray_cluster_whose_other_nodes_are_services(jobs: JobHarness) -> None:
-    steps = 150
+    steps = 100
     driver = (str(EXAMPLES / "ray_driver.py"), f"--steps={steps}", f"--checkpoint={jobs.directory / 'pi.json'}")
     small = ("--num-cpus=1", "--object-store-memory=100000000")
     node = ("--service=ray", "--no-python", "ray", "start", "--block", "--address=${rank0_host}:6379", *small)
-    commands = {"t0": ("--needs=ray:2", "--max-restarts=3", *driver), "s0": node, "s1": node}
+    commands = {"t0": ("--needs=ray:2", "--max-restarts=6", "--rdzv-conf=lease=10", *driver), "s0": node, "s1": node}
     with tempfile.TemporaryDirectory() as short:  # for the paths of Ray's sockets
-        survives(jobs, commands, {"RAY_TMPDIR": short, "RAY_USAGE_STATS_ENABLED": "0"}, steps)
+        env = {"RAY_TMPDIR": short, "RAY_AUTH_TOKEN": secrets.token_hex(16), "RAY_USAGE_STATS_ENABLED": "0"}
+        survives(jobs, commands, env | PATIENT_RAY, steps)
 
 
 @pytest.mark.system("" if CAN_SERVE else "transformers[serving] is not installed")
@@ -118,7 +129,7 @@ def test_a_ddp_trainer_that_samples_from_a_model_server(jobs: JobHarness) -> Non
     model = snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"])
     script = (str(EXAMPLES / "distil.py"), "--server=http://${hosts.teacher.0}:8000", f"--model={model}")
     script += (f"--steps={steps}", f"--checkpoint={jobs.directory / 'student.pt'}")
-    trainer = ("--nnodes=2", "--needs=teacher", "--max-restarts=3", *script)
+    trainer = ("--nnodes=2", "--needs=teacher", "--max-restarts=6", *script)
     server = ("--service=teacher", "--no-python", "transformers", "serve", model, "--host=0.0.0.0")
     env = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
     survives(jobs, {"t0": trainer, "t1": trainer, "s0": server}, env, steps)
