@@ -30,13 +30,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.system(sandbox.missing()), pytest.ma
 EXAMPLES = ROOT / "examples/frameworks"
 BIN = Path(sys.executable).parent
 MODEL = "distilbert/distilgpt2"
-# For a loaded machine.
+# For a busy machine. On an overloaded one Ray cannot start, because it gives its agents a fixed 15 s.
 PATIENT_RAY = {
     "RAY_NUM_REDIS_GET_RETRIES": "300",
     "RAY_DASHBOARD_STARTUP_TIMEOUT_S": "1",  # the job does not need it
     "RAY_agent_register_timeout_ms": "240000",
     "RAY_worker_register_timeout_seconds": "240",
-    "RAY_raylet_start_wait_time_s": "240",
+    "RAY_raylet_start_wait_time_s": "120",
     "RAY_health_check_failure_threshold": "50",
 }
 CAN_SERVE = all(map(importlib.util.find_spec, ("fastapi", "uvicorn", "openai")))
