@@ -206,9 +206,7 @@ BUGS: dict[str, Bug] = {
     # These need world/shapes.py.
     "a round has any number of nodes": _bug(1_000_040, shape.seatable, "fit(job, able)", "able"),
     "segments mix racks": _bug(1_000_080, sealing._trainers, "if job.spec.segment_size:", "if False:"),
-    "a round forms without its services": _bug(
-        0, sealing.has_enough, " and shape.has_ready_parts(job)", "", faults_of=5_000_000
-    ),
+    "a round forms without its services": _bug(5_000_000, sealing._services, "in job.lineup.needs:", "in ():"),
     "an unfit node gets a seat": _bug(
         1_000_020, counts._derive, "if node.health is not None or node.unfit:", "if False:"
     ),
