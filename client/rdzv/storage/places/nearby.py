@@ -52,7 +52,7 @@ class Search:
             entries = self._read(folder)
             for entry in () if is_leaf else entries:
                 with suppress(OSError):
-                    if entry.name not in _SKIPPED and entry.is_dir():
+                    if entry.name not in _SKIPPED and not entry.name.endswith(ENDING) and entry.is_dir():
                         _queue(waiting, entry, depth + 1)
 
     def _read(self, folder: Path) -> list[os.DirEntry[str]]:
