@@ -30,7 +30,8 @@ def is_stranger(job: Job, node: Node) -> bool:
         return False
     if job.running is None and continues(or_entry(node.command, node.entry), job.commands):
         return False
-    return not any(other.member and _runs_the_same(node, other) for other in job.nodes.values())
+    trainers = (other for other in job.nodes.values() if other.member and not other.spec.is_service)
+    return not any(_runs_the_same(node, other) for other in trainers)
 
 
 def _runs_the_same(node: Node, other: Node) -> bool:
@@ -39,10 +40,9 @@ def _runs_the_same(node: Node, other: Node) -> bool:
     return node.command is not None and other.command is not None and is_same(node.command, other.command)
 
 
-def continuation(job: Job, members: Iterable[Node], now: float) -> str:
-    """Return a warning if only new launchers form the next round of a job, because their user may expect a new job."""
-    last = job.round
-    if last is None or any(node.uid in last.index for node in members) or any(uid in job.nodes for uid in last.index):
+def continuation(job: Job, now: float) -> str:
+    """Return a warning if only new launchers train in the next round, because their user may expect a new job."""
+    if job.round is None or any(seat.uid in job.nodes for seat in job.round.seats):
         return ""
     age = duration(job.age_s + now - job.began_at)
     return (

@@ -125,7 +125,7 @@ def _seal(job: Job, now: float) -> Job:
     number = job.watermark.round + 1
     last = job.round
     notices = (
-        continuation(job, ordered, now),
+        continuation(job, now),
         wishes,
         differences(ordered),
         repetition(job),

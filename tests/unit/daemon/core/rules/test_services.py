@@ -97,6 +97,25 @@ def test_a_spare_replaces_only_its_own_kind_and_takes_the_free_index():
     assert (sim.roster(), serving(sim), sim.job.watermark.restarts_used) == (["a", "c"], ["z", "y"], 0)
 
 
+def test_a_spare_with_another_command_is_a_stranger_beside_a_service():
+    sim = JobSim("1", needs={"gen": 1})
+    sim.join("x", service="gen")
+    (a,) = sim.run("a", entry="train")
+    sim.join("stranger", entry="evaluate")
+    sim.join("b", entry="train")
+    sim.kill(a)
+    sim.exchange()
+    assert sim.roster() == ["b"]
+
+
+def test_a_new_trainer_is_warned_that_it_continues_the_job_of_a_waiting_service():
+    sim, (a,), _ = running("1", servers=1)
+    sim.kill(a)
+    sim.exchange()
+    sim.join("b", entry="edited")
+    assert sim.job.running.notice.startswith("this run continues job 'run'")
+
+
 def test_a_service_does_not_grow_an_elastic_job_but_a_node_that_trains_does():
     sim, _, _ = running("1:2", servers=1)
     sim.join("y", service="gen")
