@@ -23,11 +23,13 @@ def size_warning(options: NodeOptions, environ: Mapping[str, str]) -> str:
     effect = "each trains alone" if options.standalone else "the others wait as spares"
     if (asked := count(ASKED_NODES)) > most:
         return f"the command asks for {asked} machines, but {size}: {_cure(options, asked)}. {_ON_PURPOSE}"
-    if hosts > most:
-        return f"srun has started {hosts} nodes, but {size}, so {effect}: {_cure(options, hosts)}. {_ON_PURPOSE}"
-    if tasks > most and tasks > hosts > 0:
+    services = sum(need.count for need in options.needs)  # the same command may have started them
+    if hosts > most + services:
+        cure = _cure(options, hosts - services)
+        return f"srun has started {hosts} nodes, but {size}, so {effect}: {cure}. {_ON_PURPOSE}"
+    if tasks > most + services and tasks > hosts > 0:
         cure = "give srun --ntasks-per-node=1"
-    elif (tasks := count("OMPI_COMM_WORLD_SIZE")) > most and count("OMPI_COMM_WORLD_LOCAL_SIZE") > 1:
+    elif (tasks := count("OMPI_COMM_WORLD_SIZE")) > most + services and count("OMPI_COMM_WORLD_LOCAL_SIZE") > 1:
         cure = "give mpirun --map-by ppr:1:node"
     else:
         return ""

@@ -7,6 +7,7 @@ import re
 import pytest
 from msgspec.structs import replace
 
+from rdzv.node.cli.job_size import size_warning
 from rdzv.node.cli.options import UsageError, parse
 from rdzv.node.launcher.worker_env import worker_argv, zygote_plan
 from rendezvousd.common.services import Need, ServiceHosts
@@ -65,3 +66,10 @@ def test_macros_are_replaced_only_in_a_job_with_services():
     assert worker_argv(trainer, {}, 0, seat)[3:] == ("x,y", "http://y:80", "10.0.0.1", "${HOME}")
     assert worker_argv(options(args=args), {}, 0, plain)[3:] == args
     assert "RENDEZVOUSD_HOSTS_GEN" in zygote_plan(trainer, {}).varies
+
+
+def test_the_services_in_a_step_of_srun_are_not_taken_for_spares():
+    trainer = options("--needs=gen:2")
+    assert size_warning(trainer, {"SLURM_STEP_NUM_NODES": "3", "SLURM_STEP_NUM_TASKS": "3"}) == ""
+    assert size_warning(trainer, {"SLURM_STEP_NUM_NODES": "1", "SLURM_STEP_NUM_TASKS": "3"}) == ""
+    assert "give rdzvrun --nnodes=2" in size_warning(trainer, {"SLURM_STEP_NUM_NODES": "4"})
