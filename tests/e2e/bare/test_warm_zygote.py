@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 from pathlib import Path
 
@@ -89,8 +90,8 @@ def test_a_warm_zygote_survives_the_stop_of_the_round_and_the_death_of_the_zygot
     ("lines", "text"),
     [
         (["import threading, time", "threading.Thread(target=time.sleep, args=[3600], daemon=True).start()"],
-         "--preload-later slow: it starts 1 thread(s), which forked workers would lack"),
-        (["import os, signal", "os.kill(os.getpid(), signal.SIGKILL)"], "import slow: signal 9 (SIGKILL)"),
+         r"--preload-later slow: it starts 1 thread\(s\), which forked workers would lack: `.+`"),
+        (["import os, signal", "os.kill(os.getpid(), signal.SIGKILL)"], r"import slow: signal 9 \(SIGKILL\)"),
     ],
     ids=["starts a thread", "dies"],
 )  # fmt: skip
@@ -102,7 +103,7 @@ def test_without_a_warm_zygote_the_old_one_continues(tmp_path: Path, lines: list
             await n.ready()
             former = await n.zygote_pid()
             await n.supervisor.spawn("r1", [n.forked(0, sleeper)])
-            assert (await n.fact(NotPreloaded)).text == text
+            assert re.fullmatch(text, (await n.fact(NotPreloaded)).text)
             assert await n.zygote_pid() == former
             await n.ready()
 
