@@ -27,7 +27,7 @@ UNCHANGED_SHARE = 0.1  # of the way to a new rate, within which an update still 
 LOADED = "the script has loaded its own checkpoint over its schedule. Let it skip that load, and the rescue has all"
 UNCHANGED = (
     "it sees no change of a learning rate, a schedule, a weight decay, the batch or the length. "
-    "--rescue-settings=saved goes on with the saved ones"
+    "--rescue --rescue-settings=saved goes on from that step"
 )
 
 _SCALED = ("lr", "weight_decay")
@@ -56,8 +56,7 @@ def _given_to(optimizers: Sequence[Any]) -> list[dict[str, Any]] | None:
 def _schedules_of(optimizers: Sequence[Any]) -> str:
     """Return a digest of the numbers of all schedulers, which may change only a later rate. Empty: there are none."""
     schedulers = [scheduler for optimizer in optimizers for scheduler in _schedulers_of(modules.innermost(optimizer))]
-    parts = [part for scheduler in schedulers for part in (scheduler, *_parts_of(scheduler))]
-    states = sorted(repr((type(part).__name__, _plain(getattr(part, "__dict__", {})))) for part in parts)
+    states = sorted(repr((type(part).__name__, state)) for part, state in _states_of(schedulers))
     return fingerprints.digest(states) if states else ""
 
 
@@ -129,8 +128,7 @@ class _Optimizer:
         self._schedulers = _schedulers_of(optimizer)
         self._outermost = _outermost(self._schedulers)
         self._first_counts = list(map(_count_of, self._outermost))
-        parts = [part for scheduler in self._schedulers for part in (scheduler, *_parts_of(scheduler))]
-        self._first_states = [(part, _plain(getattr(part, "__dict__", {}))) for part in parts]
+        self._first_states = _states_of(self._schedulers)
         self._saved: list[dict[str, Any]] = []
         self._applied: list[dict[str, Any]] = []
         if self._has_loaded and self._schedulers:
@@ -268,6 +266,12 @@ def _may_be_scheduler(kind: type) -> bool:
 
 def _parts_of(scheduler: Any) -> list[Any]:
     return [part for name in _PARTS for part in vars(scheduler).get(name, ())]
+
+
+def _states_of(schedulers: list[Any]) -> list[tuple[Any, dict[str, Any]]]:
+    """Return each scheduler and each of its parts with a copy of its numbers."""
+    parts = [part for scheduler in schedulers for part in (scheduler, *_parts_of(scheduler))]
+    return [(part, _plain(getattr(part, "__dict__", {}))) for part in parts]
 
 
 def _outermost(schedulers: list[Any]) -> list[Any]:

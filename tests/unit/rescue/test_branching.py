@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader
 
 import rdzv
 from rdzv import worker
+from rdzv.node.cli.options import parse
 from rdzv.rescue import launcher_link
 from tests.unit.rescue.later_job import Refusal, files_of
 from tests.unit.rescue.loop_job import Broken, Notes
@@ -196,9 +197,11 @@ def test_a_change_that_cannot_be_applied_is_refused_before_any_update(job, name_
 def test_new_settings_without_a_change_are_refused_and_the_saved_ones_go_on(job, name_rescue, plainly, driver):
     train = getattr(Training, driver)
     job.fail(train, Training(breaks_at=SAVED))
-    name_rescue(has_new_settings=True)
-    with pytest.raises(Refusal, match=r"sees no change .* --rescue-settings=saved goes on"):
+    source = name_rescue(has_new_settings=True)
+    with pytest.raises(Refusal, match=r"sees no change .* --rescue-settings=saved goes on") as refusal:
         exec("train(training)", {"train": train, "training": (training := Training())})
+    advised = [word for word in str(refusal.value).split() if word.startswith("--")]
+    assert parse(["--standalone", f"--rescue-from={source.stem}", *advised, __file__], {}).rescue
     assert len(training.used) == (driver != "loop")  # a trainer makes its saved step again
     job.restart()
     given = json.loads(os.environ[worker.RESCUE_JOB]) | {"has_new_settings": False, "launcher": "third"}
