@@ -26,6 +26,7 @@ from rdzv.storage.core.settings import Change
 from rdzv.storage.places import moves
 from rdzv.storage.places.folder import NO_PLACE, Folder
 
+OLD_FORMAT = "the rescue is of an old release. Save a new step first, with --rescue --rescue-settings=saved"
 SOURCE = "source"  # the field of a branch's record
 _INHERITED = ("at_begin", "saves", "taken", "best")
 
@@ -132,7 +133,7 @@ def _branch(ranks: Exchange, chosen: Chosen, named: _Named, step: ResumedStep) -
     changes = []
     if not job.present().export:
         if step.has_old_format or "identity" not in named.record:
-            launcher_link.refuse("the rescue has the format of an old release. Use --rescue-export")
+            launcher_link.refuse(OLD_FORMAT)
         old = Identity(**named.record["identity"])
         if why := settings.obstacle(old, named.identity, step.step):
             launcher_link.refuse(why)
