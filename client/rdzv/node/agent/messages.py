@@ -502,7 +502,7 @@ SLOW_CHAIN = "waiting for the file system, to see whether this training has fini
 
 def finished_before(mark: str) -> str:
     return (
-        "this training has already succeeded, so the script does not run, and changed settings were not read; "
+        "this training has already succeeded, so the script does not run; changed settings were not read; "
         f"to train again, leave out --rescue-from=latest; or remove {mark}"
     )
 
