@@ -59,7 +59,7 @@ class Program:
         """Return the same training in a script that loads its newest checkpoint."""
         if self.has("resume") or not self.has("checkpoints"):
             return self
-        program = self.minus("dated_folder").minus("numbered_folder").plus("own_resume")
+        program = self.minus("dated_folder").minus("numbered_folder").minus("links_its_folder").plus("own_resume")
         return program if program.is_valid() else program.plus("own_folders")
 
     def source(self):
