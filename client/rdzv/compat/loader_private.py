@@ -413,11 +413,6 @@ def around_fetches(function: Callable[[Callable[[Any, object], object], Any, obj
         patching.wrap(kind, "fetch", function)
 
 
-def around_batches(function: Callable[[Callable[[Any], object], Any], object]) -> None:
-    """Wrap `__next__` of the iterators of all loaders for good."""
-    patching.wrap(dataloader._BaseDataLoaderIter, "__next__", function)
-
-
 def around_process_starts(function: Callable[[Callable[[int], None] | None, int], None]) -> None:
     """Let a function stand for the `worker_init_fn` of all loaders. It gets that, and the number of the process."""
     both = property(  # an iterator sets this and starts its processes in the same call

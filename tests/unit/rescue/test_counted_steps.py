@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch._dynamo.testing import CompileCounter
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data._utils.fetch import _MapDatasetFetcher
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 import rdzv
 from rdzv import reporting, stopping
@@ -61,6 +62,7 @@ def test_a_counted_step_makes_few_calls_for_any_size_of_model(job, monkeypatch, 
     monkeypatch.setattr(reporting, "_reporter", reporting._Reporter())
     monkeypatch.setattr(stopping, "_state", stopping._State())
     monkeypatch.setattr(loader_private._hooks(), "fetches", [])  # another test may have left a trainer open
+    monkeypatch.setattr(_BaseDataLoaderIter, "__next__", inspect.unwrap(_BaseDataLoaderIter.__next__))
     monkeypatch.setattr("rdzv.rescue.guards.speed_probe.EVERY_S", 3600)
     if train is loop:  # an earlier trainer of this process has wrapped it for good
         monkeypatch.setattr(_MapDatasetFetcher, "fetch", inspect.unwrap(_MapDatasetFetcher.fetch))

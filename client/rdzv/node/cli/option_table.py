@@ -103,7 +103,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "needs",
             "NAME[:COUNT],...",
-            "services that each round needs beside the nodes that train, and the number of nodes of each (1)",
+            "services that each round needs beside the nodes that train, each with its number of nodes, or else one",
             variable=False,
             ours=True,
             is_list=True,

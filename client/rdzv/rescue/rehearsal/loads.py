@@ -52,7 +52,7 @@ def watch(
         return batch
 
     reader.aside = aside
-    loader_private.around_batches(next_batch)
+    loader_private.around_next(next_batch)
     loader_private.around_process_starts(functools.partial(_begin_process, folder))
 
 
