@@ -44,7 +44,8 @@ def test_a_layer_of_an_untested_package_is_named_and_followed(job, caplog):
 @pytest.mark.parametrize(("mode", "lines"), [("warn", 1), ("off", 0)])
 def test_the_gpus_of_amd_are_named_as_unchecked(monkeypatch, mode, lines):
     monkeypatch.setattr(devices, "_has_node", lambda patterns: "/dev/kfd" in patterns)
-    options, facts = SimpleNamespace(health_checks=mode, max_nodes=1, nproc_per_node=1, health_command=""), []
+    options = SimpleNamespace(health_checks=mode, has_peers=False, service="", nproc_per_node=1, health_command="")
+    facts = []
     checks = HealthChecks(options, {}, None, None, facts.append)
     asyncio.run(checks._read(1))
     assert checks.reads_hardware == lines == sum("AMD" in it for it in hardware.warnings(facts[0].reading))
