@@ -39,6 +39,8 @@ PATIENT_RAY = {
     "RAY_raylet_start_wait_time_s": "120",
     "RAY_health_check_failure_threshold": "50",
 }
+# Ray's sockets have the same paths on all hosts.
+OWN_RAY_FOLDER = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs tmpfs "$RAY_TMPDIR" && exec "$@"', "sh")
 CAN_SERVE = all(map(importlib.util.find_spec, ("fastapi", "uvicorn", "openai")))
 
 
@@ -54,7 +56,10 @@ class Cluster:
     def start(self, name: str, arguments: Sequence[str]) -> None:
         env = {"PATH": f"{BIN}:{os.environ['PATH']}", "PET_START_METHOD": "", **self._env}
         where = ("--rdzv-endpoint=head", "--rdzv-id=job")
-        self.nodes[name] = self._jobs.run(name, *where, *arguments, env=env, before=self._hosts[name].inside)
+        before = tuple(self._hosts[name].inside)
+        if "RAY_TMPDIR" in env:
+            before += OWN_RAY_FOLDER
+        self.nodes[name] = self._jobs.run(name, *where, *arguments, env=env, before=before)
 
     def _text(self) -> str:
         return "".join(node.text() for node in self.nodes.values())
@@ -76,7 +81,9 @@ class Cluster:
     def kill_host(self, name: str) -> None:
         """Take the host off the network, so that no connection is closed, and kill all its processes."""
         subprocess.run([*self._hosts[name].inside, "ip", "link", "set", "eth0", "down"], check=True)
-        for process in self._jobs.alive(name):
+        # Ray's agents overwrite the variable that names their host with their title.
+        descendants = psutil.Process(self.nodes[name].process.pid).children(recursive=True)
+        for process in {*self._jobs.alive(name), *descendants}:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
 
@@ -94,7 +101,7 @@ def survives(jobs: JobHarness, commands: Mapping[str, Sequence[str]], env: Mappi
         jobs.until(cluster.steps, "the first step")
 
         cluster.kill_process("s0", commands["s0"][3])
-        cluster.trains_after(r"service \w+ on s0 was killed")
+        cluster.trains_after(r"service \w+ on s0 (was killed|exited with code 1)")  # `ray start` reports a dead child
         cluster.kill_process("t0", str(EXAMPLES))
         cluster.trains_after("rank 0 on t0 was killed")
         for name in ("s0", "t0"):
@@ -111,13 +118,14 @@ def survives(jobs: JobHarness, commands: Mapping[str, Sequence[str]], env: Mappi
 
 @pytest.mark.system(needs.program("ray"))
 def test_a_driver_on_a_ray_cluster_whose_other_nodes_are_services(jobs: JobHarness) -> None:
-    steps = 100
+    steps = 300
     driver = (str(EXAMPLES / "ray_driver.py"), f"--steps={steps}", f"--checkpoint={jobs.directory / 'pi.json'}")
     small = ("--num-cpus=1", "--object-store-memory=100000000")
     node = ("--service=ray", "--no-python", "ray", "start", "--block", "--address=${rank0_host}:6379", *small)
     commands = {"t0": ("--needs=ray:2", "--max-restarts=6", "--rdzv-conf=lease=10", *driver), "s0": node, "s1": node}
     with tempfile.TemporaryDirectory() as short:  # for the paths of Ray's sockets
         env = {"RAY_TMPDIR": short, "RAY_AUTH_TOKEN": secrets.token_hex(16), "RAY_USAGE_STATS_ENABLED": "0"}
+        env["PET_SHUTDOWN_TIMEOUT"] = "3"  # Ray's head takes its time after SIGTERM
         survives(jobs, commands, env | PATIENT_RAY, steps)
 
 
