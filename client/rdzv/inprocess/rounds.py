@@ -302,7 +302,8 @@ class World:
         loop.made += 1
         if self._state is not None:
             loop.holds_state = tracker_of(self._state).holds_state
-        waits, present = nullcontext(), (round_number(), os.environ.get(rounds_link.ROUND_UID))
+        waits = nullcontext()
+        present = (round_number(), os.environ.get(rounds_link.ROUND_UID))
         if "init_method" not in options:
             # Each group needs its own keys: gloo would connect to the closed ports of the last one.
             store = dist.PrefixStore(f"group/{loop.made}", _store(loop))
