@@ -77,6 +77,15 @@ def _no_watched_files():
             room._files.kept.clear()
 
 
+@pytest.fixture(autouse=True)
+def _no_last_weights():
+    """They are checked when their optimizer is freed. A later test would get that alert, at a time that gc chooses."""
+    yield
+    if (last_weights := sys.modules.get("rdzv.rescue.guards.last_weights")) is not None:
+        for unchecked in last_weights._unchecked:
+            unchecked.weights = []
+
+
 @pytest.fixture
 def browser():
     """Yield Debian's chromium, driven by Playwright."""

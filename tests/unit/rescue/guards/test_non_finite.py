@@ -274,6 +274,7 @@ def test_odd_tensors_are_read():
 def test_the_last_weights_are_checked_once(value, kinds, is_freed, monkeypatch):
     optimizer, found = torch.optim.SGD([torch.full((2,), value, requires_grad=True)], 0.1), []
     monkeypatch.setattr(last_weights.launcher_link, "alert", lambda kind, _: found.append(kind))
+    monkeypatch.setattr(last_weights, "at_end", [])
     last_weights.follow(optimizer)
     assert optimizer.state_dict()
     if not is_freed:
