@@ -242,7 +242,8 @@ def _waiting(job: Job, now: float) -> str:
         case WaitsFor.LOST_NODES:
             return _held_back(job, job.lost_at, job.hold_until_at, now)
         case WaitsFor.NODES:
-            wanted = f"{shape.usable(job)} of {spec.min_nodes} {'nodes' if spec.min_nodes > 1 else 'node'}"
+            joined = min(shape.usable(job), spec.min_nodes)  # a job with enough nodes may lack a service
+            wanted = f"{joined} of {spec.min_nodes} {'nodes' if spec.min_nodes > 1 else 'node'}"
             limits = (ending.too_few_due_at(job), ending.apart_due_at(job))
             return f"{wanted} joined, {_left(min(at for at in limits if at is not None), now)} left{shape.missing(job)}"
         case WaitsFor.READY:

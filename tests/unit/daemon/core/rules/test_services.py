@@ -30,6 +30,12 @@ def serving(sim):
     return [seat.name for seat in sim.job.running.services]
 
 
+def test_spare_trainers_do_not_count_in_the_wait_for_a_service():
+    sim = JobSim("1", needs={"gen": 1})
+    sim.join("a", "b")
+    assert sim.explanation.startswith("1 of 1 node joined, 600 s left; missing: service gen (0 of 1)")
+
+
 def test_a_round_forms_only_with_its_services_which_have_no_ranks():
     sim = JobSim("2", needs={"gen": 2, "reward": 1})
     sim.join("a", "b", slots=4)
