@@ -85,6 +85,8 @@ def export(options: Namespace, printer: Printer) -> None:
             f"The snapshot lacks {len(done.lacking)} of the weights, such as frozen ones: {', '.join(kinds)}. "
             "Load the export into the script's model with strict=False."
         )
+    if done.lacks_config:
+        printer.text("One file has no config.json. For from_pretrained(), export to a folder, without --optimizer.")
     if done.uneven:
         printer.text(f"The ranks differ in {listed(done.uneven)}, and the export has the values of the first one.")
     if done.others:

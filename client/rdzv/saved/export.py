@@ -34,6 +34,7 @@ class Exported(NamedTuple):
     others: list[str]  # the owners of saved weights outside of the models, such as an average
     keys: set[str]  # of all models, with the lacking ones
     has_own_save: bool  # see `Names`
+    lacks_config: bool  # of a model of Transformers. Only a folder has a place for it
 
 
 def export(
@@ -66,7 +67,7 @@ def _publish(step: _Step, target: Path, *, with_optimizer: bool) -> Exported:
         _require_free(target)
         written.rename(target)
     flush(target.parent)
-    return step.result()
+    return step.result(is_folder=target.is_dir())
 
 
 class _Step:
@@ -85,7 +86,7 @@ class _Step:
         self.lacking: list[str] = []
         self._models = self._find_models()
 
-    def result(self) -> Exported:
+    def result(self, *, is_folder: bool) -> Exported:
         return Exported(
             step=self.number,
             lacking=self.lacking,
@@ -93,6 +94,7 @@ class _Step:
             others=self._others(),
             keys={key for entries in self._models.values() for key in entries}.union(self.lacking),
             has_own_save=self._names[0].has_own_save,
+            lacks_config=bool(self._names[0].configs) and not is_folder,
         )
 
     def _others(self) -> list[str]:

@@ -111,6 +111,23 @@ def test_a_step_is_listed_exported_and_removed(job, rdzvctl, tmp_path, place):
     rdzvctl("export", path, "again", code=3)
 
 
+def test_the_list_has_the_run_id(job, rdzvctl, monkeypatch):
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "llama-7")
+    job.fail(Varied.by_epochs, Varied(("backward", STEP)))
+    end_job(job)
+    assert " llama-7 " in rdzvctl("list")
+
+
+@pytest.mark.parametrize("kind", [torch.float8_e4m3fn, torch.float8_e4m3fnuz, torch.float8_e5m2fnuz])
+def test_safetensors_reads_the_small_floats_of_an_export(job, rdzvctl, kind):
+    script = Varied(("backward", STEP))
+    script.model.register_buffer("scales", torch.tensor([0.5, 2.0]).to(kind))
+    job.fail(Varied.by_epochs, script)
+    rdzvctl("export", end_job(job).stem, "weights.safetensors")
+    scales = load_file("weights.safetensors")["scales"]
+    assert (scales.dtype, scales.float().tolist()) == (kind, [0.5, 2.0])
+
+
 def test_the_list_needs_neither_torch_nor_pickle(saved):
     source = "import pickle, sys; sys.modules['torch'] = None; from rdzv.ctl import main\n"
     source += "sys.addaudithook(lambda event, _: event == 'pickle.find_class' and sys.exit(1)); sys.exit(main())"

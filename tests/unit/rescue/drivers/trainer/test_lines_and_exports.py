@@ -104,7 +104,11 @@ def test_transformers_loads_an_export(job, capsys):
 
     job.fail(with_transformers, script := Script(5))
     capsys.readouterr()
-    assert ctl.run(["rescues", "export", str(end_job(job).stem), "weights"], {}) == 0
+    export = ["rescues", "export", str(end_job(job).stem)]
+    for one_file in (["weights.safetensors"], ["state.pt", "--optimizer"]):
+        assert ctl.run([*export, *one_file], {}) == 0
+        assert "has no config.json. For from_pretrained(), export to a folder" in capsys.readouterr().out
+    assert ctl.run([*export, "weights"], {}) == 0
     assert capsys.readouterr().out == "Step 5 is in weights.\n"
     loaded = transformers.AutoModelForCausalLM.from_pretrained("weights")
     torch.testing.assert_close(loaded.state_dict(), script.model.state_dict(), rtol=0, atol=0)
