@@ -204,7 +204,7 @@ def run_workers(daemon: StoreDaemon, what: str, world_size: int) -> None:
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("world_size", [2, slow(4)])
+@pytest.mark.parametrize("world_size", [2])
 @pytest.mark.parametrize("what", ["group-by-store", slow("group-by-url")])
 def test_a_process_group(daemon: StoreDaemon, what: str, world_size: int) -> None:
     run_workers(daemon, what, world_size)

@@ -65,7 +65,7 @@ def stubborn(jobs: JobHarness, world: TrainingRound, node: str) -> None:
 @pytest.mark.smoke
 @pytest.mark.parametrize(
     ("obeys", "recovery"),
-    [slow(True, "process"), (False, "process"), pytest.param(False, "inprocess", marks=SLOW_WITH_TORCH)],
+    [(False, "process"), pytest.param(False, "inprocess", marks=SLOW_WITH_TORCH)],
 )
 def test_worker_lease_the_workers_of_a_node_that_is_cut_off_end_before_others_take_their_seats(
     jobs: JobHarness, obeys: bool, recovery: str

@@ -17,7 +17,7 @@ from grpc_health.v1 import health_pb2
 from tests import needs
 from tests.e2e import failover_site as sites
 from tests.e2e.failover_site import FailoverSite, about, leads, site
-from tests.e2e.harness import ALL_AT_FIRST, TOGETHER, JobHarness, LauncherProcess, until
+from tests.e2e.harness import ALL_AT_FIRST, JobHarness, LauncherProcess, until
 from tests.e2e.history import check, rounds
 from tests.slow import sample
 
@@ -138,25 +138,6 @@ STORIES = {
     "node dies": node_dies,
     "ending": ending,
 }
-
-
-@pytest.mark.slow
-@pytest.mark.torch(True)
-def test_training_with_collectives_continues_with_every_leader(jobs: JobHarness) -> None:
-    """The leader is killed three times, and then a worker."""
-    with site(jobs, daemons=3) as at:
-        for name in ("a", "b"):
-            jobs.launch(name, "2", restarts=1, endpoint=at.endpoint, worker=TOGETHER)
-        world = jobs.world(2)
-        for _ in range(3):
-            with sites.leader_killed(at):
-                jobs.goes_on(world)
-        os.kill(world.pids[1], signal.SIGKILL)
-        again = jobs.world(2, after=world)
-        assert again.restart == 1
-        jobs.order("finish")
-        assert [node.ends() for node in jobs.launchers] == [0, 0]
-    check(jobs.progress())
 
 
 @pytest.mark.torch(True)

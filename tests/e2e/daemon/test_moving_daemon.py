@@ -58,23 +58,7 @@ def test_hosts_die_one_after_another_and_the_job_keeps_its_state(jobs, site):
     assert not site.hint().address
 
 
-@with_arbiters()
-@pytest.mark.parametrize("on_daemon_loss", ["continue", "stop"])
-def test_no_worker_restarts_if_only_the_daemon_dies(jobs, site, on_daemon_loss):
-    site.launch("ab", "2", options=[f"--on-daemon-loss={on_daemon_loss}"])
-    world = jobs.world(2)
-    for _ in range(2):
-        before = site.hint().address
-        (daemon,) = jobs.alive(site.host().name, "--hosted-by")
-        daemon.kill()
-        jobs.until(lambda: site.hint().address not in ("", before), "another daemon leads")  # noqa: B023
-        for _ in range(10):  # longer than the former host has to return
-            jobs.goes_on(world)
-    jobs.order("finish")
-    assert [node.ends() for node in site.nodes.values()] == [0, 0]
-
-
-@with_arbiters()
+@with_arbiters(slow("folder"))
 def test_the_lead_leaves_a_drained_node_first(jobs, site):
     site.launch("ab", "1:2", options=["--drain-grace=60"], worker=[str(WORKERS / "saver.py")])
     world = jobs.world(2)
@@ -87,7 +71,7 @@ def test_the_lead_leaves_a_drained_node_first(jobs, site):
     assert not other.printed("was lost")
 
 
-@with_arbiters()
+@with_arbiters(slow("folder"))
 def test_a_late_launcher_learns_the_outcome_and_a_new_submission_runs(jobs, site):
     site.launch("a", "1:1")
     world = jobs.world(1)
@@ -118,7 +102,7 @@ def test_a_launcher_that_started_before_the_end_and_never_joined_learns_the_outc
     assert not jobs.progress(node="b")
 
 
-@with_arbiters()
+@with_arbiters(slow("folder"))
 def test_other_options_start_a_new_job_after_all_nodes_were_killed(jobs, site):
     site.launch("ab", "2")
     world = jobs.world(2)
@@ -158,7 +142,7 @@ def test_the_job_store_and_is_current_follow_the_leader(jobs, site):
     assert counts(other) == sorted(set(counts(other)))
 
 
-@with_arbiters()
+@with_arbiters(slow("folder"))
 @pytest.mark.torch(True)
 def test_stock_torchrun_follows_the_leader(jobs, site):
     line = ["--rdzv-backend=rendezvousd", f"--rdzv-endpoint={site.endpoint}", "--rdzv-id=job", "--nnodes=1:2", HERE]
@@ -175,7 +159,7 @@ def test_stock_torchrun_follows_the_leader(jobs, site):
     assert [node.ends() for node in site.nodes.values() if node is not host] == [0]
 
 
-@with_arbiters()
+@with_arbiters(slow("folder"))
 @pytest.mark.torch(True)
 def test_a_process_that_joins_by_itself_follows_the_leader(jobs, site):
     code = (

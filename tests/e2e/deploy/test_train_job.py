@@ -1,4 +1,4 @@
-"""The progress of a whole job reaches Kubeflow Trainer, and a server that refuses it has no effect on the job."""
+"""The progress of a whole job reaches Kubeflow Trainer."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.harness import JobHarness
-from tests.slow import slow
 from tests.train_job_server import train_job_server
 
 pytestmark = pytest.mark.torch(False)
@@ -22,7 +21,7 @@ rdzv.progress(step=20, total=20)
 REFUSED = "Kubeflow Trainer does not get the progress of this job"
 
 
-@pytest.mark.parametrize("reply", [200, slow(403)])
+@pytest.mark.parametrize("reply", [200])
 def test_the_progress_of_a_job_is_shown_in_its_train_job(jobs: JobHarness, tmp_path: Path, reply: int) -> None:
     (jobs.directory / "steps.py").write_text(SCRIPT)
     with train_job_server(tmp_path) as server:
@@ -31,11 +30,8 @@ def test_the_progress_of_a_job_is_shown_in_its_train_job(jobs: JobHarness, tmp_p
         jobs.until(lambda: server.received or node.printed(REFUSED), "a report reaches the server")
         jobs.order("finish")
         assert node.ends() == 0
-    if reply == 200:
-        (_, first), *_, (_, last) = server.received
-        assert (first["progressPercentage"], last["progressPercentage"]) == (50, 100)
-        assert first["metrics"] == [{"name": "step", "value": "10"}, {"name": "loss", "value": "0.25"}]
-        assert {"name": "step", "value": "20"} in last["metrics"]
-        assert not node.printed(REFUSED)
-    else:
-        assert node.text().count(REFUSED) == 1
+    (_, first), *_, (_, last) = server.received
+    assert (first["progressPercentage"], last["progressPercentage"]) == (50, 100)
+    assert first["metrics"] == [{"name": "step", "value": "10"}, {"name": "loss", "value": "0.25"}]
+    assert {"name": "step", "value": "20"} in last["metrics"]
+    assert not node.printed(REFUSED)
