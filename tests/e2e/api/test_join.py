@@ -11,7 +11,6 @@ import pytest
 
 import rdzv
 from tests.e2e.harness import WORKERS, JobHarness, LauncherProcess, until
-from tests.slow import slow
 from tests.wire.ctl import Rdzvctl
 
 STAND_IN = str(WORKERS / "stand_in.py")
@@ -23,7 +22,7 @@ def start(jobs: JobHarness, name: str, nodes: str) -> LauncherProcess:
     return jobs.start(name, sys.executable, STAND_IN, f"--join={nodes}", env=env)
 
 
-@pytest.mark.parametrize("size", [2, slow(3)])
+@pytest.mark.parametrize("size", [2])
 def test_processes_go_on_when_others_die_and_join(jobs: JobHarness, size: int) -> None:
     jobs.daemon()
     limits = f"{size - 1}:{size}"

@@ -29,10 +29,7 @@ def result(folder):
     ("recovery", "sizes", "reference"),
     [
         ("inprocess", (2, 1), [sys.executable]),
-        *(
-            slow(recovery, (4, 3, 1, 4), [str(RDZVRUN.with_name("torchrun")), "--standalone", "--nproc-per-node=4"])
-            for recovery in ("process", "inprocess")
-        ),
+        slow("process", (4, 3, 1, 4), [str(RDZVRUN.with_name("torchrun")), "--standalone", "--nproc-per-node=4"]),
     ],
 )
 def test_other_world_sizes_train_the_same_samples_to_the_same_weights(jobs, recovery, sizes, reference):

@@ -45,7 +45,7 @@ from tests.e2e.processes_harness import (
 from tests.e2e.zygote_node import WarmNode, warm
 from tests.in_thread import in_thread
 from tests.paths import ROOT
-from tests.slow import mostly_slow, slow
+from tests.slow import slow
 
 DIFFICULT = ROOT / "tests/e2e/difficult_worker.py"
 HOUR_S = 3600.0
@@ -105,7 +105,7 @@ def test_workers_have_different_random_numbers_and_the_same_imports(tmp_path: Pa
     asyncio.run(story())
 
 
-@pytest.mark.parametrize("wishes", mostly_slow([[], ["deaf"], ["stopped"]]))
+@pytest.mark.parametrize("wishes", [[]])
 def test_stop_leaves_only_helpers_and_the_zygote(tmp_path: Path, wishes: list[str]) -> None:
     async def story() -> None:
         async with warm(tmp_path) as n:

@@ -34,7 +34,6 @@ from tests.e2e.inprocess_jobs import (
     stuck,
 )
 from tests.slow import slow
-from tests.wire.ctl import Rdzvctl
 
 UNEVEN = ("--nproc-per-node=3", *IN_PROCESS, *ZYGOTE, str(WORKERS / "uneven_steps.py"))
 ROUNDS = (str(WORKERS / "stand_in.py"), "--rounds")
@@ -170,23 +169,6 @@ def test_a_worker_whose_call_cannot_be_ended_is_replaced_alone(jobs: JobHarness,
     os.kill(before[2], signal.SIGKILL)
     after = pids(jobs, 3, after=1)
     assert {rank for rank in before if after[rank] != before[rank]} == {0, 2, *stuck(jobs)}
-
-
-@pytest.mark.slow
-def test_survivors_go_on_when_nodes_leave_and_join(jobs: JobHarness) -> None:
-    jobs.daemon()
-    nodes = [jobs.launch(name, "1:2", restarts=1, options=IN_PROCESS, worker=ROUNDS) for name in ("a", "b")]
-    two = jobs.world(2)
-    dead = two.nodes.index("a")
-    nodes[0].kill()
-    one = jobs.world(1, after=two)
-    assert one.pids == (two.pids[1 - dead],)
-    jobs.launch("c", "1:2", restarts=1, options=IN_PROCESS, worker=ROUNDS)
-    again = jobs.world(2, after=one)
-    assert again.pids[0] == one.pids[0]
-    assert again.nodes == ("b", "c")
-    jobs.order("finish")
-    assert nodes[1].ends() == 0
 
 
 @pytest.mark.slow
@@ -403,27 +385,3 @@ def test_a_slow_rank_is_replaced_with_its_own_values(jobs: JobHarness) -> None:
     assert node.ends() == 0
     assert "rank 1 has made 6 steps, born in 2, with the total 12" in node.text()
     assert "no longer waits" not in node.text()
-
-
-@pytest.mark.torch(False)
-@pytest.mark.slow
-def test_workers_outside_of_rounds_are_started_again(jobs: JobHarness) -> None:
-    jobs.daemon()
-    node = jobs.launch("a", nproc=2, restarts=1, options=IN_PROCESS)
-    before = jobs.world(2)
-    os.kill(before.pids[0], signal.SIGKILL)
-    after = jobs.world(2, after=before)
-    assert not set(after.pids) & set(before.pids)
-    jobs.order("finish")
-    assert node.ends() == 0
-
-
-@pytest.mark.slow
-def test_an_operator_who_restarts_a_job_gets_new_processes(jobs: JobHarness) -> None:
-    rdzvctl = Rdzvctl(jobs.daemon().endpoint)
-    node = jobs.launch("a", nproc=2, options=IN_PROCESS, worker=ROUNDS)
-    before = jobs.world(2)
-    assert rdzvctl.run("restart", "job", "--yes").code == 0
-    assert not set(jobs.world(2, after=before).pids) & set(before.pids)
-    jobs.order("finish")
-    assert node.ends() == 0

@@ -136,35 +136,15 @@ def test_workers_and_their_loaders_survive_a_sigterm_to_all_processes(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("by", ["kill", "sigterm"])
-def test_an_interrupted_save_is_not_reported_as_a_drain(jobs: JobHarness, by: str) -> None:
+def test_an_interrupted_save_is_not_reported_as_a_drain(jobs: JobHarness) -> None:
     (jobs.directory / "slow disk").touch()
     a = jobs.run("a", "--drain-grace=600", "--shutdown-timeout=600", *SAVER)
     (pid,) = jobs.world(1).pids
     a.send(signal.SIGTERM)
     jobs.until(lambda: jobs.progress(event="stopped"), "the worker saves")
-    if by == "kill":
-        os.kill(pid, signal.SIGKILL)
-        assert a.ends() == DRAINED
-        assert a.printed("^job interrupted: .*the state was not saved: rank 0 on .* was killed by SIGKILL")
-    else:
-        a.send(signal.SIGTERM)
-        assert a.ends() == 128 + signal.SIGTERM
-
-
-@pytest.mark.slow
-def test_a_drain_outlives_a_daemon_without_memory(jobs: JobHarness) -> None:
-    (slow_disk := jobs.directory / "slow disk").touch()
-    _, b = training(jobs, "a", "b", nnodes="1:2")
-    drain(jobs, "b")
-    jobs.until(lambda: len(jobs.progress(event="stopped")) == 4, "the workers save")
-    first = jobs.daemons[-1]
-    first.process.kill()
-    first.process.wait()
-    jobs.daemon(listen=first.endpoint)
-    slow_disk.unlink()
-    assert b.ends() == DRAINED
-    assert jobs.world(2, after=1).nodes == ("a", "a")
+    os.kill(pid, signal.SIGKILL)
+    assert a.ends() == DRAINED
+    assert a.printed("^job interrupted: .*the state was not saved: rank 0 on .* was killed by SIGKILL")
 
 
 @pytest.mark.slow

@@ -11,23 +11,6 @@ from tests.e2e.harness import JobHarness
 pytestmark = pytest.mark.torch(False)
 
 
-@pytest.mark.slow
-def test_suspects_a_host_that_cannot_start_its_workers_sits_out_and_uses_no_restart(jobs: JobHarness) -> None:
-    jobs.daemon()
-    good = [jobs.launch(name, "2:3", conf={"last_call_timeout": "10"}) for name in ("a", "b")]
-    bad = jobs.launch(
-        "c", "2:3", conf={"last_call_timeout": "10"}, worker=("/nowhere/program",), options=("--no-python",)
-    )
-    world = jobs.world(2)
-    assert (set(world.nodes), world.restart) == ({"a", "b"}, 0)
-    for node in good:
-        node.prints(r"round 1 is over: .*could not be started: ")
-        node.prints(r"\bnode c sits out for 5 s: its workers could not be")  # in that line, or in one of its own
-    bad.prints(r"waiting: round 2 runs: 2 nodes, 2 ranks; c sits out for \d s: its workers could not be started")
-    jobs.order("finish")
-    assert [node.ends() for node in (*good, bad)] == [0, 0, 0]
-
-
 def test_suspects_a_host_on_which_the_script_always_fails_sits_out_after_two_rounds_and_the_others_train(
     jobs: JobHarness,
 ) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e.harness import RDZVRUN
 from tests.programs import ARGUMENTS, FORMS, write_programs
-from tests.slow import mostly_slow, slow
+from tests.slow import slow
 
 
 def seen_by(jobs, form, *words):
@@ -16,8 +16,14 @@ def seen_by(jobs, form, *words):
     return tuple((jobs.directory / "seen").read_text().splitlines())
 
 
-@pytest.mark.parametrize("form", mostly_slow(FORMS), ids=lambda form: form.name)
-@pytest.mark.parametrize("method", [pytest.param("exec", marks=pytest.mark.torch(False)), slow("zygote")])
+@pytest.mark.parametrize(
+    ("method", "form"),
+    [
+        *(pytest.param("exec", form, marks=pytest.mark.torch(False)) for form in FORMS[::3]),
+        *(slow("zygote", form) for form in FORMS),
+    ],
+    ids=lambda value: getattr(value, "name", value),
+)
 def test_a_program_gets_exactly_its_arguments(jobs, form, method):
     rescue = ["--rescue"] if form.is_source else []
     assert seen_by(jobs, form, f"--start-method={method}", *rescue) == ARGUMENTS

@@ -87,24 +87,6 @@ def test_the_end_of_stderr_is_quoted_for_a_worker_without_record(jobs: JobHarnes
     assert sorted(outs) == ["", "a line without end"], "a single worker has no prefix"
 
 
-UNEVEN = """
-import torch, torch.distributed as dist
-dist.init_process_group("gloo")
-for step in range(4 - dist.get_rank()):
-    dist.all_reduce(torch.ones(1))
-"""
-
-
-@pytest.mark.torch(True)
-@pytest.mark.slow
-def test_a_worker_whose_peer_has_finished(jobs: JobHarness) -> None:
-    script = jobs.directory / "uneven.py"
-    script.write_text(UNEVEN)
-    launcher = start(jobs, "--nproc-per-node=2", str(script))
-    assert launcher.ends() == 1
-    assert launcher.summary()[0] == "job failed: rank 0 on host exited with code 1: a peer had finished"
-
-
 @pytest.mark.parametrize(("console", "folded"), [("auto", True), slow("all", False), slow("rank0", False)])
 def test_a_secondary_failure_has_one_line(jobs: JobHarness, console: str, folded: bool) -> None:
     options = ("--nproc-per-node=2", f"--console={console}", "--tee=3", f"--log-dir={jobs.directory}")

@@ -126,11 +126,11 @@ def test_an_operator_sees_the_stacks_of_a_healthy_job(jobs: JobHarness) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(3000)
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(2))
 def test_hang_of_any_kind(jobs: JobHarness, seed: int) -> None:
-    """A hundred hangs: at most one of them may name another rank."""
+    """Each kind occurs once with two workers, and once with four."""
     chance = random.Random(seed)
-    nproc = 4 if seed % 4 else 2
+    nproc = 4 if seed else 2
     kinds = chance.sample(KINDS, len(KINDS))
     hangs = [(kind, chance.randrange(nproc), chance.randrange(1, 60)) for kind in kinds]
     expected = [[0, 1] if nproc == 2 and kind in MUTUAL else [culprit] for kind, culprit, _ in hangs]

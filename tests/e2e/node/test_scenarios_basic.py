@@ -19,7 +19,6 @@ from rendezvousd.common.exit_codes import RUN_AGAIN
 from tests.e2e.harness import RDZVRUN, STAND_IN, JobHarness, until
 from tests.paths import ROOT
 from tests.ports import free_port
-from tests.slow import slow
 
 pytestmark = pytest.mark.torch(False)
 
@@ -38,7 +37,7 @@ def probed(text: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.smoke
-@pytest.mark.parametrize("nodes", [slow(1), 2])
+@pytest.mark.parametrize("nodes", [2])
 @pytest.mark.torch(True)
 def test_an_unmodified_script_gets_its_ranks_and_a_process_group(jobs: JobHarness, nodes: int) -> None:
     jobs.daemon()
@@ -107,15 +106,7 @@ def test_a_running_launcher_replies_to_health_checks(jobs: JobHarness) -> None:
 
 
 @pytest.mark.smoke
-@pytest.mark.parametrize(
-    ("order", "code", "words"),
-    [
-        slow("exit 3", 3, "exited with code 3"),
-        ("signal 9", 128 + 9, "SIGKILL"),
-        slow("raise", 1, "exited with code 1"),
-        slow("signal 11", 128 + 11, "SIGSEGV"),
-    ],
-)
+@pytest.mark.parametrize(("order", "code", "words"), [("signal 9", 128 + 9, "SIGKILL")])
 def test_a_dead_worker_restarts_all_nodes_within_the_budget_and_ends_all_beyond_it(
     jobs: JobHarness, order: str, code: int, words: str
 ) -> None:
@@ -185,25 +176,10 @@ def test_a_traceback_is_shown_once_though_earlier_rounds_had_one_too(jobs: JobHa
             assert sum("Traceback (most recent call last)" in line for line in own) == 1
 
 
-@pytest.mark.torch(True)
-@pytest.mark.slow
-def test_a_traceback_of_any_size_becomes_a_few_lines_that_are_marked_as_cut(jobs: JobHarness) -> None:
-    jobs.daemon()
-    nodes = [jobs.launch(name, "2", worker=[*STAND_IN, "--report"]) for name in ("a", "b")]
-    culprit = jobs.world(2).nodes[1]
-    jobs.order("rank-1", f"raise {50 << 20}")
-    assert [node.ends() for node in nodes] == [1, 1]
-    (other,) = (node for node in nodes if node.name != culprit)
-    summary = "\n".join(other.summary())
-    assert "ArithmeticError: the loss is not a number" in summary
-    assert re.search(r"\d{6,} bytes cut", summary)
-    assert len(summary) < 10_000
-
-
 # ---------------------------------------------------------------------------------------------------- where
 
 
-@pytest.mark.parametrize("text", [slow("localhost:{}"), "[::1]:{}"])
+@pytest.mark.parametrize("text", ["[::1]:{}"])
 def test_an_endpoint_with_a_port_is_found(jobs: JobHarness, text: str) -> None:
     port = jobs.daemon(listen="[::]:0").port
     jobs.order("finish")

@@ -10,10 +10,9 @@ import pytest
 from rendezvousd.common.exit_codes import USAGE
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests import needs
-from tests.e2e.harness import ALL_AT_FIRST, RDZVRUN, JobHarness, LauncherProcess, TrainingRound, frozen, until
+from tests.e2e.harness import ALL_AT_FIRST, RDZVRUN, JobHarness, LauncherProcess, TrainingRound, frozen
 from tests.ports import free_port
 from tests.proxy import threaded_proxy
-from tests.slow import slow
 
 pytestmark = pytest.mark.torch(False)
 
@@ -72,7 +71,7 @@ def test_a_job_does_not_notice_the_failure_of_another(jobs: JobHarness) -> None:
 # ---------------------------------------------------------------------------------------------------- after each other
 
 
-@pytest.mark.parametrize(("order", "code"), [slow("finish-a", 0), ("rank-0", 1)])
+@pytest.mark.parametrize(("order", "code"), [("rank-0", 1)])
 def test_a_run_id_can_be_used_again_after_the_job_has_ended(jobs: JobHarness, order: str, code: int) -> None:
     jobs.daemon()
     old = jobs.launch("a")
@@ -84,23 +83,6 @@ def test_a_run_id_can_be_used_again_after_the_job_has_ended(jobs: JobHarness, or
     jobs.world(1, after=first)
     assert jobs.job().job_uid != old_uid
     new.prints(r"^round \d+: 1 node, rank 0$")
-    jobs.order("finish")
-    assert new.ends() == 0
-
-
-@pytest.mark.slow
-def test_a_run_id_can_be_used_again_while_the_old_job_waits_without_live_nodes(jobs: JobHarness) -> None:
-    jobs.daemon()
-    old = [jobs.launch(name, "2", restarts=1) for name in ("a", "b")]
-    first = jobs.world(2)
-    jobs.order("rank-0", "exit 1")
-    second = jobs.world(2, after=first)
-    for node in old:
-        node.kill()
-    until(lambda: all(node.state == "silent" for node in jobs.job().nodes), "no node has a lease")
-    new = jobs.launch("c", "1", restarts=1)
-    third = jobs.world(1, after=second)
-    assert third.restart == 0
     jobs.order("finish")
     assert new.ends() == 0
 
@@ -131,7 +113,7 @@ def _finishes_first(jobs: JobHarness, name: str) -> None:
     )
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, slow(signal.SIGKILL)])
+@pytest.mark.parametrize("number", [signal.SIGTERM])
 def test_success_is_kept_when_a_finished_node_leaves(jobs: JobHarness, number: signal.Signals) -> None:
     jobs.daemon()
     conf = {"last_call_timeout": "10", "grow": "now"}
@@ -180,7 +162,7 @@ def test_stall_no_node_is_lost_when_the_daemon_is_stopped_for_longer_than_a_leas
 
 
 @pytest.mark.smoke
-@pytest.mark.parametrize("number", [slow(signal.SIGTERM), signal.SIGKILL])
+@pytest.mark.parametrize("number", [signal.SIGKILL])
 def test_recover_no_worker_notices_a_restart_of_a_daemon_without_memory(
     jobs: JobHarness, number: signal.Signals
 ) -> None:

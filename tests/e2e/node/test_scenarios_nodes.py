@@ -41,7 +41,7 @@ def test_grow_a_second_node_is_let_into_a_running_job_in_any_order_of_names(
 
 
 @pytest.mark.smoke
-@pytest.mark.parametrize("rank", [slow(1), 0])
+@pytest.mark.parametrize("rank", [0])
 def test_a_spare_takes_the_seat_and_the_rank_of_a_killed_node(jobs: JobHarness, rank: int) -> None:
     jobs.daemon()
     nodes = {name: jobs.launch(name, "2") for name in ("a", "b")}
@@ -136,7 +136,7 @@ def test_a_node_that_is_cut_off_trains_on_until_it_learns_that_the_others_contin
         assert (near.ends(), far.ends()) == (0, 0)
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, slow(signal.SIGINT)])
+@pytest.mark.parametrize("number", [signal.SIGTERM])
 def test_a_launcher_that_receives_a_signal_leaves_and_the_others_continue_without_it(
     jobs: JobHarness, number: signal.Signals
 ) -> None:

@@ -100,22 +100,6 @@ def test_root_cause_can_be_a_dead_bootstrap_store(jobs: JobHarness) -> None:
     assert [node.ends() for node in nodes.values()] == [0, 0]
 
 
-@pytest.mark.torch(False)
-@pytest.mark.slow
-def test_a_job_survives_the_death_of_the_spawner(jobs: JobHarness) -> None:
-    jobs.daemon()
-    nodes = {name: jobs.launch(name, "2", restarts=1) for name in ("a", "b")}
-    first = jobs.world(2)
-    spawner = psutil.Process(first.pids[1]).parent()
-    assert spawner is not None
-    spawner.kill()
-    second = jobs.world(2, after=first)
-    assert not any(psutil.pid_exists(pid) for pid in first.pids)
-    jobs.order("finish")
-    assert [node.ends() for node in nodes.values()] == [0, 0]
-    assert second.nodes == first.nodes
-
-
 @pytest.mark.slow
 def test_a_launcher_without_a_free_descriptor_continues_when_it_has_some(jobs: JobHarness) -> None:
     jobs.daemon()

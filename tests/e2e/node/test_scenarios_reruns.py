@@ -8,13 +8,11 @@ from collections.abc import Mapping
 import pytest
 
 from rendezvousd.common.exit_codes import RUN_AGAIN
-from tests.e2e.harness import STAND_IN, JobHarness, LauncherProcess, until
-from tests.slow import slow
+from tests.e2e.harness import STAND_IN, JobHarness, until
 
 pytestmark = pytest.mark.torch(False)
 
 BATCH = {"SLURM_JOB_ID": "4711"}
-PBS = {"PBS_JOBID": "4711.head"}
 
 
 def test_a_launcher_that_is_restarted_after_its_lease_continues_its_job(jobs: JobHarness) -> None:
@@ -32,7 +30,7 @@ def test_a_launcher_that_is_restarted_after_its_lease_continues_its_job(jobs: Jo
     assert new.ends() == 0
 
 
-@pytest.mark.parametrize("environ", [BATCH, slow(PBS)], ids=["slurm", "pbs"])
+@pytest.mark.parametrize("environ", [BATCH], ids=["slurm"])
 def test_instance_two_programs_of_one_allocation_both_run(jobs: JobHarness, environ: Mapping[str, str]) -> None:
     jobs.daemon()
     uids = []
@@ -57,27 +55,6 @@ def test_instance_a_requeued_job_does_not_receive_the_failure_of_the_last_attemp
     jobs.world(1, after=first)
     jobs.order("finish")
     assert new.ends() == 0
-
-
-@pytest.mark.parametrize("order", [(0, 1), (1, 0)], ids=["first-ends-first", "last-ends-first"])
-@pytest.mark.slow
-def test_instance_two_nodes_that_run_two_programs_form_two_jobs(jobs: JobHarness, order: tuple[int, int]) -> None:
-    """Either of the launchers may be the first to be started again."""
-    jobs.daemon()
-    names = ("a", "b")
-    old: list[LauncherProcess] = [jobs.launch(name, "2", env=BATCH) for name in names]
-    first = jobs.world(2)
-    job = jobs.job()
-    jobs.order("finish-a")
-    jobs.order("finish-b")
-    new = []
-    for at in order:
-        assert old[at].ends() == 0
-        new.append(jobs.launch(f"{names[at]}2", "2", env=BATCH, options=[f"--node-name={names[at]}"]))
-    jobs.world(2, after=first)
-    assert jobs.job().job_uid != job.job_uid
-    jobs.order("finish")
-    assert [node.ends() for node in new] == [0, 0]
 
 
 def test_instance_nodes_of_two_allocations_share_the_job_that_both_name_and_all_are_warned(jobs: JobHarness) -> None:

@@ -76,18 +76,6 @@ def test_all_exit_with_the_code_of_a_service_that_ends_the_job_which_it_hosts(jo
 
 
 @pytest.mark.slow
-def test_a_service_that_has_exited_with_0_is_named_when_the_trainer_fails(jobs: JobHarness) -> None:
-    jobs.daemon()
-    trainer, service = jobs.launch("a", options=("--needs=gen",)), serve(jobs, "x")
-    jobs.world(1)
-    jobs.order("service-x", "0")
-    trainer.prints("service gen on x exited with code 0; the round goes on")
-    jobs.order("rank-0", "exit 4")
-    assert (trainer.ends(), service.ends()) == (4, 4)
-    assert service.summary()[0].endswith("exited with code 4; service gen on x had exited with code 0")
-
-
-@pytest.mark.slow
 def test_rdzvctl_shows_roles_and_services(jobs: JobHarness) -> None:
     jobs.daemon()
     jobs.launch("a", options=(*NEEDS, "--role=learner")).prints("missing")

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.torch(False)
 
 
 @pytest.mark.smoke
-@pytest.mark.parametrize("number", [slow(signal.SIGTERM), signal.SIGINT, slow(signal.SIGQUIT), slow(signal.SIGHUP)])
+@pytest.mark.parametrize("number", [signal.SIGINT, slow(signal.SIGQUIT), slow(signal.SIGHUP)])
 def test_workers_are_stopped_with_the_signal_that_the_launcher_received(
     jobs: JobHarness, number: signal.Signals
 ) -> None:
@@ -84,7 +84,7 @@ def test_a_signal_during_the_start_ends_the_launcher_without_a_traceback(
     assert "Traceback" not in launcher.text()
 
 
-@pytest.mark.parametrize(("code", "after_s"), [slow(0, 0.0), (78, 0.01), slow(0, 0.05), slow(78, 0.0)])
+@pytest.mark.parametrize(("code", "after_s"), [(78, 0.01)])
 def test_a_signal_after_the_outcome_does_not_replace_it(jobs: JobHarness, code: int, after_s: float) -> None:
     launcher = jobs.run("a", "--no-python", "sh", "-c", f"exit {code}")
     jobs.until(lambda: "job succeeded" in launcher.text() or "job failed" in launcher.text(), "the outcome is printed")

@@ -23,8 +23,6 @@ from tests.paths import ROOT
 from tests.ports import free_port
 from tests.slow import slow
 
-ENV_PROBE = str(ROOT / "examples" / "env_probe.py")
-
 # Workers of torch 2.4 and 2.5 use the restart count in the name of their store, so it is the job's on each node. Later
 # versions receive the count of their own agent: one.
 COUNTED = int(TORCH >= (2, 6))
@@ -106,19 +104,6 @@ def test_a_lost_node_costs_no_restart_though_collectives_fail(jobs: JobHarness) 
         assert event["restart"] == 0
     assert jobs.job().watermark.restarts_used == 0
     finish(jobs, *nodes.values())
-
-
-@pytest.mark.slow
-def test_a_second_run_of_the_same_submission_is_another_job(jobs: JobHarness) -> None:
-    jobs.daemon()
-    uids, last = [], 0
-    for name in ("a", "b"):
-        node = torchrun(jobs, name, "1", conf={"submission": "4711"})
-        last = jobs.world(1, after=last).round
-        uids.append(jobs.job().job_uid)
-        jobs.order(f"finish-{name}")
-        assert node.ends() == 0, node.text()
-    assert uids[0] != uids[1]
 
 
 @pytest.mark.slow

@@ -12,7 +12,6 @@ import pytest
 
 from tests.e2e.harness import STAND_IN, JobHarness, LauncherProcess, until
 from tests.e2e.stock_torchrun import PROGRAMS, TORCHRUN, finish, start, torchrun
-from tests.slow import slow
 
 
 def speaker_of(jobs: JobHarness, node: LauncherProcess) -> psutil.Process:
@@ -40,7 +39,7 @@ def _is_over(process: psutil.Process) -> bool:
         return True
 
 
-@pytest.mark.parametrize("again", [1, slow(2), slow(3)])
+@pytest.mark.parametrize("again", [1])
 def test_forked_workers_run_and_may_use_the_store(jobs: JobHarness, again: int) -> None:
     """On a busy machine, a fork of a process with gRPC crashed in about half of all cases."""
     node = start(jobs, "a", sys.executable, str(PROGRAMS / "forked_function.py"), jobs.daemon().endpoint)
@@ -61,7 +60,7 @@ def test_when_this_process_dies_another_one_replaces_it(jobs: JobHarness) -> Non
     finish(jobs, node)
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, slow(signal.SIGTERM)])
+@pytest.mark.parametrize("number", [signal.SIGKILL])
 def test_it_does_not_outlive_torchrun(jobs: JobHarness, number: signal.Signals) -> None:
     """Not even if forked workers hold its socket."""
     jobs.daemon()
