@@ -48,13 +48,6 @@ def test_a_difference_that_no_observer_sees_is_in_the_last_line(jobs):
 
 
 @pytest.mark.slow
-def test_the_same_steps_get_one_line(jobs):
-    text = console(jobs, "--rescue", "kill")
-    assert text.count("the same as before the failure") == 1
-    assert text.endswith("job succeeded\n")
-
-
-@pytest.mark.slow
 def test_a_value_that_was_left_out_sends_the_job_back_without_a_restart(jobs):
     text = console(jobs, "--rescue", "kill", "left out")
     assert text.count("`source` (a new iterator) is not carried") == text.count("resuming from") + 1

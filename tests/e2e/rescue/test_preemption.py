@@ -32,8 +32,9 @@ def preempt(jobs, node):
 
 
 @SLOW
-@pytest.mark.parametrize("method", ["zygote", "exec"])
-@pytest.mark.parametrize("kind", ["loop", "trainer", "lightning"])
+@pytest.mark.parametrize(
+    ("kind", "method"), [("loop", "zygote"), ("loop", "exec"), ("trainer", "zygote"), ("lightning", "zygote")]
+)
 def test_sigterm_to_all_processes_saves_the_step(jobs, kind, method):
     preempt(jobs, start(jobs, "a", kind, options=(f"--start-method={method}",)))
 

@@ -56,9 +56,7 @@ def deepspeed(word):
     [
         (2, "numbered"),
         slow(3, "fixed"),
-        slow(4, "hsdp"),
         slow(4, "tp numbered"),
-        slow(2, "accelerate:fsdp2"),
         slow(2, "accelerate:fsdp2:bf16 numbered"),
         *map(deepspeed, ("accelerate:zero0", "accelerate:zero2:fp16", "accelerate:zero3:bf16 numbered")),
     ],

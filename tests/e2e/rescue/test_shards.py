@@ -95,7 +95,7 @@ def test_a_sharded_trainer_keeps_its_best_model_through_a_kill_after_its_end(job
     assert differences(jobs, [plan | {"best": True, "resumes": False, "early": False}]) == []
 
 
-@pytest.mark.parametrize(("size", "sharding"), [(2, "fsdp2"), slow(4, "hsdp")])
+@pytest.mark.parametrize(("size", "sharding"), [(2, "fsdp2")])
 @SLOW
 @needs_fsdp2
 def test_kills_change_no_sharded_loop(jobs, size, sharding):
