@@ -29,7 +29,7 @@ from rdzv.observer.variables import Variables
 from rdzv.rescue.sharing import divide
 from rdzv.state import values
 from rdzv.state.changes import checksums
-from tests.slow import mostly_slow
+from tests.slow import slow
 from tests.unit.rescue.loop_job import Notes, Script
 
 Stage = enum.Enum("Stage", "EARLY LATE")
@@ -168,8 +168,13 @@ KINDS = {
 }
 
 
-@pytest.mark.parametrize("is_declared", [False, pytest.param(True, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("kind", mostly_slow(KINDS))
+@pytest.mark.parametrize(
+    ("kind", "is_declared"),
+    [
+        *(slow(kind, False) if index % 3 else (kind, False) for index, kind in enumerate(KINDS)),
+        *(slow(kind, True) for kind in ("layer", "weight", "of a weight")),  # the state then has them twice
+    ],
+)
 def test_a_value_is_carried_through_two_failures(job, caplog, kind, is_declared):
     def run(script):
         random.seed(0), np.random.seed(0)

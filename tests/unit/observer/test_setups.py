@@ -41,6 +41,7 @@ def train(script):
 """
 OPEN = "@log = io.StringIO()"
 WRITE = "@log.write('a step')"
+IN_METHOD_AND_LOOP = pytest.mark.parametrize("run", ["self.", ""], indirect=True)
 
 
 @pytest.fixture(params=mostly_slow(["self.", "args.", "Settings.", ""]))
@@ -91,6 +92,7 @@ def test_the_next_round_opens_the_log_again_and_gets_all_other_flags(job, run, c
     ],
 )
 @pytest.mark.parametrize("test", mostly_slow(["@log is None:", "not @is_set: @is_set = True;"]))
+@IN_METHOD_AND_LOOP
 def test_a_set_up_that_changes_the_training_is_caught_by_the_check(job, run, test, more):
     run = partial(run, code=f"if {test} {OPEN}; {more}\n{WRITE}")
     job.fail(run, Script(("backward", 4)))
@@ -108,5 +110,6 @@ def test_a_set_up_that_changes_the_training_is_caught_by_the_check(job, run, tes
         "\nif @log is None: torch.manual_seed(1)\nelse: @mean = torch.rand(4)",
     ],
 )
+@IN_METHOD_AND_LOOP
 def test_a_set_up_with_harmless_lines_keeps_the_rescue(job, run, more):
     job.resume(partial(run, code=f"if @log is None: {OPEN}; {more}\n{WRITE}"), ("backward", 4))

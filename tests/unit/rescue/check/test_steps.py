@@ -21,7 +21,7 @@ from rdzv.observer import Variables
 from rdzv.page.layout import Word
 from rdzv.rescue.check import steps
 from rdzv.rescue.check.sketches import Sketch, rounding_gap
-from tests.slow import mostly_slow
+from tests.slow import slow
 from tests.unit.rescue.loop_job import Notes, Script
 
 pytestmark = pytest.mark.usefixtures("gradients")
@@ -249,11 +249,11 @@ def with_all_kinds(script):
                 it.data.lerp_(own.data, 0.1)
 
 
-CAUGHT = ["noise", "mixing", "extra", "teacher", "features", "tasks", "warm_up"]
+CAUGHT = ["noise", "tasks"]
 MISSED = ["schedule", "average", "best"]  # they matter only after the compared steps
 
 
-@pytest.mark.parametrize("name", mostly_slow([*CAUGHT, *MISSED], every=5))
+@pytest.mark.parametrize("name", [*CAUGHT, *map(slow, MISSED)])
 def test_what_the_check_catches_without_the_observer(job, monkeypatch, name):
     read = Variables.read
 

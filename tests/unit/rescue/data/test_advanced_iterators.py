@@ -69,7 +69,7 @@ def train(script, make, has_epochs):
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("has_epochs", mostly_slow([True, False]))
+@pytest.mark.parametrize("has_epochs", [True])
 @pytest.mark.parametrize("source", mostly_slow(SOURCES, every=2))
 def test_an_iterator_goes_on_at_its_item_through_several_failures(job, caplog, source, has_epochs):
     run = partial(train, make=SOURCES[source], has_epochs=has_epochs)

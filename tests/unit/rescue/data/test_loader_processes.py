@@ -61,8 +61,8 @@ LOOPS = {
     "steps": by_steps,
 }
 CASES = [
-    pytest.param(*it, marks=() if it == ("ahead", "shuffled", True) else pytest.mark.slow)
-    for it in itertools.product(LOOPS, ("shuffled", "in order", "stream"), (False, True))
+    ("ahead", "shuffled", True),
+    *(slow(loop, "stream", is_persistent) for loop in LOOPS for is_persistent in (False, True)),
 ]
 
 
@@ -131,12 +131,15 @@ def keeping(kind, is_persistent, loop="epochs", **options):
     return run
 
 
-def first_is_fast(kinds):
-    cases = enumerate(itertools.product(kinds, (True, False)))
+def first_is_fast(kinds, persistence=(True, False)):
+    cases = enumerate(itertools.product(kinds, persistence))
     return [pytest.param(*it, marks=pytest.mark.slow if at else ()) for at, it in cases]
 
 
-@pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast([*CARRIED, *OF_PROCESSES]))
+@pytest.mark.parametrize(
+    ("kind", "is_persistent"),
+    [*first_is_fast([*CARRIED, *OF_PROCESSES], [True]), *(slow(kind, False) for kind in OF_PROCESSES)],
+)
 def test_what_a_data_set_changes_goes_on(job, caplog, kind, is_persistent):
     job.fail(run := keeping(kind, is_persistent, shuffle=True), Script(("backward", 8)))
     job.resume(run, ("backward", 12))

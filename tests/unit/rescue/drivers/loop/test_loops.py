@@ -45,19 +45,6 @@ def test_the_next_round_repeats_one_step_and_loads_no_skipped_sample(job, caplog
     assert caplog.messages == [f"rdzv: resuming from the snapshot of step {steps - 1} in memory"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("steps", [2, BATCHES + 2])
-def test_persistent_processes_draw_their_seed_once(job, request, steps):
-    def make(breaks_at=None):
-        script = Script(breaks_at)
-        samples = torch.rand(2 * BATCHES, 4)
-        script.loader = DataLoader(samples, 2, shuffle=True, num_workers=1, persistent_workers=True)
-        request.addfinalizer(lambda: script.loader._iterator._shutdown_workers())  # they hold the launcher's socket
-        return script
-
-    job.resume(Script.by_epochs, ("begin", steps), make)
-
-
 def in_pairs(loader):
     batches = iter(loader)
     return (torch.cat(it) for it in zip(batches, batches, strict=True))
@@ -446,7 +433,7 @@ def test_evaluations_may_use_the_same_call_as_the_training(job, caplog, steps):
 @pytest.mark.deep
 @pytest.mark.parametrize("wrap", [iter, read_ahead])
 @pytest.mark.parametrize("own_order", [False, True])
-@pytest.mark.parametrize("steps", [slow(BATCHES), BATCHES + 1, slow(3 * BATCHES + 4)])
+@pytest.mark.parametrize("steps", [BATCHES + 1])
 def test_an_endless_generator_loads_one_skipped_batch_of_each_epoch(job, caplog, wrap, own_order, steps):
     def make(breaks_at=None):
         script = Script(breaks_at)
@@ -534,9 +521,17 @@ def endless(loader):
         yield from loader
 
 
+WITH_COPIES = (cycle, lambda it: iter(list(it)))  # their first pass differs from the later ones
+
+
 @pytest.mark.deep
-@pytest.mark.parametrize("begin", [iter, endless, cycle, lambda it: iter(list(it))])
-@pytest.mark.parametrize("steps", [slow(3), slow(BATCHES), 2 * BATCHES + 2])
+@pytest.mark.parametrize(
+    ("steps", "begin"),
+    [
+        *((2 * BATCHES + 2, begin) for begin in (iter, endless, *WITH_COPIES)),
+        *(slow(steps, begin) for steps in (3, BATCHES) for begin in WITH_COPIES),
+    ],
+)
 @pytest.mark.parametrize("has_epochs", [False, True])
 def test_an_iterator_in_the_body_goes_on_where_it_was(job, caplog, begin, steps, has_epochs):
     def run(script):

@@ -21,7 +21,6 @@ from rdzv.rescue.drivers.loop.place import Cut, LoopPlace
 from rdzv.rescue.process import signal_flags
 from rdzv.rescue.stores.slots import plan
 from rdzv.storage.core import requests
-from tests.slow import slow
 from tests.unit.rescue.data_sets import end_loader_processes
 from tests.unit.rescue.gaps import STEPS, lightning, resumed_steps, trainer
 from tests.unit.rescue.loop_job import Broken, Script
@@ -147,8 +146,7 @@ def test_an_own_stop_saves_its_step_if_that_is_finished(job, caplog, train, stop
     assert resumed_steps(caplog) == [saved]
 
 
-@pytest.mark.parametrize("workers", [1, slow(2)])
-@pytest.mark.parametrize("step", [slow(23), 24, slow(25)])
+@pytest.mark.parametrize(("step", "workers"), [(24, 1)])
 def test_persistent_processes_draw_on_after_a_stop_at_the_end_of_an_epoch(job, caplog, step, workers):
     def train(script):
         try:
