@@ -187,13 +187,11 @@ class History:
 
     def timeline(self, job: Job) -> Timeline:
         """Return the steps and the rounds of a job."""
-        history = self._jobs.get(job.run_id)
-        return Timeline() if history is None or history.job_uid != job.uid else history.timeline
+        return self._known(job).timeline
 
     def token(self, job: Job) -> str:
         """Return the name of the token with which a job has begun. Empty: it has had none."""
-        history = self._jobs.get(job.run_id)
-        return "" if history is None or history.job_uid != job.uid else history.token
+        return self._known(job).token
 
     def recall(self, job: Job) -> Job:
         """Return a stored job with what only its history has."""
@@ -232,17 +230,14 @@ class History:
 
     def time_spent(self, job: Job) -> Spent:
         """Return the seconds that a job has spent on each activity, by the cause that broke the round before."""
-        history = self._jobs.get(job.run_id)
-        return {} if history is None or history.job_uid != job.uid else history.time_spent(self.now())
+        return self._known(job).time_spent(self.now())
 
     def is_measured(self, job: Job) -> bool:
         """Return whether the job's workers have timed their steps. Otherwise its time in training is an upper bound."""
-        history = self._jobs.get(job.run_id)
-        return history is not None and history.job_uid == job.uid and history.ledger.is_measured
+        return self._known(job).ledger.is_measured
 
     def costs(self, job: Job) -> Costs:
-        history = self._jobs.get(job.run_id)
-        return Costs() if history is None or history.job_uid != job.uid else history.ledger.all_costs
+        return self._known(job).ledger.all_costs
 
     def all_spent(self) -> Spent:
         """Return what all jobs have spent their time on while this daemon led. Only the sum never decreases."""
@@ -267,8 +262,7 @@ class History:
 
     def of(self, job: Job) -> list[Recorded]:
         """Return the recorded events of a job."""
-        history = self._jobs.get(job.run_id)
-        return [] if history is None or history.job_uid != job.uid else list(history.events)
+        return list(self._known(job).events)
 
     def read(self, run_id: str, after: tuple[str, int] = ("", 0), *, follow: bool) -> Reader:
         """Return a reader of the recorded events, of one job or of all (empty), and of new ones. `after`: a job's uid,
@@ -290,6 +284,11 @@ class History:
         """Let all readers end after the events that they have not read yet, because no more come."""
         for reader in self._readers:
             reader.end()
+
+    def _known(self, job: Job) -> JobHistory:
+        """Return the history of a job, or an empty one that is not kept."""
+        history = self._jobs.get(job.run_id)
+        return history if history is not None and history.job_uid == job.uid else JobHistory(job.uid)
 
     def _of(self, job: Job) -> JobHistory:
         history = self._jobs.get(job.run_id)

@@ -52,6 +52,9 @@ class Identity:
         details = {name: str(estimates.get(name, value)) for name, value in self.details.items()}
         return replace(self, settings=settings, details=details)
 
+    def earlier_estimates(self, old: Identity) -> dict[str, int]:
+        return lengths.earlier_estimates({**self.settings, **self.details}, {**old.settings, **old.details})
+
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
 
@@ -152,8 +155,7 @@ def _may_run_again(new: Identity, known: Known) -> bool:
     old = known.identity
     if not known.has_ended or old.order != new.order or _match(new, known, asks_newest=False).is_same:
         return False
-    estimates = lengths.earlier_estimates({**new.settings, **new.details}, {**old.settings, **old.details})
-    as_before = replace(new.with_estimates(estimates), output=old.output)
+    as_before = replace(new.with_estimates(new.earlier_estimates(old)), output=old.output)
     return _match(as_before, known, asks_newest=False).is_same
 
 
@@ -240,9 +242,7 @@ def _earlier_estimates(new: Identity, known: Known) -> dict[str, int]:
     old = known.identity
     is_interrupted = known.is_of_this_job and known.is_of_this_submission and known.has_state and not known.has_ended
     is_same_call = bool(new.call) and (new.call, new.order, new.world_size) == (old.call, old.order, old.world_size)
-    if not (is_interrupted and is_same_call and _is_same_folder(new, old)):
-        return {}
-    return lengths.earlier_estimates({**new.settings, **new.details}, {**old.settings, **old.details})
+    return new.earlier_estimates(old) if is_interrupted and is_same_call and _is_same_folder(new, old) else {}
 
 
 def _other_than_interrupted(new: Identity, old: Identity) -> str:
