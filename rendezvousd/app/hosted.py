@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 
 from rendezvousd.common.model import WorkerGroupPhase
@@ -12,8 +11,6 @@ from rendezvousd.core.model import Job
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.rpc.join import RendezvousStreams
-
-log = logging.getLogger("rendezvousd.hosted")
 
 LOOK_S = 0.05
 

@@ -208,12 +208,11 @@ def _weighted_sums(tensors: Sequence[Tensor], kind: torch.dtype) -> Tensor:
     return (table * (2 * torch.arange(2 * COLUMNS, device=table.device) ** 3 + 1)).sum(1)
 
 
-def excerpt(tensor: Tensor, *, is_in_memory: bool = False) -> Tensor:
+def excerpt(tensor: Tensor) -> Tensor:
     """Return what to compare of a tensor that is not carried. Huge data may be a mapped file, and is never copied."""
     if not tensor.is_cpu or tensor.nbytes <= SUMMED_BYTES or tensor.requires_grad:
         return tensor
-    ordered = tensor.permute(sorted(range(tensor.ndim), key=tensor.stride, reverse=True))
-    return ordered if is_in_memory and ordered.is_contiguous() else sample(tensor, AUDITED)
+    return sample(tensor, AUDITED)
 
 
 def is_audit(count: int) -> bool:

@@ -40,11 +40,11 @@ OPEN_S = 30.0  # to open a store; it takes milliseconds, or more on a busy host
 
 class JobOver(Exception):
     """This node has left the job. `over` is the job's end, or the node's removal. It is None if the node leaves by
-    itself: no daemon answered, a daemon refused it (`refused`), or the launcher ends."""
+    itself: no daemon answered, a daemon refused it, or the launcher ends."""
 
-    def __init__(self, text: str, over: model.Ended | model.Removed | None, *, refused: bool) -> None:
+    def __init__(self, text: str, over: model.Ended | model.Removed | None) -> None:
         super().__init__(text)
-        self.over, self.refused = over, refused
+        self.over = over
 
 
 class TorchNode(NodeDriver):
@@ -179,7 +179,7 @@ class TorchNode(NodeDriver):
 
     def _over(self) -> JobOver:
         text = self._end.text if self._end is not None else "closed"
-        return JobOver(text, self._agent.final_status, refused=bool(self._agent.refused))
+        return JobOver(text, self._agent.final_status)
 
     # -------------------------------------------------------------------------------------------- facts
 

@@ -137,16 +137,11 @@ class Handler(RendezvousHandler):  # type: ignore[misc]  # torch is not typed he
 def _error(over: JobOver) -> BaseException:
     """Return the exception that reports the end of this node to torch's agent."""
     text, how = str(over), over.over
-    error: BaseException
     if isinstance(how, Ended) and how.outcome is Outcome.SUCCEEDED:
-        error = _leave_at_exit(f"{text}: this node was not needed")
-    elif isinstance(how, Ended) and how.cause is not None and how.cause.kind == TOO_FEW:
-        error = failed(RendezvousTimeoutError(text))
-    elif how is not None:
-        error = failed(RendezvousClosedError(text))
-    else:
-        error = failed(RendezvousConnectionError(text))
-    return error
+        return _leave_at_exit(f"{text}: this node was not needed")
+    if isinstance(how, Ended) and how.cause is not None and how.cause.kind == TOO_FEW:
+        return failed(RendezvousTimeoutError(text))
+    return failed(RendezvousConnectionError(text) if how is None else RendezvousClosedError(text))
 
 
 def _leave_at_exit(text: str) -> BaseException:

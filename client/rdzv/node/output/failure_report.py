@@ -12,7 +12,7 @@ from itertools import dropwhile, takewhile
 from typing import Any
 
 from rdzv.compat import debug_log
-from rdzv.compat.swallowed import log_swallowed
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.secondary import ESCAPE, RANK_PREFIX, looks_like_victim
 from rendezvousd.common.model import LIBRARIES
 from rendezvousd.common.stacks import innermost, without_ours
@@ -32,7 +32,6 @@ class ErrorReport:
 
     message: str
     traceback: str  # empty: none
-    timestamp: int  # the worker's clock, seconds since the epoch; 0: none
     is_secondary: bool = False  # by the whole texts, before they were cut
 
 
@@ -77,28 +76,23 @@ def _report(data: Any, text: str) -> ErrorReport:
     handlers write {"message": "...", "timestamp": ...}. All other content is shown unchanged."""
     message = data.get("message") if isinstance(data, dict) else None
     if isinstance(message, str):
-        return _bounded(message, "", data.get("timestamp"))
+        return _bounded(message, "")
     if isinstance(message, dict):
         extra = message.get("extraInfo")
         extra = extra if isinstance(extra, dict) else {}
         stack = extra.get("py_callstack")
         shown = message.get("message")
-        return _bounded(
-            shown if isinstance(shown, str) else text,
-            stack if isinstance(stack, str) else "",
-            extra.get("timestamp"),
-        )
-    return _bounded(text, "", None)
+        return _bounded(shown if isinstance(shown, str) else text, stack if isinstance(stack, str) else "")
+    return _bounded(text, "")
 
 
 def _salvage(text: str) -> ErrorReport:
     """Return the fields that can be found in a file that is not valid JSON."""
     message = _string_field(text, "message")
     stack = _string_field(text, "py_callstack")
-    stamp = re.search(r'"timestamp":\s*"?(\d{1,12})', text)
     if message is None and stack is None:
-        return _bounded(text, "", None)
-    return _bounded(message or "", stack or "", stamp and stamp[1])
+        return _bounded(text, "")
+    return _bounded(message or "", stack or "")
 
 
 def _string_field(text: str, name: str) -> str | None:
@@ -106,24 +100,16 @@ def _string_field(text: str, name: str) -> str | None:
     found = re.search(rf'"{name}":\s*"([^"\\]*(?:\\.[^"\\]*)*)', text, re.DOTALL)
     if found is None:
         return None
-    try:
+    with suppress(ValueError):  # cut within an escape sequence: show it unchanged
         return str(json.loads(f'"{found[1]}"', strict=False))
-    except ValueError:  # cut within an escape sequence: show it unchanged
-        log_swallowed()
-        return found[1]
+    return found[1]
 
 
-def _bounded(message: str, traceback: str, timestamp: object) -> ErrorReport:
-    try:
-        seconds = int(timestamp)  # type: ignore[call-overload]  # whatever the file holds
-    except (TypeError, ValueError, OverflowError):
-        log_swallowed()
-        seconds = 0
+def _bounded(message: str, traceback: str) -> ErrorReport:
     return ErrorReport(
         message=cut(message.strip(), MESSAGE_BYTES_MAX),
         traceback=shortened(traceback.strip()),
         is_secondary=looks_like_victim(traceback or message),
-        timestamp=max(0, seconds),
     )
 
 

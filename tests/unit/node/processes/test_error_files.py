@@ -46,13 +46,12 @@ def test_a_recorded_exception(tmp_path: Path) -> None:
     assert read_error_file(write(tmp_path, RECORDED)) == ErrorReport(
         message="ValueError: no such batch",
         traceback='Traceback (most recent call last):\n  File "a.py", line 3\nValueError: no such batch',
-        timestamp=1764500000,
     )
 
 
 def test_the_older_format_has_a_message_only(tmp_path: Path) -> None:
     path = write(tmp_path, {"message": "it broke", "timestamp": 17})
-    assert read_error_file(path) == ErrorReport(message="it broke", traceback="", timestamp=17)
+    assert read_error_file(path) == ErrorReport(message="it broke", traceback="")
 
 
 def test_a_missing_or_empty_file_is_no_report(tmp_path: Path) -> None:
@@ -102,7 +101,6 @@ def test_a_file_in_another_format_is_shown_unchanged(tmp_path: Path, content: ob
     assert report.message
     assert "\0" not in report.message
     assert len(report.message.encode()) <= MESSAGE_BYTES_MAX + 64
-    assert report.timestamp == 0
 
 
 def test_the_note_of_a_huge_file_also_counts_the_bytes_that_were_not_read(tmp_path: Path) -> None:
@@ -125,7 +123,6 @@ def test_a_huge_report_keeps_its_beginning_and_end(tmp_path: Path) -> None:
     extra = {"py_callstack": f"Traceback:\n{middling}", "timestamp": "5"}
     report = read_error_file(write(tmp_path, {"message": {"message": middling, "extraInfo": extra}}))
     assert report is not None
-    assert report.timestamp == 5
     assert report.traceback.startswith("Traceback:")
     assert report.traceback.endswith("end")
     assert len(report.traceback.encode()) <= TRACEBACK_BYTES_MAX + 64
