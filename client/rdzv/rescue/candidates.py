@@ -10,7 +10,7 @@ from typing import Any
 
 from rdzv.checkpoints import layouts
 from rdzv.checkpoints.files import Incomplete
-from rdzv.compat.swallowed import log_swallowed
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.observer import LeftOut
 from rdzv.rescue import launcher_link
 from rdzv.rescue.files import reading
@@ -38,11 +38,9 @@ def step_of(path: str) -> int:
 
 def written_ns_of(path: str) -> int:
     """The time of a folder changes when it is copied, and that of its files need not."""
-    try:
+    with suppress(Incomplete, OSError):
         return layouts.identify(Path(path)).written_ns
-    except (Incomplete, OSError):
-        log_swallowed()
-        return 0
+    return 0
 
 
 def checkpoints(fields: dict[str, Any], *, is_own: bool) -> list[Saved]:

@@ -20,7 +20,7 @@ import transformers
 
 from rdzv import worker
 from rdzv.checkpoints import files
-from rdzv.compat.swallowed import log_swallowed, suppress
+from rdzv.compat.swallowed import suppress
 from rdzv.integrations.global_batch import Batch, Fixed, describe, is_one_step_longer, single_sample_obstacle
 from rdzv.integrations.peers import batch_to_send, received_batch
 from rdzv.integrations.transformers.private import NAMES
@@ -198,11 +198,9 @@ def _last_batch(args: Any, checkpoint: str | None) -> Batch | None:
 
 
 def _read_json(path: Path) -> Any:
-    try:
+    with suppress(FileNotFoundError):
         return json.loads(path.read_bytes())
-    except FileNotFoundError:
-        log_swallowed()
-        return {}
+    return {}
 
 
 def _of_arguments(path: Path) -> Batch:

@@ -93,11 +93,9 @@ async def find_host(rule: HostRule, refused_s: float) -> tuple[Endpoint, ...] | 
 
 def is_host(rule: HostRule) -> bool:
     """Return whether this node hosts the daemon if none answers. Blocks."""
-    try:
+    with suppress(OSError):
         return _may_host(rule, _resolve(rule.endpoints[0]))
-    except OSError:
-        log_swallowed()
-        return False  # the name may not exist yet
+    return False  # the name may not exist yet
 
 
 def may_have_moved(host: str, environ: Mapping[str, str]) -> bool:

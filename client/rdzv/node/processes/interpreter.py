@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import NamedTuple, Protocol
 
-from rdzv.compat.swallowed import log_swallowed
+from rdzv.compat.swallowed import suppress
 
 QUERY_S = 20.0  # an interpreter starts in some hundredths of a second, or in seconds from a slow shared file system
 RECENT = (3, 10)  # the oldest version for the zygote
@@ -173,7 +173,7 @@ def _run(environ: Mapping[str, str], *argv: str) -> list[int]:
     """Return the numbers that a command prints; none if it fails."""
     import subprocess  # rarely needed, and this module is imported with the command line
 
-    try:
+    with suppress(OSError, subprocess.TimeoutExpired):
         done = subprocess.run(
             argv,
             env=dict(environ),
@@ -184,6 +184,4 @@ def _run(environ: Mapping[str, str], *argv: str) -> list[int]:
             check=False,
         )
         return [int(word) for word in done.stdout.split() if word.isdigit()]
-    except (OSError, subprocess.TimeoutExpired):
-        log_swallowed()
-        return []
+    return []

@@ -97,11 +97,9 @@ def of_seed() -> dict[str, str]:
 
 @cache
 def of_script() -> str:
-    try:
+    with suppress(OSError, AttributeError):
         return hashlib.sha256(Path(sys.modules["__main__"].__file__ or "").read_bytes()).hexdigest()[:12]
-    except (OSError, AttributeError):
-        log_swallowed()
-        return ""
+    return ""
 
 
 def shapes_of(model: Module) -> list[tuple[tuple[int, ...], bool]]:

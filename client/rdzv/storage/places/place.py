@@ -11,7 +11,7 @@ from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from rdzv.compat.swallowed import log_swallowed
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.state.errors import Refused, Unreachable
 from rdzv.storage.core import waiting
 from rdzv.storage.core.entries import Answer, Doubt, Entry, State, Training
@@ -103,17 +103,13 @@ def settle(result: Future[T], call: Callable[[], T]) -> None:
 
 def names_in(folder: Path) -> list[str]:
     """Return the entries of a folder, if it exists. Unlike `glob`, this hides no error. Raises OSError."""
-    try:
+    with suppress(*ABSENT):
         return sorted(os.listdir(folder))
-    except ABSENT:
-        log_swallowed()
-        return []
+    return []
 
 
 def status_of(path: Path) -> os.stat_result | None:
     """Return None if there is no such file. Unlike `exists`, this hides no error. Raises OSError."""
-    try:
+    with suppress(*ABSENT):
         return os.lstat(path)
-    except ABSENT:
-        log_swallowed()
-        return None
+    return None

@@ -17,7 +17,7 @@ from typing import Any, TypedDict
 
 import msgspec
 
-from rdzv.compat.swallowed import log_swallowed
+from rdzv.compat.swallowed import suppress
 from rendezvousd.common.model import Collective
 
 QUICK_S = 0.5  # a dump of torch's default size takes less
@@ -116,7 +116,7 @@ class _Connection(http.client.HTTPConnection):
 
 def _collectives(path: str) -> tuple[Collective, ...] | None:
     traces = []
-    try:
+    with suppress(OSError, KeyError, msgspec.DecodeError, http.client.HTTPException):
         for handler in RECORDERS:
             if (trace := _trace(path, handler)) is None:
                 continue
@@ -124,9 +124,7 @@ def _collectives(path: str) -> tuple[Collective, ...] | None:
             if any(entry["profiling_name"].startswith("gloo:") for entry in trace.get("entries", [])[-1:]):
                 break
         return last_collectives(*traces) if traces else None
-    except (OSError, KeyError, msgspec.DecodeError, http.client.HTTPException):
-        log_swallowed()
-        return None  # a part of the collectives would make a worker that waits look like one that does not
+    return None  # a part of the collectives would make a worker that waits look like one that does not
 
 
 def _trace(path: str, handler: str) -> Trace | None:

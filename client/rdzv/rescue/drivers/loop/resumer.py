@@ -9,7 +9,7 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from rdzv.compat.swallowed import log_swallowed
+from rdzv.compat.swallowed import suppress
 from rdzv.observer import EpochTop, GraphPart, LeftOut, StoredMembers, Variables, attached, beginning, unpacked
 from rdzv.rescue import launcher_link
 from rdzv.rescue.data.resumable_iterable import Pass, do_nothing
@@ -165,11 +165,9 @@ class LoopResumer:
 
     def _beginning(self) -> Any:
         """Return the `beginning` of the saved round. None: the saved step does not have it."""
-        try:
+        with suppress(Exception):  # a kill may have torn the file of an earlier release
             return unpacked(zlib.decompress(Attachment(self._run.folder, BEGIN).read_bytes()))
-        except Exception:  # noqa: BLE001  a kill may have torn the file of an earlier release
-            log_swallowed()
-            return None
+        return None
 
     def _read(self) -> tuple[LoopPosition, Began]:
         return LoopPosition.of(unpacked(self._saved.position)), Began.of(unpacked(self._saved.row.began or b""))

@@ -6,7 +6,7 @@ from typing import Any
 
 from rdzv import reporting
 from rdzv.compat import torch_private
-from rdzv.compat.swallowed import log_swallowed
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue import launcher_link
 from rdzv.rescue.check.differences import Part
 from rdzv.rescue.check.steps import checksum_of
@@ -56,7 +56,7 @@ class PositionRepair:
 
     def _read_again(self, source: Source, index: int, before: bytes, random: generators.States) -> Any:
         """Return the batch with this index. None: the epoch has ended before it."""
-        try:
+        with suppress(StopIteration):
             with self._data.reading_again(before):
                 source.begin_again()
                 for _ in range(index):
@@ -66,6 +66,4 @@ class PositionRepair:
             generators.put(random)
             source.arrive()
             return source.take()
-        except StopIteration:
-            log_swallowed()
-            return None
+        return None
