@@ -68,10 +68,11 @@ def summary(cells: Mapping[str, Mapping[str, Run]], unfinished: set[str]) -> lis
 def _of_healthy_jobs(cells: Mapping[str, Mapping[str, Run]]) -> list[str]:
     rows = []
     for name, runs in cells.items():
-        if (costs := healthy.costs(runs["rescue"], runs["plain"])) is not None:
-            texts = [f"{1e3 * costs.saved_s:.0f} ms", f"{1e3 * costs.unsaved_s:.2f} ms"]
-            texts += [f"{costs.month_share:.3%}", f"{costs.background_share:.3%}"]
-            rows.append(_row(name.replace("-healthy", ""), texts))
+        for side, run in runs.items():
+            if side != "plain" and (costs := healthy.costs(run, runs["plain"])) is not None:
+                texts = [f"{1e3 * costs.saved_s:.0f} ms", f"{1e3 * costs.unsaved_s:.2f} ms"]
+                texts += [f"{costs.month_share:.3%}", f"{costs.background_share:.3%}"]
+                rows.append(_row(name.replace("-healthy", "") if side == "rescue" else f"  with {side}", texts))
     titles = ("saved step", "unsaved step", "of a month", "watchers")
     return ["", _row("a healthy job pays", titles), *rows] if rows else []
 
