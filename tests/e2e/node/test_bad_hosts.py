@@ -6,9 +6,10 @@ import pytest
 
 from tests.e2e.harness import until
 
-pytestmark = [pytest.mark.torch(False), pytest.mark.deep]
+pytestmark = pytest.mark.torch(False)
 
 
+@pytest.mark.smoke
 def test_an_unfit_host_is_filed_and_reported_and_its_launcher_exits(jobs):
     jobs.daemon()
     events = jobs.directory / "events"

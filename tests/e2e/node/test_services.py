@@ -35,6 +35,7 @@ def status(jobs: JobHarness, *options: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
+@pytest.mark.smoke
 def test_services_start_restart_and_end_with_their_trainer(jobs: JobHarness) -> None:
     jobs.daemon()
     trainer = jobs.launch("a", nproc=2, restarts=1, options=NEEDS)

@@ -24,6 +24,22 @@ for step, _ in rdzv.batches(rdzv.State(model=model, optimizer=optimizer), range(
 """
 
 
+REPLACES_ITS_BEST = """
+import os, torch, rdzv
+model = torch.nn.Linear(4, 4)
+optimizer = torch.optim.Adam(model.parameters())
+torch.save("untrained", "best.pt")
+for step, _ in rdzv.batches(rdzv.State(model=model, optimizer=optimizer), range(8)):
+    os.write(1, f"it step {step}\\n".encode())
+    if step == 5 and os.environ["RENDEZVOUSD_ROUND"] == "1":
+        os.kill(os.getpid(), 9)
+    model(torch.ones(4)).sum().backward()
+    optimizer.step()
+    if step == 2:
+        torch.save("trained", "best.pt")
+"""
+
+
 def start(jobs, name, *arguments, folder="run", **env):
     (directory := jobs.directory / folder / "work").mkdir(parents=True, exist_ok=True)
     (directory / "loop.py").write_text(LOOP)
@@ -32,6 +48,16 @@ def start(jobs, name, *arguments, folder="run", **env):
 
 def steps_of(node, name):
     return [int(it) for it in re.findall(rf"{name} step (\d+)", node.text())]
+
+
+@pytest.mark.smoke
+def test_a_job_whose_set_up_replaces_a_file_of_its_training_steps_aside_without_a_restart(jobs):
+    (script := jobs.directory / "train.py").write_text(REPLACES_ITS_BEST)
+    node = start(jobs, "a", "--standalone", "--rescue", "--max-restarts=1", str(script))
+    assert node.ends() == 0
+    assert "--rescue steps aside: the script changes best.pt" in node.text()
+    assert steps_of(node, "it") == [*range(6), *range(8)]
+    assert b"untrained" not in (jobs.directory / "run/work/best.pt").read_bytes()
 
 
 @pytest.mark.parametrize(
