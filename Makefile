@@ -308,7 +308,7 @@ MATRIX_oldest = build/oldest/.installed
 MATRIX_newest = $(VENV)/.installed-packages newest-torch
 MATRIX_NAMES = $(foreach it,$(CELLS),$(firstword $(subst :, ,$(it))))
 MATRIX_NEEDS = $(foreach it,$(MATRIX_NAMES),$(MATRIX_$(it))) $(patsubst %,build/python%/.installed,$(filter 3.%,$(MATRIX_NAMES)))
-matrix: $(VENV)/.installed $(MATRIX_NEEDS)  # test each feature with several Pythons and torches; writes docs/versions.md; needs micromamba
+matrix: $(VENV)/.installed $(MATRIX_NEEDS)  # test each feature with several Pythons and torches; writes tests/matrix.md; needs micromamba
 	$(BIN)/python -m tests.matrix $(CELLS)
 
 # --- Search for faults

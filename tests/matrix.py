@@ -1,4 +1,4 @@
-"""Run one test of each feature in each environment, and write the table of docs/versions.md: `make matrix`.
+"""Run one test of each feature in each environment, and write the table of tests/matrix.md: `make matrix`.
 
 make matrix CELLS='3.13 newest:deepspeed'    only this environment and this cell; the others keep their results
 

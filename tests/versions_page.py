@@ -1,4 +1,4 @@
-"""The table of docs/versions.md, which `make matrix` writes. A column is an environment."""
+"""The table of tests/matrix.md, which `make matrix` writes. A column is an environment."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from tests.paths import ROOT
 
-PAGE = ROOT / "docs" / "versions.md"
+PAGE = ROOT / "tests" / "matrix.md"
 FIRST = "environment"
 PASSES, FAILS, NOT_RUN = "passes", "**fails**", "not run"
 

@@ -29,7 +29,7 @@ NAVIGATION = {
     "Concepts": "elastic services rescue overhead interval dead-hosts silence outages in-process zygote inside",
     "Troubleshooting": "start crashes operations alerts rescue-messages debugging",
     "Reference": "rdzvrun rdzvctl cli api protocol metrics limits versions benchmarks upgrading glossary ../CHANGELOG",
-    "Internals": "design adapters transcripts/README ../CONTRIBUTING ../tests/README ../SECURITY",
+    "Internals": "design transcripts/README ../CONTRIBUTING ../tests/README ../SECURITY",
 }
 BELOW = {"docs/integrations/README": "docs/integrations/*.md", "tests/README": "tests/*/README.md"}
 PLACED = {f"docs/{page}" for pages in NAVIGATION.values() for page in pages.split()}

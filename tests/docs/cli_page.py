@@ -31,8 +31,8 @@ RENDEZVOUSD = """
 Serve rendezvous to the nodes: `rendezvousd [options]`. [daemon.md](daemon.md) has the details.
 
 The variable `RENDEZVOUSD_NAME` sets `--name`, for example `RENDEZVOUSD_LISTEN`. So does `name` in a TOML file that
-`--config` names. Timeouts and limits seldom need a change, so only `rendezvousd --help` and
-[rendezvousd.toml](../deploy/rendezvousd.toml) list them.
+`--config` names. `rendezvousd --help` and [rendezvousd.toml](../deploy/rendezvousd.toml) also list the timeouts,
+the limits and the options for etcd.
 """
 RDZVCTL = """
 ## rdzvctl
@@ -41,7 +41,7 @@ Show and control jobs: `rdzvctl [options] COMMAND`. [rdzvctl.md](rdzvctl.md) has
 `rdzvctl COMMAND --help` explains each argument. Commands that show something take a format in `-o`.
 Commands that change a job take `--reason` and `--yes`.
 """
-LEFT_OUT = ("timing", "limits")  # groups of the daemon
+LEFT_OUT = ("timing", "limits", "etcd")  # groups of the daemon
 COMMON = {"--help", "--endpoint", "-o", "--reason", "--yes"}
 # Where an option of rdzvrun is explained, if its line is not enough.
 MORE = {
@@ -68,7 +68,6 @@ MORE = {
     "--token-file": "security.md",
     "--backend": "daemon.md#when-the-daemon-dies",
     "--http": "daemon.md#dashboard-and-metrics",
-    "--event-log": "daemon.md#events-of-jobs-in-a-file",
 }
 
 

@@ -1,4 +1,4 @@
-"""`make matrix` writes the table of docs/versions.md."""
+"""`make matrix` writes the table of tests/matrix.md."""
 
 from __future__ import annotations
 
