@@ -13,7 +13,7 @@ html_show_copyright = html_show_sphinx = html_copy_source = False
 sys.path.insert(0, str(Path(__file__).parent))
 extensions = ["myst_parser", "sphinxcontrib.mermaid", "redirects"]
 root_doc = "README"
-include_patterns = ["*.md", "docs/*.md", "docs/*/*.md", "tests/README.md", "tests/*/README.md"]
+include_patterns = ["*.md", "docs/*.md", "docs/*/*.md", "tests/*.md", "tests/*/README.md"]
 myst_heading_anchors = 4
 myst_fence_as_directive = ["mermaid"]
 smartquotes = False  # it would join the two dashes of an option
@@ -29,7 +29,7 @@ NAVIGATION = {
     "Concepts": "elastic services rescue overhead interval dead-hosts silence outages in-process zygote inside",
     "Troubleshooting": "start crashes operations alerts rescue-messages debugging",
     "Reference": "rdzvrun rdzvctl cli api protocol metrics limits versions benchmarks upgrading glossary ../CHANGELOG",
-    "Internals": "design transcripts/README ../CONTRIBUTING ../tests/README ../SECURITY",
+    "Internals": "design transcripts/README ../CONTRIBUTING ../tests/README ../tests/matrix ../SECURITY",
 }
 BELOW = {"docs/integrations/README": "docs/integrations/*.md", "tests/README": "tests/*/README.md"}
 PLACED = {f"docs/{page}" for pages in NAVIGATION.values() for page in pages.split()}
