@@ -234,9 +234,9 @@ WITH_3.13 = $(shell grep -E '^(accelerate|pytorch-lightning|transformers)==' con
 WITH_3.10 = pandas omegaconf
 WITH_3.14 = $(WITH_3.10)
 
-# These read bytecode, frames or the layout of classes.
+# These depend on bytecode, frames, the layout of classes or the code of the standard library.
 OF_THE_INTERPRETER = tests/unit/observer/test_live_variables.py tests/unit/observer/test_global_state.py tests/unit/observer/test_carried_state.py \
-  tests/unit/rescue/drivers/loop/test_loops.py tests/unit/compat
+  tests/unit/rescue/drivers/loop/test_loops.py tests/unit/rescue/test_os_functions.py tests/unit/compat
 
 test-python310: build/python3.10/.installed  # recover a job of two nodes on conda's Python 3.10, and test what depends on it; needs micromamba
 	$(<D)/bin/python -m pytest -n 2 -m 'not slow' $(OF_THE_INTERPRETER)

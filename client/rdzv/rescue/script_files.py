@@ -88,7 +88,7 @@ class ScriptFiles:
 
     def _change(self, call: FileCall) -> Any:
         """Stands for each function that changes a file."""
-        if self._is_paused or call.name == "os.rmdir":
+        if self._is_paused:
             return call.run()
         is_write = bool(call.effect & (Effect.SAVES | Effect.COPIES))
         path = real_path(call.path, follows_link=is_write)

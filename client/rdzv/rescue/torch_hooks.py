@@ -48,7 +48,8 @@ class TorchHooks:
     """Its functions are called only in the thread that has made it, outside of compiled code, until `stack` closes."""
 
     def __init__(self, stack: ExitStack) -> None:
-        self._stack, self._thread = stack, (os.getpid(), threading.get_ident())
+        self.stack = stack
+        self._thread = (os.getpid(), threading.get_ident())
         self.is_idle = False  # its patches stay, or torch.compile would compile again, but they call no function
         self._replaced: set[tuple[object, str]] = set()
         self._functions: list[Callable[..., Any]] = []  # a later patch may keep ours, which must then keep no model
@@ -74,8 +75,8 @@ class TorchHooks:
 
         self.replace(torch.amp.GradScaler, "step", scaled)
         return UpdateHooks(
-            before=self._stack.enter_context(register_optimizer_step_pre_hook(self._uncompiled(before))),
-            after=self._stack.enter_context(register_optimizer_step_post_hook(self._uncompiled(after))),
+            before=self.stack.enter_context(register_optimizer_step_pre_hook(self._uncompiled(before))),
+            after=self.stack.enter_context(register_optimizer_step_post_hook(self._uncompiled(after))),
         )
 
     def _patch(self, owner: Any, name: str, function: Callable[..., Any], *, is_before: bool) -> None:
@@ -100,7 +101,7 @@ class TorchHooks:
 
         if isinstance(owner, ModuleType):
             method.__module__ = owner.__name__  # or it could not be pickled
-        self._stack.callback(patching.replace(owner, name, method).undo_if_last)
+        self.stack.callback(patching.replace(owner, name, method).undo_if_last)
 
     def _follows_other_thread(self) -> bool:
         return False

@@ -30,6 +30,7 @@ def link_to_last(path):
         (loop, Path.touch, lambda path: path.unlink()),
         (trainer, os.makedirs, lambda path: shutil.rmtree(str(path))),
         (lightning, Path.touch, lambda path: os.remove(str(path))),
+        (loop, Path.mkdir, lambda path: os.rmdir(path)),
         (loop, link_to_last, lambda path: os.remove(path)),
     ],
 )

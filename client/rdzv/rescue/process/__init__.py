@@ -3,6 +3,7 @@
 file_events.py     what the script does with files outside of its steps
 set_up.py          collects that, from the start of the process
 file_calls.py      the functions with which it changes a file in a training
+os_functions.py    replaces those of `os`, which other code compares
 written_files.py   the files that a training has written
 new_folder.py      copies those into the output folder of a restart
 repeated_files.py  lets a repeated step remove or create a file again

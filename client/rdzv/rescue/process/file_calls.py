@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import torch
 
 from rdzv.compat.swallowed import suppress
+from rdzv.rescue.process import os_functions
 from rdzv.rescue.torch_hooks import TorchHooks
 
 TORCH_SAVE = "torch.save"
@@ -21,6 +22,7 @@ TORCH_SAVE = "torch.save"
 
 class Effect(enum.Flag):
     REMOVES = enum.auto()
+    REMOVES_EMPTY = enum.auto()  # a folder
     CREATES = enum.auto()  # a folder or a link
     MOVES = enum.auto()
     COPIES = enum.auto()
@@ -55,16 +57,22 @@ class FileCall(NamedTuple):
 def follow(hooks: TorchHooks, effects: Effect, handle: Callable[[FileCall], Any]) -> None:
     """Let `handle` stand for each call that has one of these effects on a path."""
     for function in _functions():
-        if function.effect & effects:
-            hooks.replace(function.owner, function.name, partial(_call, function, handle))
+        if not function.effect & effects:
+            continue
+        stand_in = partial(_call, function, handle)
+        if function.owner is os:
+            os_functions.replace(hooks, function.name, stand_in)
+        else:
+            hooks.replace(function.owner, function.name, stand_in)
 
 
 def _functions() -> Iterator[_Function]:
     path = _Argument(0, "path")
     source = _Argument(0, "src")
     target = _Argument(1, "dst")
-    for owner, name in ((os, "remove"), (os, "unlink"), (os, "rmdir"), (shutil, "rmtree")):
+    for owner, name in ((os, "remove"), (os, "unlink"), (shutil, "rmtree")):
         yield _Function(owner, name, Effect.REMOVES, path)
+    yield _Function(os, "rmdir", Effect.REMOVES_EMPTY, path)
     yield _Function(os, "mkdir", Effect.CREATES, path)
     yield _Function(os, "symlink", Effect.CREATES, target)
     yield _Function(os, "link", Effect.CREATES | Effect.COPIES, target, source)

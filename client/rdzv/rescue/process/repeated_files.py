@@ -54,7 +54,7 @@ class RepeatedFiles:
         self._done: list[str] = folder.read(self._ending).get("changes", []) if resumes else []
         self._earlier = set(self._done)
         self._polled: deque[str] = deque(maxlen=CHANGES_MAX)  # the changes whose error the script has got
-        file_calls.follow(TorchHooks(stack), Effect.REMOVES | Effect.CREATES, self._change)
+        file_calls.follow(TorchHooks(stack), Effect.REMOVES | Effect.REMOVES_EMPTY | Effect.CREATES, self._change)
 
     def _change(self, call: FileCall) -> None:
         """Stand for a function that removes or creates a file.
