@@ -120,6 +120,8 @@ class Job:
         monkeypatch.setattr(slots, "of_this_worker", lambda: self.slots)
         self.records, self.verdicts = memory_file("records"), []
         monkeypatch.setattr(records, "of_this_worker", lambda: self.records)
+        places = defaultdict(count().__next__)  # by the hashes of temporary paths, two trainings could share one
+        monkeypatch.setattr(records, "_place", places.__getitem__)
         self._hooks, make_hooks = weakref.WeakSet(), TorchHooks.__init__
 
         def note_hooks(hooks, stack):

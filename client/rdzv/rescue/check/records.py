@@ -118,4 +118,9 @@ def _offset_of_changes(training: str, step: int) -> int:
 
 
 def _offset(training: str, step: int) -> int:
-    return (zlib.crc32(os.fsencode(training)) % TRAININGS * STEPS + step % STEPS) * RECORD_BYTES
+    return (_place(training) * STEPS + step % STEPS) * RECORD_BYTES
+
+
+def _place(training: str) -> int:
+    """Two trainings may get the same one. A resume may then repeat one more step, or say that it is not checked."""
+    return zlib.crc32(os.fsencode(training)) % TRAININGS

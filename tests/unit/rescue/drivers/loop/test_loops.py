@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 import rdzv
 from rdzv import reporting
 from rdzv.rescue import launcher_link
+from rdzv.rescue.check import records
 from rdzv.rescue.drivers.evaluations import Evaluations
 from rdzv.rescue.drivers.loop.place import LoopPlace
 from tests.slow import slow
@@ -288,6 +289,19 @@ def test_a_training_that_has_ended_repeats_one_step(job, leaves):
         script.at("after")
 
     assert job.resume(run, ("after", 8)).trained == [3, 3]
+
+
+@pytest.mark.deep
+def test_trainings_whose_records_share_a_place_repeat_one_more_step(job, monkeypatch):
+    def run(script):
+        for _ in range(2):
+            for i, _ in rdzv.batches(script.state, range(4)):
+                script.trained.append(i)
+                script.learn(torch.rand(2, 4))
+        script.at("after")
+
+    monkeypatch.setattr(records, "_place", lambda _: 0)
+    assert job.resume(run, ("after", 8)).trained == [3, 2, 3]
 
 
 def test_a_script_that_skips_a_finished_fold_does_not_get_its_weights(job):
