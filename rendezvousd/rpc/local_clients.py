@@ -4,22 +4,34 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Mapping
 from pathlib import Path
 
-from rendezvousd.rpc.other_daemon import LISTENING, tcp_sockets
+from rendezvousd.rpc.other_daemon import LISTENING, TcpSocket, tcp_sockets
 
 
 def is_direct_client(port: int) -> bool:
     """Return whether the connection from this local port belongs to a gRPC client that accepts no connections itself.
     A relay is not one, nor is a process that this one may not inspect. Blocks."""
-    sockets = [(at, state, f"socket:[{inode}]") for _, at, state, inode in tcp_sockets() if inode]
-    calling = {name for at, _, name in sockets if at == port}
-    listening = {name for _, state, name in sockets if state == LISTENING}
+    sockets = {f"socket:[{socket.inode}]": socket for socket in tcp_sockets() if socket.inode}
+    if not sockets:  # /proc is not mounted
+        return False
+    listening = {name for name, socket in sockets.items() if socket.state == LISTENING}
+    calling = _calling(port, sockets, listening)
     for process in Path("/proc").glob("[0-9]*") if calling else ():
         with contextlib.suppress(OSError):
             if calling <= (files := _open_files(process)):
                 return not files & listening and _uses_grpc(process)
     return False
+
+
+def _calling(port: int, sockets: Mapping[str, TcpSocket], listening: set[str]) -> set[str]:
+    """Return the sockets that may be the caller's. Linux gives one local port to connections to different servers."""
+    own_files = _open_files(Path("/proc/self"))
+    own_ports = {sockets[name].port for name in listening & own_files}
+    from_port = {name for name, socket in sockets.items() if socket.port == port} - own_files
+    to_us = {name for name in from_port if sockets[name].remote_port in own_ports}
+    return to_us or from_port  # a firewall may have redirected the connection
 
 
 def _open_files(process: Path) -> set[str]:

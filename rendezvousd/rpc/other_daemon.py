@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterator
+from typing import NamedTuple
 
 import grpc
 
@@ -13,6 +14,14 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 ASK_S = 1.0
 LISTENING = "0A"  # TCP_LISTEN in /proc/net/tcp
 WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}
+
+
+class TcpSocket(NamedTuple):
+    address: str  # the local one, in hex
+    port: int
+    remote_port: int
+    state: str
+    inode: int
 
 
 def describe_listener(port: int, token: str) -> str:
@@ -35,8 +44,9 @@ def describe_listener(port: int, token: str) -> str:
 def _listeners(port: int) -> list[str]:
     """Return the addresses of this host at which a process listens on this port, as gRPC targets without the port."""
     found = []
-    for address, at, state, _ in tcp_sockets():
-        if state == LISTENING and at == port:
+    for socket in tcp_sockets():
+        if socket.state == LISTENING and socket.port == port:
+            address = socket.address
             # the kernel prints each 32-bit word in the host's byte order
             words = [bytes.fromhex(address[i : i + 8])[::-1] for i in range(0, len(address), 8)]
             text = str(ipaddress.ip_address(b"".join(words)))
@@ -44,8 +54,8 @@ def _listeners(port: int) -> list[str]:
     return found
 
 
-def tcp_sockets() -> Iterator[tuple[str, int, str, int]]:
-    """Yield the local address in hex, the local port, the state and the inode of each TCP socket of this host."""
+def tcp_sockets() -> Iterator[TcpSocket]:
+    """Yield each TCP socket of this host."""
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         try:
             with open(table) as rows:
@@ -54,4 +64,5 @@ def tcp_sockets() -> Iterator[tuple[str, int, str, int]]:
             continue
         for row in fields:
             address, _, port = row[1].partition(":")
-            yield address, int(port, 16), row[3], int(row[9])
+            remote_port = row[2].partition(":")[2]
+            yield TcpSocket(address, int(port, 16), int(remote_port, 16), state=row[3], inode=int(row[9]))
