@@ -66,6 +66,15 @@ class WireNode:
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
             await self._call.write(self.state)
 
+    async def heartbeat(self, **fields: Any) -> None:
+        """Send a report, and then the same one with these fields. A reply between the two would change `state`."""
+        report = pb.NodeReport()
+        report.CopyFrom(self.state)
+        for more in ({}, fields):
+            self.state.seq += 1
+            report.MergeFrom(pb.NodeReport(seq=self.state.seq, **more))
+            await self._call.write(report)
+
     async def offer(self, after: str | None = None) -> None:
         """Offer a new, imaginary store for the next round."""
         self._offer(self.state.watermark.round_uid if after is None else after)

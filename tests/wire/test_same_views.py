@@ -57,15 +57,10 @@ async def until_written(stored: Stored) -> None:
 
 
 async def heartbeat(node: WireNode, step: int) -> None:
-    """Send a report, and then the same one with the node's progress and the times of its start."""
-    await node.report()
-    node.state.progress.CopyFrom(pb.Progress(workers=1, step=step))
-    node.state.startup.CopyFrom(pb.Startup(round=node.state.watermark.round, start_ms=1500, resumed_step=2))
-    await node.report()
-    sent = node.state.seq
-    node.state.ClearField("progress")
-    node.state.ClearField("startup")
-    await node.until(lambda desired: desired.ack_seq >= sent, "a reply")
+    """Report the node's progress and the times of its start, and wait for the reply."""
+    startup = pb.Startup(round=node.state.watermark.round, start_ms=1500, resumed_step=2)
+    await node.heartbeat(progress=pb.Progress(workers=1, step=step), startup=startup)
+    await node.answered(0)  # `until` would send heartbeats without progress, which clear it
 
 
 async def have_a_history(a: WireNode, b: WireNode) -> None:
@@ -82,8 +77,8 @@ async def have_a_history(a: WireNode, b: WireNode) -> None:
     b.state.work.went_back.CopyFrom(pb.WentBack(from_step=5, to_step=2))
     b.state.work.alerts.add(kind="checkpoint", text="no checkpoint for an hour", round=2)
     await heartbeat(b, 3)
-    await heartbeat(a, 3)
     await a.until(lambda desired: bool(desired.work.went_back), "the lost steps")
+    await heartbeat(a, 3)
 
 
 async def views(endpoint: str, port: int) -> dict[str, Any]:
