@@ -70,7 +70,6 @@ def test_a_training_can_end_while_a_thread_removes_a_folder(tmp_path, monkeypatc
     assert shutil.os is os
 
 
-@pytest.mark.filterwarnings("ignore:onerror:DeprecationWarning")
 def test_a_handler_of_errors_recognises_rmdir(tmp_path, monkeypatch):
     def refuse(*_, **__):
         raise OSError(errno.EBUSY, "busy")

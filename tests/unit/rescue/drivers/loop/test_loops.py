@@ -7,6 +7,7 @@ import pickle
 import time
 import weakref
 from collections import defaultdict
+from functools import partial
 from itertools import count, cycle, islice
 
 import pytest
@@ -276,32 +277,26 @@ def test_an_optimizer_may_leave_out_steps(job, steps):
     assert job.resume(run, ("begin", steps), make).state.step == BATCHES
 
 
+def train_twice(script, *, leaves=False):
+    for _ in range(2):
+        for i, _ in rdzv.batches(script.state, count() if leaves else range(4)):
+            script.trained.append(i)
+            script.learn(torch.rand(2, 4))
+            if leaves and i == 3:
+                break
+    script.at("after")
+
+
 @pytest.mark.deep
 @pytest.mark.parametrize("leaves", [False, True])
 def test_a_training_that_has_ended_repeats_one_step(job, leaves):
-    def run(script):
-        for _ in range(2):
-            for i, _ in rdzv.batches(script.state, count() if leaves else range(4)):
-                script.trained.append(i)
-                script.learn(torch.rand(2, 4))
-                if leaves and i == 3:
-                    break
-        script.at("after")
-
-    assert job.resume(run, ("after", 8)).trained == [3, 3]
+    assert job.resume(partial(train_twice, leaves=leaves), ("after", 8)).trained == [3, 3]
 
 
 @pytest.mark.deep
 def test_trainings_whose_records_share_a_place_repeat_one_more_step(job, monkeypatch):
-    def run(script):
-        for _ in range(2):
-            for i, _ in rdzv.batches(script.state, range(4)):
-                script.trained.append(i)
-                script.learn(torch.rand(2, 4))
-        script.at("after")
-
     monkeypatch.setattr(records, "_place", lambda _: 0)
-    assert job.resume(run, ("after", 8)).trained == [3, 2, 3]
+    assert job.resume(train_twice, ("after", 8)).trained == [3, 2, 3]
 
 
 def test_a_script_that_skips_a_finished_fold_does_not_get_its_weights(job):
