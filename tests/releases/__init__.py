@@ -41,6 +41,7 @@ COMMITS = {
     "0.8": "29626d0e",
     "0.9": "9451f126",
     "0.10": "0ae3c244",
+    "0.11": "3379f7d7",
 }
 LAST = list(COMMITS)[-1]
 TRAININGS = HERE / "trainings.py"
@@ -49,7 +50,8 @@ FOLDER = b"@FOLDER@"
 # The kinds of requeued.py. Their job runs train.py in KIND/run, and has this RENDEZVOUSD_LINEAGE.
 REQUEUED = ("loop_before", "loop_tail", "loop_epoch", "loop_sharded", "point_sharded", "lightning_sharded")
 SINCE_0_9 = ("loop_stream", "loop_gap", "trainer_gap")  # further kinds of requeued.py
-SINCE_0_10 = ("folds_apart", "folds_shared")
+SINCE_0_10 = ("folds_apart",)
+ONLY_0_10 = ("folds_shared",)  # later releases do not resume it
 JOB = "released"
 LINEAGE = "@LINEAGE@"  # stands for `lineage_of` in JSON files and their names
 

@@ -38,6 +38,7 @@ from tests.releases import (
     FOLDER,
     HERE,
     LINEAGE,
+    ONLY_0_10,
     REQUEUED,
     SINCE_0_9,
     SINCE_0_10,
@@ -225,6 +226,8 @@ def main(version):
             chains.record(version)
         later = {(0, 9): SINCE_0_9, (0, 10): SINCE_0_10}
         for kind in (kind for since, kinds in later.items() if not is_before(version, since) for kind in kinds):
+            record_training(version, kind)
+        for kind in ONLY_0_10 if version == "0.10" else ():
             record_training(version, kind)
         (folder / "surface.txt").write_bytes(subprocess.check_output([sys.executable, HERE / "surface.py"]))
 

@@ -33,10 +33,8 @@ def python_api():
     package = griffe.load("rdzv", search_paths=[ROOT / "client"], allow_inspection=False)
     names = [*rdzv.__all__, "run.main", "torchrun.get_handler"]
     for module in () if IS_FIRST else ("torchx", "integrations.lightning", "integrations.transformers"):
-        members = package[module].members.items()
-        names += [
-            f"{module}.{name}" for name, it in members if not it.is_alias and not it.is_attribute and it.is_public
-        ]
+        members = {name: it for name, it in package[module].members.items() if not it.is_alias and it.is_public}
+        names += [f"{module}.{name}" for name, it in members.items() if it.is_class or it.is_function]
     for name in names:
         yield from _object(f"python rdzv.{name}", package[name])
 

@@ -196,7 +196,7 @@ def test_each_option_that_a_daemon_may_refuse_is_tried_with_the_earlier_ones():
 
 
 @pytest.mark.parametrize("option", ["--service=server", "--needs=server"])
-@pytest.mark.parametrize("version", [slow(version) for version in COMMITS])
+@pytest.mark.parametrize("version", [slow(version) for version in COMMITS if is_before(version, (0, 11))])
 def test_an_earlier_daemon_runs_no_process_of_a_job_with_services(jobs, old, option):
     node = launch(jobs, "a", serve(jobs, *DAEMON, env=old), option, *STAND_IN, nnodes="1")
     assert node.ends() == USAGE

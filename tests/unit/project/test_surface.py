@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.paths import ROOT
 from tests.releases import COMMITS, HERE
 from tests.releases.surface import gone, surface
 
@@ -17,9 +18,16 @@ def released(version):
     return set((HERE / version / "surface.txt").read_text().splitlines())
 
 
+def is_module(fact):
+    """Releases up to 0.10 have also recorded the private modules beside the callbacks."""
+    name = fact.removeprefix("python ")
+    return name != fact and (ROOT / "client" / f"{name.replace('.', '/')}.py").is_file()
+
+
 @pytest.mark.parametrize("version", COMMITS)
 def test_nothing_is_gone(today, version):
-    assert gone(released(version), today) == [], "keep the old name beside the new one"
+    missing = [fact for fact in gone(released(version), today) if not is_module(fact)]
+    assert missing == [], "keep the old name beside the new one"
 
 
 @pytest.mark.parametrize("what", ["record", "history", "timeline"])
