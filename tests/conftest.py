@@ -72,7 +72,7 @@ def _same_environment():
 def _no_watched_files():
     """A thread watches the files of each training. A later test's full disk would make it remove them, with a line."""
     yield
-    if (room := sys.modules.get("rdzv.rescue.files.room")) is not None:
+    if (room := sys.modules.get("rdzv.rescue.worker.files.room")) is not None:
         with room._files.looking:
             room._files.kept.clear()
 
@@ -81,7 +81,7 @@ def _no_watched_files():
 def _no_last_weights():
     """They are checked when their optimizer is freed. A later test would get that alert, at a time that gc chooses."""
     yield
-    if (last_weights := sys.modules.get("rdzv.rescue.guards.last_weights")) is not None:
+    if (last_weights := sys.modules.get("rdzv.rescue.worker.guards.last_weights")) is not None:
         for unchecked in last_weights._unchecked:
             unchecked.weights = []
 

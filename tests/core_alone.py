@@ -38,7 +38,7 @@ import pytorch_lightning  # its callback takes the package that the script has i
 copy, *names = sys.argv[1:]
 for name in names:
     assert importlib.import_module(name).__file__.startswith(copy), f"{name} is not from the copy"
-for name in ("rdzv.rescue", "rdzv.inprocess", "rdzv.node.launcher.self_test"):
+for name in ("rdzv.rescue", "rdzv.inprocess", "rdzv.rescue.self_test"):
     assert importlib.util.find_spec(name) is None, f"{name} is still there"
 """
 

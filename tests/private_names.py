@@ -29,6 +29,8 @@ class PrivateNames(Contract):
             module = ".".join(path.relative_to(CLIENT).with_suffix("").parts)
             if not any(f"{module}.".startswith(f"{it}.") for it in self.ignore_modules):
                 listed = path.with_name("private.py")
+                if not listed.exists():  # an adapter shares the list with the callback of its framework
+                    listed = CLIENT / "rdzv/integrations" / path.parent.name / "private.py"
                 names = {*self.ignore_names, *re.findall(r"\w+", listed.read_text() if listed.exists() else "")}
                 found += (f"{path}:{line}: {text}" for line, text in violations(path.read_text(), names))
         return ContractCheck(kept=not found, metadata={"found": found})

@@ -15,29 +15,35 @@ rdzv.batches()     a loop that resumes at its batch, under `rdzvrun --rescue`; s
 rdzv.rescue_point()  what a survivor saves if the round breaks, under `rdzvrun --rescue`
 rdzv.__version__   the version of the installed package
 
-run.py is `rdzvrun`, ctl.py `rdzvctl`, and torchrun.py the backend for `torchrun`. integrations/ has callbacks for
-trainers. All other folders are private. docs/design.md has the processes that they run in:
+The map of this package. Only the names above, the programs and the callbacks are public.
 
-node/         runs in rdzvrun: one node with its workers
-bare/         runs by path, with the standard library alone: keeper, spawner, zygote and store server
-torch_agent/  runs in torchrun: one node whose workers belong to torch's agent
-operator/     runs in rdzvctl
-net/          for all of them: addresses, connections, blocking calls
-storage/      for workers, rdzvrun and its mover: the catalogue of saved steps, and their places
+Programs:
 
-These run in a worker, as the modules of the names above do:
+run.py         `rdzvrun`
+ctl.py         `rdzvctl`
+torchrun/      the backend for stock torchrun
+torchx.py      the component for TorchX
 
-rescue/       saves the last finished step when a round breaks
-observer/     finds what a training changes
-inprocess/    recovery inside the process
-state/        what these know of a training's state
-checkpoints/  which checkpoints are complete
-samples/      which samples each step trains
-page/         the memory that a worker shares with its launcher
-links/        its sockets to the launcher
-compat/       private names of torch and CPython, frames, bytecode and ctypes
-layer_attributes.py  the numbers and flags of layers, for `rounds()` and `state.save()`
-secondary.py  which errors follow from the failure of another worker
+In a worker:
+
+api/           what scripts call
+integrations/  the callbacks for the trainers of Transformers and Lightning
+page/          the memory that a worker shares with its launcher
+
+The core, which each job needs:
+
+node/          runs in rdzvrun: one node with its workers
+bare/          runs by path, with the standard library alone: keeper, spawner, zygote and store server
+operator/      runs in rdzvctl
+net/           addresses, connections, blocking calls
+compat/        private names of torch and CPython, and the former names of our modules, such as reporting.py
+
+Optional parts. A job that uses none of them runs without these:
+
+rescue/        all of `--rescue`, and `--self-test`
+inprocess/     recovery inside the process: `rdzv.rounds()`
+state/         what these two know of a training's state
+declared.py    `rdzv.State`, by the name that pickles have
 """
 
 from __future__ import annotations
@@ -46,24 +52,25 @@ import importlib
 import os
 from typing import TYPE_CHECKING, Any
 
+from rdzv.compat import former_names as _former_names
 from rdzv.page import sigterm as _sigterm
 
 if TYPE_CHECKING:
-    from rdzv.checkpoints.latest import latest_checkpoint
-    from rdzv.current import DaemonUnreachableError, is_current
+    from rdzv.api.checkpoints.latest import latest_checkpoint
+    from rdzv.api.current import DaemonUnreachableError, is_current
+    from rdzv.api.publishing import publish
+    from rdzv.api.reporting import phase, progress
+    from rdzv.api.rescuing import batches, epochs, rescue_point
+    from rdzv.api.samples.sampler import StepSampler
+    from rdzv.api.stopping import leave, on_stop, should_stop
+    from rdzv.api.store import RoundOverError, Store, StoreError, StoreLostError
+    from rdzv.api.worker import NotAWorkerError, Round, StateLostError
+    from rdzv.api.worker import current_round as round  # noqa: A004  # rdzv.round() reads best
     from rdzv.declared import State
     from rdzv.inprocess.errors import RoundBroken
+    from rdzv.inprocess.joining import join
     from rdzv.inprocess.rounds import World, rounds
-    from rdzv.joining import join
-    from rdzv.publishing import publish
-    from rdzv.reporting import phase, progress
-    from rdzv.rescuing import batches, epochs, rescue_point
-    from rdzv.samples.sampler import StepSampler
     from rdzv.state.declared_values import PerRank
-    from rdzv.stopping import leave, on_stop, should_stop
-    from rdzv.store import RoundOverError, Store, StoreError, StoreLostError
-    from rdzv.worker import NotAWorkerError, Round, StateLostError
-    from rdzv.worker import current_round as round  # noqa: A004  # rdzv.round() reads best
 
 __all__ = [
     "DaemonUnreachableError",
@@ -96,34 +103,36 @@ __all__ = [
 ]
 
 _HOMES = {
-    "DaemonUnreachableError": ("rdzv.current", "DaemonUnreachableError"),
-    "is_current": ("rdzv.current", "is_current"),
-    "join": ("rdzv.joining", "join"),
-    "latest_checkpoint": ("rdzv.checkpoints.latest", "latest_checkpoint"),
-    "leave": ("rdzv.stopping", "leave"),
-    "on_stop": ("rdzv.stopping", "on_stop"),
-    "should_stop": ("rdzv.stopping", "should_stop"),
-    "NotAWorkerError": ("rdzv.worker", "NotAWorkerError"),
-    "Round": ("rdzv.worker", "Round"),
+    "DaemonUnreachableError": ("rdzv.api.current", "DaemonUnreachableError"),
+    "is_current": ("rdzv.api.current", "is_current"),
+    "join": ("rdzv.inprocess.joining", "join"),
+    "latest_checkpoint": ("rdzv.api.checkpoints.latest", "latest_checkpoint"),
+    "leave": ("rdzv.api.stopping", "leave"),
+    "on_stop": ("rdzv.api.stopping", "on_stop"),
+    "should_stop": ("rdzv.api.stopping", "should_stop"),
+    "NotAWorkerError": ("rdzv.api.worker", "NotAWorkerError"),
+    "Round": ("rdzv.api.worker", "Round"),
     "RoundBroken": ("rdzv.inprocess.errors", "RoundBroken"),
     "World": ("rdzv.inprocess.rounds", "World"),
     "rounds": ("rdzv.inprocess.rounds", "rounds"),
     "State": ("rdzv.declared", "State"),
-    "StateLostError": ("rdzv.worker", "StateLostError"),
+    "StateLostError": ("rdzv.api.worker", "StateLostError"),
     "PerRank": ("rdzv.state.declared_values", "PerRank"),
-    "publish": ("rdzv.publishing", "publish"),
-    "phase": ("rdzv.reporting", "phase"),
-    "progress": ("rdzv.reporting", "progress"),
-    "batches": ("rdzv.rescuing", "batches"),
-    "epochs": ("rdzv.rescuing", "epochs"),
-    "rescue_point": ("rdzv.rescuing", "rescue_point"),
-    "RoundOverError": ("rdzv.store", "RoundOverError"),
-    "StepSampler": ("rdzv.samples.sampler", "StepSampler"),
-    "Store": ("rdzv.store", "Store"),
-    "StoreError": ("rdzv.store", "StoreError"),
-    "StoreLostError": ("rdzv.store", "StoreLostError"),
-    "round": ("rdzv.worker", "current_round"),
+    "publish": ("rdzv.api.publishing", "publish"),
+    "phase": ("rdzv.api.reporting", "phase"),
+    "progress": ("rdzv.api.reporting", "progress"),
+    "batches": ("rdzv.api.rescuing", "batches"),
+    "epochs": ("rdzv.api.rescuing", "epochs"),
+    "rescue_point": ("rdzv.api.rescuing", "rescue_point"),
+    "RoundOverError": ("rdzv.api.store", "RoundOverError"),
+    "StepSampler": ("rdzv.api.samples.sampler", "StepSampler"),
+    "Store": ("rdzv.api.store", "Store"),
+    "StoreError": ("rdzv.api.store", "StoreError"),
+    "StoreLostError": ("rdzv.api.store", "StoreLostError"),
+    "round": ("rdzv.api.worker", "current_round"),
 }
+
+__path__.append(_former_names.PLACE)
 
 # Here, because a script starts its data loaders before it first calls should_stop().
 os.register_at_fork(after_in_child=_sigterm.after_fork)

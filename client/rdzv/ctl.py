@@ -41,7 +41,8 @@ def _run(options: Any) -> int:
     from rdzv.operator.printer import Printer
 
     module, _, function = options.run.partition(".")
-    command: Callable[..., ExitCode | None] = getattr(import_module(f"rdzv.operator.{module}"), function)
+    package = "rdzv.rescue.saved" if options.command == "rescues" else "rdzv.operator"
+    command: Callable[..., ExitCode | None] = getattr(import_module(f"{package}.{module}"), function)
     if options.command == "rescues":
         return command(options, Printer(options.format)) or ExitCode.DONE
     from rdzv.operator import finding, show

@@ -113,12 +113,12 @@ def _run_launcher(options: Options, argv: Sequence[str], began_at: float) -> int
 
     make: Callable[..., Launcher] = partial(Launcher, argv=argv)
     if options.self_test:
-        from rdzv.node.launcher.self_test.node import SelfTestNode, for_self_test
+        from rdzv.rescue.self_test.node import SelfTestNode, for_self_test
 
         options, make = for_self_test(options), SelfTestNode
     elif options.rehearse:
-        from rdzv.node.launcher.rescue.rehearsal.node import RehearsalNode, for_rehearsal
         from rdzv.node.launcher.worker_env import can_rescue
+        from rdzv.rescue.node.rehearsal.node import RehearsalNode, for_rehearsal
 
         if not can_rescue(options, os.environ):  # the script would train to its end
             print("rdzvrun: error: --rehearse needs rendezvousd in the workers' Python", file=sys.stderr)
@@ -180,7 +180,7 @@ def _run_in_place(request: Request, settings: Settings) -> int:
 
 
 def _end_launches(path: str, code: int) -> None:
-    from rdzv.node.launcher.rescue import leftovers
+    from rdzv.rescue.node import leftovers
 
     leftovers.end_launches(path, _warn, has_succeeded=not code)
 
@@ -297,7 +297,7 @@ async def _has_finished(options: Options, console: Console) -> bool:
     from rdzv.net.run_blocking import run_slow
     from rdzv.node.agent import messages
     from rdzv.node.agent.orders import LogLine, Topic
-    from rdzv.node.launcher.rescue import chain
+    from rdzv.rescue.node import chain
 
     def inform(text: str) -> None:
         console.log(LogLine(Topic.NEWS, text), time.monotonic())

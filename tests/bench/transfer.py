@@ -14,10 +14,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-from rdzv.storage.core.label import HEAD
-from rdzv.storage.mover.wire import checksum_of
-from rdzv.storage.mover_calls import CHUNK_BYTES
-from rdzv.storage.places.slots import Slot
+from rdzv.rescue.storage.core.label import HEAD
+from rdzv.rescue.storage.mover.wire import checksum_of
+from rdzv.rescue.storage.mover_calls import CHUNK_BYTES
+from rdzv.rescue.storage.places.slots import Slot
 from rendezvousd.common.memory_file import memory_file
 from tests.unit.mover.movers import Mover, label_of
 

@@ -15,7 +15,7 @@ import warnings
 import torch
 from torch.utils._pytree import tree_leaves, tree_map
 
-from rdzv.rescue.guards import speed_probe
+from rdzv.rescue.worker.guards import speed_probe
 
 _process = ctypes.CDLL(None)
 _library = torch.library.Library("aten", "IMPL")

@@ -15,7 +15,7 @@ from tests.paths import ROOT
 MADE = "<!-- Written by `make docs` from the code. -->"
 # Objects that scripts receive or import, and that `rdzv` itself does not name.
 MORE = {
-    "SampledStep": "rdzv.samples.sampler.SampledStep",
+    "SampledStep": "rdzv.api.samples.sampler.SampledStep",
     "rdzv.integrations.lightning.RendezvousCallback": "rdzv.integrations.lightning.RendezvousCallback",
     "rdzv.integrations.transformers.RendezvousCallback": "rdzv.integrations.transformers.RendezvousCallback",
     "rdzv.torchrun.register": "rdzv.torchrun.register",

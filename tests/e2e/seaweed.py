@@ -41,7 +41,7 @@ class Seaweed:
 
     def python(self, code):
         """Return the output of a program with the variable `storage`."""
-        code = f"from rdzv.storage.places.storage import open_storage; storage = open_storage({URL!r})\n{code}"
+        code = f"from rdzv.rescue.storage.places.storage import open_storage; storage = open_storage({URL!r})\n{code}"
         process = self._jobs.start("client", *self._host.inside, sys.executable, "-c", code, env=self.env)
         assert process.ends() == 0
         return process.text().strip()

@@ -9,11 +9,11 @@ Each round is checked against these invariants:
 
 from dataclasses import dataclass, field
 
+from rdzv.api.secondary import looks_like_victim
 from rdzv.node.agent import events, facts, orders
 from rdzv.node.agent import step as agents
 from rdzv.node.cli.node_options import NodeOptions
 from rdzv.node.connection import convert
-from rdzv.secondary import looks_like_victim
 from rendezvousd.common.model import NO_RETRY, Outcome
 from rendezvousd.common.verdicts import Resume
 from rendezvousd.core import assignment, history, machine

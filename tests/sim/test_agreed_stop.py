@@ -11,7 +11,7 @@ import random
 
 import pytest
 
-from rdzv import stopping
+from rdzv.api import stopping
 from rdzv.node.agent import agreed_stop as node
 from rdzv.node.launcher.watch.pages import Pages
 from rendezvousd.core.rules import agreed_stop as daemon

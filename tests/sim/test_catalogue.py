@@ -17,13 +17,13 @@ from dataclasses import replace
 
 import pytest
 
-from rdzv.rescue import resuming
-from rdzv.rescue.stores.slots import later, pace, writes
-from rdzv.rescue.stores.slots.keeper import SlotKeeper
-from rdzv.rescue.stores.slots.voter import Voter
-from rdzv.storage import posting
-from rdzv.storage.core import choice, copying, owner, recognition, retention, waiting
-from rdzv.storage.places import folder, lineages, place
+from rdzv.rescue.storage import posting
+from rdzv.rescue.storage.core import choice, copying, owner, recognition, retention, waiting
+from rdzv.rescue.storage.places import folder, lineages, place
+from rdzv.rescue.worker import resuming
+from rdzv.rescue.worker.stores.slots import later, pace, writes
+from rdzv.rescue.worker.stores.slots.keeper import SlotKeeper
+from rdzv.rescue.worker.stores.slots.voter import Voter
 from tests.mutations import mutated
 from tests.sim.catalogue.histories import HISTORIES, PLACES, STAGES, History, all_calls, down, drawn, job
 from tests.sim.catalogue.jobs import CRASH, DEATH, FIRST_DEATH, GOES_ON, KILL, LEAVE, LINGERS, NOTICE, SUCCESS, Round

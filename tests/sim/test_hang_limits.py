@@ -1,6 +1,6 @@
 """Random trainings in simulated time: a healthy one is never stopped, and a hang is found with the right rank.
 
-The workers report with the real `rdzv.reporting`, each node has the launcher's ProgressWatch, and the daemon's core
+The workers report with the real `rdzv.api.reporting`, each node has the launcher's ProgressWatch, and the daemon's core
 decides.
 """
 
@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rdzv import reporting
+from rdzv.api import reporting
 from rdzv.node.agent import limits
 from rdzv.node.agent.limits import TICK_S, Limits, ProgressWatch
 from rdzv.node.launcher.watch.pages import WorkerPage

@@ -21,12 +21,12 @@ from itertools import pairwise
 
 import pytest
 
-from rdzv.rescue.stores.slots import plan
-from rdzv.rescue.stores.slots.announcements import REASONS, describe
-from rdzv.rescue.stores.slots.pace import LOOKS, SLOTS_MAX, Pace
-from rdzv.rescue.stores.slots.plan import LOOP_TICKETS, Destination, Reason, Sender, Vote, decide, first_plan
-from rdzv.storage.core import choice
-from rdzv.storage.core.label import Label, Name, Seal
+from rdzv.rescue.storage.core import choice
+from rdzv.rescue.storage.core.label import Label, Name, Seal
+from rdzv.rescue.worker.stores.slots import plan
+from rdzv.rescue.worker.stores.slots.announcements import REASONS, describe
+from rdzv.rescue.worker.stores.slots.pace import LOOKS, SLOTS_MAX, Pace
+from rdzv.rescue.worker.stores.slots.plan import LOOP_TICKETS, Destination, Reason, Sender, Vote, decide, first_plan
 from tests.mutations import mutated
 from tests.slow import HUNT, SEED
 

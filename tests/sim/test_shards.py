@@ -18,8 +18,8 @@ from itertools import count
 
 import pytest
 
-from rdzv.storage.core import choice
-from rdzv.storage.core.label import Label, Name
+from rdzv.rescue.storage.core import choice
+from rdzv.rescue.storage.core.label import Label, Name
 from tests.mutations import mutated
 from tests.slow import HUNT, SEED
 

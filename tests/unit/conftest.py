@@ -6,5 +6,5 @@ import pytest
 @pytest.fixture(autouse=True)
 def _tmp_is_a_disk(monkeypatch):
     """On many machines it is memory, or the layer of a container."""
-    if find_spec("rdzv.storage"):  # `make test-core` deletes it
-        monkeypatch.setattr("rdzv.storage.places.media.SCRATCH", ())
+    if find_spec("rdzv.rescue.storage"):  # `make test-core` deletes it
+        monkeypatch.setattr("rdzv.rescue.storage.places.media.SCRATCH", ())

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import grpc
 
-from rdzv.store import Store
+from rdzv.api.store import Store
 from rendezvousd.core.errors import NoSuchJob, NotLeader, RoundOver, StoreLost
 from rendezvousd.core.kv import DEFAULT_LIMITS, KvLimits
 from rendezvousd.core.settings import Limits

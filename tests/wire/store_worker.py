@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 import rdzv
-import rdzv.store
+import rdzv.api.store
 
 RANK, WORLD_SIZE = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 

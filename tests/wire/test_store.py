@@ -13,7 +13,7 @@ import grpc
 import pytest
 import torch.distributed as dist
 
-from rdzv.store import RoundOverError, StoreError, StoreLostError
+from rdzv.api.store import RoundOverError, StoreError, StoreLostError
 from rendezvousd.core.kv import KvLimits
 from rendezvousd.rpc import waiters
 from rendezvousd.v1 import store_pb2 as pb

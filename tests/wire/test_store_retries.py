@@ -11,10 +11,10 @@ import pytest
 import torch.distributed as dist
 from grpc._channel import Channel
 
+from rdzv.api.store import Store, StoreLostError
 from rdzv.net import credentials
 from rdzv.net.endpoints import parse_endpoints
 from rdzv.net.store_calls import Caller
-from rdzv.store import Store, StoreLostError
 from rendezvousd.v1 import store_pb2 as pb
 from tests.ports import free_port
 from tests.proxy import ThreadedProxy, threaded_proxy

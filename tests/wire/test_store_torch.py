@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 import torch.distributed as dist
 
-from rdzv.store import Store
-from rdzv.worker import NotAWorkerError
+from rdzv.api.store import Store
+from rdzv.api.worker import NotAWorkerError
 from tests.slow import slow
 from tests.wire.store_daemon import PATIENCE_S, StoreDaemon, serving
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
-from rdzv.torch_agent.driver import TorchNode
-from rdzv.torch_agent.parameters import node_options, prepare
+from rdzv.torchrun.driver import TorchNode
+from rdzv.torchrun.parameters import node_options, prepare
 from rendezvousd.common import aio
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon import daemon

@@ -1,6 +1,6 @@
 """Add hooks to the libraries of a script that has no part in it.
 
-The launcher names each hook as PLACE=MODULE:FUNCTION, in its worker_env.py and rescue/hooks.py. The places:
+The launcher names each hook as PLACE=MODULE:FUNCTION, in its worker_env.py and rescue/node/hooks.py. The places:
 
     start             before the script
     before, step      before and after each step of a torch optimizer, with the optimizer
@@ -132,7 +132,7 @@ def _call_at_steps(target: str, place: str, module: ModuleType) -> None:
     """Call a function at each step of any optimizer. `module`: torch.optim.optimizer."""
     hook = _outside_graphs(_step_hook(target), module.torch) if place == "count" else _step_hook(target)
     handle = getattr(module, f"register_optimizer_step_{'pre' if place == 'before' else 'post'}_hook")(hook)
-    vars(module).setdefault("rdzv_handles", {})[target.partition(":")[2]] = handle  # see rdzv.rescue.gap
+    vars(module).setdefault("rdzv_handles", {})[target.partition(":")[2]] = handle  # see rdzv.rescue.worker.gap
 
 
 def _outside_graphs(hook: Callable[..., None], torch: ModuleType) -> Callable[..., None]:

@@ -41,8 +41,8 @@ CHANGED = b"changed"
 RESCUE_SOCKET = "RENDEZVOUSD_RESCUE"
 # DESCRIPTOR:INODE,... of the memory in which the launcher holds the shards of a worker.
 RESCUE_SLOTS = "RENDEZVOUSD_RESCUE_SLOTS"
-RESCUE_RECORDS = "RENDEZVOUSD_RESCUE_RECORDS"  # one more such file; see rdzv.rescue.check.records
-RESCUE_MOVER = "RENDEZVOUSD_RESCUE_MOVER"  # a socket; see rdzv.storage.mover_calls
+RESCUE_RECORDS = "RENDEZVOUSD_RESCUE_RECORDS"  # one more such file; see rdzv.rescue.worker.check.records
+RESCUE_MOVER = "RENDEZVOUSD_RESCUE_MOVER"  # a socket; see rdzv.rescue.storage.mover_calls
 _encode = json.JSONEncoder(separators=(",", ":")).encode  # a preloaded module may replace json.dumps
 
 

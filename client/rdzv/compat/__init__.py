@@ -25,9 +25,12 @@ audit.py            an audit hook that can be switched off
 signals.py          a quick look at the handler of a signal
 patching.py         replaces a method, and takes that back
 debug_log.py        the loggers that --log-level=debug turns on
+former_names.py     the names that our own modules had in earlier releases
 swallowed.py        logs the errors that a process ignores, with their places
 
-The private names of a framework are in the private.py of its folder in rdzv.integrations. rdzv.bare runs by path with
-the standard library alone, so it cannot import this folder. `make lint` checks all this; pyproject.toml lists the
-exceptions. `make matrix` and `make test-old-torches` run tests/unit/compat/ on the supported versions.
+The private names of a framework are in the private.py of its folder in rdzv.integrations or rdzv.rescue.frameworks.
+rdzv.bare runs by path with the standard library alone, so it cannot import this folder. `make lint` checks all this;
+pyproject.toml lists the exceptions.
+
+`.ci/run matrix old-torches` runs tests/unit/compat/ on the supported versions.
 """

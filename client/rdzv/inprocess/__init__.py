@@ -22,7 +22,7 @@ saving.py         `state.save()` and `state.restore()`
 remade.py         `state.load()`: values that are made again in each round, like a sharded model
 shards.py         who has which part of a sharded tensor, and sends it
 before_loop.py    notices a script that needs its round before the loop, for --late-seats
-join.py           the same loop without rdzvrun, after `rdzv.join()`
+joining.py        `rdzv.join()`; join.py has the same loop without rdzvrun
 round_store.py    the bootstrap store, whose waits end with the round
 gloo_sockets.py   end collectives of gloo, which has no function for it
 errors.py         RoundBroken and StateLostError

@@ -1,4 +1,4 @@
-"""Give a new worker the attributes of modules that all ranks agree on. rdzv.layer_attributes has the rule."""
+"""Give a new worker the attributes of modules that all ranks agree on. rdzv.state.layer_attributes has the rule."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any, TypeAlias
 import torch
 
 from rdzv.inprocess import contents
-from rdzv.layer_attributes import Attributes, is_constant, outline
 from rdzv.state import plain, values
+from rdzv.state.layer_attributes import Attributes, is_constant, outline
 from rdzv.state.modules import Name
 
 Key: TypeAlias = tuple[Name, str]  # of a module, and of its attribute

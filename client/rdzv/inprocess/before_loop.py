@@ -11,10 +11,10 @@ import threading
 from types import FrameType
 from typing import TYPE_CHECKING
 
+from rdzv.api.links.link import Link, inherited
+from rdzv.api.links.rounds_link import ROUND_UID, VARIABLE
+from rdzv.api.worker import OF_ROUND
 from rdzv.compat import frames, patching
-from rdzv.links.link import Link, inherited
-from rdzv.links.rounds_link import ROUND_UID, VARIABLE
-from rdzv.worker import OF_ROUND
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 # These use a rank only for their logs, or look it up again when they need it ...
 _HARMLESS = ("torch.", "rdzv.", "_rdzv_bare.")
 # ... except in these modules.
-_NEEDS_ROUND = ("torch.distributed.rendezvous", "rdzv.worker", "rdzv.inprocess.saving", "rdzv.checkpoints.")
+_NEEDS_ROUND = ("torch.distributed.rendezvous", "rdzv.api.worker", "rdzv.inprocess.saving", "rdzv.api.checkpoints.")
 _PLAIN = type(os.environ)
 
 

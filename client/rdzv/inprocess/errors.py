@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rdzv.worker import StateLostError
+from rdzv.api.worker import StateLostError
 
 __all__ = ["RoundBroken", "StateLostError"]
 

@@ -1,4 +1,4 @@
-"""The worker's side of `rdzv.join()`: its link to the launcher that `rdzv.joining` has started."""
+"""The worker's side of `rdzv.join()`: its link to the launcher that `rdzv.inprocess.joining` has started."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import time
 import traceback
 from typing import TYPE_CHECKING, NoReturn
 
+from rdzv.api.links.rounds_link import AGAIN_S, ROUND_UID, LauncherLink
 from rdzv.inprocess import rounds
-from rdzv.links.rounds_link import AGAIN_S, ROUND_UID, LauncherLink
 
 if TYPE_CHECKING:
     from collections.abc import Callable

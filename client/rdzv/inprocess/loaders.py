@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
+from rdzv.api.samples.draws import LoaderDraws
 from rdzv.compat import loader_private, patching
-from rdzv.samples.draws import LoaderDraws
 from rdzv.state.values import copied, has_state_dict
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from rdzv.api.reporting import note_state
 from rdzv.inprocess.tracked_state import tracker_of
-from rdzv.reporting import note_state
 
 if TYPE_CHECKING:
     from types import TracebackType

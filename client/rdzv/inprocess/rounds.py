@@ -12,22 +12,22 @@ from contextlib import nullcontext, suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-import rdzv.publishing as publishing
-import rdzv.reporting as reporting
+import rdzv.api.publishing as publishing
+import rdzv.api.reporting as reporting
+from rdzv.api.links import rounds_link
+from rdzv.api.links.link import is_secondary
 from rdzv.compat import frames
 from rdzv.inprocess import before_loop
 from rdzv.inprocess.errors import RoundBroken
-from rdzv.links import rounds_link
-from rdzv.links.link import is_secondary
 
 if TYPE_CHECKING:
     from types import CodeType, TracebackType
 
+    from rdzv.api.links.rounds_link import LauncherLink
     from rdzv.inprocess.channel import Channel
     from rdzv.inprocess.group import Groups
     from rdzv.inprocess.repeat import Step
     from rdzv.inprocess.sharing import Shared
-    from rdzv.links.rounds_link import LauncherLink
     from rdzv.state.declared_values import DeclaredValues as State  # the reference shows the public name
 
 _Place: TypeAlias = "tuple[tuple[CodeType, int], ...]"
@@ -163,7 +163,7 @@ class Loop:
         assert self.link is not None
         self.link.leave(holds=self.has_state and self.holds_state())
         self.made, self.store = 0, None
-        for name in ("rdzv.reporting", "rdzv.stopping", "rdzv.store"):
+        for name in ("rdzv.api.reporting", "rdzv.api.stopping", "rdzv.api.store"):
             if (module := sys.modules.get(name)) is not None:
                 module.enter_round()
 

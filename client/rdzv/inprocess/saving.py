@@ -11,12 +11,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from rdzv.api.publishing import publish
+from rdzv.api.reporting import phase
 from rdzv.inprocess import own
 from rdzv.inprocess.group import default_device
 from rdzv.inprocess.tracker import Tracker
 from rdzv.inprocess.undo import SmallValues
-from rdzv.publishing import publish
-from rdzv.reporting import phase
 from rdzv.state import generators
 from rdzv.state.exchange import Gather
 from rdzv.state.nccl import confirm_collectives

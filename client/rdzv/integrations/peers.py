@@ -11,7 +11,7 @@ from collections.abc import Callable
 from operator import getitem
 
 import rendezvousd
-from rdzv import worker
+from rdzv.api import worker
 from rdzv.integrations.global_batch import Batch
 from rendezvousd.common.releases import CALLBACKS_SINCE, cannot_mix, is_before
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from rdzv.reporting import paced_phase, phase
+from rdzv.api.reporting import paced_phase, phase
 
 
 class CurrentPhase:

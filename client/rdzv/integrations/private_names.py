@@ -25,7 +25,7 @@ class PrivateNames:
     def obstacle(self, title: str, version: str, roots: Mapping[str, Any]) -> str:
         """Return why this version cannot be followed, by the names below these roots. Empty: it can. A version
         that has all names and is not tested gets a line on the console."""
-        from rdzv.rescue.launcher_link import name_untested  # the callbacks do not need that package
+        from rdzv.rescue.worker.launcher_link import name_untested  # the callbacks do not need that package
 
         for path in (*self.replaced, *self.read):
             first, *parts = path.split(".")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from rdzv.api.reporting import note_world_sizes, refuse_world_size
 from rdzv.integrations.global_batch import Batch, Fixed, WorldSizeError, kept, world_sizes
-from rdzv.reporting import note_world_sizes, refuse_world_size
 
 
 def keep(

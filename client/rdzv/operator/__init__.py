@@ -11,11 +11,16 @@ follow.py        commands that wait for changes
 logs.py          `rdzvctl logs`
 steer.py         commands that change something
 questions.py     asks before a change
-rescues.py       `rdzvctl rescues`, with rdzv.saved
 tokens.py        edits the token file of a daemon
 diagnosis.py     why a job or a node is in its state, and what to do about it; pure
 job_store.py     `rdzvctl store`
 archive.py       `rdzvctl diagnose`
 printer.py       tables and texts on a terminal, plain when piped, or JSON
 durations.py     durations for people
+
+`rdzvctl rescues` is in rdzv.rescue.saved.
 """
+
+from rdzv.compat import former_names
+
+__path__.append(former_names.PLACE)

@@ -176,15 +176,15 @@ def _add_files(add: _Add) -> None:
 
 def _add_rescues(add: _Add) -> None:
     rescues = add(
-        "rescues", "rescues.show", "list, export or remove the saved steps of --rescue; needs no daemon", formats=()
+        "rescues", "commands.show", "list, export or remove the saved steps of --rescue; needs no daemon", formats=()
     )
     rescues.set_defaults(place=".")
     add = partial(_add, rescues.add_subparsers(dest="action", metavar="ACTION", parser_class=_Parser))
-    show = add("list", "rescues.show", "list the saved steps in a folder or a bucket", formats=(*NO_NAMES, "name"))
+    show = add("list", "commands.show", "list the saved steps in a folder or a bucket", formats=(*NO_NAMES, "name"))
     text = "a job's working directory, output folder or --rescue-dir (the working directory)"
     show.add_argument("place", metavar="PLACE", nargs="?", default=".", help=text)
-    export = add("export", "rescues.export", "write the weights of a saved step as safetensors", formats=())
-    remove = add("remove", "rescues.remove", "remove the saved steps of a run that no longer trains", formats=())
+    export = add("export", "commands.export", "write the weights of a saved step as safetensors", formats=())
+    remove = add("remove", "commands.remove", "remove the saved steps of a run that no longer trains", formats=())
     for command in (export, remove):
         command.add_argument("path", metavar="PATH", help="the value of its --rescue-from")
     export.add_argument("out", metavar="OUT", help="a new folder, or a new file that ends with .safetensors")

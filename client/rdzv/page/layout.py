@@ -49,7 +49,7 @@ class Word(enum.IntEnum):
     SAMPLED = 24
     OWN = 25
     DATA = 26
-    # The last result of rdzv.rescue.guards.speed_probe.
+    # The last result of rdzv.rescue.worker.guards.speed_probe.
     PROBE = 27  # ns
     DEVICE = 28  # equal for devices of one model; odd: a GPU
     BAD_NUMBERS = 29  # a BadNumbers, which the launcher writes
@@ -122,7 +122,7 @@ class Stage(enum.IntEnum):
 
 
 class BadNumbers(enum.IntEnum):
-    """What a worker under `--rescue` does about numbers that are wrong. See rdzv.rescue.guards.non_finite."""
+    """What a worker under `--rescue` does about numbers that are wrong. See rdzv.rescue.worker.guards.non_finite."""
 
     NOTHING = 0  # its launcher would not understand its messages
     WARN = 1

@@ -2,7 +2,7 @@
 
 A thread samples the stack of the training thread. So no function of torch is replaced, and a step costs nothing more.
 Inside a collective or a backward pass only the CPU time counts as work. With a GPU the host may wait at any line, so
-only the wait for data counts, and rdzv.rescue.guards.speed_probe times the device.
+only the wait for data counts, and rdzv.rescue.worker.guards.speed_probe times the device.
 """
 
 from __future__ import annotations

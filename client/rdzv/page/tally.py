@@ -1,4 +1,4 @@
-"""Add up this worker's time in steps and in phases, for the goodput of its job. rdzv.reporting calls this.
+"""Add up this worker's time in steps and in phases, for the goodput of its job. rdzv.api.reporting calls this.
 
 The tally begins at the end of the first step of a round. It is in the page, so the launcher has it after the worker's
 death. The mark is written before the sums, and read after them, so that a reader never counts a time twice.

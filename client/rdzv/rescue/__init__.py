@@ -1,46 +1,16 @@
-"""`rdzvrun --rescue` in a worker: keep the last finished step, and resume from it. See docs/rescue.md.
+"""All of `rdzvrun --rescue`: keep the last finished step, and resume from it. See docs/rescue.md.
 
-A *driver* decides when the state is read, and who resumes. A *store* keeps that state. Each part imports only the
-parts below it, rdzv.storage, rdzv.observer and rdzv.state. rdzv.integrations has what is particular to a framework.
+This folder is optional. The rest of rdzv imports it only inside functions, when an option or a call needs it.
 
-drivers/          a trainer, our loop, or the script's own checkpoint
-run.py            leads the steps of a trainer or a loop into a store; step_contents.py builds what is stored
-resume_check.py   reacts to a resume that differs
-resumption.py     the saved state that a training continues
-file_check.py     collects the facts about its files; script_files.py records them
-stepping_aside.py ends a worker that must not resume
-contract.py       decides that; pure
-new_settings.py   gives restored optimizers the settings of the script
-branching.py      begins a new training from the step of `--rescue-from`
-setups.py         takes over the history of a saved step
-gap.py            takes the hooks off for the steps that are only counted
-formats/          readers of what earlier releases have stored
-restore.py        puts the saved weights, optimizer and other values into the objects of a new round
-candidates.py     reads the rescues and checkpoints of a training
-resuming.py       lets all ranks agree on one, and prints the choice
-sharing.py        finds which tensors are the same on which ranks
-replica_groups.py decides from that which ranks stand in for each other; pure
-first_update.py   notes the first update of each optimizer
-rehearsal/        records steps for `rdzvrun --rehearse`
-earlier_jobs.py   names the rescue beside which a training starts afresh
-records_search.py collects the records of the trainings that a new one could continue
-own_stop.py       notices that the script stops by itself
-guards/           NaN, replicas that differ, slow devices, failed collectives
-stores/           a survivor's own tensors, or slots in the launcher's memory
-check/            compares a repeated step with its record
-capture/          reads the state of a step
-process/          observes the script's files, flags and timers, and flushes its logs
-data/             lets the data go on where it was
-identity/         the fingerprints and the record of a training
-files/            the hidden folder, and reading and writing there
-budget/           the CPU time that all this may take
-saved_step.py     the record of a saved step. No other module knows its keys
-adapter.py        what a framework or a loop reports about its training
-stored_record.py  the base of their typed positions
-tensor_keys.py    the names of large tensors
-torch_hooks.py    the tool with which the other parts hook into torch for one training; it has no hook itself
-own_errors.py     tells a bug of the restore from other errors
-job.py            what the launcher knows of the job
-launcher_link.py  the socket to the launcher, and the lines for a script that no driver follows
-messages.py       the records that a worker sends there
+node/        runs in rdzvrun: the memory for snapshots, their writes, and `--rehearse`
+worker/      runs in a worker: follows a training, saves its steps, and resumes it
+frameworks/  runs in a worker: what is particular to Transformers, Lightning, torchtitan, Accelerate and DeepSpeed
+observer/    runs in a worker: finds what a training changes
+storage/     for workers, rdzvrun and its mover: the catalogue of saved steps, and their places
+saved/       runs in rdzvctl: lists, exports and removes saved steps
+self_test/   `rdzvrun --self-test`
 """
+
+from rdzv.compat import former_names
+
+__path__.append(former_names.PLACE)

@@ -11,6 +11,8 @@ modules.py        the tensors and modes of modules, and the groups of optimizers
 generators.py     the random state of torch, Python and numpy, and each kind of generator that a script may make
 accelerators.py   the devices that torch does not call `cuda`
 finite.py         whether tensors are finite
+layer_attributes.py  the numbers and flags of layers, for `rounds()` and `state.save()`
+policy.py         which packages have state, and the limits of depth and size
 
 When it may be read:
 
@@ -30,5 +32,5 @@ errors.py         Refused
 
 errors.py, guard.py and meanwhile.py need no torch.
 
-It may import rdzv.compat and the small modules of a worker, but not rdzv.observer or a kind of recovery.
+It may import rdzv.compat and the small modules of a worker, but no kind of recovery.
 """

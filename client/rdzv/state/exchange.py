@@ -5,7 +5,8 @@ rank, sends the bytes, and decodes them only when they are read.
 
 `Exchange` uses the default group. It follows the all-reduce of the gradients on the same communicator, so its result
 also proves that these are complete. It needs no other network, but all ranks must make the same steps.
-rdzv.rescue.drivers.loop.channel and rdzv.inprocess.channel have their own groups, for ranks that make different ones.
+rdzv.rescue.worker.drivers.loop.channel and rdzv.inprocess.channel have their own groups, for ranks that make different
+ones.
 
 A job of up to SMALL_JOB ranks all-gathers everything. In a larger one, the work of a rank does not grow with the job:
 it takes part in all-reduces of a few numbers, swaps its state with a few *peers*, and leaves the rest to rank 0.

@@ -17,8 +17,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from rdzv.api.publishing import wait_for_gpu
 from rdzv.compat import torch_private
-from rdzv.publishing import wait_for_gpu
 from rdzv.state import clock
 from rdzv.state.errors import Refused
 
@@ -55,7 +55,7 @@ def _name_override(value: str) -> None:
 
 
 def failure(groups: Iterable[Any]) -> str:
-    """Return what torch has detected in these groups, in words that rdzv.secondary recognises. Empty: nothing."""
+    """Return what torch has detected in these groups, in words that rdzv.api.secondary recognises. Empty: nothing."""
     return next(filter(None, map(torch_private.nccl_error, groups)), "")
 
 

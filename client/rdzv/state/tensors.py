@@ -16,8 +16,8 @@ from typing import Any, TypeAlias, TypeVar
 import torch
 from torch import Tensor
 
+from rdzv.api.publishing import wait_for_gpu
 from rdzv.compat import native, torch_private
-from rdzv.publishing import wait_for_gpu
 from rdzv.state import clock
 from rdzv.state.errors import Refused
 

@@ -24,8 +24,8 @@ import statistics
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from rdzv.rescue.stores.slots.faults import FaultHistory
-from rdzv.rescue.stores.slots.pace import PROBATION_S, SLOTS, paying_interval_s
+from rdzv.rescue.worker.stores.slots.faults import FaultHistory
+from rdzv.rescue.worker.stores.slots.pace import PROBATION_S, SLOTS, paying_interval_s
 from rendezvousd.core.silence import OVERDUE_STEPS, WAIT_MAX_S
 from tests.bench.month import measured
 from tests.bench.month.schedule import UNEXPECTED, Kind

@@ -10,7 +10,7 @@ from itertools import groupby, pairwise
 from statistics import fmean, median
 from typing import NamedTuple
 
-from rdzv.rescue.stores.slots.pace import paying_interval_s
+from rdzv.rescue.worker.stores.slots.pace import paying_interval_s
 from tests.bench.structures.figures import Run, Step
 
 MONTH_S = 30 * 86_400

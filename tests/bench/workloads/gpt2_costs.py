@@ -13,7 +13,6 @@ from pathlib import Path
 
 import torch
 import transformers
-
 from rdzv.publishing import flush
 
 FOLDER = Path(sys.argv[1]).parent

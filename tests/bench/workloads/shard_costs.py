@@ -12,10 +12,10 @@ from pathlib import Path
 import torch
 import torch.distributed.checkpoint as dcp
 import transformers
-
 from rdzv.rescue.drivers.trainer.run import TrainerRun
 from rdzv.rescue.stores.slots import copier, keeper
 from rdzv.storage.places import slots
+
 from tests.e2e.workers import sharding_on_cpu
 
 SHARDING, MODEL, FOLDER = sys.argv[1], sys.argv[2], Path(sys.argv[3]).parent

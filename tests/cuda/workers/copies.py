@@ -4,13 +4,13 @@ import ctypes
 
 import torch
 
-from rdzv.rescue.stores.slots import mapped
-from rdzv.rescue.stores.slots.copier import Copier
-from rdzv.rescue.stores.slots.image import Image
-from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.stores.slots.tail import Tail
-from rdzv.storage.core.label import Label, Name
-from rdzv.storage.places.slots import Slot
+from rdzv.rescue.storage.core.label import Label, Name
+from rdzv.rescue.storage.places.slots import Slot
+from rdzv.rescue.worker.stores.slots import mapped
+from rdzv.rescue.worker.stores.slots.copier import Copier
+from rdzv.rescue.worker.stores.slots.image import Image
+from rdzv.rescue.worker.stores.slots.parts import ShardTensors
+from rdzv.rescue.worker.stores.slots.tail import Tail
 from rendezvousd.common.memory_file import memory_file
 from tests.cuda import kernels
 

@@ -7,8 +7,8 @@ import torch
 
 from rdzv.page import mine
 from rdzv.page.layout import Word
-from rdzv.rescue.guards import speed_probe
-from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard
+from rdzv.rescue.worker.guards import speed_probe
+from rdzv.rescue.worker.guards.non_finite import Guarded, NonFiniteGuard
 from rdzv.state.guard import StepGuard
 from tests.cuda import kernels
 

@@ -15,18 +15,18 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from rdzv.rescue import launcher_link, messages
-from rdzv.rescue.files.writer import Contents
-from rdzv.rescue.stores.slots.finding import Search
-from rdzv.rescue.stores.slots.keeper import SlotKeeper
-from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.stores.slots.store import SlotStore
-from rdzv.rescue.stores.store import FinishedStep
+from rdzv.rescue.storage.places import slots
+from rdzv.rescue.storage.places.files import Files
+from rdzv.rescue.storage.places.folder import Folder
+from rdzv.rescue.worker import launcher_link, messages
+from rdzv.rescue.worker.files.writer import Contents
+from rdzv.rescue.worker.stores.slots.finding import Search
+from rdzv.rescue.worker.stores.slots.keeper import SlotKeeper
+from rdzv.rescue.worker.stores.slots.parts import ShardTensors
+from rdzv.rescue.worker.stores.slots.store import SlotStore
+from rdzv.rescue.worker.stores.store import FinishedStep
 from rdzv.state.changes import Probe
 from rdzv.state.exchange import Exchange
-from rdzv.storage.places import slots
-from rdzv.storage.places.files import Files
-from rdzv.storage.places.folder import Folder
 
 rank, training = int(os.environ["RANK"]), os.path.join(os.environ["HARNESS_DIR"], "training")
 torch.cuda.set_device(gpu := torch.device("cuda", int(os.environ["LOCAL_RANK"])))

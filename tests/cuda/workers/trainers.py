@@ -16,8 +16,8 @@ import torch.distributed as dist
 from torch import nn
 
 import rdzv
-from rdzv.rescue.guards.speed_probe import SpeedProbe
-from rdzv.rescue.stores.slots import pace
+from rdzv.rescue.worker.guards.speed_probe import SpeedProbe
+from rdzv.rescue.worker.stores.slots import pace
 from tests.cuda import kernels
 
 KIND, WORDS = sys.argv[1], dict(it.partition("=")[::2] for it in sys.argv[3:])

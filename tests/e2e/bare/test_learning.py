@@ -542,12 +542,12 @@ def test_a_worker_skips_its_teardown_after_an_agreed_stop(tmp_path, has_stopped)
         assert (forked.code, forked.stdout) == (0, "exit\n" if has_stopped else "exit\nteardown\n")
         assert (tmp_path / "tmp/unclosed").read_text() == "saved"
 
-    text = f"""import atexit, ctypes, rdzv.stopping
+    text = f"""import atexit, ctypes, rdzv.api.stopping
 libc = ctypes.CDLL(None); kept = b"teardown"; ctypes.pythonapi.Py_IncRef(ctypes.py_object(kept))
 libc.__cxa_atexit(libc.puts, kept, None); atexit.register(print, "exit")
 file = open(os.environ["TMPDIR"] + "/unclosed", "w"); file.write("saved")
-rdzv.stopping._state.stopped = {has_stopped}
-rdzv.stopping.leave()"""
+rdzv.api.stopping._state.stopped = {has_stopped}
+rdzv.api.stopping.leave()"""
     play(story, tmp_path, text)
 
 

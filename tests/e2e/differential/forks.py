@@ -15,8 +15,8 @@ from dataclasses import dataclass
 
 import torch.distributed as dist
 
+from rdzv.api.links.rounds_link import ROUND_UID, VARIABLE
 from rdzv.bare.wire import Channel, Gone
-from rdzv.links.rounds_link import ROUND_UID, VARIABLE
 
 LIMIT_S = 120
 

@@ -81,7 +81,7 @@ def test_lost_shards_end_all_workers_or_come_from_a_checkpoint(jobs: JobHarness)
     node = jobs.launch("a", nproc=2, restarts=1, options=options, worker=(*SHARDED, "1000000", "0.01"))
     os.kill(pids(jobs, 2)[1], signal.SIGKILL)
     assert node.ends() == 1
-    error = "rdzv.worker.StateLostError: model.0.weight and 11 other tensors, sharded over DeviceMesh("
+    error = "rdzv.api.worker.StateLostError: model.0.weight and 11 other tensors, sharded over DeviceMesh("
     assert [node.text().count(f"[rank{rank}]: {error}") for rank in range(2)] == [1, 1]
     node.prints("job failed: rank . on a exited with code 1")
 

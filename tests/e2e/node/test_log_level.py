@@ -5,7 +5,7 @@ import pytest
 SCRIPT = """
 import logging, sys
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue.launcher_link import log
+from rdzv.rescue.worker.launcher_link import log
 
 log.warning("a warning without a handler")
 logging.basicConfig(level=logging.DEBUG, format="script: %(message)s")

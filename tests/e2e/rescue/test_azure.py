@@ -23,7 +23,7 @@ pytestmark = [
 KEY = b"dummy-key-of-the-tests"
 URL = "az://rescues/of/tests"
 REQUESTS = f"""
-from rdzv.storage.places.storage import open_storage
+from rdzv.rescue.storage.places.storage import open_storage
 storage = open_storage({URL!r})
 storage.put("a/large", (bytes([number]) * (1 << 20) for number in range(20)))
 assert storage.get("a/large", range((16 << 20) - 1, (16 << 20) + 1)) == bytes([15, 16])

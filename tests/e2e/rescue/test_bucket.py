@@ -25,7 +25,7 @@ pytestmark = [
 
 IN_BUCKET = f"--rescue-dir={URL}"
 UPLOAD = """
-from rdzv.storage.places.transfers import Window
+from rdzv.rescue.storage.places.transfers import Window
 with Window().share(1500 << 20) as parts:
     storage.put("large", (bytes([number % 256]) * (1 << 20) for number in range(1500)), parts)
 assert storage.get("large", range((600 << 20) - 1, (600 << 20) + 1)) == bytes([87, 88])

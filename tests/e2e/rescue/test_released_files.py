@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from rdzv.node.launcher.events import hosts_file
-from rdzv.saved import listing
+from rdzv.rescue.saved import listing
 from rendezvousd.common.releases import is_before
 from tests import needs
 from tests.e2e.harness import RDZVRUN

@@ -266,9 +266,9 @@ def test_each_private_name_of_a_framework_exists(tmp_path):
     import torch
     import transformers
 
-    from rdzv.integrations.accelerate.private import NAMES as OF_ACCELERATE
     from rdzv.integrations.lightning.private import NAMES as OF_LIGHTNING
     from rdzv.integrations.transformers.private import NAMES as OF_TRANSFORMERS
+    from rdzv.rescue.frameworks.accelerate.private import NAMES as OF_ACCELERATE
 
     def missing(names, package, roots):
         assert roots.keys() == {it.partition(".")[0] for it in (*names.replaced, *names.read)}
@@ -306,7 +306,7 @@ def test_each_private_name_of_a_framework_exists(tmp_path):
 def test_the_hub_gets_no_rescue(tmp_path):
     import huggingface_hub
 
-    from rdzv.integrations.transformers.rescue import _keep_from_hub
+    from rdzv.rescue.frameworks.transformers.rescue import _keep_from_hub
 
     _keep_from_hub()
     (tmp_path / ".rescue").mkdir()

@@ -8,10 +8,10 @@ from unittest.mock import Mock, patch
 
 import torch.distributed as dist
 
-from rdzv import worker
-from rdzv.rescue.drivers.script_checkpoint import outbox
+from rdzv.api import worker
+from rdzv.rescue.storage.places.folder import Folder
+from rdzv.rescue.worker.drivers.script_checkpoint import outbox
 from rdzv.state.exchange import Exchange
-from rdzv.storage.places.folder import Folder
 
 dist.init_process_group("gloo")
 (disk := Path(sys.argv[1], str(rank := dist.get_rank()))).mkdir()

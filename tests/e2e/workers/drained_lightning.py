@@ -17,7 +17,7 @@ from pytorch_lightning import LightningModule, Trainer
 from pytorch_lightning.callbacks import EarlyStopping, ModelCheckpoint
 
 import rdzv
-from rdzv import stopping
+from rdzv.api import stopping
 from rdzv.integrations.lightning import RendezvousCallback
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.page import mine

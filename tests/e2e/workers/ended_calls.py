@@ -24,10 +24,10 @@ import torch
 import torch._dynamo  # DDP and FSDP import it, which takes seconds
 import torch.distributed as dist
 
+from rdzv.api.links.rounds_link import AGAIN_S
 from rdzv.inprocess.group import Groups
 from rdzv.inprocess.round_store import RoundStore
 from rdzv.inprocess.rounds import RoundBroken
-from rdzv.links.rounds_link import AGAIN_S
 from tests.e2e.workers.waiting_calls import CALLS, GROUPS, LOST, RANKS
 
 FORK = get_context("fork")

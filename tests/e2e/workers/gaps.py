@@ -3,8 +3,8 @@
 import json
 import os
 
-from rdzv.rescue.stores.slots import pace
-from rdzv.worker import RESCUE_JOB
+from rdzv.api.worker import RESCUE_JOB
+from rdzv.rescue.worker.stores.slots import pace
 
 _GIVEN = os.environ.get(RESCUE_JOB)
 _STEPS = pace.Interval.steps

@@ -77,7 +77,7 @@ if SLOW == "device":
     mm = torch.mm
     torch.mm = lambda *given, **named: [mm(*given, **named) for _ in range(20)][-1]
 if DEVICE == "cuda":
-    from rdzv.rescue.stores.slots import pace
+    from rdzv.rescue.worker.stores.slots import pace
     from tests.cuda import kernels
 
     waits, pace.FREE_S = {}, 60.0  # each step is copied

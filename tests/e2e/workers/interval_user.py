@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 import rdzv
-from rdzv.rescue.stores.slots import pace, step_times
+from rdzv.rescue.worker.stores.slots import pace, step_times
 
 STEPS = 150
 KIND, FOLDER, *EVENTS = sys.argv[1:]

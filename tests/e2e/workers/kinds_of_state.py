@@ -21,7 +21,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 import rdzv
-from rdzv.rescue.drivers.loop import channel
+from rdzv.rescue.worker.drivers.loop import channel
 
 (folder := Path(sys.argv[1])).mkdir(exist_ok=True)
 os.chdir(folder)

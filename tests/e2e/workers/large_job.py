@@ -1,8 +1,8 @@
 """Let a few real ranks take the ways of a job with thousands."""
 
-from rdzv.rescue import replica_groups
-from rdzv.rescue.drivers.loop import channel
-from rdzv.rescue.drivers.loop.agreement import Agreement
+from rdzv.rescue.worker import replica_groups
+from rdzv.rescue.worker.drivers.loop import channel
+from rdzv.rescue.worker.drivers.loop.agreement import Agreement
 from rdzv.state import exchange
 
 

@@ -27,7 +27,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.utils.data import DataLoader, DistributedSampler
 
 import rdzv
-from rdzv.rescue.stores.slots import pace
+from rdzv.rescue.worker.stores.slots import pace
 
 folder, sharding, words = Path(sys.argv[1]), sys.argv[2], sys.argv[3:]
 folder.mkdir(exist_ok=True)

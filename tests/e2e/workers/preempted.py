@@ -30,7 +30,7 @@ if "handler" in WORDS:
 
 
 def delay_close():
-    from rdzv.rescue.stores.store import Store
+    from rdzv.rescue.worker.stores.store import Store
 
     close = Store.close
 

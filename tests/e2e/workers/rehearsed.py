@@ -140,7 +140,7 @@ def lightning(model, rows):
 
 
 if "skips" in WORDS:
-    from rdzv.rescue.rehearsal import recorder
+    from rdzv.rescue.worker.rehearsal import recorder
 
     recorder.WAIT_S = 3.0
 dist.init_process_group("gloo")

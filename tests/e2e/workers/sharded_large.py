@@ -18,7 +18,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import rdzv
-from rdzv.rescue.stores.slots import pace
+from rdzv.rescue.worker.stores.slots import pace
 
 HARNESS, WORDS = Path(os.environ["HARNESS_DIR"]), sys.argv[2:]
 pace.FREE_S = 60.0  # each step is copied

@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 import transformers
 
-from rdzv.rescue.stores.slots import pace
+from rdzv.rescue.worker.stores.slots import pace
 from tests.e2e.workers import sharding_on_cpu
 
 SHARDING, OUTPUT, WORDS = sys.argv[1], sys.argv[2], dict(it.partition("=")[::2] for it in sys.argv[3:])

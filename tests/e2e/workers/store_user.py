@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 import rdzv
-import rdzv.store  # registers rdzv:// with torch
+import rdzv.api.store  # registers rdzv:// with torch
 from tests.e2e.workers.stand_in import record
 
 RANK = int(os.environ["RANK"])

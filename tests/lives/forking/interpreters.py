@@ -23,7 +23,7 @@ VARIABLES = {
 TOOLS = (
     "rdzv.run",
     "rdzv.node.launcher.*",
-    "rdzv.storage.mover.main",
+    "rdzv.rescue.storage.mover.main",
     "rendezvousd.cli",
     "rendezvousd.app.process",
     "uvloop",
@@ -31,12 +31,12 @@ TOOLS = (
 _WORKER = (
     *("torch._dynamo", "torch.distributed.fsdp", "torch.distributed.checkpoint.state_dict", "safetensors.torch"),
     *("torch.distributed.algorithms.ddp_comm_hooks", "torchdata.stateful_dataloader", "tabulate"),
-    *("rdzv.rescue.*", "rdzv.observer.*", "rdzv.state.*", "rdzv.rescuing", "tests.lives.worker.probe"),
+    *("rdzv.rescue.*", "rdzv.rescue.observer.*", "rdzv.state.*", "rdzv.api.rescuing", "tests.lives.worker.probe"),
 )
 SCRIPTS = {
     "loop": _WORKER,
-    "trainer": (*_WORKER, "transformers.trainer", "rdzv.integrations.transformers.rescue"),
-    "lightning": (*_WORKER, "pytorch_lightning", "rdzv.integrations.lightning.rescue"),
+    "trainer": (*_WORKER, "transformers.trainer", "rdzv.rescue.frameworks.transformers.rescue"),
+    "lightning": (*_WORKER, "pytorch_lightning", "rdzv.rescue.frameworks.lightning.rescue"),
 }
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from greenlet import greenlet
 
-from rdzv import stopping
+from rdzv.api import stopping
 from rdzv.node.agent import orders
 from rdzv.node.agent.facts import Fact, MasterReached, StoreOpened, WorkerEnded, WorkersGone, WorkersStarted
 from rdzv.node.agent.state import Agent

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.rescue import resuming
-from rdzv.rescue.stores.slots import bringing
+from rdzv.rescue.worker import resuming
+from rdzv.rescue.worker.stores.slots import bringing
 from tests.sim.catalogue import storage
 from tests.sim.catalogue.hosts import Machines
 from tests.sim.catalogue.jobs import CRASH, DEATH, FIRST_DEATH, KILL, LEAVE, NOTICE, SUCCESS, Job, Round, Submission

@@ -13,19 +13,19 @@ from types import SimpleNamespace
 
 from msgspec import msgpack
 
-from rdzv import worker
+from rdzv.api import worker
 from rdzv.net import run_blocking
-from rdzv.node.launcher.rescue import active, delivery, leftovers, mover_process
-from rdzv.rescue import launcher_link, messages
-from rdzv.rescue.files import attachments, patience, room
-from rdzv.rescue.stores.slots import finding, sends, step_times, writes
+from rdzv.rescue.node import active, delivery, leftovers, mover_process
+from rdzv.rescue.storage import mover_calls, posting
+from rdzv.rescue.storage.core.retention import Medium
+from rdzv.rescue.storage.errands import Errand
+from rdzv.rescue.storage.mover import clerk, door, fetching, sender, server, wire
+from rdzv.rescue.storage.mover.service import Service
+from rdzv.rescue.storage.places import bucket, media, place, slots
+from rdzv.rescue.worker import launcher_link, messages
+from rdzv.rescue.worker.files import attachments, patience, room
+from rdzv.rescue.worker.stores.slots import finding, sends, step_times, writes
 from rdzv.state import exchange, meanwhile
-from rdzv.storage import mover_calls, posting
-from rdzv.storage.core.retention import Medium
-from rdzv.storage.errands import Errand
-from rdzv.storage.mover import clerk, door, fetching, sender, server, wire
-from rdzv.storage.mover.service import Service
-from rdzv.storage.places import bucket, media, place, slots
 from rendezvousd.common import memory
 from rendezvousd.common.memory_file import memory_file
 from rendezvousd.common.partners import Partners, Peer

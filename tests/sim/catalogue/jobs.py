@@ -12,18 +12,18 @@ import torch
 
 from rdzv.node.agent.orders import Exit
 from rdzv.node.cli.options import parse
-from rdzv.node.launcher.rescue import chain
-from rdzv.rescue import launcher_link, messages, resuming
-from rdzv.rescue.files.attachments import Attachment
-from rdzv.rescue.identity.record import Record
-from rdzv.rescue.saved_step import SavedStep
-from rdzv.rescue.stores.slots import bringing
-from rdzv.rescue.stores.slots.keeper import SlotKeeper
-from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.tensor_keys import WEIGHT
-from rdzv.storage.core.recognition import Identity
-from rdzv.storage.places import slots
-from rdzv.storage.places.files import Files
+from rdzv.rescue.node import chain
+from rdzv.rescue.storage.core.recognition import Identity
+from rdzv.rescue.storage.places import slots
+from rdzv.rescue.storage.places.files import Files
+from rdzv.rescue.worker import launcher_link, messages, resuming
+from rdzv.rescue.worker.files.attachments import Attachment
+from rdzv.rescue.worker.identity.record import Record
+from rdzv.rescue.worker.saved_step import SavedStep
+from rdzv.rescue.worker.stores.slots import bringing
+from rdzv.rescue.worker.stores.slots.keeper import SlotKeeper
+from rdzv.rescue.worker.stores.slots.parts import ShardTensors
+from rdzv.rescue.worker.tensor_keys import WEIGHT
 from rendezvousd.common.trainings import remember
 from tests.sim.catalogue import ranks as ranks_in_turn
 from tests.sim.catalogue.hosts import Host

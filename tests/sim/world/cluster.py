@@ -13,8 +13,8 @@ from typing import Any
 
 import grpc
 
-from rdzv.node.launcher.rescue import job_trainings
-from rdzv.node.launcher.rescue.mover_process import MoverProcess
+from rdzv.rescue.node import job_trainings
+from rdzv.rescue.node.mover_process import MoverProcess
 from tests.sim.world import daemons, hangs, hosting, inprocess, nodes, pages, rescuers, shapes, workers
 from tests.sim.world.daemons import PORT, SimDaemon
 from tests.sim.world.etcd import Etcd

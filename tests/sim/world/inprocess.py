@@ -11,8 +11,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+from rdzv.api.links.rounds_link import STUCK_S
 from rdzv.bare.wire import to_bytes
-from rdzv.links.rounds_link import STUCK_S
 from tests.sim.world.nodes import NodeMachine, current_node
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from types import SimpleNamespace
 from typing import Any
 
-from rdzv import stopping
+from rdzv.api import stopping
 from rdzv.node.launcher.watch import pages, watcher
 from rdzv.page.layout import Word
 from rendezvousd.common.model import Progress

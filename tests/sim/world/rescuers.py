@@ -1,6 +1,6 @@
-"""Workers under `--rescue`: their end of the socket to the launcher, as in rdzv.rescue.launcher_link.
+"""Workers under `--rescue`: their end of the socket to the launcher, as in rdzv.rescue.worker.launcher_link.
 
-The launcher's end is the real `rdzv.node.launcher.rescue.active`.
+The launcher's end is the real `rdzv.rescue.node.active`.
 """
 
 from __future__ import annotations
@@ -131,7 +131,7 @@ class Rescuer:
 
 def patches(wide: Wide) -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
-    from rdzv.node.launcher.rescue import active
+    from rdzv.rescue.node import active
     from rendezvousd.rpc import convert
 
     return [

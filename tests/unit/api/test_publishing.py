@@ -5,7 +5,7 @@ import os
 import pytest
 
 import rdzv
-from rdzv import publishing
+from rdzv.api import publishing
 from rdzv.inprocess.rounds import Loop
 from tests.unit.inprocess.thread_ranks import Link
 
@@ -64,7 +64,7 @@ def test_no_guard_lets_the_results_of_an_aborted_collective_pass(tmp_path, link,
             pytest.fail("the block runs")
     link.broken.clear()
     variables = ("RUN_ID", "JOB_UID", "ROUND_UID", "ENDPOINT")
-    assert not rdzv.is_current(environ={getattr(rdzv.worker, name): "127.0.0.1:1" for name in variables})
+    assert not rdzv.is_current(environ={getattr(rdzv.api.worker, name): "127.0.0.1:1" for name in variables})
 
 
 def test_only_old_remains_of_killed_writers_are_removed(tmp_path):

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader
 
 import rdzv
-from rdzv.samples.order import Order
+from rdzv.api.samples.order import Order
 
 
 def order(samples, batch=1, **more):

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 import rdzv
-from rdzv import stopping
+from rdzv.api import stopping
 from rdzv.node.launcher.watch.pages import Pages
 from rdzv.page import mine
 from rdzv.page.layout import LOOP_CALLS, PATH, Word

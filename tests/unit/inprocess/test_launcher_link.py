@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
+from rdzv.api.links import rounds_link
+from rdzv.api.links.rounds_link import ROUND_UID, VARIABLE, LauncherLink, connect
 from rdzv.bare.wire import Channel
-from rdzv.links import rounds_link
-from rdzv.links.rounds_link import ROUND_UID, VARIABLE, LauncherLink, connect
 from tests.e2e.harness import until
 
 

@@ -12,6 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from rdzv.api.links.rounds_link import ROUND_UID
 from rdzv.declared import State
 from rdzv.inprocess.errors import RoundBroken, StateLostError
 from rdzv.inprocess.group import Groups
@@ -19,7 +20,6 @@ from rdzv.inprocess.repeat import Step
 from rdzv.inprocess.rounds import Loop, World
 from rdzv.inprocess.sharing import Shared
 from rdzv.inprocess.tracked_state import tracker_of
-from rdzv.links.rounds_link import ROUND_UID
 from tests.unit.inprocess.thread_ranks import Link, Threads
 
 pytestmark = pytest.mark.xdist_group("optimizers")

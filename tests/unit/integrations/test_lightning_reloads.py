@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, Subset
 
-from rdzv.rescue import launcher_link
+from rdzv.rescue.worker import launcher_link
 from tests.unit.rescue.data_sets import end_loader_processes
 from tests.unit.rescue.loop_job import Broken
 from tests.unit.rescue.trainer_script import lines
@@ -127,7 +127,7 @@ MAKERS = {
 def train(make, breaks_at=None, *, every=1, workers=0, variant="", more=(), **options):  # noqa: C901  a whole script
     import pytorch_lightning as lightning
 
-    from rdzv.integrations.lightning import rescue
+    from rdzv.rescue.frameworks.lightning import rescue
 
     def loader(rows):
         from torchdata.stateful_dataloader import StatefulDataLoader
@@ -215,7 +215,7 @@ def train(make, breaks_at=None, *, every=1, workers=0, variant="", more=(), **op
 
 @pytest.fixture(autouse=True)
 def _broken_is_of_a_peer(monkeypatch):
-    monkeypatch.setattr("rdzv.rescue.drivers.trainer.run.is_secondary", lambda error: isinstance(error, Broken))
+    monkeypatch.setattr("rdzv.rescue.worker.drivers.trainer.run.is_secondary", lambda error: isinstance(error, Broken))
 
 
 @pytest.fixture

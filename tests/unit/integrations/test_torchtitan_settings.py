@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from rdzv.integrations.torchtitan import adapter, engine
-from rdzv.integrations.torchtitan.private import UPDATE_GRAPH
-from rdzv.rescue import launcher_link
+from rdzv.rescue.frameworks.torchtitan import adapter, engine
+from rdzv.rescue.frameworks.torchtitan.private import UPDATE_GRAPH
+from rdzv.rescue.worker import launcher_link
 
 
 @pytest.mark.parametrize(

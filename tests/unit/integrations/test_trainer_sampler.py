@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, RandomSampler
 
-from rdzv.integrations.transformers.rescue import TransformersAdapter
+from rdzv.rescue.frameworks.transformers.rescue import TransformersAdapter
 
 
 def loader_with(generator):

@@ -2,7 +2,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from rdzv.storage.mover import fetching
+from rdzv.rescue.storage.mover import fetching
 from tests.unit.mover.movers import Mover
 
 

@@ -8,13 +8,13 @@ import threading
 import time
 from contextlib import ExitStack
 
-from rdzv.rescue.check import records
-from rdzv.storage import mover_calls as calls
-from rdzv.storage.core.label import HEAD, Label, Name
-from rdzv.storage.mover import door
-from rdzv.storage.mover.service import Service
-from rdzv.storage.mover.settings import Settings
-from rdzv.storage.places.slots import Slot
+from rdzv.rescue.storage import mover_calls as calls
+from rdzv.rescue.storage.core.label import HEAD, Label, Name
+from rdzv.rescue.storage.mover import door
+from rdzv.rescue.storage.mover.service import Service
+from rdzv.rescue.storage.mover.settings import Settings
+from rdzv.rescue.storage.places.slots import Slot
+from rdzv.rescue.worker.check import records
 from rendezvousd.common.memory_file import memory_file
 from rendezvousd.common.partners import Partners, Peer
 

@@ -8,13 +8,13 @@ from dataclasses import replace
 
 import pytest
 
-from rdzv.node.launcher.rescue.job_bucket import is_mounted_bucket
+from rdzv.rescue.node.job_bucket import is_mounted_bucket
+from rdzv.rescue.storage import mover_calls as calls
+from rdzv.rescue.storage.core.owner import Owner, Seeker
+from rdzv.rescue.storage.core.retention import JobEnd
+from rdzv.rescue.storage.places import storage, store_errors, stored
+from rdzv.rescue.storage.places.bucket import Bucket
 from rdzv.state.errors import Refused
-from rdzv.storage import mover_calls as calls
-from rdzv.storage.core.owner import Owner, Seeker
-from rdzv.storage.core.retention import JobEnd
-from rdzv.storage.places import storage, store_errors, stored
-from rdzv.storage.places.bucket import Bucket
 from tests.unit.mover.movers import body_of, label_of
 
 

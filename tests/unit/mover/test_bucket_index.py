@@ -1,8 +1,8 @@
 """The index of a mounted bucket, after a write that has failed."""
 
-from rdzv.storage.core.owner import Owner
-from rdzv.storage.places.bucket_index import FOLDER, Index
-from rdzv.storage.places.storage import open_storage
+from rdzv.rescue.storage.core.owner import Owner
+from rdzv.rescue.storage.places.bucket_index import FOLDER, Index
+from rdzv.rescue.storage.places.storage import open_storage
 
 STEM = b"/data/.out.rescue/0123456789ab"
 OWNER = Owner(job="job", lineage="lineage", run="run")

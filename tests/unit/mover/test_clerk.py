@@ -8,13 +8,13 @@ from dataclasses import replace
 import pytest
 from msgspec import msgpack
 
-from rdzv import worker
-from rdzv.rescue.check import records
-from rdzv.storage import errands, posting
-from rdzv.storage import mover_calls as calls
-from rdzv.storage.errands import Append, Delete, Put
-from rdzv.storage.places.files import Files
-from rdzv.storage.places.folder import Folder
+from rdzv.api import worker
+from rdzv.rescue.storage import errands, posting
+from rdzv.rescue.storage import mover_calls as calls
+from rdzv.rescue.storage.errands import Append, Delete, Put
+from rdzv.rescue.storage.places.files import Files
+from rdzv.rescue.storage.places.folder import Folder
+from rdzv.rescue.worker.check import records
 from tests.unit.mover.movers import label_of, wait_until
 
 

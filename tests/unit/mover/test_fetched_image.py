@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 import torch
 
-from rdzv.rescue.stores.slots import image, remote
-from rdzv.storage.core.choice import Offered
+from rdzv.rescue.storage.core.choice import Offered
+from rdzv.rescue.worker.stores.slots import image, remote
 from tests.unit.mover.movers import label_of
 
 

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from rdzv.rescue.storage import mover_calls as calls
+from rdzv.rescue.storage.core import choice
 from rdzv.state.errors import Refused
-from rdzv.storage import mover_calls as calls
-from rdzv.storage.core import choice
 from tests.unit.mover.movers import body_of, label_of, wait_until
 
 SENT = 1

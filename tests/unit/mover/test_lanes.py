@@ -5,9 +5,9 @@ from contextlib import closing
 
 import pytest
 
+from rdzv.rescue.storage import mover_calls as calls
+from rdzv.rescue.storage.mover import lanes, server, wire
 from rdzv.state.errors import Refused
-from rdzv.storage import mover_calls as calls
-from rdzv.storage.mover import lanes, server, wire
 from tests.unit.mover.movers import body_of, key_of_round, label_of, wait_until
 
 SHARD = label_of(1, size=lanes.COUNT_MAX * calls.CHUNK_BYTES - 5)

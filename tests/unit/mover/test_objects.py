@@ -14,16 +14,16 @@ from types import SimpleNamespace
 import pytest
 
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.launcher.rescue import departure
-from rdzv.node.launcher.rescue.rehearsal import verdict
-from rdzv.node.launcher.rescue.rehearsal.bucket_trial import problem_of
+from rdzv.rescue.node import departure
+from rdzv.rescue.node.rehearsal import verdict
+from rdzv.rescue.node.rehearsal.bucket_trial import problem_of
+from rdzv.rescue.storage import mover_calls as calls
+from rdzv.rescue.storage.core.owner import Owner
+from rdzv.rescue.storage.places import aws, objects, stored, transfers
+from rdzv.rescue.storage.places.bucket_index import Index
+from rdzv.rescue.storage.places.storage import open_storage
+from rdzv.rescue.storage.places.store_errors import TimedOut
 from rdzv.state.errors import Refused, Unreachable
-from rdzv.storage import mover_calls as calls
-from rdzv.storage.core.owner import Owner
-from rdzv.storage.places import aws, objects, stored, transfers
-from rdzv.storage.places.bucket_index import Index
-from rdzv.storage.places.storage import open_storage
-from rdzv.storage.places.store_errors import TimedOut
 from tests.s3 import URL, Store
 from tests.unit.mover.movers import body_of, label_of
 

@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from rdzv.rescue.storage import mover_calls as calls
+from rdzv.rescue.storage.core.retention import Medium
+from rdzv.rescue.storage.mover.sender import Sender
+from rdzv.rescue.storage.places import media
+from rdzv.rescue.storage.places.files import Files
 from rdzv.state.errors import Refused
-from rdzv.storage import mover_calls as calls
-from rdzv.storage.core.retention import Medium
-from rdzv.storage.mover.sender import Sender
-from rdzv.storage.places import media
-from rdzv.storage.places.files import Files
 from tests.unit.mover.movers import SIZE, body_of, label_of, wait_until
 
 

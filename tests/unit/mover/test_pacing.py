@@ -7,8 +7,8 @@ import statistics
 import pytest
 
 from rdzv.net.interfaces import speed_of
-from rdzv.rescue.stores.slots.slowdown import CoreTimes, Slowdown, Span, delay_s
-from rdzv.storage.mover.throttle import Throttle
+from rdzv.rescue.storage.mover.throttle import Throttle
+from rdzv.rescue.worker.stores.slots.slowdown import CoreTimes, Slowdown, Span, delay_s
 
 GBIT = 1e9 / 8
 CPU_S_A_BYTE = 0.65e-9  # of a sender

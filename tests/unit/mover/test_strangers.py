@@ -9,11 +9,11 @@ from dataclasses import replace
 import pytest
 from msgspec import msgpack, structs
 
+from rdzv.rescue.storage.mover import handshake, server, wire
+from rdzv.rescue.storage.mover.handshake import Handshakes, WrongKey
+from rdzv.rescue.storage.mover_calls import RecordsLabel
+from rdzv.rescue.storage.places import bundle, shards
 from rdzv.state.errors import Refused
-from rdzv.storage.mover import handshake, server, wire
-from rdzv.storage.mover.handshake import Handshakes, WrongKey
-from rdzv.storage.mover_calls import RecordsLabel
-from rdzv.storage.places import bundle, shards
 from tests.unit.mover.movers import body_of, key_of_round, label_of
 
 GREETING_BYTES = len(handshake.MAGIC) + handshake.PART_BYTES

@@ -7,14 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from rdzv.rescue.check import records
-from rdzv.rescue.stores.slots import pace
+from rdzv.rescue.storage import mover_calls as calls
+from rdzv.rescue.storage.mover import server, wire
+from rdzv.rescue.storage.mover.copies import Copies
+from rdzv.rescue.storage.mover_calls import CHUNK_BYTES
+from rdzv.rescue.storage.places.shards import chunks_in
+from rdzv.rescue.worker.check import records
+from rdzv.rescue.worker.stores.slots import pace
 from rdzv.state.errors import NoRoom, Refused
-from rdzv.storage import mover_calls as calls
-from rdzv.storage.mover import server, wire
-from rdzv.storage.mover.copies import Copies
-from rdzv.storage.mover_calls import CHUNK_BYTES
-from rdzv.storage.places.shards import chunks_in
 from tests.unit.mover.movers import SIZE, body_of, label_of, wait_until
 
 

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 import rdzv
-from rdzv.observer import GraphPart
-from rdzv.observer.sections import entries_and_table
+from rdzv.rescue.observer import GraphPart
+from rdzv.rescue.observer.sections import entries_and_table
 from rdzv.state import tensors
 from tests.unit.observer.twins import SEEDS, Process, survey, watching
 

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rdzv.observer import GraphPart, Watch, beginning
+from rdzv.rescue.observer import GraphPart, Watch, beginning
 
 
 def watch_of(variables):

@@ -24,9 +24,9 @@ import torch
 from omegaconf import OmegaConf
 
 import rdzv
-from rdzv.observer import codec, decoding, reach, statics, tables
-from rdzv.observer.variables import Variables
-from rdzv.rescue.sharing import divide
+from rdzv.rescue.observer import codec, decoding, reach, statics, tables
+from rdzv.rescue.observer.variables import Variables
+from rdzv.rescue.worker.sharing import divide
 from rdzv.state import values
 from rdzv.state.changes import checksums
 from tests.slow import slow

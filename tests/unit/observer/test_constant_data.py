@@ -12,10 +12,20 @@ import pandas as pd
 import pytest
 import torch
 
-from rdzv.observer import DataState, EpochTop, GraphPart, Watch, allowance, beginning, digest_of, has_digest, memory
-from rdzv.observer.digests import Digest
-from rdzv.observer.rows import ContentDigests
-from rdzv.observer.tensor_watch import Idle, TensorWatch
+from rdzv.rescue.observer import (
+    DataState,
+    EpochTop,
+    GraphPart,
+    Watch,
+    allowance,
+    beginning,
+    digest_of,
+    has_digest,
+    memory,
+)
+from rdzv.rescue.observer.digests import Digest
+from rdzv.rescue.observer.rows import ContentDigests
+from rdzv.rescue.observer.tensor_watch import Idle, TensorWatch
 
 DATA = {
     "rows": lambda count: [{"id": at, "turns": [{"text": "a"}]} for at in range(count)],

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from rdzv.observer import DataState
+from rdzv.rescue.observer import DataState
 
 ROWS = 6
 pytestmark = pytest.mark.parametrize("container", [dict, list])

@@ -10,9 +10,9 @@ import pytest
 import torch
 
 import rdzv
-from rdzv.observer import codec
-from rdzv.observer.graph import ObjectGraph
-from rdzv.observer.visits import GraphPart
+from rdzv.rescue.observer import codec
+from rdzv.rescue.observer.graph import ObjectGraph
+from rdzv.rescue.observer.visits import GraphPart
 from tests.unit.rescue.loop_job import Script
 from tests.unit.rescue.scripts import forget, lines
 

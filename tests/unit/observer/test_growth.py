@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from rdzv.observer import GraphPart, Watch, allowance, unpacked
+from rdzv.rescue.observer import GraphPart, Watch, allowance, unpacked
 from rdzv.state import values
 from tests.counting import operations
 

@@ -17,13 +17,13 @@ import pytest
 import torch
 
 import rdzv
-from rdzv import stopping
-from rdzv.observer.contents import TableContent
-from rdzv.observer.tensor_watch import Idle, TensorWatch
-from rdzv.rescue import launcher_link
-from rdzv.rescue.budget import meter
-from rdzv.rescue.capture import large_state
-from rdzv.rescue.stores.slots import mapped
+from rdzv.api import stopping
+from rdzv.rescue.observer.contents import TableContent
+from rdzv.rescue.observer.tensor_watch import Idle, TensorWatch
+from rdzv.rescue.worker import launcher_link
+from rdzv.rescue.worker.budget import meter
+from rdzv.rescue.worker.capture import large_state
+from rdzv.rescue.worker.stores.slots import mapped
 from tests.slow import mostly_slow, slow
 from tests.unit.rescue.loop_job import Notes, Script
 
@@ -327,7 +327,7 @@ def test_other_first_rows_are_named(job, caplog, use):
 def test_a_digest_holds_in_another_process():
     code = """if True:
         import types, numpy, pandas, torch
-        from rdzv.observer.rows import ContentDigests
+        from rdzv.rescue.observer.rows import ContentDigests
         row = types.SimpleNamespace(tags=set("abcdefg"), x=torch.ones(2), table=pandas.DataFrame({"a": ["b"]}))
         row.own, row.texts = row, numpy.array(["a", None])
         print(ContentDigests({}).of(row))"""

@@ -6,7 +6,7 @@ from contextlib import nullcontext, suppress
 import pytest
 
 from rdzv.compat.liveness import live_at
-from rdzv.observer.variables import Variables
+from rdzv.rescue.observer.variables import Variables
 
 
 def points(found):

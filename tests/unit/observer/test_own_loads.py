@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import rdzv
-from rdzv.observer import OwnLoad
+from rdzv.rescue.observer import OwnLoad
 from tests.unit.observer.twins import SEEDS, Process, survey, watching
 from tests.unit.rescue import trainer_script
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import torch
 
-from rdzv.observer import GraphPart, Watch, unpacked
+from rdzv.rescue.observer import GraphPart, Watch, unpacked
 from rdzv.state import shards, tensors, values
 from rdzv.state.changes import is_audit
 

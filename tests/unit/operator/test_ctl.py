@@ -19,7 +19,7 @@ from rdzv.operator.durations import duration
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer, fitted
 from rdzv.operator.topics import CAUSES, REMEDIES, Topic, remedy
-from rdzv.saved.listing import Rescue
+from rdzv.rescue.saved.listing import Rescue
 from rendezvousd.common.values import parse_duration
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.paths import ROOT

@@ -1,7 +1,7 @@
 """How a worker's time is split, by the files on its stack."""
 
 from rdzv.page.own_time import activity_of, pause_s, split
-from rdzv.rescue.data import resumable_iterable
+from rdzv.rescue.worker.data import resumable_iterable
 
 
 def test_a_wait_in_an_iterable_of_a_rescued_loop_is_time_for_data():

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from rdzv.rescue.stores.slots.pace import paying_interval_s
+from rdzv.rescue.worker.stores.slots.pace import paying_interval_s
 from tests.bench.month import measured, tables, thirty_days
 from tests.bench.month.schedule import Kind
 from tests.bench.month.thirty_days import JOBS, MONTH_S

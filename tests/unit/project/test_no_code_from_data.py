@@ -14,7 +14,7 @@ MODULES = {"pickle", "marshal", "shelve", "dill", "cloudpickle", "jsonpickle", "
 FUNCTIONS = {"eval", "exec", "system", "popen", "getoutput", "getstatusoutput", "create_subprocess_shell"}
 ALLOWED = {
     # torchrun's process and its own child exchange their values over a socket pair, which no other process can open.
-    ("client/rdzv/torch_agent/session_process.py", "pickle"),
+    ("client/rdzv/torchrun/session_process.py", "pickle"),
     # Workers of a job send each other their state, as torch's broadcast_object_list() does. All run the same script.
     *((f"client/rdzv/inprocess/{name}.py", "pickle") for name in ("transfer", "own", "sharing")),
     ("client/rdzv/inprocess/tracker.py", "pickle"),
@@ -22,23 +22,23 @@ ALLOWED = {
     # The same through the store, signed with a secret from a collective.
     ("client/rdzv/state/judging.py", "pickle"),
     # A rank copies its own position.
-    ("client/rdzv/rescue/drivers/trainer/run.py", "pickle"),
+    ("client/rdzv/rescue/worker/drivers/trainer/run.py", "pickle"),
     # Its unpickler makes only tensors and plain values.
-    ("client/rdzv/observer/decoding.py", "pickle"),
+    ("client/rdzv/rescue/observer/decoding.py", "pickle"),
     # Its unpickler finds only the types of tables, and what makes them. It reads what workers of the job have written.
-    ("client/rdzv/observer/tables.py", "pickle"),
+    ("client/rdzv/rescue/observer/tables.py", "pickle"),
     # Only for an exception, and for checksums. They load nothing.
-    *((f"client/rdzv/observer/{name}.py", "pickle") for name in ("codec", "digests", "rows")),
-    ("client/rdzv/observer/rows.py", "marshal"),
+    *((f"client/rdzv/rescue/observer/{name}.py", "pickle") for name in ("codec", "digests", "rows")),
+    ("client/rdzv/rescue/observer/rows.py", "marshal"),
     # In a rehearsal, a launcher reads what its own workers have written to a folder that only their user can open.
-    ("client/rdzv/rescue/rehearsal/recorder.py", "pickle"),
-    ("client/rdzv/node/launcher/rescue/rehearsal/node.py", "pickle"),
+    ("client/rdzv/rescue/worker/rehearsal/recorder.py", "pickle"),
+    ("client/rdzv/rescue/node/rehearsal/node.py", "pickle"),
     # Only for its exception. A rescue is read with weights_only=True.
-    ("client/rdzv/rescue/files/reading.py", "pickle"),
+    ("client/rdzv/rescue/worker/files/reading.py", "pickle"),
     # state.restore() loads the file that the script names, with the same values. Its documentation says so.
     ("client/rdzv/inprocess/saving.py", "pickle"),
     # Checkpoints are read with an unpickler that replaces every class and function with one that does nothing.
-    ("client/rdzv/checkpoints/files.py", "pickle"),
+    ("client/rdzv/api/checkpoints/files.py", "pickle"),
     # A forked worker runs the user's training script, as `python script.py` does.
     ("client/rdzv/bare/script.py", "exec"),
     # It also repeats a statement of an installed module that the script imports.

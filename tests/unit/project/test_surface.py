@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from rdzv.compat import former_names
 from tests.paths import ROOT
 from tests.releases import COMMITS, HERE
 from tests.releases.surface import gone, surface
@@ -21,7 +22,8 @@ def released(version):
 def is_module(fact):
     """Releases up to 0.10 have also recorded the private modules beside the callbacks."""
     name = fact.removeprefix("python ")
-    return name != fact and (ROOT / "client" / f"{name.replace('.', '/')}.py").is_file()
+    is_in_place = (ROOT / "client" / f"{name.replace('.', '/')}.py").is_file()
+    return name != fact and (is_in_place or bool(former_names.present_name(name)))
 
 
 @pytest.mark.parametrize("version", COMMITS)

@@ -6,12 +6,12 @@ import pytest
 import torch
 
 import rdzv
-from rdzv import worker
-from rdzv.rescue import launcher_link
-from rdzv.rescue.guards import divergence
-from rdzv.rescue.stores.slots import pace
-from rdzv.rescue.stores.slots.plan import Sender
-from rdzv.rescue.stores.slots.writes import Writes
+from rdzv.api import worker
+from rdzv.rescue.worker import launcher_link
+from rdzv.rescue.worker.guards import divergence
+from rdzv.rescue.worker.stores.slots import pace
+from rdzv.rescue.worker.stores.slots.plan import Sender
+from rdzv.rescue.worker.stores.slots.writes import Writes
 from tests.unit.rescue.loop_job import Broken
 
 GAP = 10  # so a first round saves the steps 1 to 4, 14, 24 and 34
@@ -25,7 +25,7 @@ def gaps(monkeypatch):
     monkeypatch.setattr(pace.Interval, "steps_to_look", lambda *_: GAP)  # a busy machine would add votes
     monkeypatch.setattr(Writes, "state", lambda _: Sender.RESTING)  # the time of a write would move the votes
     monkeypatch.setattr(divergence, "of_process", divergence.Divergence())
-    monkeypatch.setattr("rdzv.rescue.drivers.trainer.run.is_secondary", lambda error: isinstance(error, Broken))
+    monkeypatch.setattr("rdzv.rescue.worker.drivers.trainer.run.is_secondary", lambda error: isinstance(error, Broken))
 
 
 def nothing(*_):
@@ -61,7 +61,7 @@ def loop(script, after_step=nothing):
 def trainer(script, after_step=nothing, **options):
     import transformers
 
-    from rdzv.integrations.transformers import rescue
+    from rdzv.rescue.frameworks.transformers import rescue
 
     class Hooks(transformers.TrainerCallback):
         def on_step_end(self, args, state, control, **_):
@@ -81,7 +81,7 @@ def trainer(script, after_step=nothing, **options):
 def lightning(script, after_step=nothing, root="trained", **options):
     import pytorch_lightning
 
-    from rdzv.integrations.lightning import rescue
+    from rdzv.rescue.frameworks.lightning import rescue
 
     class Module(pytorch_lightning.LightningModule):
         def training_step(self, batch):

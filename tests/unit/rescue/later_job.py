@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from rdzv import worker
-from rdzv.rescue import launcher_link
-from rdzv.storage.places import nearby
-from rdzv.storage.places.files import Files
+from rdzv.api import worker
+from rdzv.rescue.storage.places import nearby
+from rdzv.rescue.storage.places.files import Files
+from rdzv.rescue.worker import launcher_link
 
 
 class Refusal(BaseException):

@@ -16,21 +16,21 @@ import torch
 from torch.utils.data import DataLoader
 
 import rdzv
-from rdzv.observer.memory import SLICE_S
-from rdzv.observer.sweep import Sweep
 from rdzv.page.layout import BadNumbers, Word
-from rdzv.rescue import launcher_link, resuming, resumption, run, script_files
-from rdzv.rescue.budget import meter
-from rdzv.rescue.check import records
-from rdzv.rescue.drivers.loop import calls, channel
-from rdzv.rescue.files import room
-from rdzv.rescue.guards import non_finite
-from rdzv.rescue.process import file_events, set_up
-from rdzv.rescue.stores.slots import bringing, pace, pressure
-from rdzv.rescue.torch_hooks import TorchHooks
-from rdzv.storage import keeping
-from rdzv.storage.places import disk, nearby, slots
-from rdzv.storage.places.folder import Folder
+from rdzv.rescue.observer.memory import SLICE_S
+from rdzv.rescue.observer.sweep import Sweep
+from rdzv.rescue.storage import keeping
+from rdzv.rescue.storage.places import disk, nearby, slots
+from rdzv.rescue.storage.places.folder import Folder
+from rdzv.rescue.worker import launcher_link, resuming, resumption, run, script_files
+from rdzv.rescue.worker.budget import meter
+from rdzv.rescue.worker.check import records
+from rdzv.rescue.worker.drivers.loop import calls, channel
+from rdzv.rescue.worker.files import room
+from rdzv.rescue.worker.guards import non_finite
+from rdzv.rescue.worker.process import file_events, set_up
+from rdzv.rescue.worker.stores.slots import bringing, pace, pressure
+from rdzv.rescue.worker.torch_hooks import TorchHooks
 from rendezvousd.common.memory_file import memory_file
 from rendezvousd.common.verdicts import STEPPING_ASIDE
 

@@ -3,7 +3,7 @@
 import sys
 from itertools import islice
 
-from rdzv.observer import flags, statics, uses
+from rdzv.rescue.observer import flags, statics, uses
 
 
 def advanced(iterator, start):

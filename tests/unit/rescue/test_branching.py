@@ -13,9 +13,9 @@ from torch.optim import lr_scheduler as schedules
 from torch.utils.data import DataLoader
 
 import rdzv
-from rdzv import worker
+from rdzv.api import worker
 from rdzv.node.cli.options import parse
-from rdzv.rescue import launcher_link
+from rdzv.rescue.worker import launcher_link
 from tests.unit.rescue.later_job import Refusal, files_of
 from tests.unit.rescue.loop_job import Broken, Notes
 
@@ -79,7 +79,7 @@ class Training:
     def transformers(self):
         import transformers
 
-        from rdzv.integrations.transformers import rescue
+        from rdzv.rescue.frameworks.transformers import rescue
 
         loss = self.loss
 
@@ -99,7 +99,7 @@ class Training:
     def lightning(self):
         import pytorch_lightning as lightning
 
-        from rdzv.integrations.lightning import rescue
+        from rdzv.rescue.frameworks.lightning import rescue
 
         loss, optimize = self.loss, self.optimize
 
@@ -125,7 +125,7 @@ class Training:
 @pytest.fixture
 def plainly(monkeypatch, tmp_path):
     """Return a function that runs a training without --rescue, in another folder."""
-    monkeypatch.setattr("rdzv.rescue.drivers.trainer.run.is_secondary", lambda error: isinstance(error, Broken))
+    monkeypatch.setattr("rdzv.rescue.worker.drivers.trainer.run.is_secondary", lambda error: isinstance(error, Broken))
 
     gc.freeze()  # as in a zygote, so that the search for schedulers does not read the objects of other tests
 

@@ -11,9 +11,9 @@ import safetensors.torch
 import torch
 
 import rdzv
-from rdzv.rescue.contract import Compared, Facts, decide, first_changed
-from rdzv.rescue.drivers.loop import epoch_items
-from rdzv.rescue.process import written_files
+from rdzv.rescue.worker.contract import Compared, Facts, decide, first_changed
+from rdzv.rescue.worker.drivers.loop import epoch_items
+from rdzv.rescue.worker.process import written_files
 from tests.unit.rescue.gaps import each_driver, loop, resumed_steps
 from tests.unit.rescue.loop_job import Notes, Script
 

@@ -15,17 +15,17 @@ from torch.utils.data._utils.fetch import _MapDatasetFetcher
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 import rdzv
-from rdzv import reporting, stopping
+from rdzv.api import reporting, stopping
 from rdzv.bare import hooks
 from rdzv.compat import loader_private
-from rdzv.node.launcher.rescue.hooks import RESCUE_HOOKS
 from rdzv.page import layout, mine
-from rdzv.rescue import launcher_link
-from rdzv.rescue.data.batch_marks import sample_of
-from rdzv.rescue.drivers.loop.channel import SideChannel
-from rdzv.rescue.drivers.loop.run import LoopRun
-from rdzv.rescue.guards import non_finite
-from rdzv.rescue.guards.reductions import Reductions
+from rdzv.rescue.node.hooks import RESCUE_HOOKS
+from rdzv.rescue.worker import launcher_link
+from rdzv.rescue.worker.data.batch_marks import sample_of
+from rdzv.rescue.worker.drivers.loop.channel import SideChannel
+from rdzv.rescue.worker.drivers.loop.run import LoopRun
+from rdzv.rescue.worker.guards import non_finite
+from rdzv.rescue.worker.guards.reductions import Reductions
 from tests.unit.rescue.gaps import STEPS, each_driver, loop, resumed_steps
 from tests.unit.rescue.loop_job import Broken, Notes, Script
 
@@ -63,7 +63,7 @@ def test_a_counted_step_makes_few_calls_for_any_size_of_model(job, monkeypatch, 
     monkeypatch.setattr(stopping, "_state", stopping._State())
     monkeypatch.setattr(loader_private._hooks(), "fetches", [])  # another test may have left a trainer open
     monkeypatch.setattr(_BaseDataLoaderIter, "__next__", inspect.unwrap(_BaseDataLoaderIter.__next__))
-    monkeypatch.setattr("rdzv.rescue.guards.speed_probe.EVERY_S", 3600)
+    monkeypatch.setattr("rdzv.rescue.worker.guards.speed_probe.EVERY_S", 3600)
     if train is loop:  # an earlier trainer of this process has wrapped it for good
         monkeypatch.setattr(_MapDatasetFetcher, "fetch", inspect.unwrap(_MapDatasetFetcher.fetch))
     script = Script(("begin", COUNTED + 1))

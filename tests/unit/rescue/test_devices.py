@@ -7,9 +7,9 @@ import torch
 import torch.distributed as dist
 
 import rdzv
-from rdzv.rescue.guards.unseen_updates import UNSEEN
-from rdzv.rescue.resume_check import ResumeCheck
-from rdzv.rescue.saved_step import RankRow
+from rdzv.rescue.worker.guards.unseen_updates import UNSEEN
+from rdzv.rescue.worker.resume_check import ResumeCheck
+from rdzv.rescue.worker.saved_step import RankRow
 from rdzv.state import exchange, generators
 from tests.unit.rescue.loop_job import BATCHES, Script
 

@@ -9,12 +9,12 @@ import pytest
 import torch
 
 import rdzv
-from rdzv import stopping
+from rdzv.api import stopping
 from rdzv.page.layout import Word
-from rdzv.rescue import launcher_link
-from rdzv.rescue.guards import non_finite, replicas
-from rdzv.rescue.guards.unchecked import UncheckedUpdates
-from rdzv.rescue.stores.slots import pace
+from rdzv.rescue.worker import launcher_link
+from rdzv.rescue.worker.guards import non_finite, replicas
+from rdzv.rescue.worker.guards.unchecked import UncheckedUpdates
+from rdzv.rescue.worker.stores.slots import pace
 from tests.unit.rescue.gaps import STEPS, each_driver, lightning, loop, resumed_steps, trainer
 from tests.unit.rescue.loop_job import Broken, Notes, Script
 

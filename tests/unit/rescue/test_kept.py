@@ -7,18 +7,18 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from rdzv import worker
+from rdzv.api import worker
 from rdzv.node.agent.model import WORKER_FAILED, Cause, Failure
 from rdzv.node.agent.orders import DropRescue, Exit
 from rdzv.node.cli.options import parse
-from rdzv.node.launcher.rescue import chain
-from rdzv.node.launcher.rescue.active import ActiveRescues
-from rdzv.node.launcher.rescue.job_trainings import JobTrainings
-from rdzv.rescue import job, messages
-from rdzv.rescue.files import places
+from rdzv.rescue.node import chain
+from rdzv.rescue.node.active import ActiveRescues
+from rdzv.rescue.node.job_trainings import JobTrainings
+from rdzv.rescue.storage.places import disk
+from rdzv.rescue.storage.places.folder import Folder
+from rdzv.rescue.worker import job, messages
+from rdzv.rescue.worker.files import places
 from rdzv.state.exchange import Exchange
-from rdzv.storage.places import disk
-from rdzv.storage.places.folder import Folder
 from rendezvousd.common.verdicts import Resume, Verdict
 from tests.unit.node.agent.agent_node import AgentSim
 

@@ -13,25 +13,25 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from rdzv import worker
-from rdzv.rescue import sharing
-from rdzv.rescue.files import places
-from rdzv.rescue.guards.replicas import ReplicaVote
-from rdzv.rescue.run import Run
-from rdzv.rescue.saved_step import RankRow, of_rows
-from rdzv.rescue.stores.slots import image
-from rdzv.rescue.stores.slots.copier import Copier
-from rdzv.rescue.stores.slots.finding import Search
-from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.stores.slots.plan import Vote
-from rdzv.rescue.stores.slots.tail import Tail
-from rdzv.rescue.tensor_keys import WEIGHT
+from rdzv.api import worker
+from rdzv.rescue.storage.core import choice
+from rdzv.rescue.storage.core.label import Label, Name
+from rdzv.rescue.storage.places import slots
+from rdzv.rescue.storage.places.files import Files
+from rdzv.rescue.worker import sharing
+from rdzv.rescue.worker.files import places
+from rdzv.rescue.worker.guards.replicas import ReplicaVote
+from rdzv.rescue.worker.run import Run
+from rdzv.rescue.worker.saved_step import RankRow, of_rows
+from rdzv.rescue.worker.stores.slots import image
+from rdzv.rescue.worker.stores.slots.copier import Copier
+from rdzv.rescue.worker.stores.slots.finding import Search
+from rdzv.rescue.worker.stores.slots.parts import ShardTensors
+from rdzv.rescue.worker.stores.slots.plan import Vote
+from rdzv.rescue.worker.stores.slots.tail import Tail
+from rdzv.rescue.worker.tensor_keys import WEIGHT
 from rdzv.state import exchange, judging, values
 from rdzv.state.errors import Refused
-from rdzv.storage.core import choice
-from rdzv.storage.core.label import Label, Name
-from rdzv.storage.places import slots
-from rdzv.storage.places.files import Files
 from rendezvousd.common.memory_file import memory_file
 from tests.unit.rescue.thread_ranks import GPUS, Store, mine, run_ranks
 
@@ -140,7 +140,7 @@ def most_work(size, kind):
         for name in (worker.JOB_UID, worker.ROUND_UID):
             patch.setenv(name, "1")
         patch.setattr(slots, "of_this_worker", lambda: [mine.slot])
-        patch.setattr("rdzv.rescue.stores.slots.mapped.SPARE_BYTES", 0)
+        patch.setattr("rdzv.rescue.worker.stores.slots.mapped.SPARE_BYTES", 0)
         patch.setattr(os, "fsync", id)
         patch.setattr("rdzv.state.meanwhile.BEAT_S", 3600)  # or the number of votes would depend on the machine
         for module, name in ((io, "open"), (os, "open"), (os, "stat"), (os, "listdir"), (os, "scandir")):
@@ -194,7 +194,7 @@ def test_a_new_peer_gets_the_rows_that_are_still_in_use(monkeypatch):
 
 
 def test_a_long_document_stays_with_its_rank(monkeypatch):
-    monkeypatch.setattr("rdzv.rescue.budget.meter.present", None)
+    monkeypatch.setattr("rdzv.rescue.worker.budget.meter.present", None)
     run = Run(None)
     run.contents.size = 64
     position = {"tokens": random.Random(0).choices(range(32_000), k=1_000_000)}

@@ -2,8 +2,8 @@
 
 import pytest
 
-from rdzv.node.launcher.rescue.news import fact_of
-from rdzv.rescue import messages
+from rdzv.rescue.node.news import fact_of
+from rdzv.rescue.worker import messages
 
 PATH = "/out/two\nlines \udcff"
 # Each message, with the word, the number and the text that 0.7 sends and reads.

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from rdzv.rescue import launcher_link
-from rdzv.rescue.files import copies
-from rdzv.rescue.process.new_folder import Move, moves_between, targets_of
-from rdzv.rescue.process.written_files import Head
+from rdzv.rescue.worker import launcher_link
+from rdzv.rescue.worker.files import copies
+from rdzv.rescue.worker.process.new_folder import Move, moves_between, targets_of
+from rdzv.rescue.worker.process.written_files import Head
 from rdzv.state.errors import Refused
 from tests.unit.rescue.gaps import each_driver, loop, resumed_steps
 from tests.unit.rescue.loop_job import Notes, Script

@@ -6,8 +6,8 @@ import pytest
 from torch.utils.data import DataLoader
 
 import rdzv
-from rdzv.observer import reach
-from rdzv.rescue.saved_step import SavedStep
+from rdzv.rescue.observer import reach
+from rdzv.rescue.worker.saved_step import SavedStep
 from tests.unit.rescue.loop_job import Samples, Script
 
 pytestmark = pytest.mark.xdist_group("optimizers")

@@ -9,9 +9,9 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from rdzv.rescue.process import file_calls
-from rdzv.rescue.process.file_calls import Effect
-from rdzv.rescue.torch_hooks import TorchHooks
+from rdzv.rescue.worker.process import file_calls
+from rdzv.rescue.worker.process.file_calls import Effect
+from rdzv.rescue.worker.torch_hooks import TorchHooks
 
 OF_A_STEP = Effect.REMOVES | Effect.REMOVES_EMPTY | Effect.CREATES
 

@@ -16,15 +16,15 @@ from safetensors.torch import load_file, save_file
 from torch.testing import assert_close
 
 from rdzv import ctl
-from rdzv.saved import own_checkpoints, safetensors
-from rdzv.saved.assembly import Assembly, NeedsScript
-from rdzv.saved.with_torch import Tensors
-from rdzv.storage.core.manifest import MAGIC
-from rdzv.storage.core.owner import Owner
-from rdzv.storage.mover_calls import keyed
-from rdzv.storage.places import claims, nearby
-from rdzv.storage.places.bucket import Bucket
-from rdzv.storage.places.shards import InSlot
+from rdzv.rescue.saved import own_checkpoints, safetensors
+from rdzv.rescue.saved.assembly import Assembly, NeedsScript
+from rdzv.rescue.saved.with_torch import Tensors
+from rdzv.rescue.storage.core.manifest import MAGIC
+from rdzv.rescue.storage.core.owner import Owner
+from rdzv.rescue.storage.mover_calls import keyed
+from rdzv.rescue.storage.places import claims, nearby
+from rdzv.rescue.storage.places.bucket import Bucket
+from rdzv.rescue.storage.places.shards import InSlot
 from tests.unit.rescue.later_job import end_job, files_of
 from tests.unit.rescue.loop_job import Script
 
@@ -211,7 +211,7 @@ def test_a_search_that_is_cut_says_so(rdzvctl, tmp_path, monkeypatch, limit, why
 def test_the_list_reads_a_folder_once_and_counts_unfinished_files(saved, rdzvctl, monkeypatch):
     before = saved.state_bytes()
     saved.file(".0123abcd.tmp").write_bytes(b"half")
-    monkeypatch.setattr("rdzv.storage.places.folder.forget_cached", id)  # it only opens the folder
+    monkeypatch.setattr("rdzv.rescue.storage.places.folder.forget_cached", id)  # it only opens the folder
     read = []
     for name in ("scandir", "listdir"):
         stock = getattr(os, name)

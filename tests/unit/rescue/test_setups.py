@@ -10,8 +10,8 @@ import torch
 
 import rdzv
 from rdzv.compat import frames
-from rdzv.observer.nodes import Node
-from rdzv.rescue.restore import ResumedStep
+from rdzv.rescue.observer.nodes import Node
+from rdzv.rescue.worker.restore import ResumedStep
 from tests.unit.rescue.gaps import each_driver, lightning, loop, resumed_steps, trainer
 from tests.unit.rescue.loop_job import Script
 

@@ -8,10 +8,10 @@ import torch
 
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
-from rdzv.rescue import launcher_link, sharing
-from rdzv.rescue.guards import replicas
-from rdzv.rescue.replica_groups import REPLICAS_MAX, replicas_of
-from rdzv.rescue.tensor_keys import OTHER, WEIGHT
+from rdzv.rescue.worker import launcher_link, sharing
+from rdzv.rescue.worker.guards import replicas
+from rdzv.rescue.worker.replica_groups import REPLICAS_MAX, replicas_of
+from rdzv.rescue.worker.tensor_keys import OTHER, WEIGHT
 from rdzv.state import exchange
 from tests.unit.rescue.thread_ranks import run_ranks
 

@@ -9,11 +9,11 @@ import pytest
 import torch
 
 import rdzv
-from rdzv import reporting, stopping
+from rdzv.api import reporting, stopping
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.page import mine
 from rdzv.page.layout import PATH, Word
-from rdzv.rescue import launcher_link
+from rdzv.rescue.worker import launcher_link
 from tests.unit.rescue.loop_job import BATCHES, Notes, Script
 from tests.unit.rescue.worker import Worker
 

@@ -11,9 +11,9 @@ import pytest
 import torch
 
 import rdzv
-from rdzv.rescue.drivers.trainer import files
-from rdzv.rescue.drivers.trainer.run import TrainerRun
-from rdzv.rescue.identity import proofs
+from rdzv.rescue.worker.drivers.trainer import files
+from rdzv.rescue.worker.drivers.trainer.run import TrainerRun
+from rdzv.rescue.worker.identity import proofs
 from tests.unit.rescue.gaps import Model, resumed_steps, rows
 from tests.unit.rescue.loop_job import Notes, Script
 
@@ -36,7 +36,7 @@ def loop(script, stage, is_done):
 def trainer(script, stage, is_done, **options):
     import transformers
 
-    from rdzv.integrations.transformers import rescue
+    from rdzv.rescue.frameworks.transformers import rescue
 
     class Stop(transformers.TrainerCallback):
         def on_step_end(self, args, state, control, **_):
@@ -56,7 +56,7 @@ def trainer(script, stage, is_done, **options):
 def lightning(script, stage, is_done):
     import pytorch_lightning
 
-    from rdzv.integrations.lightning import rescue
+    from rdzv.rescue.frameworks.lightning import rescue
 
     class Module(pytorch_lightning.LightningModule):
         def training_step(self, batch):
@@ -161,7 +161,7 @@ def test_an_end_that_does_not_fit_leaves_no_file(job, caplog, monkeypatch, why):
     if why == "No space left":
         monkeypatch.setattr(files, "flush", Mock(side_effect=OSError(errno.ENOSPC, why)))
     else:
-        monkeypatch.setattr("rdzv.rescue.files.copies.room_needed", lambda size: size << 60)
+        monkeypatch.setattr("rdzv.rescue.worker.files.copies.room_needed", lambda size: size << 60)
 
     def stages(script):
         for stage in range(2):

@@ -10,9 +10,9 @@ from torch.utils.data import DataLoader
 
 import rdzv
 from rdzv.bare.wire import RESCUE_SOCKET
-from rdzv.node.launcher.rescue.risk import Counters, TrainingRisk
-from rdzv.rescue import launcher_link, messages
-from rdzv.rescue.data import reading_time, resumable_iterable
+from rdzv.rescue.node.risk import Counters, TrainingRisk
+from rdzv.rescue.worker import launcher_link, messages
+from rdzv.rescue.worker.data import reading_time, resumable_iterable
 from tests.unit.rescue.pipelines import BATCHES, Rows, Stream
 from tests.unit.rescue.scripts import endless, lines
 

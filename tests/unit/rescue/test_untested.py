@@ -12,7 +12,7 @@ from rdzv.integrations.private_names import PrivateNames
 from rdzv.node.agent import hardware
 from rdzv.node.cli import devices
 from rdzv.node.launcher.health.checks import HealthChecks
-from rdzv.rescue import launcher_link
+from rdzv.rescue.worker import launcher_link
 from tests.unit.rescue.loop_job import Script
 
 

@@ -10,9 +10,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from rdzv.rescue import sharing
-from rdzv.rescue.drivers.loop import channel
-from rdzv.rescue.replica_groups import Place
+from rdzv.rescue.worker import sharing
+from rdzv.rescue.worker.drivers.loop import channel
+from rdzv.rescue.worker.replica_groups import Place
 from rdzv.state import exchange
 
 GPUS = 8

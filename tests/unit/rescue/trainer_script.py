@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset, Sampler, Subset
 
-from rdzv.rescue import launcher_link
+from rdzv.rescue.worker import launcher_link
 from tests.unit.rescue.data_sets import CACHES, KINDS, ROWS, Curriculum, end_loader_processes, stacked
 from tests.unit.rescue.loop_job import Broken
 
@@ -128,7 +128,7 @@ class Script:
     def transformers(self):
         import transformers
 
-        from rdzv.integrations.transformers import rescue
+        from rdzv.rescue.frameworks.transformers import rescue
 
         breaks_at, sampler = self.breaks_at, self.sampler
 
@@ -172,7 +172,7 @@ class Script:
     def lightning(self):
         import pytorch_lightning as lightning
 
-        from rdzv.integrations.lightning import rescue
+        from rdzv.rescue.frameworks.lightning import rescue
 
         breaks_at = self.breaks_at
 
@@ -228,7 +228,7 @@ class Script:
 def framework(request, monkeypatch):
     if request.param == "lightning":
         import pytorch_lightning  # noqa: F401  the integration then takes this package
-    monkeypatch.setattr("rdzv.rescue.drivers.trainer.run.is_secondary", lambda error: isinstance(error, Broken))
+    monkeypatch.setattr("rdzv.rescue.worker.drivers.trainer.run.is_secondary", lambda error: isinstance(error, Broken))
     return request.param
 
 

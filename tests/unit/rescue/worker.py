@@ -9,9 +9,9 @@ import torch
 
 import rdzv
 from rdzv.bare.wire import RESCUE_SOCKET, Channel
-from rdzv.rescue import first_update, launcher_link, resuming, run
-from rdzv.rescue.drivers.script_checkpoint import driver
-from rdzv.storage.places.folder import Folder
+from rdzv.rescue.storage.places.folder import Folder
+from rdzv.rescue.worker import first_update, launcher_link, resuming, run
+from rdzv.rescue.worker.drivers.script_checkpoint import driver
 
 
 class Worker:

@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 import torch
 
-from rdzv.layer_attributes import Attributes
-from rdzv.rescue.files import reading
+from rdzv.rescue.worker.files import reading
 from rdzv.state import plain
 from rdzv.state.changes import Probe
 from rdzv.state.errors import Refused
+from rdzv.state.layer_attributes import Attributes
 
 
 class Callback:

@@ -13,12 +13,12 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from rdzv.api.links.rounds_link import ROUND_UID
 from rdzv.compat import torch_private
 from rdzv.declared import State
 from rdzv.inprocess.group import Groups
 from rdzv.inprocess.rounds import Loop, RoundBroken, World
 from rdzv.inprocess.tracked_state import tracker_of
-from rdzv.links.rounds_link import ROUND_UID
 from rdzv.state import nccl
 from tests.unit.inprocess.thread_ranks import LIMIT_S, Link, Threads
 

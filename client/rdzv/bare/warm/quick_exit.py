@@ -72,7 +72,7 @@ class Exit:
         """Return whether the launcher stops this worker, by a signal or by an agreed stop."""
         if self._log is None:
             return False
-        has_agreed = namespace(sys.modules.get("rdzv.stopping")).get("has_stopped")
+        has_agreed = namespace(sys.modules.get("rdzv.api.stopping")).get("has_stopped")
         return self._log.is_being_stopped or (has_agreed is not None and bool(has_agreed()))
 
     def _may_save_in_c(self) -> bool:

@@ -13,20 +13,23 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from rdzv.api.reporting import progress
+from rdzv.api.stopping import leave, should_stop
+from rdzv.compat import former_names
 from rdzv.compat.swallowed import suppress
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.batch import FitBatch
 from rdzv.integrations.lightning.loop import FitSteps
 from rdzv.integrations.peers import check_peers
 from rdzv.integrations.phases import CurrentPhase
-from rdzv.reporting import progress
-from rdzv.stopping import leave, should_stop
 
 # Both names are in use, and a trainer of one package accepts only its own callbacks.
 if TYPE_CHECKING or "lightning.pytorch" in sys.modules or "pytorch_lightning" not in sys.modules:
     from lightning.pytorch.callbacks import Callback
 else:
     from pytorch_lightning.callbacks import Callback
+
+__path__.append(former_names.PLACE)
 
 log = logging.getLogger(__name__)
 

@@ -17,8 +17,8 @@ from typing import Any
 
 import torch
 
+from rdzv.api.stopping import leave
 from rdzv.integrations.lightning.private import NAMES
-from rdzv.stopping import leave
 
 # Where the loop was when a drain saved. Checkpoints have these words.
 AFTER_BATCH, AFTER_EPOCH = "batch", "epoch"

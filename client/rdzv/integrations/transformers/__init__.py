@@ -17,17 +17,19 @@ from typing import Any
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
-from rdzv.compat import patching
+from rdzv.api.reporting import progress
+from rdzv.api.stopping import leave, should_stop
+from rdzv.compat import former_names, patching
 from rdzv.compat.swallowed import suppress
 from rdzv.integrations.peers import check_peers
 from rdzv.integrations.phases import CurrentPhase
 from rdzv.integrations.transformers.batch import RECORD, RECORD_VERSION, GlobalBatch, keeping
 from rdzv.page import mine, sigterm
 from rdzv.page.layout import Word
-from rdzv.reporting import progress
-from rdzv.stopping import leave, should_stop
 
 __all__ = ["RECORD", "RECORD_VERSION", "RendezvousCallback"]
+
+__path__.append(former_names.PLACE)
 
 log = logging.getLogger(__name__)
 

@@ -18,14 +18,14 @@ from typing import Any
 import torch.distributed as dist
 import transformers
 
-from rdzv import worker
-from rdzv.checkpoints import files
+from rdzv.api import worker
+from rdzv.api.checkpoints import files
+from rdzv.api.reporting import note_world_sizes
 from rdzv.compat.swallowed import suppress
 from rdzv.integrations.global_batch import Batch, Fixed, describe, is_one_step_longer, single_sample_obstacle
 from rdzv.integrations.peers import batch_to_send, received_batch
 from rdzv.integrations.transformers.private import NAMES
 from rdzv.integrations.world_size import keep
-from rdzv.reporting import note_world_sizes
 from rendezvousd.common.whole_files import write_whole
 
 log = logging.getLogger("rdzv.integrations.transformers")

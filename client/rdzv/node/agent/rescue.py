@@ -306,7 +306,7 @@ def set_aside(agent: Agent, why: str, *, with_record: bool) -> tuple[Agent, list
 
 
 def _step_aside(agent: Agent, why: str) -> tuple[Agent, list[Order]]:
-    """Take all trainings of the job out of use. A worker's alert has had the line; see rdzv.rescue.contract."""
+    """Take all trainings of the job out of use. A worker's alert has had the line; see rdzv.rescue.worker.contract."""
     trainings = agent.rescue.resumed.union(agent.trainings)
     trials = replace(agent.trials, saved=frozenset(), dropped=agent.trials.dropped | trainings)
     orders: list[Order] = [DropRescue(training, is_for_good=True) for training in sorted(trainings)]

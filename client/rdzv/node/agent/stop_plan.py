@@ -1,7 +1,7 @@
 """What a node saves before its deadline: the snapshot at hand, the step under way, or both. Pure.
 
 The launcher asks again and again during a stop, so a step that takes longer than measured changes the plan.
-rdzv.node.launcher.rescue.stop runs it.
+rdzv.rescue.node.stop runs it.
 """
 
 from __future__ import annotations

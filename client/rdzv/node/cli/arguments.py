@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import os
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -109,10 +108,12 @@ def _print_completion(shell: Given) -> NoReturn:
 
 def _self_test(parsed: dict[str, str], script: str | None) -> str:
     """Return the script of the self-test, and let Python run it whatever the other options say."""
+    from importlib import resources
+
     if script is not None:
         raise UsageError(f"--self-test takes the place of the script: leave {script} out")
     parsed.update(module="0", no_python="0")
-    return os.path.join(os.path.dirname(os.path.dirname(__file__)), "launcher", "self_test", "worker.py")
+    return str(resources.files("rdzv").joinpath("rescue/self_test/worker.py"))
 
 
 def _split(argv: Sequence[str]) -> tuple[list[str], str | None, Sequence[str]]:

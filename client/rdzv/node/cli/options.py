@@ -105,7 +105,7 @@ class Options(NodeOptions):
     rescue_interval_s: float | None = None  # None: auto
     rescue_write_interval_s: float | None = None  # None: auto
     command_line: str = ""  # with --rescue, the script and its arguments without secrets
-    rescue_command: str = ""  # see Owner in rdzv.storage.core.owner
+    rescue_command: str = ""  # see Owner in rdzv.rescue.storage.core.owner
     rescue_run: str = ""  # the same
     rehearse: bool = False
     rehearsed_bucket: str = ""  # that of the real job; a rehearsal only tries its keys
@@ -115,13 +115,13 @@ class Options(NodeOptions):
     no_progress_restarts: int = 3  # rounds in a row without a greater step, until the job fails; 0: no limit
     health_checks: Literal["on", "warn", "off"] = "on"  # the built-in ones
     health_timeout_s: float = 60.0  # of `health_command`
-    self_test: bool = False  # the script is that of rdzv.node.launcher.self_test
+    self_test: bool = False  # the script is that of rdzv.rescue.self_test
     chaos: Chaos | None = None  # deliberate faults
     health_check_port: int | None = None  # replies to HTTP probes
     event_log_handler: str = "null"  # torch's name of the handler that gets its events
     monitor_interval_s: float = 0.1  # without effect, like others that `notes` names
     worker_cpus: tuple[tuple[int, ...], ...] = ()  # that each local rank may use (--numa-binding); empty: all of them
-    ended_launches: str = ""  # under --wrap, the path of that list; see rdzv.rescue.files.ended_launches
+    ended_launches: str = ""  # under --wrap, the path of that list; see rdzv.rescue.worker.files.ended_launches
     replaces: Literal["", "torch", "deepspeed"] = ""  # under --wrap, whose launcher the command wanted to start
 
     @property

@@ -69,7 +69,7 @@ def _of_rescues(line: CommandLine) -> RescuePlaces:
     if os.path.isfile(f"{path}.json"):
         return places._replace(rescue_from=os.path.realpath(path))
     bucket, _, name = (_url(given) if is_url(path) else os.path.abspath(path)).rpartition("/")
-    is_on_mount = glob.glob(glob.escape(f"{bucket}/trainings/{name}") + ".*")  # see rdzv.storage.places.bucket
+    is_on_mount = glob.glob(glob.escape(f"{bucket}/trainings/{name}") + ".*")  # see rdzv.rescue.storage.places.bucket
     if "://" not in bucket and not is_on_mount:
         given.refuse("there is no such rescue; a job removes it when it succeeds")
     if (places.rescue_bucket or places.rescue_dir) not in ("", bucket):

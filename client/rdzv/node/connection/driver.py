@@ -3,7 +3,7 @@
     session, timer, workers ──facts──→ agent.step ──orders──→ session, bootstrap stores, workers
 
 `node.agent` makes all decisions. A subclass has the workers and the bootstrap stores. This module does not import gRPC,
-because the process of torchrun must not have it (see rdzv.torch_agent.session_process).
+because the process of torchrun must not have it (see rdzv.torchrun.session_process).
 """
 
 from __future__ import annotations

@@ -131,6 +131,6 @@ def make_rescues(
     """Return the rescues of a node. Their code is imported only under `--rescue`."""
     if not options.rescue:
         return IdleRescues()
-    from rdzv.node.launcher.rescue.active import ActiveRescues
+    from rdzv.rescue.node.active import ActiveRescues
 
     return ActiveRescues(options, node_uid, on_fact, warn, inform)

@@ -1,6 +1,6 @@
 """The sockets to workers that may live on in the next round. Messages become facts, and orders become messages.
 
-rdzv.node.agent.survivors has the decisions, and rdzv.links.rounds_link the other end.
+rdzv.node.agent.survivors has the decisions, and rdzv.api.links.rounds_link the other end.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
+from rdzv.api.links.rounds_link import VARIABLE
 from rdzv.bare.wire import to_text
-from rdzv.links.rounds_link import VARIABLE
 from rdzv.node.agent import facts, orders
 from rdzv.node.agent.model import LoopPhase
 from rdzv.node.launcher.worker_links import WorkerLinks

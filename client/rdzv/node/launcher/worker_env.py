@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from rdzv.api.worker import OF_ROUND, OLDEST_NODE, RESCUE_JOB
 from rdzv.bare import crashes
 from rdzv.bare.wire import RESCUE_MOVER, RESCUE_RECORDS, RESCUE_SLOTS, RESCUE_SOCKET
 from rdzv.bare.wrapped.variables import ASKED_NODES
@@ -19,7 +20,6 @@ from rdzv.node.cli.nesting import marked
 from rdzv.node.processes.facts import ZygotePlan
 from rdzv.node.processes.interpreter import has_rdzv, is_python, is_recent, workers_python
 from rdzv.page.layout import PATH
-from rdzv.worker import OF_ROUND, OLDEST_NODE, RESCUE_JOB
 from rendezvousd.common.services import hosts_variable
 
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ def worker_argv(
     return (python, "-u", *module, _with_local_rank(options.training_script, local_rank), *args)
 
 
-# See rdzv.bare.hooks.
+# See rdzv.bare.hooks. Hooks keep their released names, which rdzv.compat.former_names translates.
 STEP_HOOKS = ("step=rdzv.reporting:report_optimizer_step",)
 COUNT_HOOKS = ("count=rdzv.page.counting:count_step",)
 END_HOOKS = ("own_end=rdzv.page.counting:note_end",)
@@ -166,7 +166,7 @@ IN_PROCESS = (
     "rdzv.inprocess.tracked_state",
     "rdzv.inprocess.repeat",
     "rdzv.inprocess.sharing",
-    "rdzv.reporting",
+    "rdzv.api.reporting",
 )
 # The variables that differ between the workers of a node, or between rounds.
 VARIES = (

@@ -10,6 +10,7 @@ import signal
 import time
 from collections.abc import Awaitable, Callable, Mapping
 
+from rdzv.api.secondary import looks_like_victim
 from rdzv.compat.swallowed import suppress
 from rdzv.net import credentials
 from rdzv.net.run_blocking import SLOW_S, run_blocking
@@ -46,7 +47,6 @@ from rdzv.node.output.writer import Writer
 from rdzv.node.processes.facts import WorkerCommand, WorkerExited
 from rdzv.node.processes.interpreter import is_recent
 from rdzv.node.processes.scratch import Scratch, location
-from rdzv.secondary import looks_like_victim
 from rendezvousd.common.host_memory import with_limit
 from rendezvousd.common.model import NO_RETRY, OOM, SPAWN, Progress
 from rendezvousd.common.text import exception_at, was_cut

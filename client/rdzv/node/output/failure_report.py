@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from itertools import dropwhile, takewhile
 from typing import Any
 
+from rdzv.api.secondary import ESCAPE, RANK_PREFIX, looks_like_victim
 from rdzv.compat import debug_log
 from rdzv.compat.swallowed import log_swallowed, suppress
-from rdzv.secondary import ESCAPE, RANK_PREFIX, looks_like_victim
 from rendezvousd.common.model import LIBRARIES
 from rendezvousd.common.stacks import innermost, without_ours
 from rendezvousd.common.text import TRACEBACK, cut, cut_note, exception_at, with_indented_notes

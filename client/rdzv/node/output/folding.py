@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import re
 
+from rdzv.api.secondary import ESCAPE, looks_like_victim
 from rdzv.node.output.failure_report import last_output
-from rdzv.secondary import ESCAPE, looks_like_victim
 from rendezvousd.common.text import TRACEBACK
 from rendezvousd.common.verdicts import error_of
 

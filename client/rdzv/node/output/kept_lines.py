@@ -10,7 +10,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 
-from rdzv.secondary import ESCAPE, RANK_PREFIX
+from rdzv.api.secondary import ESCAPE, RANK_PREFIX
 from rendezvousd.common.text import TRACEBACK
 
 LINES_MAX = 500  # of one worker in one round

@@ -5,9 +5,9 @@ import time
 from collections import deque
 
 import torch
-
 from rdzv.rescue.budget import meter, spent
 from rdzv.rescue.guards import replicas
+
 from tests.bench.structures.worker import marks
 from tests.e2e.workers.gaps import save_one_step_in
 

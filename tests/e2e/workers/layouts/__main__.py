@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from rdzv.rescue.stores.slots import pace
+from rdzv.rescue.worker.stores.slots import pace
 from tests.e2e.workers.layouts.common import DEVICE, RANK, Faults
 
 KINDS = {kind: importlib.import_module(f"{__package__}.{kind}") for kind in (it.split(":")[0] for it in sys.argv[3:])}

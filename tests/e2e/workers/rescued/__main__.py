@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from rdzv.rescue.stores.slots import pace
+from rdzv.rescue.worker.stores.slots import pace
 from tests.e2e.workers.gaps import save_one_step_in
 from tests.e2e.workers.large_job import as_large_job, with_long_steps
 from tests.e2e.workers.rescued.common import Case

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from rdzv.rescue.files import reading
+from rdzv.rescue.worker.files import reading
 
 SAVE = torch.save
 WIDTH = 12

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from unittest.mock import patch
 
-from rdzv.rescue.stores.slots import copier, filing, image, pace
+from rdzv.rescue.worker.stores.slots import copier, filing, image, pace
 
 pace.FREE_S = 60.0  # each step is copied, also on a busy machine
 pace.rest_s = lambda *_, **__: 0

@@ -17,10 +17,10 @@ from rdzv.node.agent.rescue import is_fault_of_script
 from rdzv.node.agent.step import report
 from rdzv.node.cli.options import UsageError
 from rdzv.node.connection import convert as of_node
-from rdzv.node.launcher.rescue.active import ActiveRescues
-from rdzv.node.launcher.rescue.job_trainings import JobTrainings
-from rdzv.storage.core.entries import Answer
-from rdzv.storage.places.folder import Folder
+from rdzv.rescue.node.active import ActiveRescues
+from rdzv.rescue.node.job_trainings import JobTrainings
+from rdzv.rescue.storage.core.entries import Answer
+from rdzv.rescue.storage.places.folder import Folder
 from rendezvousd.common.model import SPAWN, Outcome
 from rendezvousd.common.trainings import BYTES_MAX, COUNT_MAX, remember
 from rendezvousd.core.rules import trainings

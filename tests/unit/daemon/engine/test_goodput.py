@@ -16,7 +16,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from rdzv import reporting
+from rdzv.api import reporting
 from rdzv.node.launcher.watch import pages
 from rdzv.page import mine
 from rdzv.page.layout import PATH

@@ -15,8 +15,8 @@ from rdzv.node.cli.rdzv_conf import KEYS, RdzvConf
 from rdzv.node.connection.agent_config import agent_config
 from rdzv.node.connection.convert import identity
 from rdzv.node.hosting.host_plan import host_plan
-from rdzv.torch_agent.parameters import node_options
-from rdzv.torch_agent.torch_internals import entry_of
+from rdzv.torchrun.parameters import node_options
+from rdzv.torchrun.torch_internals import entry_of
 from rendezvousd.config.load import load
 
 SCRIPT = __file__

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from rdzv import reporting
+from rdzv.api import reporting
 from rdzv.bare import hooks
 from rdzv.node.launcher.watch.pages import Pages
 from rdzv.node.launcher.watch.printed_steps import PrintedSteps

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from rdzv.node.launcher.rescue.departure import Departure
+from rdzv.rescue.node.departure import Departure
+from rdzv.rescue.storage.core.label import Label, Name
+from rdzv.rescue.storage.mover_calls import HandOver, Salvage, Write
 from rdzv.state.errors import Refused
-from rdzv.storage.core.label import Label, Name
-from rdzv.storage.mover_calls import HandOver, Salvage, Write
 
 NAME = Name(generation=1, number=5, step=5, token="t")
 SHARD = Label(name=NAME, training="", ranks=(0,), world_size=2, is_portable=True, end=1)

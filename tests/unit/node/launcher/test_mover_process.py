@@ -10,14 +10,14 @@ from unittest.mock import patch
 import psutil
 import pytest
 
-from rdzv.node.launcher.rescue import mover_process
 from rdzv.node.processes.supervisor import Supervisor
-from rdzv.rescue.stores.slots import filing
-from rdzv.storage import mover_calls
-from rdzv.storage.mover.settings import Settings
-from rdzv.storage.mover_calls import Door, Enter, NoMover, Ping, Survey
-from rdzv.storage.places.files import Files
-from rdzv.storage.places.slots import Slot
+from rdzv.rescue.node import mover_process
+from rdzv.rescue.storage import mover_calls
+from rdzv.rescue.storage.mover.settings import Settings
+from rdzv.rescue.storage.mover_calls import Door, Enter, NoMover, Ping, Survey
+from rdzv.rescue.storage.places.files import Files
+from rdzv.rescue.storage.places.slots import Slot
+from rdzv.rescue.worker.stores.slots import filing
 from rendezvousd.common.memory_file import memory_file
 from rendezvousd.common.partners import Partners, Peer
 from tests.in_thread import in_thread

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv import reporting
+from rdzv.api import reporting
 from rdzv.node.launcher.watch.pages import BASE, Pages
 from rdzv.page import mine
 from rdzv.page.layout import PATH, VERSION, Word

@@ -8,13 +8,13 @@ import pytest
 from rdzv.node.agent import facts
 from rdzv.node.agent.model import Startup
 from rdzv.node.connection.convert import startup_pb
-from rdzv.node.launcher.rescue import risk
-from rdzv.node.launcher.rescue.risk import Counters, TrainingRisk
-from rdzv.node.launcher.rescue.status import RoundStatus
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.operator import node_table, records
 from rdzv.page.layout import Word
-from rdzv.rescue import messages
+from rdzv.rescue.node import risk
+from rdzv.rescue.node.risk import Counters, TrainingRisk
+from rdzv.rescue.node.status import RoundStatus
+from rdzv.rescue.worker import messages
 from rendezvousd.common.model import Progress
 from rendezvousd.common.risk import Loss
 from rendezvousd.engine.timeline import RoundRecord, Timeline

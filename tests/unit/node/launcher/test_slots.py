@@ -10,12 +10,12 @@ from unittest.mock import Mock
 import pytest
 
 from rdzv.node.launcher import oom
-from rdzv.node.launcher.rescue import delivery
-from rdzv.node.launcher.rescue.slots import Slots
-from rdzv.storage.core import copying
-from rdzv.storage.core.label import Label, Name, Seal
-from rdzv.storage.places.files import Files
-from rdzv.storage.places.slots import Slot
+from rdzv.rescue.node import delivery
+from rdzv.rescue.node.slots import Slots
+from rdzv.rescue.storage.core import copying
+from rdzv.rescue.storage.core.label import Label, Name, Seal
+from rdzv.rescue.storage.places.files import Files
+from rdzv.rescue.storage.places.slots import Slot
 from rendezvousd.common import memory
 
 SIZE = 1 << 20

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
+from rdzv.api.secondary import looks_like_victim
 from rdzv.node.output.failure_report import TRACEBACK_BYTES_MAX, last_words, read_error_file
 from rdzv.node.output.tail import Tail
-from rdzv.secondary import looks_like_victim
 from rendezvousd.common.text import headline
 
 RECORD = '  File "/lib/torch/distributed/elastic/multiprocessing/errors/__init__.py", line 3, in wrapper\n    f()\n'

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from torch.distributed.elastic.multiprocessing.api import DefaultLogsSpecs, LogsDest, Std
 
+from rdzv.api.secondary import looks_like_victim
 from rdzv.node.cli.options import Options, parse
 from rdzv.node.output.failure_report import TRACEBACK_BYTES_MAX, last_words
 from rdzv.node.output.log_files import ERR, OUT, LogDir, streams_of
 from rdzv.node.output.stdio import routings
-from rdzv.secondary import looks_like_victim
 
 SLOTS = 3
 CHOICES = ["0", "1", "2", "3", "0:1,2:3", "1:2"]

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from rdzv.api.secondary import looks_like_victim
 from rdzv.node.output.failure_report import (
     MESSAGE_BYTES_MAX,
     READ_BYTES_MAX,
@@ -17,7 +18,6 @@ from rdzv.node.output.failure_report import (
     read_error_file,
 )
 from rdzv.node.processes.exits import describe_exit
-from rdzv.secondary import looks_like_victim
 from rendezvousd.common.text import cut
 
 # As torch's @record writes it.

@@ -6,9 +6,9 @@ import pytest
 import torch
 
 import rdzv
-from rdzv.observer import Watch, allowance
-from rdzv.rescue.budget.costly_values import GRACE_S, SLOW_CAPTURES, CostlyValues
-from rdzv.rescue.budget.meter import Budget
+from rdzv.rescue.observer import Watch, allowance
+from rdzv.rescue.worker.budget.costly_values import GRACE_S, SLOW_CAPTURES, CostlyValues
+from rdzv.rescue.worker.budget.meter import Budget
 
 STEP_S, PAUSE_S = 0.003, 0.1
 

@@ -10,19 +10,19 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from rdzv.observer import reach
-from rdzv.rescue import sharing
-from rdzv.rescue.capture import layer_hooks
-from rdzv.rescue.stores.slots import image
-from rdzv.rescue.stores.slots.copier import Copier
-from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.stores.slots.samples import Views
-from rdzv.rescue.stores.slots.tail import Tail
-from rdzv.rescue.tensor_keys import MOMENT, WEIGHT
+from rdzv.rescue.observer import reach
+from rdzv.rescue.storage.core.label import Label, Name
+from rdzv.rescue.storage.places.slots import Slot
+from rdzv.rescue.worker import sharing
+from rdzv.rescue.worker.capture import layer_hooks
+from rdzv.rescue.worker.stores.slots import image
+from rdzv.rescue.worker.stores.slots.copier import Copier
+from rdzv.rescue.worker.stores.slots.parts import ShardTensors
+from rdzv.rescue.worker.stores.slots.samples import Views
+from rdzv.rescue.worker.stores.slots.tail import Tail
+from rdzv.rescue.worker.tensor_keys import MOMENT, WEIGHT
 from rdzv.state import changes, finite, shards
 from rdzv.state.exchange import Exchange
-from rdzv.storage.core.label import Label, Name
-from rdzv.storage.places.slots import Slot
 from rendezvousd.common.memory_file import memory_file
 
 
@@ -143,7 +143,7 @@ def test_the_hooks_that_fsdp_adds_in_each_step_cause_few_searches():
 
 def test_the_old_logs_of_a_trainer_are_encoded_once():
     pytest.importorskip("transformers")
-    from rdzv.integrations.transformers import old_logs
+    from rdzv.rescue.frameworks.transformers import old_logs
 
     def restored():
         count, packed = logs.pack(history, len(history))

@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import rdzv
-from rdzv.rescue.check import inputs
+from rdzv.rescue.worker.check import inputs
 from tests.unit.rescue.loop_job import Script
 from tests.unit.rescue.scripts import lines
 
@@ -51,7 +51,7 @@ def test_data_of_another_length_is_named_and_no_batch_is_skipped(job, caplog, sa
 
 
 def test_a_paged_moment_is_made_on_the_gpu_and_other_attributes_are_named(job, caplog):
-    from rdzv.observer import codec
+    from rdzv.rescue.observer import codec
 
     paged = torch.zeros(4).view(2, 2)
     vars(paged).update(is_paged=True, page_deviceid=0)

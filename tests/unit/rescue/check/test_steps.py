@@ -15,12 +15,12 @@ import pytest
 import torch
 
 import rdzv
-from rdzv import worker as variables
-from rdzv.node.launcher.rescue.checks import Checks
-from rdzv.observer import Variables
+from rdzv.api import worker as variables
 from rdzv.page.layout import Word
-from rdzv.rescue.check import steps
-from rdzv.rescue.check.sketches import Sketch, rounding_gap
+from rdzv.rescue.node.checks import Checks
+from rdzv.rescue.observer import Variables
+from rdzv.rescue.worker.check import steps
+from rdzv.rescue.worker.check.sketches import Sketch, rounding_gap
 from tests.slow import slow
 from tests.unit.rescue.loop_job import Notes, Script
 

@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import rdzv
-from rdzv.rescue.data.cursors import cursor_of
+from rdzv.rescue.worker.data.cursors import cursor_of
 from tests.slow import mostly_slow
 from tests.unit.rescue.loop_job import Script
 from tests.unit.rescue.scripts import advanced, endless, lines

@@ -8,7 +8,7 @@ import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import rdzv
-from rdzv import worker
+from rdzv.api import worker
 from tests.unit.rescue.gaps import Model, resumed_steps, rows
 
 pytestmark = [
@@ -37,7 +37,7 @@ class WithLength(Shuffled):
 def lightning(script, loader):
     import pytorch_lightning
 
-    from rdzv.integrations.lightning import rescue
+    from rdzv.rescue.frameworks.lightning import rescue
 
     random.seed(1)  # after the imports, which draw numbers
 

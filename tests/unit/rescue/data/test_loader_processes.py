@@ -11,8 +11,8 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 import rdzv
-from rdzv.observer import data_state
-from rdzv.rescue.data import processes
+from rdzv.rescue.observer import data_state
+from rdzv.rescue.worker.data import processes
 from tests.slow import slow
 from tests.unit.rescue.data_sets import (
     CACHES,

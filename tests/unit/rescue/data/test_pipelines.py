@@ -2,7 +2,7 @@
 
 import pytest
 
-from rdzv.rescue import launcher_link
+from rdzv.rescue.worker import launcher_link
 from tests.slow import HUNT, SEED
 from tests.unit.rescue.loop_job import Script
 from tests.unit.rescue.pipelines import STEPS, PassingLoader, Pipeline, ThreadLoader, Wrapper

@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch.utils.data import IterableDataset
 
-from rdzv.rescue.data.draws import Draws
-from rdzv.rescue.files.attachments import Attachment
+from rdzv.rescue.storage.places.folder import Folder
+from rdzv.rescue.worker.data.draws import Draws
+from rdzv.rescue.worker.files.attachments import Attachment
 from rdzv.state import generators
-from rdzv.storage.places.folder import Folder
 
 
 class Stream(IterableDataset):

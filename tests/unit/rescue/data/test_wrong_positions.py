@@ -16,8 +16,8 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 import rdzv
-from rdzv import worker
-from rdzv.rescue.restore import ResumedStep
+from rdzv.api import worker
+from rdzv.rescue.worker.restore import ResumedStep
 from tests.unit.rescue.loop_job import Script
 from tests.unit.rescue.pipelines import BATCHES, PassingLoader, Rows, StatefulLoader, Trainer
 from tests.unit.rescue.scripts import lines

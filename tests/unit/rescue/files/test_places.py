@@ -9,11 +9,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from rdzv import worker
-from rdzv.rescue.files import places, room
+from rdzv.api import worker
+from rdzv.rescue.storage.places.disk import step_of
+from rdzv.rescue.storage.places.folder import Folder
+from rdzv.rescue.worker.files import places, room
 from rdzv.state.exchange import Exchange
-from rdzv.storage.places.disk import step_of
-from rdzv.storage.places.folder import Folder
 from tests import needs
 
 
@@ -111,7 +111,7 @@ def test_a_known_training_keeps_its_folder_when_the_disk_is_full(tmp_path, monke
 
     stem = places.agree(Exchange(), [tmp_path / ".out.rescue" / "it"], takes_rank_0s=True).stem
     monkeypatch.setenv(worker.ROUND_UID, "2")
-    monkeypatch.setattr("rdzv.storage.places.folder.write_whole", full)
+    monkeypatch.setattr("rdzv.rescue.storage.places.folder.write_whole", full)
     monkeypatch.setattr(os, "posix_fallocate", os.posix_fallocate if can_overwrite else full)
     folder = places.agree(Exchange(), [stem], takes_rank_0s=True)
     assert (folder.stem, folder.is_of_this_round()) == (stem, can_overwrite)

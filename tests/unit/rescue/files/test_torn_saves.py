@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from rdzv.rescue.drivers.loop import calls
-from rdzv.rescue.files import torn_saves
-from rdzv.worker import ROUND_UID
+from rdzv.api.worker import ROUND_UID
+from rdzv.rescue.worker.drivers.loop import calls
+from rdzv.rescue.worker.files import torn_saves
 from tests.unit.rescue.loop_job import Broken, Notes, Script
 
 

@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from rdzv.rescue import launcher_link
-from rdzv.rescue.files import unshared
+from rdzv.rescue.worker import launcher_link
+from rdzv.rescue.worker.files import unshared
 
 
 @pytest.mark.parametrize(("steps", "alerts"), [([11, 1], 1), ([7, 7], 0), ([None, None], 0)])

@@ -20,11 +20,11 @@ import torch
 import rdzv
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
-from rdzv.rescue import launcher_link, messages
-from rdzv.rescue.guards import divergence, last_weights, non_finite, replicas, speed_probe
-from rdzv.rescue.guards.late_checks import LateChecks
-from rdzv.rescue.guards.non_finite import Guarded, NonFiniteGuard
-from rdzv.rescue.guards.own_gradients import OwnGradients
+from rdzv.rescue.worker import launcher_link, messages
+from rdzv.rescue.worker.guards import divergence, last_weights, non_finite, replicas, speed_probe
+from rdzv.rescue.worker.guards.late_checks import LateChecks
+from rdzv.rescue.worker.guards.non_finite import Guarded, NonFiniteGuard
+from rdzv.rescue.worker.guards.own_gradients import OwnGradients
 from rdzv.state import finite, tensors
 from rdzv.state.changes import checksums
 from rdzv.state.guard import StepGuard

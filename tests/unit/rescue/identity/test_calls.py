@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from rdzv.rescue.process import sources
+from rdzv.rescue.worker.process import sources
 
 SCRIPT = """
 if resumes:

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from rdzv.storage.core.requests import Asked, Saved, choose, not_finite, unused
+from rdzv.rescue.storage.core.requests import Asked, Saved, choose, not_finite, unused
 
 RESCUE = Saved(path="rescue", step=50, written_ns=500, is_rescue=True, is_of_this_job=True)
 REGULAR = Saved(path="checkpoint-40", step=40, written_ns=400, is_rescue=False, is_of_this_job=True)

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from rdzv import worker
-from rdzv.rescue import records_search
+from rdzv.api import worker
+from rdzv.rescue.storage import recalling
+from rdzv.rescue.storage.core.owner import Owner
+from rdzv.rescue.storage.places import claims
+from rdzv.rescue.storage.places.files import Files
+from rdzv.rescue.storage.places.folder import Folder
+from rdzv.rescue.storage.places.lineages import Lineage
+from rdzv.rescue.worker import records_search
 from rdzv.state.exchange import Exchange
-from rdzv.storage import recalling
-from rdzv.storage.core.owner import Owner
-from rdzv.storage.places import claims
-from rdzv.storage.places.files import Files
-from rdzv.storage.places.folder import Folder
-from rdzv.storage.places.lineages import Lineage
 from tests.unit.rescue.gaps import lightning, loop, resumed_steps, trainer
 from tests.unit.rescue.loop_job import Script
 

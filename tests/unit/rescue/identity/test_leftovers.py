@@ -10,16 +10,16 @@ import time
 
 import pytest
 
-from rdzv import worker
-from rdzv.node.launcher.rescue import leftovers
-from rdzv.rescue import earlier_jobs, job
-from rdzv.rescue.identity import deletion
-from rdzv.storage import keeping
-from rdzv.storage.core.owner import Owner, Seeker
-from rdzv.storage.core.retention import JobEnd
-from rdzv.storage.places import claims
-from rdzv.storage.places.disk import Disk
-from rdzv.storage.places.folder import Folder
+from rdzv.api import worker
+from rdzv.rescue.node import leftovers
+from rdzv.rescue.storage import keeping
+from rdzv.rescue.storage.core.owner import Owner, Seeker
+from rdzv.rescue.storage.core.retention import JobEnd
+from rdzv.rescue.storage.places import claims
+from rdzv.rescue.storage.places.disk import Disk
+from rdzv.rescue.storage.places.folder import Folder
+from rdzv.rescue.worker import earlier_jobs, job
+from rdzv.rescue.worker.identity import deletion
 
 
 def sweep(claim, *, has_succeeded):

@@ -7,12 +7,12 @@ import pytest
 
 from rdzv.node.agent import facts
 from rdzv.node.cli.options import parse
-from rdzv.node.launcher.rescue.active import ActiveRescues
-from rdzv.rescue import messages
-from rdzv.storage.core import owner, recognition, waiting
-from rdzv.storage.core.entries import Doubt
-from rdzv.storage.core.owner import Kin, Listed, Owner, Seeker
-from rdzv.storage.core.waiting import Action
+from rdzv.rescue.node.active import ActiveRescues
+from rdzv.rescue.storage.core import owner, recognition, waiting
+from rdzv.rescue.storage.core.entries import Doubt
+from rdzv.rescue.storage.core.owner import Kin, Listed, Owner, Seeker
+from rdzv.rescue.storage.core.waiting import Action
+from rdzv.rescue.worker import messages
 from tests.unit.node.agent.agent_node import AgentSim
 
 OURS = Owner(job="now", chain="command", lineage="7", run="up", rescue_dir="s3://up", named="")

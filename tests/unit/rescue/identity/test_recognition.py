@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 
-from rdzv.rescue.identity import fingerprints
-from rdzv.storage.core.recognition import COUNTER, SHARDED, Identity, Known, has_lost_record, has_twin, recognise
+from rdzv.rescue.storage.core.recognition import COUNTER, SHARDED, Identity, Known, has_lost_record, has_twin, recognise
+from rdzv.rescue.worker.identity import fingerprints
 
 FIRST = Identity(
     output="out",

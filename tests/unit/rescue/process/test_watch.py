@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 import rdzv
-from rdzv.rescue.process import watch
-from rdzv.rescue.process.open_files import OpenFiles
+from rdzv.rescue.worker.process import watch
+from rdzv.rescue.worker.process.open_files import OpenFiles
 from tests.unit.rescue.loop_job import Script
 
 pytestmark = pytest.mark.xdist_group("optimizers")

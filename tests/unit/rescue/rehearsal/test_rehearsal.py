@@ -12,10 +12,10 @@ import pytest
 import torch
 
 from rdzv.node.cli.options import UsageError, parse
-from rdzv.node.launcher.rescue.rehearsal import comparison, verdict
-from rdzv.rescue.rehearsal.census import CHUNK, _is_library, census, census_of_data, sketch
-from rdzv.rescue.rehearsal.recorder import is_too_early
-from rdzv.rescue.rehearsal.records import LoadRecord, Moment, Take
+from rdzv.rescue.node.rehearsal import comparison, verdict
+from rdzv.rescue.worker.rehearsal.census import CHUNK, _is_library, census, census_of_data, sketch
+from rdzv.rescue.worker.rehearsal.recorder import is_too_early
+from rdzv.rescue.worker.rehearsal.records import LoadRecord, Moment, Take
 from tests.unit.rescue.data_sets import Declared
 
 ROW = torch.linspace(1, 2, 64)

@@ -6,14 +6,14 @@ import os
 import pytest
 import torch
 
-from rdzv.node.launcher.rescue.slots import Slots
-from rdzv.rescue.stores.slots import finding, pace, pressure
-from rdzv.rescue.stores.slots.keeper import SlotKeeper, Start
-from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.stores.slots.plan import Destination
+from rdzv.rescue.node.slots import Slots
+from rdzv.rescue.storage.places import slots
+from rdzv.rescue.storage.places.files import Files
+from rdzv.rescue.worker.stores.slots import finding, pace, pressure
+from rdzv.rescue.worker.stores.slots.keeper import SlotKeeper, Start
+from rdzv.rescue.worker.stores.slots.parts import ShardTensors
+from rdzv.rescue.worker.stores.slots.plan import Destination
 from rdzv.state.exchange import Exchange
-from rdzv.storage.places import slots
-from rdzv.storage.places.files import Files
 
 
 class Rank:

@@ -10,19 +10,19 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from rdzv.rescue import job as jobs
-from rdzv.rescue import launcher_link
-from rdzv.rescue.files import attachments
-from rdzv.rescue.files.attachments import Attachment
-from rdzv.rescue.formats import v09_side_files
-from rdzv.rescue.saved_step import RankRow
-from rdzv.rescue.stores.slots import bringing
-from rdzv.rescue.stores.slots.tail import Tail, TailWriter
+from rdzv.rescue.storage.core.label import HEAD
+from rdzv.rescue.storage.core.manifest import Manifest
+from rdzv.rescue.storage.places.body import Body
+from rdzv.rescue.storage.places.folder import Folder
+from rdzv.rescue.worker import job as jobs
+from rdzv.rescue.worker import launcher_link
+from rdzv.rescue.worker.files import attachments
+from rdzv.rescue.worker.files.attachments import Attachment
+from rdzv.rescue.worker.formats import v09_side_files
+from rdzv.rescue.worker.saved_step import RankRow
+from rdzv.rescue.worker.stores.slots import bringing
+from rdzv.rescue.worker.stores.slots.tail import Tail, TailWriter
 from rdzv.state.errors import Refused
-from rdzv.storage.core.label import HEAD
-from rdzv.storage.core.manifest import Manifest
-from rdzv.storage.places.body import Body
-from rdzv.storage.places.folder import Folder
 from tests.unit.mover.movers import label_of
 from tests.unit.rescue.loop_job import Script
 

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 import pytest
 
-from rdzv.rescue.stores.slots import cover, pace
-from rdzv.rescue.stores.slots.plan import Plan
-from rdzv.storage.core.retention import Medium
+from rdzv.rescue.storage.core.retention import Medium
+from rdzv.rescue.worker.stores.slots import cover, pace
+from rdzv.rescue.worker.stores.slots.plan import Plan
 
 GIB = 1 << 30
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from rdzv import stopping, worker
-from rdzv.rescue.stores.slots import pace
-from rdzv.rescue.stores.slots.faults import FaultHistory
+from rdzv.api import stopping, worker
+from rdzv.rescue.worker.stores.slots import pace
+from rdzv.rescue.worker.stores.slots.faults import FaultHistory
 from tests.unit.rescue.gaps import each_driver, loop, resumed_steps
 from tests.unit.rescue.loop_job import Script
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from rdzv.compat import native
-from rdzv.storage.places import slots
+from rdzv.rescue.storage.places import slots
 from rendezvousd.common import memory
 from rendezvousd.common.memory_file import memory_file
 

@@ -5,8 +5,8 @@ import random
 
 import pytest
 
-from rdzv.rescue.stores.slots import pace
-from rdzv.rescue.stores.slots.plan import Vote, decide, first_plan
+from rdzv.rescue.worker.stores.slots import pace
+from rdzv.rescue.worker.stores.slots.plan import Vote, decide, first_plan
 
 
 class Pacer:

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from rdzv.rescue.stores.slots import chunks, mapped
+from rdzv.rescue.storage.places import slots
+from rdzv.rescue.worker.stores.slots import chunks, mapped
 from rdzv.state import accelerators, meanwhile
 from rdzv.state.exchange import Exchange
-from rdzv.storage.places import slots
 
 PIECE = 16 * mmap.PAGESIZE
 

@@ -3,8 +3,8 @@
 import os
 import threading
 
-from rdzv.rescue.stores.slots import pressure
-from rdzv.storage.places.slots import Slot
+from rdzv.rescue.storage.places.slots import Slot
+from rdzv.rescue.worker.stores.slots import pressure
 from rendezvousd.common.memory_file import memory_file
 
 

@@ -9,10 +9,10 @@ from unittest.mock import Mock
 import pytest
 
 from rdzv.compat import native
-from rdzv.rescue.files import room
-from rdzv.rescue.stores.slots import cover, finding, pace
+from rdzv.rescue.storage.places import quota
+from rdzv.rescue.worker.files import room
+from rdzv.rescue.worker.stores.slots import cover, finding, pace
 from rdzv.state.exchange import Exchange
-from rdzv.storage.places import quota
 from rendezvousd.common import folder_tree, memory
 from tests.unit.rescue.stores.one_rank import Rank, lose_host
 

@@ -7,21 +7,21 @@ from dataclasses import replace
 import pytest
 import torch
 
-from rdzv import worker
-from rdzv.node.launcher.rescue.risk import Counters, TrainingRisk
-from rdzv.rescue import launcher_link
-from rdzv.rescue.stores.slots import remote
-from rdzv.rescue.stores.slots.copier import Copier
-from rdzv.rescue.stores.slots.parts import ShardTensors
-from rdzv.rescue.stores.slots.plan import Sender, Vote, decide, first_plan
-from rdzv.rescue.stores.slots.reporter import Reporter
-from rdzv.rescue.stores.slots.sends import Sends
-from rdzv.rescue.stores.slots.step_times import StepTimes
-from rdzv.rescue.stores.slots.tail import Tail
-from rdzv.rescue.stores.slots.writes import Target, Writes
-from rdzv.rescue.tensor_keys import WEIGHT
-from rdzv.storage.places.files import Files
-from rdzv.storage.places.slots import Slot
+from rdzv.api import worker
+from rdzv.rescue.node.risk import Counters, TrainingRisk
+from rdzv.rescue.storage.places.files import Files
+from rdzv.rescue.storage.places.slots import Slot
+from rdzv.rescue.worker import launcher_link
+from rdzv.rescue.worker.stores.slots import remote
+from rdzv.rescue.worker.stores.slots.copier import Copier
+from rdzv.rescue.worker.stores.slots.parts import ShardTensors
+from rdzv.rescue.worker.stores.slots.plan import Sender, Vote, decide, first_plan
+from rdzv.rescue.worker.stores.slots.reporter import Reporter
+from rdzv.rescue.worker.stores.slots.sends import Sends
+from rdzv.rescue.worker.stores.slots.step_times import StepTimes
+from rdzv.rescue.worker.stores.slots.tail import Tail
+from rdzv.rescue.worker.stores.slots.writes import Target, Writes
+from rdzv.rescue.worker.tensor_keys import WEIGHT
 from rendezvousd.common.memory_file import memory_file
 from tests.e2e.harness import until
 from tests.unit.mover.movers import label_of

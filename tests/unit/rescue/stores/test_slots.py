@@ -13,20 +13,20 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from rdzv import worker
-from rdzv.node.launcher.rescue.slots import Slots
-from rdzv.rescue.files import room
-from rdzv.rescue.stores.slots import copier, finding, image, mapped, pace, step_times, writes
-from rdzv.rescue.stores.slots.plan import SLOTLESS_S
+from rdzv.api import worker
+from rdzv.rescue.node.slots import Slots
+from rdzv.rescue.storage import keeping
+from rdzv.rescue.storage.core import choice, label
+from rdzv.rescue.storage.core.choice import Generations
+from rdzv.rescue.storage.places import generations, slots
+from rdzv.rescue.storage.places.disk import Disk
+from rdzv.rescue.storage.places.files import Files
+from rdzv.rescue.storage.places.folder import Folder
+from rdzv.rescue.worker.files import room
+from rdzv.rescue.worker.stores.slots import copier, finding, image, mapped, pace, step_times, writes
+from rdzv.rescue.worker.stores.slots.plan import SLOTLESS_S
 from rdzv.state.errors import NoRoom, Refused
 from rdzv.state.exchange import Exchange
-from rdzv.storage import keeping
-from rdzv.storage.core import choice, label
-from rdzv.storage.core.choice import Generations
-from rdzv.storage.places import generations, slots
-from rdzv.storage.places.disk import Disk
-from rdzv.storage.places.files import Files
-from rdzv.storage.places.folder import Folder
 from rendezvousd.common import memory
 from tests.e2e.harness import until
 from tests.unit.rescue.stores.one_rank import Rank, lose_host

@@ -4,17 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from rdzv.rescue.files.places import Away
-from rdzv.rescue.stores.slots import pace, remote
-from rdzv.rescue.stores.slots.chooser import Chooser, Holding
-from rdzv.rescue.stores.slots.plan import Destination, Sender, Snapshot, Vote, decide, first_plan
-from rdzv.storage.core import choice
-from rdzv.storage.core.choice import Found, Generations, Offered
-from rdzv.storage.core.entries import Answer
-from rdzv.storage.core.label import to_fields
-from rdzv.storage.core.retention import is_replaced_by
-from rdzv.storage.mover.copies import Copies
-from rdzv.storage.places.files import Files
+from rdzv.rescue.storage.core import choice
+from rdzv.rescue.storage.core.choice import Found, Generations, Offered
+from rdzv.rescue.storage.core.entries import Answer
+from rdzv.rescue.storage.core.label import to_fields
+from rdzv.rescue.storage.core.retention import is_replaced_by
+from rdzv.rescue.storage.mover.copies import Copies
+from rdzv.rescue.storage.places.files import Files
+from rdzv.rescue.worker.files.places import Away
+from rdzv.rescue.worker.stores.slots import pace, remote
+from rdzv.rescue.worker.stores.slots.chooser import Chooser, Holding
+from rdzv.rescue.worker.stores.slots.plan import Destination, Sender, Snapshot, Vote, decide, first_plan
 from rendezvousd.common.partners import Peer
 from tests.unit.mover.movers import label_of
 

@@ -8,17 +8,17 @@ from unittest.mock import Mock
 
 import pytest
 
-from rdzv.rescue import job, launcher_link
-from rdzv.rescue.stores.slots import filing
-from rdzv.rescue.stores.slots.chooser import Task
-from rdzv.rescue.stores.slots.finding import Search
-from rdzv.rescue.stores.slots.keeper import SlotKeeper
-from rdzv.rescue.stores.slots.plan import Destination
-from rdzv.rescue.stores.slots.writes import Writes
+from rdzv.rescue.storage import mover_calls
+from rdzv.rescue.worker import job, launcher_link
+from rdzv.rescue.worker.stores.slots import filing
+from rdzv.rescue.worker.stores.slots.chooser import Task
+from rdzv.rescue.worker.stores.slots.finding import Search
+from rdzv.rescue.worker.stores.slots.keeper import SlotKeeper
+from rdzv.rescue.worker.stores.slots.plan import Destination
+from rdzv.rescue.worker.stores.slots.writes import Writes
 from rdzv.state import meanwhile
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange
-from rdzv.storage import mover_calls
 
 
 class Ranks(Exchange):

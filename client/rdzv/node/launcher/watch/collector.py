@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from rdzv.api.secondary import looks_like_victim
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages
@@ -23,7 +24,6 @@ from rdzv.node.launcher.watch.recorder import QUICK_S
 from rdzv.node.launcher.watch.watcher import WorkerWatcher
 from rdzv.node.output.failure_report import last_output
 from rdzv.node.processes.supervisor import Supervisor
-from rdzv.secondary import looks_like_victim
 from rendezvousd.common.model import UNNAMED, WorkerEvidence
 from rendezvousd.common.stacks import raised_in, recorded_in
 

@@ -6,7 +6,7 @@ import pytest
 from immutables import Map
 from msgspec.structs import replace
 
-from rdzv.secondary import looks_like_victim
+from rdzv.api.secondary import looks_like_victim
 from rendezvousd.common.vitals import NETWORK, Alert
 from rendezvousd.core.rules import peers
 from rendezvousd.core.work import Reached, Work

@@ -19,9 +19,9 @@ from torch.utils.data import DataLoader, Subset, WeightedRandomSampler
 from tqdm import tqdm
 
 import rdzv
-from rdzv.observer import results_codec
-from rdzv.rescue import launcher_link, messages
-from rdzv.worker import JOB_UID, RESCUE_JOB
+from rdzv.api.worker import JOB_UID, RESCUE_JOB
+from rdzv.rescue.observer import results_codec
+from rdzv.rescue.worker import launcher_link, messages
 from tests.slow import mostly_slow, slow
 from tests.unit.rescue.loop_job import Script
 

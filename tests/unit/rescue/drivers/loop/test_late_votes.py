@@ -2,9 +2,9 @@
 
 import threading
 
-from rdzv.rescue import run
-from rdzv.rescue.drivers.loop import agreement
-from rdzv.rescue.stores.slots import pace
+from rdzv.rescue.worker import run
+from rdzv.rescue.worker.drivers.loop import agreement
+from rdzv.rescue.worker.stores.slots import pace
 from tests.unit.rescue.loop_job import Script
 
 

@@ -15,11 +15,11 @@ import torch
 from torch.utils.data import DataLoader
 
 import rdzv
-from rdzv import reporting
-from rdzv.rescue import launcher_link
-from rdzv.rescue.check import records
-from rdzv.rescue.drivers.evaluations import Evaluations
-from rdzv.rescue.drivers.loop.place import LoopPlace
+from rdzv.api import reporting
+from rdzv.rescue.worker import launcher_link
+from rdzv.rescue.worker.check import records
+from rdzv.rescue.worker.drivers.evaluations import Evaluations
+from rdzv.rescue.worker.drivers.loop.place import LoopPlace
 from tests.slow import slow
 from tests.unit.rescue.loop_job import BATCHES, Notes, Script
 from tests.unit.rescue.scripts import read_ahead

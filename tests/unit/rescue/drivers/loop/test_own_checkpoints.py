@@ -11,11 +11,11 @@ import torch
 from torch.utils.data import DataLoader
 
 import rdzv
-from rdzv import worker
-from rdzv.rescue.drivers.loop import own_checkpoint
-from rdzv.rescue.drivers.loop.declared import DeclaredTraining
-from rdzv.rescue.drivers.loop.place import Loaded, LoopPlace, Winner, winner
-from rdzv.rescue.identity import fingerprints
+from rdzv.api import worker
+from rdzv.rescue.worker.drivers.loop import own_checkpoint
+from rdzv.rescue.worker.drivers.loop.declared import DeclaredTraining
+from rdzv.rescue.worker.drivers.loop.place import Loaded, LoopPlace, Winner, winner
+from rdzv.rescue.worker.identity import fingerprints
 from rdzv.state import shards
 from tests.unit.rescue.later_job import end_job
 from tests.unit.rescue.loop_job import BATCHES, Notes, Script

@@ -2,9 +2,9 @@
 
 import pytest
 
-from rdzv import stopping
+from rdzv.api import stopping
 from rdzv.page import sigterm
-from rdzv.rescue import launcher_link
+from rdzv.rescue.worker import launcher_link
 from tests.unit.rescue.loop_job import BATCHES, Script
 
 pytestmark = pytest.mark.xdist_group("optimizers")

@@ -13,14 +13,14 @@ import torch
 from torch.utils.data import DataLoader
 
 import rdzv
-from rdzv import stopping
+from rdzv.api import stopping
 from rdzv.page.layout import BYTES, Sigterm, Word
-from rdzv.rescue.drivers import meeting
-from rdzv.rescue.drivers.loop import loaders
-from rdzv.rescue.drivers.loop.place import Cut, LoopPlace
-from rdzv.rescue.process import signal_flags
-from rdzv.rescue.stores.slots import plan
-from rdzv.storage.core import requests
+from rdzv.rescue.storage.core import requests
+from rdzv.rescue.worker.drivers import meeting
+from rdzv.rescue.worker.drivers.loop import loaders
+from rdzv.rescue.worker.drivers.loop.place import Cut, LoopPlace
+from rdzv.rescue.worker.process import signal_flags
+from rdzv.rescue.worker.stores.slots import plan
 from tests.unit.rescue.data_sets import end_loader_processes
 from tests.unit.rescue.gaps import STEPS, lightning, resumed_steps, trainer
 from tests.unit.rescue.loop_job import Broken, Script

@@ -2,8 +2,8 @@
 
 import pytest
 
-from rdzv.rescue.drivers.loop.place import LoopPlace
-from rdzv.rescue.drivers.loop.position import Began, LoopPosition
+from rdzv.rescue.worker.drivers.loop.place import LoopPlace
+from rdzv.rescue.worker.drivers.loop.position import Began, LoopPosition
 
 POSITION = {
     "pass": 1,

@@ -8,11 +8,11 @@ import pytest
 import torch
 
 import rdzv
+from rdzv.api.secondary import looks_like_victim
 from rdzv.declared import State
 from rdzv.inprocess import channel, meeting
 from rdzv.inprocess.tracked_state import tracker_of
 from rdzv.node.launcher.watch import recorder
-from rdzv.secondary import looks_like_victim
 from rendezvousd.common.model import COLLECTIVE_FILES
 from tests.unit.inprocess.thread_ranks import Threads
 from tests.unit.inprocess.trainings import LARGE, Reader, count, form, learner, step, train, warnings_of

@@ -12,12 +12,12 @@ from torch.distributed import HashStore
 
 import rdzv
 from rdzv.compat import torch_private
-from rdzv.rescue.budget.costly_values import CostlyValues, Decision
-from rdzv.rescue.drivers.loop import channel
-from rdzv.rescue.drivers.loop.agreement import Agreement
-from rdzv.rescue.drivers.loop.run import LoopRun
-from rdzv.rescue.run import Run
-from rdzv.rescue.stores.slots.plan import LOOP_TICKETS
+from rdzv.rescue.worker.budget.costly_values import CostlyValues, Decision
+from rdzv.rescue.worker.drivers.loop import channel
+from rdzv.rescue.worker.drivers.loop.agreement import Agreement
+from rdzv.rescue.worker.drivers.loop.run import LoopRun
+from rdzv.rescue.worker.run import Run
+from rdzv.rescue.worker.stores.slots.plan import LOOP_TICKETS
 from tests.unit.rescue.loop_job import Script
 
 STEPS = 20
@@ -71,7 +71,7 @@ def test_a_loop_trains_on_without_a_late_rank_and_saves_again_when_it_arrives(
         take(run, step, *args, **named)
 
     before_vote(monkeypatch, 4, wait_for_rank)
-    monkeypatch.setattr("rdzv.rescue.stores.slots.writes.Writes.state", lambda _: 1)
+    monkeypatch.setattr("rdzv.rescue.worker.stores.slots.writes.Writes.state", lambda _: 1)
     monkeypatch.setattr(LoopRun, "_new_keeper", lambda run, **_: Run._new_keeper(run, LOOP_TICKETS))
     monkeypatch.setattr(LoopRun, "take", take_ahead)
     monkeypatch.setattr(LoopRun, "leave", lambda run, **named: (leave(run, **named), has_come.set()))

@@ -6,9 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from rdzv import worker
-from rdzv.rescue.drivers.script_checkpoint import outbox
-from rdzv.storage.places.folder import Folder
+from rdzv.api import worker
+from rdzv.rescue.storage.places.folder import Folder
+from rdzv.rescue.worker.drivers.script_checkpoint import outbox
 
 
 def test_an_index_that_cannot_be_read_is_not_replaced_by_an_empty_one(tmp_path, monkeypatch):

@@ -12,14 +12,14 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.distributed.tensor import _random
 
-from rdzv import worker
-from rdzv.checkpoints import placeholder
-from rdzv.integrations.accelerate.shards import OfShardedAccelerator
-from rdzv.integrations.dcp import OfDcp
-from rdzv.node.launcher.rescue.active import ActiveRescues
-from rdzv.rescue.drivers.script_checkpoint import offer
+from rdzv.api import worker
+from rdzv.api.checkpoints import placeholder
+from rdzv.rescue.frameworks.accelerate.shards import OfShardedAccelerator
+from rdzv.rescue.frameworks.dcp import OfDcp
+from rdzv.rescue.node.active import ActiveRescues
+from rdzv.rescue.storage.places.folder import Folder
+from rdzv.rescue.worker.drivers.script_checkpoint import offer
 from rdzv.state import generators
-from rdzv.storage.places.folder import Folder
 from tests.unit.examples import options
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")

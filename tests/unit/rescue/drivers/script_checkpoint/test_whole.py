@@ -15,16 +15,16 @@ import pytest
 import torch
 
 import rdzv
-from rdzv.rescue import first_update, launcher_link, resuming
-from rdzv.rescue.adapter import Description
-from rdzv.rescue.drivers.trainer.run import TrainerRun
-from rdzv.rescue.files import reading
-from rdzv.rescue.saved_step import VERSION
-from rdzv.rescue.stores.survivor import store
+from rdzv.rescue.storage.places.folder import Folder
+from rdzv.rescue.worker import first_update, launcher_link, resuming
+from rdzv.rescue.worker.adapter import Description
+from rdzv.rescue.worker.drivers.trainer.run import TrainerRun
+from rdzv.rescue.worker.files import reading
+from rdzv.rescue.worker.saved_step import VERSION
+from rdzv.rescue.worker.stores.survivor import store
 from rdzv.state import exchange
 from rdzv.state.errors import Refused
 from rdzv.state.tensors import SMALL, is_finite
-from rdzv.storage.places.folder import Folder
 from tests.unit.rescue.worker import Worker
 from tests.unit.state.crowd import Crowd
 

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 import torch
 
-from rdzv import stopping
-from rdzv.observer.data_state import DataState
-from rdzv.rescue.data.trainer_data import SAMPLERS
+from rdzv.api import stopping
+from rdzv.rescue.observer.data_state import DataState
+from rdzv.rescue.worker.data.trainer_data import SAMPLERS
 from tests.slow import sample
 from tests.unit.rescue.data_sets import CARRIED, LEFT_OUT, Curriculum
 from tests.unit.rescue.trainer_script import (
@@ -101,7 +101,9 @@ def test_a_stop_waits_for_a_step_that_is_not_in_doubt(job, monkeypatch, caplog, 
             return stopping._state.stopped
 
         patch.setattr(f"rdzv.integrations.{framework}.should_stop", should_stop)
-        patch.setattr("rdzv.rescue.check.stale_steps.PossiblyStaleSteps.compare_skipped", lambda *_: len(steps) == 4)
+        patch.setattr(
+            "rdzv.rescue.worker.check.stale_steps.PossiblyStaleSteps.compare_skipped", lambda *_: len(steps) == 4
+        )
         with pytest.raises(SystemExit):
             Script("opened", 0).train(framework)
     job.restart()

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from rdzv.node.launcher.rescue.slots import Slots
-from rdzv.rescue.files import room
-from rdzv.rescue.stores.slots import pace
-from rdzv.rescue.stores.slots.plan import Plan
-from rdzv.storage.places import quota
+from rdzv.rescue.node.slots import Slots
+from rdzv.rescue.storage.places import quota
+from rdzv.rescue.worker.files import room
+from rdzv.rescue.worker.stores.slots import pace
+from rdzv.rescue.worker.stores.slots.plan import Plan
 from tests.unit.mover.movers import wait_until
 from tests.unit.rescue.gaps import lightning, trainer
 from tests.unit.rescue.loop_job import Script
@@ -105,14 +105,14 @@ def test_each_round_falls_back_to_a_survivor_if_a_hook_adds_large_tensors(job, c
         trainer.callbacks.insert(0, Average())
 
     monkeypatch.setattr(pytorch_lightning.Trainer, "__init__", with_average)
-    monkeypatch.setattr("rdzv.rescue.drivers.trainer.run.is_secondary", lambda _: True)
+    monkeypatch.setattr("rdzv.rescue.worker.drivers.trainer.run.is_secondary", lambda _: True)
     job.resume(lightning, ("begin", 5), later=[("begin", 11)])
     assert "resuming from the rescue of step 11" in caplog.text
 
 
 @pytest.mark.parametrize("is_of_peer", [True, False])
 def test_slow_copies_cost_no_step_that_a_survivor_would_have_written(job, caplog, monkeypatch, is_of_peer):
-    monkeypatch.setattr("rdzv.rescue.drivers.trainer.run.is_secondary", lambda _: is_of_peer)
+    monkeypatch.setattr("rdzv.rescue.worker.drivers.trainer.run.is_secondary", lambda _: is_of_peer)
     monkeypatch.setattr(Plan, "lasting_interval", 50)
     job.resume(trainer, ("begin", 9))
     assert "resuming from the snapshot of step 9 in memory" in caplog.text

@@ -11,9 +11,9 @@ import torch
 from torch.utils.data import IterableDataset
 
 from rdzv import ctl
-from rdzv.rescue import launcher_link
-from rdzv.rescue.data import reading_time
-from rdzv.rescue.drivers.trainer import stream_time
+from rdzv.rescue.worker import launcher_link
+from rdzv.rescue.worker.data import reading_time
+from rdzv.rescue.worker.drivers.trainer import stream_time
 from tests.unit.rescue.later_job import end_job
 from tests.unit.rescue.loop_job import Broken, Script
 
@@ -29,7 +29,7 @@ class Stream(IterableDataset):
 
 @pytest.fixture(autouse=True)
 def peers_die(monkeypatch):
-    monkeypatch.setattr("rdzv.rescue.drivers.trainer.run.is_secondary", lambda error: isinstance(error, Broken))
+    monkeypatch.setattr("rdzv.rescue.worker.drivers.trainer.run.is_secondary", lambda error: isinstance(error, Broken))
 
 
 def new_model():
@@ -43,7 +43,7 @@ def with_transformers(script, data=ROWS, prefix=""):
     import transformers
     from safetensors.torch import save_file
 
-    from rdzv.integrations.transformers import rescue
+    from rdzv.rescue.frameworks.transformers import rescue
 
     class Breaks(transformers.TrainerCallback):
         def on_step_begin(self, _, state, *__, **___):
@@ -67,7 +67,7 @@ def with_lightning(script, data=ROWS):
     import pytorch_lightning as lightning
     from torchdata.stateful_dataloader import StatefulDataLoader
 
-    from rdzv.integrations.lightning import rescue
+    from rdzv.rescue.frameworks.lightning import rescue
 
     class Model(lightning.LightningModule):
         def training_step(self, batch):

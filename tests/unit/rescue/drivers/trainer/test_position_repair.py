@@ -48,7 +48,7 @@ LOADERS = {
 def train(script, make, accumulation=1):
     import pytorch_lightning as lightning
 
-    from rdzv.integrations.lightning import rescue
+    from rdzv.rescue.frameworks.lightning import rescue
 
     class Model(lightning.LightningModule):
         def __init__(self):

@@ -1,0 +1,63 @@
+"""Find what looks like a checkpoint, but has no known layout. `latest_checkpoint` names it in a warning."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Container, Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+from rdzv.api.checkpoints import files, layouts, names
+from rdzv.api.checkpoints.layouts import Checkpoint
+
+DEPTH = 4  # timm writes output/train/RUN/last.pth.tar
+ENTRIES = 2000  # the directory may hold a data set
+_OTHER_SUFFIXES = (".bin", ".safetensors", ".pkl", ".pickle", ".npz", ".msgpack", ".h5", ".gz", ".zip")
+
+
+def newer(directory: Path, known: Container[Path], chosen: Checkpoint | None) -> Iterator[Path]:
+    """Yield the files and folders that may hold a later state than `chosen`. `known`: those that were evaluated."""
+    for path in _entries(directory, known):
+        with suppress(OSError):
+            if _is_newer(path, chosen) and _looks_like_one(path):
+                yield path
+
+
+def _entries(directory: Path, known: Container[Path]) -> Iterator[Path]:
+    """Yield the entries below a directory, the upper ones first."""
+    folders, left = deque([(directory, 1)]), ENTRIES
+    while folders and left > 0:
+        (folder, depth), found = folders.popleft(), []
+        with suppress(OSError), os.scandir(folder) as entries:
+            found = sorted((it.name, it.is_dir(follow_symlinks=False)) for it in islice(entries, left))
+        left -= len(found)
+        for name, is_folder in found:
+            if not names.is_temporary(name) and (path := folder / name) not in known:
+                yield path
+                with suppress(OSError):
+                    if is_folder and depth < DEPTH and not layouts.is_candidate(path):
+                        folders.append((path, depth + 1))
+
+
+def _is_newer(path: Path, chosen: Checkpoint | None) -> bool:
+    if chosen is None:
+        return True
+    if names.is_companion(path.name) and (of := names.series(path.name)) and of[1] in chosen.counters.values():
+        return False
+    counters = names.counters(path.name)
+    if counters and path.parent == chosen.path.parent and counters.keys() == chosen.counters.keys():
+        return [*counters.values()] > [*chosen.counters.values()]
+    return path.stat().st_mtime_ns > chosen.written_ns
+
+
+def _looks_like_one(path: Path) -> bool:
+    if path.is_dir():
+        return layouts.is_candidate(path)
+    if names.stem(path.name) is not None:
+        try:
+            return bool(files.keys(files.read_torch(path))) or names.is_checkpoint(path.stem)
+        except files.Incomplete:
+            return True
+    return path.suffix in _OTHER_SUFFIXES and (path.suffix == ".safetensors" or names.is_checkpoint(path.stem))

@@ -1,0 +1,1 @@
+"""The rescue of Lightning's Trainer. The first line of each module names its topic."""

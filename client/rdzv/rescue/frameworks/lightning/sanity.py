@@ -1,0 +1,3 @@
+"""The place of this name in release 0.6."""
+
+from rdzv.rescue.observer import SanityChanges as SanityChanges

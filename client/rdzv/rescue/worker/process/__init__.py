@@ -1,0 +1,19 @@
+"""Observe what belongs to one process or to the disk, and would go wrong in the next process.
+
+file_events.py     what the script does with files outside of its steps
+set_up.py          collects that, from the start of the process
+file_calls.py      the functions with which it changes a file in a training
+os_functions.py    replaces those of `os`, which other code compares
+written_files.py   the files that a training has written
+new_folder.py      copies those into the output folder of a restart
+repeated_files.py  lets a repeated step remove or create a file again
+signal_flags.py    the flags that the script's handler of SIGTERM sets, which a resume clears
+watch.py           when to look at the following, and the lines, each once in a job
+open_files.py      flushes the files that the script keeps open, and finds those that it has emptied
+headers.py         finds files that the script empties at its start, and opens again for each row
+timers.py          finds readings of a monotonic clock on which the script's decisions depend
+parameters.py      finds parameters that a step has replaced
+sources.py         the source code of the script's running functions
+
+It may import rdzv.rescue.worker.files and all parts below that.
+"""

@@ -1,0 +1,135 @@
+"""Compare a resumed training with the round that has saved its step, and react to a difference."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch.nn import Module
+
+from rdzv.rescue.observer import LeftOut
+from rdzv.rescue.worker import launcher_link, messages, rehearsal, resuming
+from rdzv.rescue.worker.capture.training_state import TrainingState
+from rdzv.rescue.worker.check import inputs, left_out, records
+from rdzv.rescue.worker.check.differences import Difference, Part
+from rdzv.rescue.worker.check.steps import StepCheck
+from rdzv.rescue.worker.contract import Facts
+from rdzv.rescue.worker.data.processes import ProcessStates
+from rdzv.rescue.worker.guards.non_finite import is_retry
+from rdzv.rescue.worker.identity import fingerprints
+from rdzv.rescue.worker.identity.record import Record
+from rdzv.rescue.worker.process import parameters
+from rdzv.rescue.worker.resumption import Resumption, go_back
+from rdzv.state import exchange, generators
+from rdzv.state.exchange import Exchange
+from rendezvousd.common.text import listed
+
+CHECKED_STEPS = 2  # after a saved one, which keep their records for the check of a resume
+
+
+class ResumeCheck:
+    """Follows one training of one rank. Its `Run` gives `steps` all that a step does."""
+
+    def __init__(self, resumption: Resumption, processes: ProcessStates, *, is_loop: bool) -> None:
+        self.steps = StepCheck(self._on_difference)
+        self.left_out = left_out.LeftOutValues()
+        self._resumption = resumption
+        self._processes = processes
+        self._is_loop = is_loop
+        self.changed = inputs.Changed()  # since the last round
+
+    def begin(self, ranks: Exchange) -> None:
+        """Find the records of the steps that this round repeats. All ranks call this."""
+        saved = self._resumption.step
+        training = str(self._resumption.folder.stem)
+        origin = "" if saved is None else saved.round
+        earlier: list[records.StepRecord] = []
+        if saved is not None:
+            rehearsal.note(rehearsal.RESUME)
+            size = exchange.size()
+            own = [it for it in records.read(training) if origin in it.rounds and it.size == saved.size == size]
+            own = [it for it in own if 0 < it.step - saved.step <= CHECKED_STEPS and it.values]
+            moved = [record for record in own if record.rank != exchange.rank()]
+            arrived, of_all = ranks.judged((moved, saved.row.left_out or {}), _pass_on)
+            earlier = [record for record in own if record.rank == exchange.rank()] + arrived
+            self.left_out.resume(saved.row.left_out or {}, of_all)
+            if stale_value := self._resumption.chosen.stale_value:
+                self.left_out.note({stale_value: LeftOut("its first change was found too late")})
+            if not earlier and not saved.is_final:
+                launcher_link.not_checked(
+                    "the job has another size" if saved.size != size else "the next step has no record to compare with"
+                )
+        self.steps.begin(training, earlier, origin, is_retry=is_retry())
+
+    def compare_inputs(self, ranks: Exchange, record: Record, lengths: Mapping[str, int]) -> None:
+        """Name the code and the data that have changed since the last round. All ranks call this."""
+        changed = inputs.compare(record, lengths)
+        if self._resumption.step is None:  # a script may cut its data at its own checkpoint
+            changed = changed._replace(data="")
+        else:
+            self.changed = inputs.Changed(*ranks.of_rank_0(tuple(changed)))
+        if any(changed):
+            launcher_link.say_once(f"since the last round, {', and '.join(filter(None, changed))}")
+
+    def name_unread_generators(self, model: Module) -> None:
+        kinds = {weight.device.type for weight in model.parameters()}
+        for kind in sorted(kinds - {"cpu", "meta"} - generators.read().keys()):
+            self.left_out.note({f"the random state of {kind}": LeftOut("torch cannot read it", has_changed=False)})
+
+    def compare_beginnings(self, state: TrainingState, record: Record, *, is_copied: bool) -> None:
+        """Name what the script has made differently from the last round, and no saved state replaces."""
+        old = record.fields.get("at_begin", {})
+        frozen = {name: str(it) for name, it in state.graph.tensors.constant_weights().items() if it is not None}
+        before = old.get("frozen", {}) if old.get("size") == exchange.size() or not is_copied else {}
+        settings = fingerprints.settings_of(getattr(state.objects.optimizers[0], "defaults", {}))
+        saved = set() if self._resumption.step is None else self._resumption.step.names()
+        if names := [name for name, it in frozen.items() if before.get(name, it) != it and name not in saved]:
+            launcher_link.log_on_rank_0(
+                f"the frozen weights {listed(names)} differ from those of the last round. No rescue or checkpoint has "
+                "them: set a seed before the script makes them"
+            )
+        names = [name for name, it in settings.items() if old.get("optimizer", {}).get(name, it) != it]
+        if names and self._resumption.chosen.is_exact:
+            launcher_link.log_on_rank_0(
+                f"the script has given its optimizer another {listed(names)}, and the saved value counts; "
+                f"{resuming.NEW_SETTINGS}"
+            )
+        record.update(at_begin={"frozen": frozen, "size": exchange.size(), "optimizer": settings})
+
+    def note_losses(self, state: TrainingState) -> None:
+        """Call this after a restore. A repeated step would not show a split parameter, which only misses updates."""
+        self.left_out.note(state.lost)
+        if parameters.REPLACED in (self.left_out.stored() or {}).values() and parameters.is_split(state.graph):
+            self._on_difference(Difference(Part.COMPUTATION, "an optimizer has lost a parameter of the model"))
+
+    def note_other_batch(self) -> None:
+        """A repeated step of the same size has got another batch. This may step aside."""
+        resumption = self._resumption
+        has_ended = resumption.chosen.has_ended
+        resumption.require(Facts(has_other_batch=True, has_ended=has_ended, is_seeded=resumption.is_seeded))
+
+    def _on_difference(self, difference: Difference) -> None:
+        """Never returns if the job steps aside, or goes back to its last checkpoint."""
+        if difference.part in (Part.POSITION, Part.BATCH):
+            self.note_other_batch()
+        self.left_out.note(self._processes.left_out())
+        other_inputs = ", and ".join(filter(None, self.changed))
+        text = difference.text(self.left_out.names(), has_changed=self.left_out.has_changed, other_inputs=other_inputs)
+        is_explained = self.left_out.has_changed and not difference.may_be_rounding
+        # The sources of a loop check their own positions; see rdzv.rescue.worker.data.way_back.
+        is_misplaced = difference.part is Part.POSITION and not difference.may_be_chance and not self._is_loop
+        if (is_explained or is_misplaced) and self._resumption.may_go_back():
+            go_back(text)
+        launcher_link.send(messages.Differs(text))
+
+
+def _pass_on(
+    rows: list[tuple[list[records.StepRecord], Mapping[str, Any]]],
+) -> list[tuple[list[records.StepRecord], dict[str, Any]]]:
+    """Give each rank its records that other ranks have found, and the values that any rank has left out."""
+    arrived: list[list[records.StepRecord]] = [[] for _ in rows]
+    for moved, _ in rows:
+        for record in moved:
+            arrived[record.rank].append(record)
+    of_all = left_out.merged(names for _, names in rows)
+    return [(own, of_all) for own in arrived]

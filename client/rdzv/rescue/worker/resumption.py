@@ -1,0 +1,164 @@
+"""Which saved state one training continues, from the search for it until its restore."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from rdzv.rescue.observer import place_in_script
+from rdzv.rescue.storage.core.lengths import LENGTH
+from rdzv.rescue.storage.core.recognition import Identity
+from rdzv.rescue.storage.places.folder import HIDDEN, Folder
+from rdzv.rescue.worker import branching, job, launcher_link, messages, own_errors, resuming, stepping_aside
+from rdzv.rescue.worker.adapter import Description
+from rdzv.rescue.worker.check.stale_steps import stale_value_in
+from rdzv.rescue.worker.contract import Facts
+from rdzv.rescue.worker.files.attachments import Attachments
+from rdzv.rescue.worker.formats import v09_side_files
+from rdzv.rescue.worker.identity import fingerprints
+from rdzv.rescue.worker.process import sources
+from rdzv.rescue.worker.restore import ResumedStep
+from rdzv.rescue.worker.stores.slots import bringing
+from rdzv.state import exchange
+from rdzv.state.errors import Refused, reason
+from rdzv.state.exchange import Exchange
+
+OWN_ERROR = "its restore has failed by a bug of rendezvousd, and not of the script ({})"
+
+_calls: Counter[object] = Counter()  # of this process, by the shapes of the model, and by the name of release 0.4
+
+
+def go_back(why: str) -> None:
+    """End this worker. The launchers set the saved step aside, and the next round starts without it."""
+    launcher_link.send(messages.Unfit("its resume differs"))
+    launcher_link.end_worker(f"{why}. The job goes back to its checkpoint; --rescue-inexact would train on")
+
+
+class Resumption:
+    """All ranks call `choose`, and then `end` after the restore, or `forget` in its place."""
+
+    def __init__(self) -> None:
+        self.chosen = resuming.Chosen(folder=None)
+        self.folder = Folder(Path(HIDDEN, "none"))
+        self.step: ResumedStep | None = None  # until it is restored
+        self.source: branching.Source | None = None  # the same
+        self.inherited_step: int | None = None  # from which it continues the unfinished training of another job
+        self.is_seeded = False
+        self._may_be_set_aside = False
+        self._number = 0  # of the step
+
+    def choose(self, ranks: Exchange, description: Description, request: resuming.Request) -> None:
+        """Let all ranks agree on a state, and report that. This adds the training's names to the request."""
+        output = Path(os.path.abspath(description.output))
+        shapes = fingerprints.shapes_of(description.model)
+        kind = fingerprints.digest(shapes)
+        old_name = fingerprints.digest((shapes, description.samples))
+        _calls.update((kind, (output, old_name)))
+        request = replace(
+            request,
+            output=output,
+            home=Path(os.path.abspath(description.home or output)),
+            old_name=f"{old_name}-{_calls[output, old_name]}",
+            loaded_weights=description.loaded_weights,
+        )
+        self.chosen, self.source = branching.agree(ranks, request, partial(_identity_of, description, kind))
+        self.folder = self.chosen.folder or self.folder
+        self.is_seeded = bool(fingerprints.of_seed())
+        self.step = self._step_of_choice()
+        self._number = 0 if self.step is None else self.step.step
+        self._report(request.path)
+
+    def attachments(self) -> Attachments:
+        """Return those of the saved step. Raises Refused."""
+        if (saved := self.step) is None:
+            return Attachments()
+        if not saved.has_attachments:
+            index = self.chosen.record if self.source is None else self.source.record
+            stem = saved.path.with_suffix("")
+            brought = bringing.beside_shards.pop(str(stem), {})
+            return v09_side_files.read(stem, saved.size, brought, index or {})
+        found = saved.row.attached() if saved.snapshot is None else saved.snapshot.attachments
+        if found is None:
+            raise Refused("its shard has lost its manifest")
+        return Attachments(found, of_other_rank=exchange.rank() >= saved.size)
+
+    def require(self, facts: Facts) -> None:
+        """Return only if these facts let the training resume."""
+        stepping_aside.require(facts, self.folder.stem, self._number)
+
+    def may_go_back(self) -> bool:
+        return self._may_be_set_aside and not job.present().is_inexact
+
+    @contextmanager
+    def restoring(self, *, refuses: bool) -> Iterator[None]:
+        """Raise RuntimeError if the saved step does not fit. `refuses`: the job exits with 2 instead."""
+        path = self.folder.stem if self.step is None else self.step.path
+        try:
+            yield
+        except Refused as why:
+            if refuses:
+                launcher_link.refuse(str(why))
+            raise resuming.unfit(path, str(why), is_own=self._may_be_set_aside) from None
+        except Exception as error:
+            if not own_errors.is_own(error):
+                raise
+            raise resuming.unfit(path, OWN_ERROR.format(reason(error)), is_own=self._may_be_set_aside) from error
+
+    def end(self) -> None:
+        """Let go of the saved step, whose memory the next ones need."""
+        self.step = self.source = None
+        self.chosen = replace(self.chosen, search=None)
+
+    def forget(self) -> None:
+        """The script's own checkpoint counts instead."""
+        self.step = None
+
+    def _step_of_choice(self) -> ResumedStep | None:
+        chosen = self.chosen
+        if self.source is not None:
+            return self.source.step
+        if chosen.has_snapshot and chosen.search is not None and (snapshot := chosen.search.newest) is not None:
+            return ResumedStep.in_snapshot(snapshot)
+        return ResumedStep.in_file(self.folder.file(".pt")) if chosen.has_rescue else None
+
+    def _report(self, asked: str | None) -> None:
+        saved = self.step
+        training = str(self.folder.stem)
+        if saved is not None:
+            launcher_link.send(messages.Continues(training, self.chosen.has_ended))
+            if not saved.is_by_this_job and not self.chosen.has_ended:
+                self.inherited_step = saved.step
+            if not self.chosen.stale_value:  # the disk that had the doubts may be gone
+                doubts = bringing.doubts_about(str(saved.path.with_suffix("")))
+                self.chosen = replace(self.chosen, stale_value=stale_value_in(doubts, saved.step))
+        # The launcher must not set aside the rescue that `--rescue-from` names.
+        is_ours = saved is not None or self.chosen.checkpoint != asked
+        is_named = job.present().adopted and (saved is None or not saved.is_by_this_job)
+        self._may_be_set_aside = is_ours and not is_named
+        if self._may_be_set_aside:
+            launcher_link.send(messages.Resumes(training, saved is not None, self._number))
+
+
+def _identity_of(description: Description, shapes: str) -> Identity:
+    """Only rank 0 calls this."""
+    model = description.model
+    has_length = LENGTH in (*description.settings, *description.details)
+    call = None if has_length and description.put_estimates is None else place_in_script(sources.line_of_training)
+    return Identity(
+        output=os.path.realpath(description.output),
+        shapes=shapes,
+        order=_calls[shapes],
+        world_size=exchange.size(),
+        settings=dict(description.settings),
+        details={**description.details, **fingerprints.of_seed(), **fingerprints.of_data(description.data)},
+        weights="" if description.has_loaded_end else fingerprints.of_weights(model.parameters()),
+        first_elements="" if description.has_loaded_end else fingerprints.of_first_elements(model),
+        layers=fingerprints.of_layers(model),
+        script=fingerprints.of_script(),
+        call="" if call is None else fingerprints.digest(call),
+    )
