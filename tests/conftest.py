@@ -13,17 +13,16 @@ import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
-from tests import targets
-from tests.journal import Journal, Record
-from tests.paths import python_path
-from tests.slow import HUNT, SEED
+from tests.support.journal import Journal, Record
+from tests.support.paths import python_path
+from tests.support.slow import HUNT, SEED
 
 # Many container images set this variable. Each daemon and launcher of the tests would then compile its source again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
 if not HUNT:
-    os.environ["PYTHONPATH"] = python_path(Path(__file__).with_name("rare_collections"))
+    os.environ["PYTHONPATH"] = python_path(Path(__file__).parent / "support/rare_collections")
 
 # hypothesis also draws constants that it finds in our imported modules. Without this, the values that a test tries
 # would depend on the tests that ran before it in the same process. (HUNT=20000 tries other values.)
@@ -31,7 +30,7 @@ _none = providers._local_constants
 providers._get_local_constants = lambda: _none
 
 # A slow example on a busy machine is no fault.
-# `make test` gives the same result in each run. `make test-all` tries new examples.
+# `make test` gives the same result in each run. `.ci/run hunt` tries new examples.
 settings.register_profile("patient", deadline=None, derandomize=not HUNT)
 settings.load_profile("patient")
 
@@ -87,6 +86,18 @@ def _no_last_weights():
 
 
 @pytest.fixture
+def jobs(tmp_path, request):
+    """Yield a harness. Afterwards all its processes are ended, and their output is printed if the test fails."""
+    from tests.support.e2e.harness import JobHarness
+
+    with JobHarness(tmp_path) as jobs:
+        if (mark := request.node.get_closest_marker("torch")) and not HUNT:
+            jobs.real_torch = mark.args[0]
+        yield jobs
+    assert not (tmp_path / "needs-torch").exists(), "a process imported torch: add @pytest.mark.torch(True)"
+
+
+@pytest.fixture
 def browser():
     """Yield Debian's chromium, driven by Playwright."""
     with pytest.importorskip("playwright.sync_api").sync_playwright() as driver:
@@ -98,14 +109,11 @@ def browser():
 
 def pytest_addoption(parser):
     parser.addoption("--no-skips", action="store_true", help="fail each test that would be skipped")
-    parser.addoption("--target", action="append", choices=targets.TARGETS, help="run only the cases of this target")
     parser.addoption("--record", metavar="FILE", help="record each result with its duration")
     parser.addoption("--journal", metavar="FILE", help="record each result, and leave out the cases that have passed")
 
 
 def pytest_configure(config):
-    if wanted := config.getoption("--target"):
-        config.pluginmanager.register(targets.Selection(wanted))
     if path := config.getoption("--record"):
         config.pluginmanager.register(Record(Path(path), config))
     if path := config.getoption("--journal"):
@@ -127,17 +135,11 @@ def pytest_collection():
         gc.enable()
 
 
-@pytest.hookimpl(wrapper=True)  # before `-m` selects, and before xdist adds the groups to the names
 def pytest_collection_modifyitems(items):
+    items.sort(key=lambda item: not item.nodeid.startswith("tests/rescue/e2e/"))  # the longest cases begin first
     for item in items:
-        if targets.entries_of(item.nodeid):
-            item.add_marker(pytest.mark.slow)
-        # Jobs cost the most time, so a new one is not in `make test` by default.
-        if item.nodeid.startswith("tests/e2e/") and not item.get_closest_marker("smoke"):
-            item.add_marker(pytest.mark.deep)
         if why_not := ", ".join(mark.args[0] for mark in item.iter_markers("system") if mark.args[0]):
             item.add_marker(pytest.mark.skip(reason=why_not))
-    return (yield)
 
 
 def _refuse_skip(config, report):

@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [proto, pythons, checks, test, core, parts, frameworks, system, lives, promises]
+        stage: [proto, pythons, checks, test, core, parts, frameworks, system, lives, dependencies]
     uses: ./.github/workflows/stage.yml
     with:
       stage: ${{ matrix.stage }}
@@ -31,7 +31,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [rescue, jobs, others, chaos, packages]
+        part: [rescue, releases, node, inprocess, api, daemon, project, chaos, lives, packages]
     uses: ./.github/workflows/stage.yml
     with:
       stage: slow

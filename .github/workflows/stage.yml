@@ -8,7 +8,7 @@ on:
         type: string
         required: true
       part:
-        description: PARTS of `make test-slow`
+        description: PART of `make test-slow`
         type: string
         default: ""
 
@@ -36,4 +36,4 @@ jobs:
       - run: .ci/run "$STAGE"
         env:
           STAGE: ${{ inputs.stage }}
-          PARTS: ${{ inputs.part }}
+          PART: ${{ inputs.part }}

@@ -27,7 +27,7 @@ async def no_longer_needed(fd: int, leader_gate: LeaderGate, streams: Rendezvous
     Rule "Host goes last": A hosted daemon ends when each node has left or trains in a round without the host, or after
     one lease.
     Why: The other nodes need the outcome, or the next round.
-    Checked in tests/e2e/daemon/test_hosting.py.
+    Checked in tests/daemon/e2e/test_hosting.py.
     """
     while await _read(fd):
         pass

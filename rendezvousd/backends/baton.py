@@ -75,7 +75,7 @@ class Baton:
         Rule "Baton": In a folder, the daemon leads that last renamed one file. The name points to the current state.
         Another daemon renames it only after it has stayed the same for the leader's time to live.
         Why: A rename fails if its source is gone, so a former leader cannot write, whatever its cache shows.
-        Checked in tests/sim/test_baton.py.
+        Checked in tests/daemon/sim/test_baton.py.
 
         Numbered files would not do: a paused leader can create a removed number again, and NFS caches "no such file"
         for half a minute.

@@ -35,7 +35,7 @@ class OrderedWrites:
 
         Rule "Write order": A write of a store, a history or a cordon takes effect only if no later one has.
         Why: A request that timed out can still commit.
-        Checked in tests/wire/test_etcd_trouble.py.
+        Checked in tests/daemon/wire/test_etcd_trouble.py.
         """
         lane = zlib.crc32(owner) % LANES
         key, writer = b"%s%d" % (self._prefix, lane), secrets.token_hex(8).encode()

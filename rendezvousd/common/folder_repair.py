@@ -46,7 +46,7 @@ def complete(tree: str, ttl_s: float) -> list[str]:
     Rule "Damaged tree": If a tree has only our names, and no daemon can be leading, a new launcher or daemon adds what
     is missing. It removes no file.
     Why: A cleaner of scratch space takes old files while a job waits in the queue.
-    Checked in tests/wire/test_folder_repair.py.
+    Checked in tests/daemon/wire/test_folder_repair.py.
     """
     with folder_tree.explained(tree):
         if not os.path.isdir(tree):

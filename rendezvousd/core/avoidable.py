@@ -49,7 +49,7 @@ def advice(costs: Costs, total_s: float) -> list[str]:
     Rule "Avoidable costs": Checkpoints and cold compiles are named if they take over 0.5 % of a job. Rarer checkpoints
     are advised only if snapshots reach shared storage, and never rarer than hourly.
     Why: Either can cost more than all faults. But a resume that fails goes back to the last checkpoint.
-    Checked in tests/unit/daemon/core/test_avoidable.py.
+    Checked in tests/daemon/unit/core/test_avoidable.py.
     """
     cold_s = costs.compiled_s - costs.compiles * costs.warm_s
     found = (

@@ -44,7 +44,7 @@ def offer_counts(job: Job, node: Node) -> bool:
     Rule "Offer": An offer counts only if it names the last sealed round as over. It promises that no process of an
     earlier round acts in it: all have ended, or wait inside `rdzv.rounds()` for the next round.
     Why: An old offer would let a worker of an old round meet a new one.
-    Checked in tests/unit/daemon/core/rules/test_sealing.py.
+    Checked in tests/daemon/unit/core/rules/test_sealing.py.
     """
     return node.offer is not None and node.leaving is None and node.offer.after == job.watermark.round_uid
 

@@ -65,7 +65,7 @@ def _has_lost_network_alone(job: Job, round_: Round) -> bool:
     Rule "First and alone": A node that fails first and alone with an error of the network has a fault. Such faults make
     it a suspect, but lead neither to a verdict nor to a smaller job.
     Why: Its link may be broken, but so may that of its peer, or a switch.
-    Checked in tests/sim/test_blame.py.
+    Checked in tests/daemon/sim/test_blame.py.
     """
     root = round_.causes[0]
     failure = root.failure

@@ -24,7 +24,7 @@ def is_stranger(job: Job, node: Node) -> bool:
 
     Rule "Strangers last": A spare whose command no member has is told so, and gets a seat only if no other spare can.
     Why: It is mostly a new job or an evaluation that has inherited the job's options.
-    Checked in tests/unit/daemon/core/rules/test_command.py.
+    Checked in tests/daemon/unit/core/rules/test_command.py.
     """
     if node.member or job.round is None or not node.entry:
         return False

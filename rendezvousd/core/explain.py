@@ -67,7 +67,7 @@ def explain(job: Job, now: float) -> str:
 
     Rule "Explain": At every moment one line explains why the job is in its state and what it waits for.
     Why: No node waits without a reason that people can read.
-    Checked in tests/sim/test_invariants.py.
+    Checked in tests/daemon/sim/test_invariants.py.
     """
     if job.ending is not None:
         return _ended(job)

@@ -128,7 +128,7 @@ def time_spent(ledger: Ledger, by_state: Spent) -> Spent:
     Rule "Goodput": Only the time in steps that were kept counts as training. Each node reports a tally of its round,
     also after the round's end. Without steps, the figure is marked as an upper bound.
     Why: Workers also run while they load, save, hang, and make steps that are lost later.
-    Checked in tests/unit/daemon/engine/test_goodput.py.
+    Checked in tests/daemon/unit/engine/test_goodput.py.
 
     Set-up counts as training until the job's first step, and lost steps count until a later round reports a step. The
     first step of a round, and each lost step, count with the mean time of a step in their round. A short checkpoint

@@ -16,7 +16,7 @@ def unfit(health: Health | None, distrusted: frozenset[str]) -> str:
 
     Rule "Health gate": A node with a proven fault of one of the job's GPUs gets no seat until it passes its checks.
     Why: A broken GPU would fail one round after the other.
-    Checked in tests/unit/daemon/core/rules/test_health.py.
+    Checked in tests/daemon/unit/core/rules/test_health.py.
 
     No fault of a GPU makes a node unfit if the source of the script sets CUDA_VISIBLE_DEVICES or names a GPU. With
     `--no-python`, the shell script and the Python files that it names are read. NCCL's settings for ports are read from

@@ -101,7 +101,7 @@ def what_happened(before: Job | None, job: Job, events: Iterable[Event]) -> list
     Rule "History": Each node that comes or goes, each round and its end, and each request of an operator is an event.
     The times of a job's activities add up to its age.
     Why: People must see afterwards what happened, and what it has cost.
-    Checked in tests/unit/daemon/engine/test_history.py.
+    Checked in tests/daemon/unit/engine/test_history.py.
     """
     if before is not None and before.uid != job.uid:
         before = None

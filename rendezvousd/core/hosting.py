@@ -39,7 +39,7 @@ class Hosting(Struct, frozen=True, kw_only=True):
         Rule "No leftover": A node with a derived run id does not join a daemon whose host has another command than
         that of its last one. It exits, unless it trains in a round without that host.
         Why: After Ctrl-C and a new command, ranks of the old and the new one would train together.
-        Checked in tests/unit/daemon/core/rules/test_command.py.
+        Checked in tests/daemon/unit/core/rules/test_command.py.
         """
         # A node with the host's own command is of the new job. It has reached the old daemon before that one ended.
         if not earlier_digest or self.command_digest in ("", earlier_digest, _digest(report.command)):

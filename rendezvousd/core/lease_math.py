@@ -57,7 +57,7 @@ def grace_s(timing: Timing, round_trip_s: float, lease_s: float) -> float:
 
     Rule "Reconnect grace": A node whose stream broke has about a second to return.
     Why: A killed launcher never returns, and its peers wait for it.
-    Checked in tests/sim/test_engine_streams.py.
+    Checked in tests/daemon/sim/test_engine_streams.py.
     """
     return min(timing.grace_s + 5 * round_trip_s, lease_s)
 

@@ -25,7 +25,7 @@ def order(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Nod
     the ranks of the node that went. Rank 0 stays with a survivor, unless the host of rank 0 also hosts the daemon and
     returns, or the survivors have shards in their memory and a newcomer can take it.
     Why: Data loaders and checkpoints are often tied to a rank.
-    Checked in tests/unit/daemon/core/rules/test_ranks.py.
+    Checked in tests/daemon/unit/core/rules/test_ranks.py.
     """
     size = len(survivors) + len(newcomers)
     if last is None:
@@ -111,7 +111,7 @@ def choose(last: Sequence[Seat], survivors: Sequence[Node], newcomers: Sequence[
 
     Rule "Same domain": A free seat goes to a node with the name of its last holder, or else to one from its domain.
     Why: Neighbouring ranks exchange the most data.
-    Checked in tests/unit/daemon/core/rules/test_shape.py.
+    Checked in tests/daemon/unit/core/rules/test_shape.py.
     """
     if len(newcomers) <= seats:
         return list(newcomers)

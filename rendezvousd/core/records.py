@@ -1,7 +1,7 @@
 """The objects of a job's record, and how unknown fields of a newer version are kept.
 
 Fields have names, and the head has the version of the whole record: major and minor. A release that adds a field, a
-kind of part or a value of an enum raises the minor version; tests/unit/project/test_surface.py checks this. An older
+kind of part or a value of an enum raises the minor version; tests/releases/test_surface.py checks this. An older
 daemon reads the record unless it holds such a value. When it writes the record, it keeps the fields that it does not
 know (`Unknown`), if the object that they belong to is still the same. Any other change, as of the meaning of a field,
 raises the major version. A daemon does not read records with another major version. A new field needs a default,

@@ -27,7 +27,7 @@ def neighbours(ring: Ring, uid: str) -> list[bytes]:
     Rule "Neighbours": Each member checks the workers' path to the members before and after it, and to those opposite
     in the ring of all. These are at most four, and each of them checks this member too.
     Why: Any split of the job cuts the ring, and the work of a node must not grow with the job.
-    Checked in tests/sim/test_first_minute.py.
+    Checked in tests/daemon/sim/test_first_minute.py.
     """
     at, size = ring.index.get(uid), len(ring.paths)
     if at is None:

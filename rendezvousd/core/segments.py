@@ -30,7 +30,7 @@ def arrange(
     Rule "Segments": With `--segment-size`, a round consists of whole groups of nodes from one domain, with consecutive
     ranks. This takes precedence over Members first and Ranks are kept.
     Why: NVLink within a rack is many times as fast as the network between racks.
-    Checked in tests/unit/daemon/core/rules/test_shape.py.
+    Checked in tests/daemon/unit/core/rules/test_shape.py.
     """
     old = _old_segments(last, survivors, size)
     spares: dict[str, list[Node]] = defaultdict(list)

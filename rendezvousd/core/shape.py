@@ -26,7 +26,7 @@ def seatable(job: Job) -> int:
     Rule "Node multiple": The number of nodes of a round is a multiple of `--node-multiple`. The last survivors and the
     last newcomers are spares.
     Why: Pipeline and expert parallelism divide the world into equal groups.
-    Checked in tests/unit/daemon/core/rules/test_shape.py.
+    Checked in tests/daemon/unit/core/rules/test_shape.py.
     """
     able = _in_places(job, _able(job, job.counts), lambda part: _able(job, job.counts_of(part)))
     if job.spec.segment_size and job.domains.able < able:
@@ -88,7 +88,7 @@ def node_counts(job: Job, round_: Round, multiple_of: int, divisor_of: int) -> t
     Rule "Global batch": If workers report that they can continue their training only at some world sizes, each round
     has such a size, and the other nodes are spares. Workers that refuse a size use no restart.
     Why: A trainer that reads its step with another global batch skips or repeats samples.
-    Checked in tests/unit/daemon/core/rules/test_work.py.
+    Checked in tests/daemon/unit/core/rules/test_work.py.
     """
     slots, options = round_.master.slots, job.agreed
     if round_.world_size != slots * len(round_.seats) or divisor_of % slots:

@@ -68,7 +68,7 @@ def standing(record: Sequence[Fault]) -> Standing | None:
     host trains well. It is bad only by a check, a probe, wrong numbers or failed starts that return only there, or
     more faults than chance explains.
     Why: A spare costs nothing, but a verdict may drain the host for all users.
-    Checked in tests/sim/test_blame.py.
+    Checked in tests/daemon/sim/test_blame.py.
     """
     for evidence in _EVIDENCE:
         faults = [fault for fault in record if TABLE[fault.kind].evidence == evidence and is_in_window(fault)]
@@ -86,7 +86,7 @@ def must_sit_out(record: Sequence[Fault]) -> bool:
     within ten minutes and the node is a suspect or no other one has failed between. Another error after new steps is
     no repetition.
     Why: One bad host must not fail the job.
-    Checked in tests/unit/daemon/core/rules/test_suspects.py.
+    Checked in tests/daemon/unit/core/rules/test_suspects.py.
     """
     *earlier, new = record
     if new.is_spawn:

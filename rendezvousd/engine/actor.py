@@ -110,7 +110,7 @@ class Engine:
         Rule "Takeover": A new leader treats every node of a stored job as alive until the node has had time to
         reconnect.
         Why: A failover must not break a round.
-        Checked in tests/sim/test_engine_takeover.py.
+        Checked in tests/daemon/sim/test_engine_takeover.py.
         """
         job = self.history.recall(job)
         self.job_entries[job.run_id] = JobEntry(job=job, stored=stored, revision=self.revision, wakes_at=now)
@@ -298,7 +298,7 @@ class Engine:
         Rule "Store": A call to the daemon's store names the store's generation. After a loss of its content the call
         fails.
         Why: A counter must not silently start again at 0.
-        Checked in tests/wire/test_store.py.
+        Checked in tests/daemon/wire/test_store.py.
         """
         self._faults.check(run_id)
         outlives = self.shared is not None and not round_uid
@@ -549,7 +549,7 @@ class Engine:
 
         Rule "Durable before visible": A change is stored before any node receives it.
         Why: After a failover no daemon takes back what a node was sent.
-        Checked in tests/sim/test_engine.py.
+        Checked in tests/daemon/sim/test_engine.py.
         """
         job_entry = self.job_entries.get(job.run_id)
         now = self._clock.now()

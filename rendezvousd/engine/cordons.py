@@ -67,7 +67,7 @@ class Cordons:
         Rule "Cordon": New launchers of a cordoned host are refused, with an exit code that lets a scheduler start them
         elsewhere. Its nodes stay in their jobs.
         Why: A host can then be emptied without a failure of its jobs.
-        Checked in tests/wire/test_operator.py.
+        Checked in tests/daemon/wire/test_operator.py.
         """
         if len(self.hosts) >= HOSTS_MAX and host not in self.hosts:
             raise LimitExceeded(f"{HOSTS_MAX} hosts are cordoned, which is the limit")

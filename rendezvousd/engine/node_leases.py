@@ -61,7 +61,7 @@ class Clock:
         own pauses as silence of the daemon.
         Why: Otherwise, a paused daemon would declare every node lost when it resumes, and a paused launcher would break
         its own connection.
-        Checked in tests/sim/test_engine.py.
+        Checked in tests/daemon/sim/test_engine.py.
         """
         before, since = self._now, self._ticked_at
         self._now, self._ticked_at = self.now(), self._time()
@@ -221,7 +221,7 @@ class NodeLease:
         late answer, it has its whole lease to return.
         Why: A node sends nothing before the first answer, and tries other daemons if an answer is late. Otherwise,
         nodes would be lost because etcd stores nothing for a while.
-        Checked in tests/unit/daemon/engine/test_node_leases.py.
+        Checked in tests/daemon/unit/engine/test_node_leases.py.
         """
         # a late answer may have crossed the end of the stream
         was_late = self._is_late(heartbeat_s, now) or now < self.late_at + ROUND_TRIP_MAX_S
@@ -250,7 +250,7 @@ class NodeLease:
         Rule "Closed connection": The end of a stream proves the end of a launcher only if heartbeats and replies were
         on time until then.
         Why: After a delay, a keepalive ends the stream, or the node leaves it to connect again.
-        Checked in tests/sim/test_silence.py.
+        Checked in tests/daemon/sim/test_silence.py.
         """
         if self.is_gone:
             return False
@@ -323,7 +323,7 @@ class NodeLeases:
         Rule "Identity": A node is one launcher process, named by a random uid. A launcher that is started again is
         another node.
         Why: A late message of a dead launcher must not act for its successor.
-        Checked in tests/sim/test_engine_streams.py.
+        Checked in tests/daemon/sim/test_engine_streams.py.
         """
         row = self._rows.get((run_id, uid))
         if row is None:

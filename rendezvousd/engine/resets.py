@@ -12,7 +12,7 @@ def may_be_reset(job: Job, leases: NodeLeases, closed_at: float) -> bool:
     Rule "Reset": The end of a stream proves the end of its launcher only if another member has stayed connected, or
     enough spares for a round have. Otherwise the member is silent.
     Why: A proxy ends all streams at once while the workers train on, and without other nodes a break gains nothing.
-    Checked in tests/sim/test_silence.py.
+    Checked in tests/daemon/sim/test_silence.py.
     """
     stayed = [job.nodes[row.uid] for row in leases.of(job.run_id, job.nodes) if row.has_stayed(closed_at)]
     return len(stayed) < job.spec.min_nodes and not any(node.member for node in stayed)

@@ -46,7 +46,7 @@ class Grant:
         role for this call and a pattern that covers its job. An open call ends when this is no longer so. A worker's
         token opens the store of its job only.
         Why: Many people share a daemon, and a training script should not be able to stop the jobs of others.
-        Checked in tests/wire/test_tokens.py.
+        Checked in tests/daemon/wire/test_tokens.py.
         """
         if not run_id:
             return self.token.jobs == "*" and not self.proof

@@ -36,7 +36,7 @@ from tests.bench.month.calm import command as calm
 from tests.bench.report import Case, machine, write_json
 from tests.bench.structures import measure
 from tests.bench.structures import options as cell_options
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 OTHERS = {
     **real_scripts.BENCHES,
@@ -91,7 +91,7 @@ benchmarks:
   shards      what the copy of its shards costs under FSDP2 and ZeRO-3, against dcp.async_save and a plain copy
   snapshots   a sharded step with and without a copy, the bytes written in an hour, and the time to leave
   exchange    a rank's CPU time for the exchange of --rescue, at 8 to 1,024 ranks of a fake group
-  all         each of them except the first five, which need the newest torch (make bench-programs)
+  all         each of them except the first five, which need the newest torch (.ci/run bench-programs)
   saved       measure nothing; print the saved results of month and failure
 
 The launchers take turns, so that both meet the same machine. Medians, all values and ratios are printed. Run it on a

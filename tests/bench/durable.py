@@ -19,9 +19,9 @@ from tests.bench import scale
 from tests.bench.attendee import Attendee, attending, until
 from tests.bench.harness import Scenario, scenario, sigkill, start_daemon
 from tests.bench.report import Case
-from tests.etcd import EtcdCluster, connected, etcd
-from tests.ports import free_ports
-from tests.wire.etcd_records import lead, node_report
+from tests.support.etcd import EtcdCluster, connected, etcd
+from tests.support.ports import free_ports
+from tests.support.wire.etcd_records import lead, node_report
 
 NODES = 8
 COMMITS = 100

@@ -22,7 +22,7 @@ from typing import TypeVar
 
 import psutil
 
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 T = TypeVar("T")
 

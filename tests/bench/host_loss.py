@@ -16,7 +16,7 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.bench.harness import BenchFailed, scenario, wait_for
 from tests.bench.report import Case
 from tests.bench.sides import Ours, Torchrun
-from tests.etcd import etcd
+from tests.support.etcd import etcd
 
 BOUND_S = 90.0  # a job without --rescue waits 60 s for a silent node
 CALM_S = 1.5  # between the first round and the fault

@@ -12,7 +12,7 @@ from pathlib import Path
 from tests.bench.harness import BenchFailed, Scenario, scenario, sigkill, start_server, wait_for
 from tests.bench.report import Case
 from tests.bench.sides import Ours, Torchrun
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 WORKER = str(Path(__file__).with_name("set_up_worker.py"))
 NODES, STEPS = 3, 20  # all nodes make this many steps before the kill, and after it

@@ -12,7 +12,7 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.bench.harness import BenchFailed, scenario, sigkill
 from tests.bench.report import Case
 from tests.bench.sides import Ours, Torchrun
-from tests.e2e.harness import ask
+from tests.support.e2e.harness import ask
 
 WORKLOADS = {
     name: (str(Path(__file__).with_name("workloads") / f"with_{name}.py"),)

@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.bench.harness import BenchFailed, scenario
 from tests.bench.real_scripts import new_case
 from tests.bench.sides import Ours
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 BOUND_S = 600.0
 SHARDINGS = ("fsdp2", "zero3")

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Protocol
 
 from tests.bench.harness import PROBE, Scenario, command_path, start_daemon
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 MAX_RESTARTS = 20  # a benchmark measures restarts, so it must not run out of them
 

@@ -14,8 +14,8 @@ from rdzv.net import credentials
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.bench.harness import Scenario, scenario, start_daemon
 from tests.bench.report import Case
-from tests.ports import free_port
-from tests.wire.node import WireNode, cast
+from tests.support.ports import free_port
+from tests.support.wire.node import WireNode, cast
 
 OURS, THEIRS = "0123456789abcdef-ours", "0123456789abcdef-theirs"
 ROUNDS = 20  # of each turn
@@ -47,7 +47,7 @@ async def _turn(scene: Scenario, *, besieged: bool) -> tuple[float, float, float
     endpoint = f"127.0.0.1:{port}"
     os.environ[credentials.TOKEN] = OURS
     if besieged:
-        command = ["nice", "-n", "19", sys.executable, "-m", "tests.strangers", endpoint, str(BESIEGED_S)]
+        command = ["nice", "-n", "19", sys.executable, "-m", "tests.support.strangers", endpoint, str(BESIEGED_S)]
         scene.start("strangers", command, {credentials.TOKEN: THEIRS})
     await asyncio.sleep(SETTLE_S)
     async with cast(endpoint) as make:

@@ -18,10 +18,10 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.bench.harness import BenchFailed, Scenario, scenario, start_daemon
 from tests.bench.report import Case
 from tests.bench.siege import recover
-from tests.in_thread import in_thread
-from tests.ports import free_port
-from tests.wire.http_client import get
-from tests.wire.node import arrive, cast
+from tests.support.in_thread import in_thread
+from tests.support.ports import free_port
+from tests.support.wire.http_client import get
+from tests.support.wire.node import arrive, cast
 
 JOBS = 500
 JOBS_A_SECOND = 25

@@ -19,7 +19,7 @@ from rdzv.rescue.storage.mover.wire import checksum_of
 from rdzv.rescue.storage.mover_calls import CHUNK_BYTES
 from rdzv.rescue.storage.places.slots import Slot
 from rendezvousd.common.memory_file import memory_file
-from tests.unit.mover.movers import Mover, label_of
+from tests.rescue.unit.mover.movers import Mover, label_of
 
 SIZE = 512 << 20
 OFFSETS = range(HEAD, HEAD + SIZE, CHUNK_BYTES)

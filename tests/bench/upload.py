@@ -9,8 +9,8 @@ import sys
 import time
 from pathlib import Path
 
-from tests.paths import ROOT
-from tests.s3 import URL, Store
+from tests.support.paths import ROOT
+from tests.support.s3 import URL, Store
 
 CONNECTION_BYTES_A_S = 5e6
 SHARDS = 2
@@ -18,7 +18,7 @@ SHARD_BYTES = 750 << 20
 NODE = f"""
 import asyncio, dataclasses, os, pathlib, tempfile, time, types
 from rdzv.node.launcher.rescue import departure
-from tests.unit.mover.movers import Mover, label_of
+from tests.rescue.unit.mover.movers import Mover, label_of
 
 assert departure.__file__.startswith(os.getcwd())
 with tempfile.TemporaryDirectory() as folder, Mover(pathlib.Path(folder), "a", bucket={URL!r}) as mover:

@@ -19,7 +19,7 @@ import grpc
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.bench import scale
 from tests.bench.report import median
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 WATCH_JOB = 64  # streams that receive the whole job after each change; a job has no more
 WATCH_EVENTS = 136

@@ -17,7 +17,7 @@ from tests.chaos import faults
 from tests.chaos.history import Event, HistoryReader, HistoryWriter
 from tests.chaos.net import Host
 from tests.chaos.programs import TRAINING, ChaosLauncher, command_path, wait_until
-from tests.e2e.harness import ask
+from tests.support.e2e.harness import ask
 
 NODES = {"n0": 1, "n1": 1, "n2": 2}  # workers on each
 MIN_NODES = 2  # a majority, so that two rounds of the job can be alive at the same time only because of a bug

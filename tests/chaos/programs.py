@@ -16,10 +16,10 @@ from pathlib import Path
 
 import psutil
 
-from tests import etcd
 from tests.chaos.history import HistoryWriter
 from tests.chaos.net import Host
-from tests.paths import ROOT, python_path
+from tests.support import etcd
+from tests.support.paths import ROOT, python_path
 
 DAEMON_PORT = 29400
 ETCD_PORT, ETCD_PEER_PORT = 2379, 2380

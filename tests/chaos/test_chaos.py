@@ -12,10 +12,12 @@ import pytest
 from tests.chaos import sandbox
 from tests.chaos.faults import FAULTS
 from tests.chaos.schedule import BY_NAME, SHORT, Backend, kinds_of, short, soak
-from tests.e2e.harness import until
-from tests.e2e.processes_harness import marked
-from tests.paths import ROOT
-from tests.slow import slow
+from tests.support.e2e.harness import until
+from tests.support.e2e.processes_harness import marked
+from tests.support.paths import ROOT
+from tests.support.slow import slow
+
+pytestmark = pytest.mark.smoke
 
 WHY_NOT = sandbox.missing()
 SLOW = ("hosted", "moving-etcd")

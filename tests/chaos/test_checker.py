@@ -9,6 +9,8 @@ import pytest
 
 from tests.chaos.checker import RULES, check, longest_pause
 
+pytestmark = pytest.mark.smoke
+
 Events = list[dict[str, Any]]
 NODES = {"n0": 1, "n1": 1, "n2": 2}
 HOME = ("n0", "n1", "n2", "n2")  # by rank

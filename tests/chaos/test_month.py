@@ -20,7 +20,7 @@ from tests.chaos import sandbox
 @pytest.mark.parametrize(("program", "package"), [("torchtitan", "torchtitan"), ("sft", "trl")])
 def test_a_short_month_changes_no_training(program, package, tmp_path):
     if importlib.util.find_spec(package) is None:
-        pytest.skip(f"needs {package}: make test-packages")
+        pytest.skip(f"needs {package}: .ci/run packages")
     options = parse(["month", "--short", "--seed=1", "--side=ours", f"--program={program}", f"--runs={tmp_path}"])
     command.run(options)
     (record,) = command.saved(options)

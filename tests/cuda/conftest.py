@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from tests.cuda.host import Host
-from tests.e2e.conftest import jobs  # noqa: F401
 
 WORKERS = Path(__file__).with_name("workers")
 REAL_GPUS = len(glob.glob("/dev/nvidia[0-9]*"))
@@ -20,7 +19,7 @@ IS_NCCL2 = _TORCH >= (2, 15) or os.environ.get("TORCH_DIST_USE_NCCL2") == "1"
 @pytest.fixture(autouse=True)
 def _needs_cuda_build():
     if not any(name.startswith("nvidia-nccl") for name in importlib.metadata.requires("torch")):
-        pytest.fail("needs a CUDA build of torch: make test-cuda")
+        pytest.fail("needs a CUDA build of torch: .ci/run cuda")
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.slow import slow
+from tests.support.slow import slow
 
 
 def train(jobs, host, words, *options, code=0):

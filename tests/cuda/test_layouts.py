@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.e2e.layouts import differences, verdict
+from tests.support.e2e.layouts import differences, verdict
 
 ONE_QUEUE = {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}
 
 
 @pytest.fixture(autouse=True)
 def _time_to_compile_cpu_adam(monkeypatch):
-    monkeypatch.setattr("tests.e2e.harness.LIMIT_S", 600.0)
+    monkeypatch.setattr("tests.support.e2e.harness.LIMIT_S", 600.0)
 
 
 @pytest.mark.slow

@@ -5,8 +5,8 @@ import re
 import pytest
 
 from tests.cuda import trainer_jobs
-from tests.e2e.common import WARM
-from tests.slow import slow
+from tests.support.e2e.common import WARM
+from tests.support.slow import slow
 
 
 def test_check_and_probe_add_no_wait_to_that_of_a_trainer(jobs, stand_ins):
@@ -19,7 +19,7 @@ def test_check_and_probe_add_no_wait_to_that_of_a_trainer(jobs, stand_ins):
 def train(jobs, host, words, *options, code=0):
     """Return the folder of a training, and its output."""
     folder = jobs.directory / f"run-{len(jobs.launchers)}"
-    worker = "-m", "tests.e2e.workers.gone_bad", str(folder), *words.split(), "cuda"
+    worker = "-m", "tests.support.e2e.workers.gone_bad", str(folder), *words.split(), "cuda"
     node = jobs.run("a", "--rescue", "--nproc-per-node=2", *WARM, *options, *worker, env=host.env)
     assert node.process.wait(280) == code, node.text()
     return folder, node.text()

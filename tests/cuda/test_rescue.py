@@ -7,7 +7,7 @@ import pytest
 
 from tests.cuda.conftest import IS_NCCL2, WORKERS
 from tests.cuda.rescues import QUICK, resumed
-from tests.slow import slow
+from tests.support.slow import slow
 
 HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 MONITOR = {"TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "5"}

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tests.cuda.conftest import IS_NCCL2, WORKERS
-from tests.slow import slow
+from tests.support.slow import slow
 
 TRAINS = str(WORKERS / "trains.py")
 # torch waits a minute for all ranks to dump their Flight Recorders, and takes seconds to find the names in a stack.

@@ -4,7 +4,7 @@ import pytest
 
 from tests.cuda.conftest import WORKERS
 from tests.cuda.rescues import QUICK, resumed
-from tests.slow import slow
+from tests.support.slow import slow
 
 
 @pytest.mark.parametrize(

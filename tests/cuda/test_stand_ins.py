@@ -3,7 +3,7 @@
 import pytest
 
 from tests.cuda.conftest import WORKERS
-from tests.slow import slow
+from tests.support.slow import slow
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ import pytest
 
 from rendezvousd.common.exit_codes import RUN_AGAIN
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from tests.e2e.harness import ask
-from tests.paths import python_path
+from tests.support.e2e.harness import ask
+from tests.support.paths import python_path
 
 SYSTEM_NOT_READY = 802  # of cuInit, while the fabric manager is not running
 NVML_UNINITIALIZED = 1

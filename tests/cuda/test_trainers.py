@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tests.cuda.trainer_jobs import MORE_WAITS_MAX, train
-from tests.slow import slow
+from tests.support.slow import slow
 
 
 @pytest.mark.timeout(900)

@@ -2,7 +2,7 @@
 
 import re
 
-from tests.e2e.checks import assert_checked
+from tests.support.e2e.checks import assert_checked
 
 MORE_WAITS_MAX = 2  # in a step, beyond those of the script
 

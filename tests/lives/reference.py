@@ -11,7 +11,7 @@ from tests.lives.cluster import POLL_S
 from tests.lives.forking.interpreters import VARIABLES
 from tests.lives.history import Job
 from tests.lives.listener import listening
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 WITHOUT_US = Path(__file__).parent / "worker" / "without_us.py"
 LIMIT_S = 300

@@ -11,14 +11,14 @@ from tests.lives.life import LONG_INTERVAL, Life, after_own_checkpoint, draw
 from tests.lives.programs.habits.habit import DRIVERS
 from tests.lives.programs.program import Program
 from tests.lives.trial import try_life
-from tests.slow import slow
+from tests.support.slow import slow
 
 AT_A_TIME = 4
 # Release 0.9 fails the first row. The second one adds other habits, events and ways to continue.
 RIGHT = (1, 6, 11, 22, 27, 62, 72, 154, 161, 198, 212, 227, 258, 272, 294, 329, 335, 402, 512)
 RIGHT += (20, 41, 53, 175, 229, 305, 373)
 RIGHT += (2602,)  # its ranks copy one step in different hooks
-# Only `make test-release` runs these.
+# Only `.ci/run slow` runs these.
 SLOW = (11, 27, 62, 72, 161, 212, 258, 272, 294, 335, 402, 512, 20, 41, 175, 229, 305, 373)
 # The rules that each seed breaks, and the fault behind that.
 WRONG = {}

@@ -32,8 +32,6 @@ from rendezvousd.common import aio
 from rendezvousd.common.releases import is_before
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
-from tests.daemon import daemon
-from tests.etcd import connected, etcd, until
 from tests.releases import (
     FOLDER,
     HERE,
@@ -53,9 +51,11 @@ from tests.releases import (
     variables_of,
 )
 from tests.releases.trainings import KINDS, NO_SECOND_ROUND
-from tests.wire.calls import call
-from tests.wire.ctl import started
-from tests.wire.node import cast
+from tests.support.daemon import daemon
+from tests.support.etcd import connected, etcd, until
+from tests.support.wire.calls import call
+from tests.support.wire.ctl import started
+from tests.support.wire.node import cast
 
 FAILURE = pb.Failure(rank=1, local_rank=1, exit_code=3, text="ValueError: loss is nan ✗", likely_secondary=True)
 ALL_BYTES = bytes(range(256))

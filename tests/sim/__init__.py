@@ -1,0 +1,1 @@
+"""Whole simulated clusters: `python -m tests.sim.world`. The tests of each part are in its own folder."""

@@ -32,5 +32,5 @@ The private names of a framework are in the private.py of its folder in rdzv.int
 rdzv.bare runs by path with the standard library alone, so it cannot import this folder. `make lint` checks all this;
 pyproject.toml lists the exceptions.
 
-`.ci/run matrix old-torches` runs tests/unit/compat/ on the supported versions.
+`.ci/run matrix old-torches` runs tests/api/unit/compat/ on the supported versions.
 """

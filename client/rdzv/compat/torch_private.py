@@ -1,6 +1,6 @@
 """The private names of torch that a recovery uses, but for loaders.
 
-tests/unit/compat/test_torch_private.py resolves them.
+tests/api/unit/compat/test_torch_private.py resolves them.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ def voting(is_any_busy: Callable[[bool], bool]) -> Iterator[None]:
     Rule "Short votes": A rank that waits for a transfer votes "busy" once a second, and the others repeat their vote
     until no rank is busy.
     Why: One long collective would reach the timeout of the script's group, and fail a healthy job.
-    Checked in tests/unit/rescue/stores/test_waiting.py.
+    Checked in tests/rescue/unit/worker/stores/test_waiting.py.
     """
     _votes.is_any_busy = is_any_busy
     _votes.due_at = time.monotonic() + BEAT_S

@@ -1,4 +1,4 @@
-# Written by `make manifests` from deploy/helm/rendezvousd.
+# Written by `.ci/run manifests` from deploy/helm/rendezvousd.
 # This etcd has no passwords, so only the daemons reach it.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

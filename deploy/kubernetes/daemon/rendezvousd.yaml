@@ -1,4 +1,4 @@
-# Written by `make manifests` from deploy/helm/rendezvousd.
+# Written by `.ci/run manifests` from deploy/helm/rendezvousd.
 # Only pods of this cluster reach the daemons. To allow fewer, name their namespaces.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

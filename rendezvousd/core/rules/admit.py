@@ -55,7 +55,7 @@ def instance(job: Job | None, report: NodeReport, now: float) -> Instance:
     Rule "Instance": A run id names one live job. After its end, a new submission starts a new job. So does another
     command after the death of all nodes. No launcher receives the end of a job whose nodes died before it was started.
     Why: A requeued job must not receive the outcome of the job before it.
-    Checked in tests/unit/daemon/core/rules/test_admit.py.
+    Checked in tests/daemon/unit/core/rules/test_admit.py.
     """
     if job is None:
         return Instance.NEW
@@ -109,7 +109,7 @@ def other_command(job: Job, report: NodeReport) -> bool:
     Rule "One command": Nodes that share a run id only by default are one job only if they run the same command. No node
     receives the success of a command that is not its own.
     Why: An allocation may run several commands at once, and exit code 0 must mean that the script has run.
-    Checked in tests/unit/daemon/core/rules/test_command.py.
+    Checked in tests/daemon/unit/core/rules/test_command.py.
     """
     command = report.command
     if command is None or not command.own_run_id or job.command is None or _other_submission(job, report):
@@ -240,7 +240,7 @@ def admit(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple[Job
     Rule "Admit": A node whose options agree with the job's is admitted until the job ends. Otherwise it is refused, and
     the text names each difference.
     Why: Nodes with different options would form rounds that no user asked for.
-    Checked in tests/unit/daemon/core/rules/test_admit.py.
+    Checked in tests/daemon/unit/core/rules/test_admit.py.
     """
     difference = _other_options(job, report)
     if difference and job.ending is None:  # a node that arrives after the end only receives the outcome

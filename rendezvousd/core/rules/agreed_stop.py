@@ -126,7 +126,7 @@ def advance(job: Job, limits: Limits, now: float) -> Job:
     greatest call that any node has promised not to pass. The round breaks when all have ended, or after the grace, and
     uses no restart.
     Why: No step may be lost or done twice, and a message in each step would cost more than the training can afford.
-    Checked in tests/unit/daemon/core/rules/test_agreed_stop.py.
+    Checked in tests/daemon/unit/core/rules/test_agreed_stop.py.
 
     While the nodes agree, the workers wait for some milliseconds. If the daemon is lost at this moment, they go on
     after 30 s, and the next daemon asks again.

@@ -45,7 +45,7 @@ def adopt(job: Job, reported: Iterable[Alert]) -> Job:
     Rule "Alert": Each alert of a node or of the daemon becomes one event, and all nodes but planned spares print it
     once. Of the nodes' alerts, three of each kind count in a round.
     Why: Users read the console of one node, and a thousand nodes may have the same trouble.
-    Checked in tests/unit/daemon/core/rules/test_vitals.py.
+    Checked in tests/daemon/unit/core/rules/test_vitals.py.
     """
     for alert in reported:
         if sum((it.kind, it.round) == (alert.kind, alert.round) for it in job.vitals.alerts) < NAMES_MAX:

@@ -48,7 +48,7 @@ def lacks_nodes(job: Job) -> bool:
 
     Rule "All write": If no next round can form, each node writes its shards to storage at once.
     Why: The scheduler may end the other nodes next, with less time than their writes take.
-    Checked in tests/unit/daemon/core/rules/test_awaited.py.
+    Checked in tests/daemon/unit/core/rules/test_awaited.py.
     """
     if not job.work.has_shards or job.round is None or job.ending is not None:
         return False
@@ -66,7 +66,7 @@ def _started_until_at(job: Job) -> float | None:
     Rule "Started nodes": The first round waits up to ten minutes for the launchers that `srun` has started, unless the
     user has set the last call.
     Why: A trainer keeps the global batch of its first round.
-    Checked in tests/unit/daemon/core/rules/test_awaited.py.
+    Checked in tests/daemon/unit/core/rules/test_awaited.py.
     """
     if job.round is not None or not job.work.started_nodes:
         return None
@@ -85,7 +85,7 @@ def _size_until_at(job: Job) -> float | None:
     Rule "Fixed shards": If its snapshot fits only one size, a job waits for that size for as long as going back would
     cost, at least a minute and at most the join timeout.
     Why: A smaller round would go back to the script's checkpoint.
-    Checked in tests/unit/daemon/core/rules/test_awaited.py.
+    Checked in tests/daemon/unit/core/rules/test_awaited.py.
     """
     since_at = job.enough_at if job.round is None else job.round.broken_at
     if since_at is None or shape.seatable(job) >= _fitting_nodes(job):

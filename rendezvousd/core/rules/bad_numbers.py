@@ -24,7 +24,7 @@ def settle(job: Job, now: float) -> Job:
     when a retry has passed, and a suspect with two faults gives its seat to a spare. A fault that has not returned
     leads to a verdict only beyond chance.
     Why: A fault of the hardware rarely returns at the same step, and one of the data or the model mostly does.
-    Checked in tests/unit/daemon/core/rules/test_vitals.py.
+    Checked in tests/daemon/unit/core/rules/test_vitals.py.
     """
     round_, retry = job.round, job.vitals.retry
     if round_ is None or job.ending is not None or round_.trainers_in(round_.ends) < len(round_.seats):
@@ -130,7 +130,7 @@ def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...],
     once for a node, and does not count as its fault.
     Why: Replicas share only their gradients, so a wrong weight stays wrong. But a script can change one without a
     trace. Those that never were equal differ by design, or by the rounding of their hardware.
-    Checked in tests/unit/daemon/core/rules/test_vitals.py.
+    Checked in tests/daemon/unit/core/rules/test_vitals.py.
     """
     step, known = sums[0].step, alerts.of_round(job)
     collected = next(iter(known.sums.values()), sums)[0]

@@ -37,7 +37,7 @@ def adopt(job: Job, report: NodeReport, limits: Limits) -> Job:
     Rule "Decisions last": Nodes keep the options that an operator has set, and return them to the next daemon. Options
     that this daemon has stored, or has got from an operator, come first.
     Why: A job outlives a daemon without memory, and would otherwise fail at its old `--max-restarts`.
-    Checked in tests/sim/test_decisions.py.
+    Checked in tests/daemon/sim/test_decisions.py.
     """
     if report.work is None or report.work.decisions.number <= job.work.decisions.number:
         return job

@@ -22,7 +22,7 @@ def compare(job: Job, members: Sequence[Node]) -> Job:
     Rule "Nodes differ": If members have different descriptions, one alert names those that differ from the majority,
     and what differs. It is repeated only if its text changes. No node is refused.
     Why: Another script or version mostly shows itself as a hang or as wrong numbers, but it may be intended.
-    Checked in tests/unit/daemon/core/rules/test_descriptions.py.
+    Checked in tests/daemon/unit/core/rules/test_descriptions.py.
     """
     groups: dict[Description, list[Node]] = defaultdict(list)
     for node in members:

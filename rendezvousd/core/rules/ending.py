@@ -28,7 +28,7 @@ def succeed_late(job: Job, uid: NodeUid, now: float) -> Job:
     Rule "Late success": If a round broke because members were lost or because of a service, and all workers that train
     turn out to have succeeded, the job has succeeded. This holds until the next round is sealed.
     Why: Another round would train again, and overwrite the final model.
-    Checked in tests/sim/test_silence.py.
+    Checked in tests/daemon/sim/test_silence.py.
     """
     round_ = job.round
     if job.ending is not None or round_ is None or round_.cause is None or round_.uid != job.watermark.round_uid:
@@ -97,7 +97,7 @@ def fail_if_hopeless(job: Job, now: float) -> Job:
     Rule "End": A job succeeds when all members of a round succeeded. It fails when no restart is left, after the join
     timeout with too few nodes, or after too many short rounds.
     Why: No job may wait for ever.
-    Checked in tests/unit/daemon/core/rules/test_ending.py.
+    Checked in tests/daemon/unit/core/rules/test_ending.py.
     """
     if job.ending is not None or job.cause_open:
         return job
@@ -134,7 +134,7 @@ def let_go(job: Job, now: float) -> Job:
 
     Rule "End in two steps": Nodes exit when all have received the outcome, or after one lease.
     Why: All consoles and exit codes must agree.
-    Checked in tests/unit/daemon/core/rules/test_ending.py.
+    Checked in tests/daemon/unit/core/rules/test_ending.py.
     """
     due_at = may_exit_at(job)
     if job.ending is None or due_at is None or (job.counts.seen < len(job.nodes) and now < due_at):

@@ -17,7 +17,7 @@ def growth_due_at(job: Job) -> float | None:
 
     Rule "Grow": Nodes that wait while a round runs are let in after a delay without another arrival.
     Why: Ten nodes that arrive together then cost one restart.
-    Checked in tests/unit/daemon/core/rules/test_growth.py.
+    Checked in tests/daemon/unit/core/rules/test_growth.py.
 
     A round that breaks lets in all nodes that wait. When one member has finished, no more are let in.
     """
@@ -102,7 +102,7 @@ def backoff_after(job: Job, round_: Round) -> GrowthBackoff:
 
     Rule "Growth back-off": Nodes that arrive one by one wait twice as long each time.
     Why: Growth must not prevent progress.
-    Checked in tests/unit/daemon/core/rules/test_growth.py.
+    Checked in tests/daemon/unit/core/rules/test_growth.py.
     """
     assert round_.broken_at is not None
     timing, backoff = job.spec.timing, job.backoff

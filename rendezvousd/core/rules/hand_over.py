@@ -19,7 +19,7 @@ def is_cut_off(job: Job, lost: Collection[NodeUid], hears: Callable[[NodeUid], b
     Rule "Hand over": A daemon that moves resigns instead of storing a loss if it reaches fewer than half of the
     members. This happens once in each round, or again after all members have returned.
     Why: A leader that is cut off from its peers would fail a healthy job. A true last survivor must still go on.
-    Checked in tests/sim/test_moving.py.
+    Checked in tests/daemon/sim/test_moving.py.
     """
     round_ = job.round
     if round_ is None or job.ending is not None or round_.uid == handed_over:
@@ -37,7 +37,7 @@ def is_unreachable(job: Job, reached: int, callers: int) -> bool:
     Rule "Unreachable leader": Nodes that cannot reach a live leader leave calls in the arbiter. The leader resigns if
     they could form a larger round than the nodes that it has. This happens once for each launcher.
     Why: A first node with a wrong address would keep all others waiting.
-    Checked in tests/sim/test_moving.py.
+    Checked in tests/daemon/sim/test_moving.py.
     """
     if job.ending is not None:
         return False
@@ -54,6 +54,6 @@ def moves_first(job: Job, host: Node | None) -> bool:
 
     Rule "Lead moves first": A daemon that moves resigns as soon as its node is drained, if it has a successor.
     Why: The node may disappear before its workers have saved their state.
-    Checked in tests/e2e/daemon/test_moving_daemon.py.
+    Checked in tests/daemon/e2e/test_moving_daemon.py.
     """
     return job.ending is None and host is not None and host.drain is not None and host.leaving is None

@@ -78,7 +78,7 @@ def settle(job: Job, now: float) -> Job:
     Unless they wait for a worker in a phase or with work, the round breaks after the replies, or after 3 s, and uses a
     restart.
     Why: In a hang all ranks have the same step, and only all of them together show which one is the reason.
-    Checked in tests/unit/daemon/core/rules/test_hangs.py.
+    Checked in tests/daemon/unit/core/rules/test_hangs.py.
     """
     round_ = job.running
     if round_ is None or (at := due_at(job)) is None:

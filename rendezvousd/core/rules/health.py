@@ -28,7 +28,7 @@ def distrust(job: Job, now: float) -> Job:
     Rule "Distrust": A built-in check that more than half of the nodes fail, and at least two, is ignored with a
     warning.
     Why: A check that misreads a platform must not stop its jobs.
-    Checked in tests/unit/daemon/core/rules/test_health.py.
+    Checked in tests/daemon/unit/core/rules/test_health.py.
     """
     if not job.counts.failing and not job.distrusted:
         return job
@@ -50,7 +50,7 @@ def without_degraded(job: Job, able: list[Node], size: int, doubted: str = "") -
     Rule "Degraded": A node with a weaker finding, such as a port that is down, gets a seat unless a sound spare can
     take it.
     Why: Only a proven fault may stop a job.
-    Checked in tests/unit/daemon/core/rules/test_health.py.
+    Checked in tests/daemon/unit/core/rules/test_health.py.
     """
     if len(able) <= size:
         return able
@@ -79,7 +79,7 @@ def _flaws(job: Job, able: list[Node], doubted: str) -> dict[str, tuple[bool, bo
 
     Rule "Like spares": A spare with the workers, the role and the description of the members gets a seat before others.
     Why: A script may need its number of ranks.
-    Checked in tests/sim/test_bad_hosts.py.
+    Checked in tests/daemon/sim/test_bad_hosts.py.
     """
     severities = {node.uid: _severity(job, node, doubted) for node in able}
     staying = {node.uid for node in able if node.member and not severities[node.uid]}
@@ -135,7 +135,7 @@ def blame(job: Job) -> Job:
     Rule "Hardware": The root cause of a failure waits for the health checks of the members. If one proves a fault, no
     restart is used.
     Why: `--max-restarts` limits the faults of a script.
-    Checked in tests/unit/daemon/core/rules/test_health.py.
+    Checked in tests/daemon/unit/core/rules/test_health.py.
 
     A link or port that went down in this round explains only hangs and broken collectives. A worker that fails with its
     own exception is not excused by the hardware of another node, nor by an Xid that can be harmless.

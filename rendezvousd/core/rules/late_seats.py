@@ -16,7 +16,7 @@ def charge(job: Job, uid: NodeUid, limits: Limits, now: float) -> Job:
     Rule "Failed set-up": A worker that fails or hangs before its node has a seat uses a restart, and breaks no round.
     If no restart is left, its node leaves with the worker's exit code.
     Why: The others train well without it, but a broken set-up must not be repeated for ever.
-    Checked in tests/unit/daemon/core/rules/test_late_seats.py.
+    Checked in tests/daemon/unit/core/rules/test_late_seats.py.
 
     The node names the count of restarts that it knew. So a repeated report uses none, also at the next leader.
     """

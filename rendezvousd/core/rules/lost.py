@@ -32,7 +32,7 @@ def may_return(job: Job, now: float) -> bool:
 
     Rule "Lost nodes": If all nodes of a job are silent or lost, the job stays theirs for a minute.
     Why: They may be cut off from the daemon only, and their workers still train.
-    Checked in tests/unit/daemon/core/rules/test_lost.py.
+    Checked in tests/daemon/unit/core/rules/test_lost.py.
     """
     return job.lost_at is not None and now < job.lost_at + job.spec.timing.recovery_max_s
 

@@ -97,7 +97,7 @@ def give_up_overdue(job: Job, now: float) -> Job:
 
     Rule "Bounded waits": Every wait for a node has a limit. At the limit the node gives up its seat.
     Why: One hung node must not stop the others.
-    Checked in tests/unit/daemon/core/rules/test_sealing.py.
+    Checked in tests/daemon/unit/core/rules/test_sealing.py.
 
     A node has its `--shutdown-timeout` and a lease to stop its workers, and then `--offer-timeout` to be ready.
     """

@@ -18,7 +18,7 @@ def note(job: Job, uid: NodeUid) -> Job:
     Rule "Notifier": One launcher runs the command of `--on-event`. It keeps that task until it is lost, or a sounder
     one is there.
     Why: A person wants one message, and a bad host may be unable to send it.
-    Checked in tests/sim/test_bad_hosts.py.
+    Checked in tests/daemon/sim/test_bad_hosts.py.
     """
     node = job.nodes.get(uid)
     if node is None or node.work is None or not node.work.duties or job.ending is not None:

@@ -50,7 +50,7 @@ def decide(outage: Outage | None, end: RoundEnd, age_s: float, limit_s: float) -
     neither as short rounds, nor as lack of progress, nor against a node. If one node alone fails, a spare is tried
     once, without a pause.
     Why: Fast restarts would use up the job within seconds while a file server is away.
-    Checked in tests/sim/test_outages.py.
+    Checked in tests/daemon/sim/test_outages.py.
     """
     if outage is None:
         begins = end.is_failure and limit_s > 0

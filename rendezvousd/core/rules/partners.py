@@ -23,7 +23,7 @@ def pair(job: Job, members: Sequence[Node], number: int) -> Pairing:
     snapshots to the one that is half a circle away. A member without a mover is left out. Only the movers of this
     round and of its spares get its key.
     Why: A partner is then in another failure domain, unless one domain has over half of the members.
-    Checked in tests/unit/daemon/core/rules/test_partners.py.
+    Checked in tests/daemon/unit/core/rules/test_partners.py.
     """
     paired = list(filter(_has_mover, members))
     if not paired:

@@ -40,7 +40,7 @@ def adopt(job: Job, report: NodeReport, now: float) -> Job:
     Rule "Learnt pauses": All nodes of a job know its longest pauses, and the step and the place of its last hang. If
     that pause comes again and the training goes on, the job gets its restart back.
     Why: The shortest limit of any node decides, and a slow call to a server looks like a hang.
-    Checked in tests/sim/test_pauses.py.
+    Checked in tests/daemon/sim/test_pauses.py.
     """
     if report.work is None or report.watermark.job_uid != job.uid or report.uid not in job.nodes:
         return job

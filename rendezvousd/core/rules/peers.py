@@ -35,7 +35,7 @@ def settle(job: Job, now: float) -> Job:
     Rule "Broken links": If a round has only secondary failures, or hangs, its nodes connect to each other. Of two that
     fail, one sits out until the other reaches it. This uses no restart.
     Why: All ranks fail alike, and the first one is often on a healthy node.
-    Checked in tests/unit/daemon/core/rules/test_peers.py.
+    Checked in tests/daemon/unit/core/rules/test_peers.py.
     """
     round_, check = job.round, job.peer_check
     if job.ending is not None:

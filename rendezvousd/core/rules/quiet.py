@@ -22,7 +22,7 @@ def note(job: Job, node: Node, quiet: Quiet | None) -> Job:
     Rule "Quiet": If workers make no first step, or do not exit after their peers, an alert says where all of them are,
     the odd ones first. It is repeated at growing intervals, and breaks no round.
     Why: A long set-up or upload is healthy, and only the user can tell it from a hang.
-    Checked in tests/unit/daemon/core/rules/test_vitals.py.
+    Checked in tests/daemon/unit/core/rules/test_vitals.py.
     """
     known = alerts.of_round(job)
     last = known.quiet

@@ -126,7 +126,7 @@ def adopt(job: Job, now: float) -> Job:
     Rule "Recover": A daemon without memory learns the running round from its nodes. It adopts the round if all members
     return within the recovery window.
     Why: The workers must not notice a restart of the daemon.
-    Checked in tests/unit/daemon/core/rules/test_recover.py.
+    Checked in tests/daemon/unit/core/rules/test_recover.py.
     """
     recovery = job.recovering
     assert recovery is not None

@@ -149,7 +149,7 @@ def leave(job: Job, uid: NodeUid, departure: Departure, limits: Limits, now: flo
     Rule "Leaving is a state": A node that leaves gives up its seat at once. The daemon waits until its workers are
     gone, and does not admit this launcher again.
     Why: A late heartbeat would bring the node back.
-    Checked in tests/unit/daemon/core/rules/test_root_cause.py.
+    Checked in tests/daemon/unit/core/rules/test_root_cause.py.
     """
     node = job.nodes.get(uid)
     if node is None:

@@ -40,7 +40,7 @@ def settle(job: Job) -> Job:
     most, and only one if the state itself is at fault. The next round, a drained node until its deadline, and a worker
     lease wait while the file grows.
     Why: Survivors may be a step apart, and two writers would double the load on the file system.
-    Checked in tests/unit/daemon/core/rules/test_rescue.py.
+    Checked in tests/daemon/unit/core/rules/test_rescue.py.
     """
     round_, before = job.round, plan_of(job)
     if job.ending is not None or round_ is None or round_.broken_at is None:

@@ -26,7 +26,7 @@ def settle(job: Job, now: float) -> Job:
     Rule "Busy workers": A change of size waits until no worker is in a phase or between two steps. A worker that is
     late in leaving a broken round is killed only if it hangs, or if another one has the state.
     Why: What the job chooses to do must cost no work.
-    Checked in tests/unit/daemon/core/rules/test_work.py.
+    Checked in tests/daemon/unit/core/rules/test_work.py.
     """
     round_, change, cause = job.running, job.work.change, _wanted(job, now)
     if round_ is None or cause is None:

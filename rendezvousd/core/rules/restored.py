@@ -23,7 +23,7 @@ def is_outdated(job: Job, report: NodeReport) -> bool:
 
     Rule "Restore": A stored job without a live node yields to a node of a job that began at a later revision of etcd.
     Why: A snapshot can bring back the dead predecessor of a live job.
-    Checked in tests/wire/test_etcd_trouble.py.
+    Checked in tests/daemon/wire/test_etcd_trouble.py.
     """
     if job.timed or _began(report.watermark.job_uid) <= _began(job.uid):
         return False

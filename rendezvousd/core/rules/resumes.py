@@ -43,7 +43,7 @@ def decide(streak: Streak, end: RoundEnd, *, was_try: bool, wait_s: float) -> De
     Rule "Suspected rescue": A rescue is suspected only if one error ends each resumed round, and has never come without
     a resume. A spare is tried first, and the time of an outage passes. A rescue that does not fit is set aside at once.
     Why: A job that torchrun would finish must finish, but most errors come from outside and must cost no saved step.
-    Checked in tests/sim/test_outages.py.
+    Checked in tests/daemon/sim/test_outages.py.
     """
     did = streak.trial.resume
     trial = _without_passed_aside(replace(streak.trial, resume=Resume.USUAL, why=""), end)
@@ -78,7 +78,7 @@ def _after_probe(trial: Trial, end: RoundEnd) -> Decision:
     suspected error, the rescue is cleared. If it trains, the rescue is tried once more, and is set aside only if it
     fails alike. It is taken back if that error still comes without it before the training has reached its step.
     Why: An outage may end just before the probe, or begin again just after it.
-    Checked in tests/sim/test_outages.py.
+    Checked in tests/daemon/sim/test_outages.py.
     """
     if end.has_probed:
         return Decision(replace(trial, resume=Resume.RETRY, why=PROBE_TRAINED), is_free=True)

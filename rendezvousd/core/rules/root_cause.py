@@ -72,7 +72,7 @@ def has_succeeded(job: Job, uid: NodeUid) -> bool:
     Rule "Success is kept": If all workers of a node succeeded before the round broke, this success stands when the node
     leaves or is lost.
     Why: A finished node has nothing left to lose.
-    Checked in tests/unit/daemon/core/rules/test_root_cause.py.
+    Checked in tests/daemon/unit/core/rules/test_root_cause.py.
     """
     return job.round is not None and job.round.ends.get(uid) is MembershipEnd.SUCCEEDED
 
@@ -99,7 +99,7 @@ def fix_root_cause(job: Job, now: float) -> Job:
     lost node comes before the failures that follow from it, and secondary failures come last. A member that never
     reports to a new leader counts as lost before all failures, unless it is known to have outlived the break.
     Why: A collective fails faster than a lease expires, so the first report often blames the wrong node.
-    Checked in tests/unit/daemon/core/rules/test_root_cause.py.
+    Checked in tests/daemon/unit/core/rules/test_root_cause.py.
 
     While only peers of a failed worker have ended on a node, its other workers have 2 s to end by themselves, because
     the first one to fail may exit last (rdzv.node.agent.first_failure).

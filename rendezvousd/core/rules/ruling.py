@@ -57,7 +57,7 @@ def rule(job: Job, round_: Round, now: float) -> Ruling:
     growth, operators, the tries of an outage, failures that a resume may have caused, and a failure that costs its
     host the seat use none. Nor does the first kill for which the slots of `--rescue` are blamed.
     Why: All nodes must agree on the restart count, also after the daemon was restarted.
-    Checked in tests/unit/daemon/core/rules/test_root_cause.py.
+    Checked in tests/daemon/unit/core/rules/test_root_cause.py.
 
     The budget belongs to the job. torchrun counts restarts on each node, so its nodes can disagree.
     """
@@ -129,7 +129,7 @@ def _without_start(job: Job, cause: Cause, entry: breaks.Entry, trying: verdicts
     Rule "No start": If the job has trained, and the workers of a node now fail at their start while those of the others
     do not, it sits out and tries again. This uses no restart. A job that needs the node fails after its join timeout.
     Why: A container that has lost its GPUs would use up the restarts within seconds.
-    Checked in tests/sim/test_bad_hosts.py.
+    Checked in tests/daemon/sim/test_bad_hosts.py.
     """
     trying = trying and verdicts.without_outage(trying)
     ruling = Ruling(why=Why.NO_START, ledger=entry.ledger, refuted=entry.refuted, trying=trying)
@@ -208,7 +208,7 @@ def _unreachable(job: Job, round_: Round) -> tuple[Pause, ...]:
     Rule "Unreachable peers": A node that cannot reach the round's bootstrap store sits out for a growing time. If most
     nodes cannot, in one round or one after the other, the store's host sits out. This uses no restart.
     Why: A broken link between two hosts must not use up the restarts of the job.
-    Checked in tests/unit/daemon/core/rules/test_unreachable.py.
+    Checked in tests/daemon/unit/core/rules/test_unreachable.py.
 
     The ledger lacks these faults. They belong to a link, and thousands of nodes may have one at once.
     """

@@ -41,11 +41,11 @@ def blocked(job: Job) -> bool:
     Rule "Members first": The seats of the next round belong to the surviving members. A newcomer gets a seat only if a
     member gave it up, or is degraded.
     Why: A fast newcomer must not push out a node that has been training.
-    Checked in tests/unit/daemon/core/rules/test_sealing.py.
+    Checked in tests/daemon/unit/core/rules/test_sealing.py.
 
     Rule "No overlap": No round is sealed while an attached node reports workers that act in an earlier round.
     Why: Two workers with one rank would write to the same files.
-    Checked in tests/unit/daemon/core/rules/test_sealing.py.
+    Checked in tests/daemon/unit/core/rules/test_sealing.py.
     """
     return (
         job.recovering is not None
@@ -173,7 +173,7 @@ def _trainers(job: Job, able: list[Node]) -> list[Node]:
     Rule "Roles": If the roles of a first round run different commands, each later round has all of these roles, and no
     spare takes a place of another role. A round with the same roles as the last one has each of them at the same ranks.
     Why: A learner sends its weights from a fixed rank, and no actor can do its work.
-    Checked in tests/unit/daemon/core/rules/test_roles.py.
+    Checked in tests/daemon/unit/core/rules/test_roles.py.
     """
     last = job.round
     seats = () if last is None else last.seats
@@ -224,7 +224,7 @@ def _without_late(job: Job, able: list[Node], size: int) -> tuple[list[Node], in
     Rule "Late seats": A node that can start its missing workers without a round gets no seat, if a member with all its
     workers has the state, and the others can form a round. It returns without a growth delay when they are ready.
     Why: The others would wait for the whole set-up of a new worker.
-    Checked in tests/unit/daemon/core/rules/test_late_seats.py.
+    Checked in tests/daemon/unit/core/rules/test_late_seats.py.
     """
     others = [n for n in able if not n.gets_ready] if job.counts.holders else able
     if len(others) == len(able) or not any(n.member and n.work is not None and n.work.holds_state for n in others):

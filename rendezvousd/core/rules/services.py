@@ -23,7 +23,7 @@ def take_options(job: Job, report: NodeReport, now: float) -> Job:
     nodes that train need, and they set all options of the job. A service breaks its round as any member does, but
     never counts as hung. The job succeeds when the nodes that train have.
     Why: A server must restart with its trainer, but takes no part in its collectives, and never finishes.
-    Checked in tests/unit/daemon/core/rules/test_services.py.
+    Checked in tests/daemon/unit/core/rules/test_services.py.
     """
     if not job.lineup.awaits_options or report.spec.is_service or job.ending is not None:
         return job

@@ -44,7 +44,7 @@ def lease_expired(job: Job, event: NodeLost, limits: Limits, now: float) -> Job:
     Rule "Silence": A member of a running round keeps its seat after its lease, unless it has closed its connection. It
     is lost as soon as the round breaks or must stop, or a new launcher has its name. It is then the root cause.
     Why: Workers do not need their launcher's link, and torchrun sits out a cut or a pause.
-    Checked in tests/sim/test_silence.py.
+    Checked in tests/daemon/sim/test_silence.py.
     """
     node = job.nodes.get(event.uid)
     if node is None or not event.is_silence or not _keeps_seat(job, node, event.silent_s):
@@ -152,7 +152,7 @@ def evaluate(job: Job, event: PulseTaken, limits: Limits, now: float) -> Job:
     would cost. It also goes on while no next round could form. The join timeout limits both. A lease that the user has
     set replaces all these times.
     Why: The daemon cannot distinguish a dead host from a paused one, and a needless break can cost hours of training.
-    Checked in tests/sim/test_silence.py.
+    Checked in tests/daemon/sim/test_silence.py.
     """
     if not job.silence.nodes:
         return job

@@ -27,7 +27,7 @@ def note(job: Job, round_: Round, node: Node, speeds: tuple[RankSpeed, ...], now
     Rule "Slow rank": A worker is named if, in two windows in a row, it works or waits for data a quarter of the time
     longer than the median, or if its GPU is slow in a fixed probe.
     Why: Collectives make the steps of all workers equally long.
-    Checked in tests/unit/daemon/core/rules/test_vitals.py.
+    Checked in tests/daemon/unit/core/rules/test_vitals.py.
     """
     if node.uid in alerts.of_round(job).speeds:  # another node measures nothing
         job = _compare(job, round_, now)
@@ -81,7 +81,7 @@ def _swap(job: Job, uid: NodeUid, now: float) -> Job:
     Rule "Swap": If a node's probe is slow in three windows in a row, its training can be rescued, and a spare is ready,
     the workers stop between two steps and the spare takes its seat. This uses no restart.
     Why: Uneven batches, extra work and slow data would move to the spare, and none of them changes a fixed probe.
-    Checked in tests/unit/daemon/core/rules/test_vitals.py.
+    Checked in tests/daemon/unit/core/rules/test_vitals.py.
     """
     node = job.nodes.get(uid)
     if node is None:

@@ -18,7 +18,7 @@ def extend_waits(job: Job, took_s: float) -> Job:
     Rule "Slow write": If a change of a job takes longer than a second to store, all waits for the job's nodes are
     extended by this time.
     Why: Until then no node receives the change, and no report is applied.
-    Checked in tests/unit/daemon/core/rules/test_slow_write.py.
+    Checked in tests/daemon/unit/core/rules/test_slow_write.py.
     """
     if took_s < SLOW_S:
         return job

@@ -19,7 +19,7 @@ def note(job: Job, round_: Round, node: Node, stall: Stall | None, now: float) -
     Rule "Idle job": If all members report a stall, one alert says where the workers are, and another one when the job
     goes on. A round without steps gets only one. No alert comes while a worker is in a debugger. No round breaks.
     Why: A hang is otherwise silent until torch's timeout. While one node works, the others may rightly wait for it.
-    Checked in tests/unit/daemon/core/rules/test_stalls.py.
+    Checked in tests/daemon/unit/core/rules/test_stalls.py.
     """
     known = alerts.of_round(job)
     if stall is None:

@@ -21,7 +21,7 @@ def change_options(job: Job, event: OptionsChanged, now: float) -> Job:
     Rule "Steer": An operator may change `--nnodes` and `--max-restarts` of a live job. New nodes are still compared
     with the options that the job was submitted with. If a round has too many nodes, its last ones become spares.
     Why: The launch scripts of a job cannot be changed while it runs.
-    Checked in tests/unit/daemon/core/rules/test_steering.py.
+    Checked in tests/daemon/unit/core/rules/test_steering.py.
     """
     submitted = job.submitted if job.submitted is not None else job.spec
     spec = replace(

@@ -25,7 +25,7 @@ def blame(job: Job) -> Job:
     Rule "Timeout": If a timeout of NCCL, gloo or the store breaks a round, each node reports which workers had entered
     the collective. The root cause is a worker that had not, and it says where each rank was.
     Why: That worker is still alive, and only its victims fail.
-    Checked in tests/unit/daemon/core/rules/test_health.py.
+    Checked in tests/daemon/unit/core/rules/test_health.py.
 
     Since torch 2.15 the lines of NCCL's backend do not name the collective. If several workers have printed no line,
     they are named only if they are at the same place. The same holds for workers outside of any collective after a

@@ -19,7 +19,7 @@ def note(job: Job, work: Work) -> Job:
     Rule "Trainings": The job stores the path of each training that a worker has used under `--rescue`, and sends the
     list to all nodes. A job that continues the lineage of the last one begins with its list, unless that one succeeded.
     Why: An output folder may have another name in each round, and a new node has never seen the earlier ones.
-    Checked in tests/unit/daemon/core/test_trainings.py.
+    Checked in tests/rescue/unit/node/test_trainings.py.
     """
     trainings, lineage = remember(job.trainings, work.trainings), job.lineage or work.lineage
     is_same = trainings is job.trainings and lineage == job.lineage

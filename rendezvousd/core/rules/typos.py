@@ -36,7 +36,7 @@ def ending(job: Job, round_: Round, typo: Typo | None) -> Cause | None:
     Rule "Typo": The same SyntaxError or NameError in several rounds in a row ends a job that has reported no step, and
     has had no round of over a minute. If the job can do without the hosts that have the error, it tries that first.
     Why: No wait repairs the source, but one host may have an old copy. Any other error may be an outage.
-    Checked in tests/sim/test_typos.py.
+    Checked in tests/daemon/sim/test_typos.py.
     """
     cause = round_.causes[0]
     if typo is None or cause.failure is None or not 0 < _limit(job, round_) <= typo.rounds:

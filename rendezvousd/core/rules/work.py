@@ -21,7 +21,7 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
     steps and the cause. With `--rescue`, they also report why it has no rescue or does not use it. A round that follows
     the end of a training does not go back then.
     Why: A job that begins again at step 0 also succeeds.
-    Checked in tests/unit/daemon/core/rules/test_work.py.
+    Checked in tests/daemon/unit/core/rules/test_work.py.
     """
     work, group = node.work, node.worker_group
     if work is not None and node.rescue_wire and group is not None and job.round is not None:

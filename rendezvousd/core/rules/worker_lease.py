@@ -81,7 +81,7 @@ def wait_for_workers(job: Job, uid: NodeUid, name: str, round_uid: RoundUid, rea
     Rule "Worker lease": With `--on-daemon-loss=stop`, no round is sealed until the workers of an unreachable node have
     ended by their lease.
     Why: The user has asked for a single writer at any time.
-    Checked in tests/sim/test_worker_lease.py.
+    Checked in tests/daemon/sim/test_worker_lease.py.
 
     After a failover the wait begins when the next daemon leads, and is `--leader-ttl` longer, because etcd may elect it
     before the former leader notices. A daemon with its state in memory waits as long after its own start, because it

@@ -10,7 +10,7 @@ from tests.bench.month.calm.record import ENDPOINTS
 from tests.bench.month.jobs import SIDES
 from tests.bench.public_programs import write_inputs
 from tests.chaos import sandbox
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 SEEDS = (1, 2)
 

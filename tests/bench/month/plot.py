@@ -10,7 +10,7 @@ COLOURS = {"ours": "#0969da", "torchrun": "#6e7781"}
 
 
 def draw(ours, peer, path):
-    from matplotlib import figure, rc_context  # only `make bench-month` installs it
+    from matplotlib import figure, rc_context  # only `.ci/run bench-month` installs it
 
     with rc_context({"svg.fonttype": "none", "svg.hashsalt": "", "font.family": "sans-serif", "font.size": 11}):
         plot = figure.Figure(figsize=(8.5, 2.9), layout="constrained")

@@ -12,7 +12,7 @@ from tests.bench.month import record as records
 from tests.bench.month.record import Record
 from tests.bench.month.schedule import Schedule
 from tests.bench.report import machine
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 
 def calm_weights(program, steps, inputs):

@@ -19,7 +19,7 @@ from tests.bench.harness import BenchFailed, scenario
 from tests.bench.sides import Ours
 from tests.bench.structures import figures, files, text
 from tests.bench.structures.cells import CELLS, Cell
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 SIDES = ("plain", "rescue")
 SCRIPT = Path(__file__).with_name("worker") / "train.py"

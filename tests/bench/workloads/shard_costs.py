@@ -16,7 +16,7 @@ from rdzv.rescue.drivers.trainer.run import TrainerRun
 from rdzv.rescue.stores.slots import copier, keeper
 from rdzv.storage.places import slots
 
-from tests.e2e.workers import sharding_on_cpu
+from tests.support.e2e.workers import sharding_on_cpu
 
 SHARDING, MODEL, FOLDER = sys.argv[1], sys.argv[2], Path(sys.argv[3]).parent
 SIZES = {"124M": {}, "tiny": {"n_embd": 32, "n_layer": 2, "n_head": 2}}

@@ -9,7 +9,7 @@ import threading
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.paths import ROOT, python_path
+from tests.support.paths import ROOT, python_path
 
 HERE = Path(__file__).parent
 # Libraries read these when they are imported.

@@ -38,9 +38,9 @@ from rendezvousd.engine.node_leases import Clock, NodeLease
 from rendezvousd.leader.election import Election
 from rendezvousd.rpc.durable import Durable
 from rendezvousd.rpc.render import Renderer
-from tests.mutations import Mutation, mutated
 from tests.sim.world import wide
 from tests.sim.world.plan import Plan
+from tests.support.mutations import Mutation, mutated
 
 MARGIN = 40
 

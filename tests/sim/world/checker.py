@@ -1,7 +1,7 @@
 """The invariants of any history, checked from outside: from what daemons sent, read and stored, and what workers did.
 The checker never calls the code that it checks.
 
-Each rule has the name of an invariant in tests/invariants.py. Each complaint begins with one of them.
+Each rule has the name of an invariant in tests/support/invariants.py. Each complaint begins with one of them.
 """
 
 from __future__ import annotations

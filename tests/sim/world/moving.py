@@ -21,7 +21,7 @@ from rendezvousd.common.hints import Hint, etcd_prefix, parse_hint
 from rendezvousd.etcd_pb import etcd_pb2
 from rendezvousd.leader import leadership, tenure
 from rendezvousd.leader.folder_arbiter import FolderArbiter
-from tests.sim.baton.files import FileServer, SimFiles
+from tests.daemon.sim.baton.files import FileServer, SimFiles
 from tests.sim.world import cluster as clusters
 from tests.sim.world import nodes
 from tests.sim.world.daemons import PORT

@@ -69,7 +69,7 @@ def _may_rescue(agent: Agent) -> bool:
     Rule "Save first": With `--rescue`, the first SIGTERM drains a node whose workers run. If they reach no agreed stop
     in time, their last saved step is rescued. The exit code is that of the signal, and a second one kills them.
     Why: A preemption is the most common end of a round, and its signal must not cost more than a crash.
-    Checked in tests/unit/node/agent/test_sigterm.py.
+    Checked in tests/node/unit/agent/test_sigterm.py.
     """
     group, config = agent.worker_group, agent.config
     if not config.rescue or config.in_process or agent.leaving_for_good or group is None or group.terminated:

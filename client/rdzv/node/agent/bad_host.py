@@ -36,7 +36,7 @@ def follow(agent: Agent, _: float) -> tuple[Agent, list[Order]]:
     Rule "Replacement": With `--bad-hosts-file`, the launcher of a bad host exits with 91 if its health check fails, or
     if its workers no longer start and its ranks have started elsewhere. It hands over its saved state first.
     Why: An exit cannot be taken back.
-    Checked in tests/sim/test_bad_hosts.py.
+    Checked in tests/daemon/sim/test_bad_hosts.py.
     """
     verdict = own_verdict(agent)
     desired = agent.desired_state

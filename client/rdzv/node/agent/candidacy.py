@@ -50,7 +50,7 @@ def role(node: Candidate, sight: Sight, present: Role) -> Role:
     Rule "Few candidates": Three successors start a daemon when the leader is lost. Other nodes do so later, in growing
     numbers.
     Why: A daemon on each of 1,000 nodes would overload the arbiter.
-    Checked in tests/sim/test_successors.py.
+    Checked in tests/daemon/sim/test_successors.py.
 
     About three nodes start a daemon when the job begins, and those that lose the election end theirs. The first
     successor keeps a process ready. Its launcher and that of the leader check a job's folder every three seconds, and

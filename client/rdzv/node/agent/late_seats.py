@@ -29,7 +29,7 @@ def follow(agent: Agent, now: float) -> Step:
     Rule "Set up": A node without a seat starts its missing workers while a round runs. They get no rank. If the script
     asks for one before its loop, the node starts its workers inside of rounds from then on.
     Why: The others can train meanwhile, and a script that took a default for its rank would act as a second rank 0.
-    Checked in tests/unit/node/agent/test_late_seats.py.
+    Checked in tests/inprocess/unit/test_late_seats.py.
     """
     it, desired = agent.set_up, agent.desired_state
     if not agent.config.late_seats or desired is None or agent.leaving_for_good:

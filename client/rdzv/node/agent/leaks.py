@@ -35,7 +35,7 @@ def trend_of(free_bytes: Sequence[int], *, has_steps: bool) -> Trend | None:
 
     Rule "Memory growth": One alert names a process whose steady growth will reach the node's limit within an hour.
     Why: The kill shows neither the process nor the growth. A cache may stop growing, so nothing is restarted.
-    Checked in tests/unit/node/agent/test_leaks.py.
+    Checked in tests/node/unit/agent/test_leaks.py.
 
     Without `has_steps`, a minute of growth may be the load of a model.
     """

@@ -64,7 +64,7 @@ class LearnedImports(Struct, frozen=True, kw_only=True):
         Rule "Fall back": If the root cause is a worker with learned imports that failed before it got as far as earlier
         ones, all nodes do without them, until the same failure comes again. This uses no restart.
         Why: An optimisation must not fail a job.
-        Checked in tests/unit/node/agent/test_learned_imports.py.
+        Checked in tests/node/unit/agent/test_learned_imports.py.
         """
         if fact.life is None or not fact.life.generation or self.present is None or self.has_fallen_back:
             return False

@@ -13,7 +13,7 @@ def note(agent: Agent, later_round: int) -> tuple[Agent, list[Order]]:
 
     Rule "Left out": A node without a daemon stops its workers if the arbiter shows a later round.
     Why: Otherwise both sides of a partition would write checkpoints.
-    Checked in tests/sim/test_moving.py.
+    Checked in tests/daemon/sim/test_moving.py.
     """
     desired_state, group = agent.desired_state, agent.worker_group
     if desired_state is None or group is None or not agent.is_current or later_round <= group.assignment.round:

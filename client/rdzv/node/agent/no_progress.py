@@ -43,7 +43,7 @@ class Steps(Struct, frozen=True, kw_only=True):
         Rule "No progress": If workers fail or hang in several rounds in a row, and none reaches a greater step, the job
         ends.
         Why: More restarts would only repeat the failure.
-        Checked in tests/unit/node/agent/test_hangs.py.
+        Checked in tests/node/unit/agent/test_hangs.py.
         """
         if round_.step is not None and self._is_progress(round_.step):
             return replace(self, greatest=round_.step, rounds=0, has_saved=False)

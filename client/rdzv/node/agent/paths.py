@@ -51,7 +51,7 @@ def detoured(own: Paths, libraries: Collection[str], address: str) -> Paths:
     Rule "Detour": If a neighbour does not reach an interface that the user has not chosen, but reaches another one,
     the workers get that one. Their start waits for the neighbours only if the node has such another interface.
     Why: A host's name often leads to a network that only some nodes share.
-    Checked in tests/unit/node/launcher/test_paths.py.
+    Checked in tests/node/unit/launcher/test_paths.py.
     """
     new = next((it for it in own.paths if it.address == address), None)
     if new is None:

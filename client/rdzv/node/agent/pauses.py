@@ -138,7 +138,7 @@ class PauseWatch:
         nothing moves for 900 s. A pause at the step and the place of the last hang gets the long limit too, or none if
         that hang has had it.
         Why: No user has chosen this limit, and torchrun would wait. Load proves nothing, because NCCL spins in a wait.
-        Checked in tests/sim/test_pauses.py.
+        Checked in tests/daemon/sim/test_pauses.py.
         """
         if not self.usual_s or (self.repeats is not None and self.repeats.was_long):
             return 0.0
@@ -275,7 +275,7 @@ class CountedPause(PauseWatch):
         Rule "Counted pause": A pause between steps that are counted by default is a hang only if nothing has moved in
         it for --hang-timeout, or for 900 s in a save. Work has no limit.
         Why: The script declares no evaluation, save or upload, and torchrun would wait for them.
-        Checked in tests/unit/node/agent/test_counted_steps.py.
+        Checked in tests/node/unit/agent/test_counted_steps.py.
         """
         moved_s = max(self._moved_s, self._ran_s)
         limit_s = max(self.usual_s, limits.SAVE_S) if self.saves else self.usual_s

@@ -288,7 +288,7 @@ def _warm_up(agent: Agent, now: float) -> Step:
     Rule "Warm up": A new node takes back its offer if a running round would be broken for it while its zygote learns,
     for a minute at most.
     Why: The other nodes can train instead of waiting for its imports.
-    Checked in tests/unit/node/agent/test_learned_imports.py.
+    Checked in tests/node/unit/agent/test_learned_imports.py.
     """
     desired, since = agent.desired_state, agent.learns_since
     status = desired.status if desired is not None and desired.active_round_uid else None

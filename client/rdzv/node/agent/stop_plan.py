@@ -77,7 +77,7 @@ def decide(now: Situation) -> StopPlan:
     Rule "Safe first": A stop waits for a step only while the snapshot at hand could still be written afterwards. It
     begins a further step only if that fits, or if that snapshot is safe and the deadline is only assumed.
     Why: A kill in the last step would lose all steps since the last background write.
-    Checked in tests/sim/test_stop_plan.py.
+    Checked in tests/daemon/sim/test_stop_plan.py.
     """
     choice = _choose(now)
     is_worth_it = max(now.rest_s, now.settled_s) >= SOON_S

@@ -24,7 +24,7 @@ def is_urgent(agent: Agent, before: NodeReport, after: NodeReport) -> bool:
     failure, the step that it holds, its offer, and the start of its workers. The writer of a rescue adds its result.
     Other changes go with the next report or heartbeat.
     Why: The daemon's time for a restart grows with the number of reports.
-    Checked in tests/unit/node/agent/test_urgency.py.
+    Checked in tests/node/unit/agent/test_urgency.py.
 
     A field of the report that this module does not name is urgent. The worker group is the exception, because most of
     its fields are not sent.
@@ -46,7 +46,7 @@ def victim_wait_s(nodes: int) -> float:
     Rule "Victims wait": In a large round, a secondary failure goes with the next report or heartbeat. The node reports
     it by itself only if the round has not broken within 2 s at most.
     Why: Thousands of nodes fail together, and the first heartbeat of any of them breaks the round.
-    Checked in tests/unit/node/agent/test_urgency.py.
+    Checked in tests/node/unit/agent/test_urgency.py.
     """
     return 0.0 if nodes <= SMALL_ROUND_MAX else min(VICTIM_WAIT_A_NODE_S * nodes, VICTIM_WAIT_MAX_S)
 

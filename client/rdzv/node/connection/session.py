@@ -368,7 +368,7 @@ class Session:
         Rule "Answered heartbeats": The daemon answers every report. A node that receives no answer for two heartbeats
         connects to the next endpoint.
         Why: A half-open connection looks alive from one side.
-        Checked in tests/wire/test_session.py.
+        Checked in tests/daemon/wire/test_session.py.
         """
         try:
             raw = await self._first(call, channel)

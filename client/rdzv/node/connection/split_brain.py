@@ -45,7 +45,7 @@ class LeaderIdentity:
         Rule "One leader": A node never switches to a daemon with another backend if that daemon was already up while
         the node's own daemon still answered.
         Why: Two daemons without a common backend would form two rounds of one job.
-        Checked in tests/wire/test_split_brain.py.
+        Checked in tests/daemon/wire/test_split_brain.py.
         """
         if self.daemon_id and daemon_id != self.daemon_id and up_s > now - self._answered_at + SLACK_S:
             return (

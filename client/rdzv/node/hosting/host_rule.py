@@ -61,7 +61,7 @@ async def find_host(rule: HostRule, refused_s: float) -> tuple[Endpoint, ...] | 
     through the endpoint like any other node. Silence never makes a host. If another daemon serves the node, its own one
     ends.
     Why: Two daemons would form two rounds of one job.
-    Checked in tests/unit/node/hosting/test_host_rule.py.
+    Checked in tests/node/unit/hosting/test_host_rule.py.
 
     A replaced pod has a new address, and the other nodes may still train with the old one. So a first round that lacks
     nodes waits for STALE_NAME_S (hosting.py), and a node that arrives later warns that two rounds ran at the same time.

@@ -48,7 +48,7 @@ async def stays_without_peers(options: NodeOptions, environ: Mapping[str, str]) 
     Rule "Closed first": Without another sign of other hosts, a daemon at localhost listens on all addresses only if
     node 0 has waited in vain for enough launchers on its own host.
     Why: Tests and notebooks run several nodes on one machine, and must open no port.
-    Checked in tests/unit/node/hosting/test_loopback.py.
+    Checked in tests/node/unit/hosting/test_loopback.py.
     """
     endpoints, nodes = options.endpoints, options.min_nodes
     if nodes == 1 or not options.is_master_addr or not is_loopback(endpoints[0].host):

@@ -28,7 +28,7 @@ def again(code: int) -> Again:
     Rule "Hosts return": A host gets a new launcher after the loss of its link, and after a signal has ended the last
     one. A launcher that was drained, or has given up its host, is replaced only after the link was lost.
     Why: A reboot must not shrink the job for good, and a restart must not undo an operator's decision.
-    Checked in tests/unit/node/ssh/test_course.py.
+    Checked in tests/node/unit/ssh/test_course.py.
     """
     if code < 0 or code in _OF_SHUTDOWN:
         return Again.SOON

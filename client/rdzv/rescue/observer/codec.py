@@ -382,7 +382,7 @@ class Encoder:
         Rule "Shared memory": Tensors that share memory share it after a restore, however they were made. An alias is
         saved as a place in its owner. A tensor that a restore cannot put in its place is left out and named.
         Why: A copy passes every check of values, but later writes to it no longer reach the owner.
-        Checked in tests/unit/observer/test_aliases.py.
+        Checked in tests/rescue/unit/observer/test_aliases.py.
         """
         if self.owners is None:
             return None

@@ -514,7 +514,7 @@ class ObjectGraph:
         Rule "Odd object": If the visit of an object raises, only that object is left out, and its variable is named.
         Models, their weights and optimizers cannot be left out.
         Why: A script may have any kind of object, and most of them do not affect the training.
-        Checked in tests/unit/rescue/drivers/loop/test_odd_objects.py.
+        Checked in tests/rescue/unit/worker/drivers/loop/test_odd_objects.py.
         """
         try:
             return [*self._visit(visit, tag), *visits_beside(visit)]

@@ -39,7 +39,7 @@ class OwnLoad:
         Rule "Own load": An object that has loaded its own state owns all that it has set. No restore writes to those
         members until the next fetch.
         Why: A capture describes a running iterator, and a loaded one may keep its position elsewhere.
-        Checked in tests/unit/observer/test_own_loads.py.
+        Checked in tests/rescue/unit/observer/test_own_loads.py.
         """
         self._objects = _reached_by([iterable])
         self._owned: dict[int, set[Any]] = {}

@@ -460,7 +460,7 @@ class Node:
         host memory.
         Why: A write can have effects. It ends the iteration over a deque, runs a `__setitem__`, or hits read-only
         memory.
-        Checked in tests/unit/observer/test_equal_values.py.
+        Checked in tests/rescue/unit/observer/test_equal_values.py.
         """
         if saved is None and not (self.dirty or self.has_changed()):
             return

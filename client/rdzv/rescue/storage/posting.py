@@ -57,7 +57,7 @@ def post(*new: Errand) -> None:
     Rule "No step waits": Once it trains, a worker's training thread touches no file of the rescue. The mover makes the
     changes, and the thread waits for it only before a save of the script, for a few seconds at most.
     Why: The script may not use that file server, so under torchrun its outage would cost nothing.
-    Checked in tests/unit/mover/test_clerk.py.
+    Checked in tests/rescue/unit/mover/test_clerk.py.
     """
     with _posting:
         _unsent.extend(new)

@@ -62,7 +62,7 @@ def decide(facts: Facts) -> Reason | None:
     Rule "Step aside": A training resumes only if the script has left its files and its data as the saved step has had
     them. Otherwise the workers end before they do harm, and the whole script runs without any earlier rescue.
     Why: Scripts that look the same need opposite repairs, and a start from the first line is what torchrun does.
-    Checked in tests/unit/rescue/test_contract.py.
+    Checked in tests/rescue/unit/worker/test_contract.py.
     """
     if facts.changed_by_set_up:
         cause = f"the script changes {facts.changed_by_set_up} before a training that has written this file"

@@ -46,7 +46,7 @@ class Gap:
         Rule "Counted steps": Between two saved steps, a usual batch makes at most 20 calls of ours, for any size of
         model. They keep the count, the data's position, the stop, and what guards the script's saves.
         Why: A healthy job makes hundreds of such steps for each saved one, and each finds our code out of the caches.
-        Checked in tests/unit/rescue/test_counted_steps.py.
+        Checked in tests/rescue/unit/worker/test_counted_steps.py.
         """
         assert self._place is not None
         self.is_open = True

@@ -48,7 +48,7 @@ class OwnStop:
         Rule "Own stop": If a script stops by itself, on all ranks after the same finished step, that step is saved.
         Otherwise the last whole snapshot stays. The script's own save waits for no transfer and for no long step.
         Why: Such a script never reaches the next boundary, and would lose an interval at each preemption.
-        Checked in tests/unit/rescue/drivers/loop/test_own_stops.py.
+        Checked in tests/rescue/unit/worker/drivers/loop/test_own_stops.py.
         """
         has_signal = bool(self.set_flags())
         if has_signal:

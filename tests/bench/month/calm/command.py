@@ -12,7 +12,7 @@ from tests.bench.month.calm import events, results
 from tests.bench.month.calm.record import ENDPOINTS, FILE_NAME, TORCHRUN, Record
 from tests.bench.month.record import read
 from tests.chaos import sandbox
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 SIDES = (TORCHRUN, "plain", "rescue")
 

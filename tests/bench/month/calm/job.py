@@ -9,7 +9,7 @@ from tests.bench.harness import BenchFailed, command_path
 from tests.bench.month.calm.record import TORCHRUN
 from tests.bench.month.cluster import Host, Journal, rent_hosts, until
 from tests.chaos import net
-from tests.paths import ROOT
+from tests.support.paths import ROOT
 
 NODES = 4
 MANAGEMENT = net.BRIDGE

@@ -9,7 +9,7 @@ from rdzv.rescue.budget import meter, spent
 from rdzv.rescue.guards import replicas
 
 from tests.bench.structures.worker import marks
-from tests.e2e.workers.gaps import save_one_step_in
+from tests.support.e2e.workers.gaps import save_one_step_in
 
 
 def prepare(cell, model):

@@ -19,7 +19,7 @@ HABITS = [
             set_state_dict(net, optimizer, model_state_dict=weights, optim_state_dict=moments, options=whole)
         """,
         trainer_settings="""
-            from tests.e2e.workers import sharding_on_cpu
+            from tests.support.e2e.workers import sharding_on_cpu
             settings |= sharding_on_cpu.arguments("fsdp2", is_gathered=True)
         """,
         lightning_methods="""

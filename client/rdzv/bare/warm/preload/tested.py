@@ -1,6 +1,6 @@
 """The packages that a zygote learns by default.
 
-No observer sees all that an import reads and does. So a package is learned only if `make test-packages` compares it in
+No observer sees all that an import reads and does. So a package is learned only if `.ci/run packages` compares it in
 a forked worker and in a new Python, or if the user vouches for it.
 
 The script itself never runs ahead, because it would resume from an old checkpoint. Nodes exchange no names of modules,

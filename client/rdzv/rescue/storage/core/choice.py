@@ -31,7 +31,7 @@ class Generations:
         Rule "Dropped for good": Each round records a generation that is greater than all before. A drop records the
         last one, and no round resumes from a snapshot of that generation or an earlier one.
         Why: A node that sits out keeps its slots, and returns with snapshots that the job has dropped or overtaken.
-        Checked in tests/sim/test_shards.py.
+        Checked in tests/rescue/sim/test_shards.py.
         """
         return [it for it in labels if it.name.generation > self.dropped]
 
@@ -104,7 +104,7 @@ def choose(found: Found, rejected: Collection[Name] = ()) -> Sources | None:
     storage. Shards belong together only if one round has copied them in the same step. A rank takes a shard from its
     slots only if the label names this rank. Only shards that their ranks do not have are fetched or written.
     Why: Equal steps of two rounds may have other weights, and a survivor may get other ranks.
-    Checked in tests/sim/test_shards.py.
+    Checked in tests/rescue/sim/test_shards.py.
     """
     size = len(found.held)
     complete = {name: shards for name, shards in _by_name(found.all()).items() if is_complete(shards)}

@@ -77,7 +77,7 @@ def encode(manifest: Manifest) -> bytes:
     Rule "A shard is whole": All that a resume needs is in the body of a shard, and travels with its tensors. A shard
     that lacks an attachment of its data is not used.
     Why: A stream that is read again without its random numbers leaves samples out, and the job still succeeds.
-    Checked in tests/sim/test_catalogue.py.
+    Checked in tests/rescue/sim/test_catalogue.py.
     """
     text = json.encode(manifest)
     return text + FOOTER.pack(len(text), zlib.crc32(text), MAGIC)

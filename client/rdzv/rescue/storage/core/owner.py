@@ -93,7 +93,7 @@ def kin_of(seeker: Seeker, other: Owner, *, is_listed: bool, is_inside: bool, is
     its `--rescue-dir`. If the lineage has seen its run id, it continues only the steps of that id. A new id
     continues no run that is still alive, and a training that it begins afresh is lost to the earlier id.
     Why: The runs of a sweep may differ in nothing that a fingerprint shows, and would succeed with wrong weights.
-    Checked in tests/sim/test_catalogue.py.
+    Checked in tests/rescue/sim/test_catalogue.py.
     """
     own = seeker.owner
     if other.job == own.job:

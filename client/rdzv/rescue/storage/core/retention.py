@@ -128,7 +128,7 @@ def at_end(end: JobEnd, trainings: Sequence[Training]) -> Sweep:
     Rule "Saved steps stay": A job deletes only the steps that it has written, continued, or passed as the same run, and
     never those of a live job. Only a success or a later step does so, apart from the limits on age and disk.
     Why: Neither another run of a sweep nor a command that is repeated by mistake may cost a run its steps.
-    Checked in tests/sim/test_catalogue.py.
+    Checked in tests/rescue/sim/test_catalogue.py.
     """
     spared = {*end.spared, *end.kept}
     own = [training for training in trainings if _is_own(end, training) and training.key not in end.kept]
@@ -147,7 +147,7 @@ def unfinished(end: JobEnd, trainings: Sequence[Training]) -> list[str]:
     Rule "Looking destroys nothing": A job that has trained no new step removes no step of an unfinished training, and
     finishes no chain that has one.
     Why: A script that only evaluates the saved weights exits with 0 too.
-    Checked in tests/unit/rescue/test_kept.py.
+    Checked in tests/rescue/unit/worker/test_kept.py.
     """
     own = end.seeker.owner
 

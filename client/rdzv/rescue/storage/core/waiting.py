@@ -62,7 +62,7 @@ def rule(doubt: Doubt, *, waited_s: float, limit_s: float, may_lose_steps: bool)
     Rule "Unknown is not absent": A round that cannot read a place, which may have a further step than all others, tries
     again for the time of an outage. Then it takes what it can read, with an alert, and the unread step stays.
     Why: One second of errors would otherwise cost all steps since the script's checkpoint.
-    Checked in tests/sim/test_catalogue.py.
+    Checked in tests/rescue/sim/test_catalogue.py.
     """
     if not doubt.is_definite and waited_s < limit_s:
         pause_s = min(max(PAUSE_SHARE * waited_s, PAUSE_MIN_S), PAUSE_MAX_S, limit_s - waited_s)

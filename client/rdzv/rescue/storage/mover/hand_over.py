@@ -49,7 +49,7 @@ class HandOver:
         Rule "Hand-over": A node that leaves gives its newest shards, and those that it has taken over, to its partner.
         If that has gone or leaves too, they go to another member or to a spare, with the partners' snapshot.
         Why: Notices come together, and a rolling drain removes one node after the other.
-        Checked in tests/unit/mover/test_hand_over.py.
+        Checked in tests/rescue/unit/mover/test_hand_over.py.
         """
         copies = self._node.copies.whole()
         needed = [*self._own, *(copy for copy in copies if copy.is_inherited)]

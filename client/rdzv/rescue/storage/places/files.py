@@ -63,7 +63,7 @@ class Files:
 
         Rule "Try the last write": No estimate of the room refuses such a write. Its files give way after their resume.
         Why: A quota that is read wrongly would cost all steps since the last checkpoint.
-        Checked in tests/unit/rescue/stores/test_slots.py.
+        Checked in tests/rescue/unit/worker/stores/test_slots.py.
         """
         return Files(self.training, is_local=self.is_local, workers=self._workers, may_fill_disk=True)
 

@@ -27,7 +27,7 @@ def follow(record: dict[str, Any], stem: Path) -> dict[str, Any]:
     Rule "A copy is another run": A record or an index that is read in another folder than it was written in refers to
     the files that have come with it. Those of releases before 0.10 do not have that folder, and are read as they are.
     Why: A copied run and its original would otherwise train each other's weights.
-    Checked in tests/unit/rescue/identity/test_copies.py.
+    Checked in tests/rescue/unit/worker/identity/test_copies.py.
     """
     new = place_of(stem)
     old = record.get(FOLDER, new)

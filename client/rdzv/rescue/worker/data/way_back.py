@@ -221,7 +221,7 @@ class WayBack:
         Rule "Wrong position": If the first batch after a restore is not the recorded one, a source that can begin again
         is read again. If counts or indexes show that it is still elsewhere, the rescue is set aside before any update.
         Why: A wrong position drops or repeats samples. Another batch alone may be due to a shuffle without a seed.
-        Checked in tests/unit/rescue/data/test_wrong_positions.py.
+        Checked in tests/rescue/unit/worker/data/test_wrong_positions.py.
         """
         self._ahead = None
         batch = self._fetch_checked()

@@ -43,7 +43,7 @@ def choose(*, has_state: bool, has_indexes: bool, start: Start | None = None) ->
     again. The last two count from the beginning of the pass, so they first undo what the script's checkpoint has moved.
     An iterator that begins elsewhere cannot go back, so it is only read on from there.
     Why: Each further mechanism that skips drops batches, and the job still succeeds.
-    Checked in tests/unit/rescue/data/test_pipelines.py.
+    Checked in tests/rescue/unit/worker/data/test_pipelines.py.
     """
     if start is not None and (start.is_advanced or start.has_other_item):
         return Way.READING_ON

@@ -139,7 +139,7 @@ def _remove_if_short(stem: Path, ending: str, kept: _Kept, *, is_before_save: bo
     Rule "The script saves first": Our files go if the disk or the quota lacks room for two checkpoints, the older ones
     first. After EDQUOT at a quota that is not shown, the last snapshot goes before a save, if its step is elsewhere.
     Why: A save that fits under torchrun must not fail.
-    Checked in tests/unit/rescue/stores/test_scarcity.py.
+    Checked in tests/rescue/unit/worker/stores/test_scarcity.py.
     """
 
     def has_room(*, may_be_stale: bool) -> bool:

@@ -54,7 +54,7 @@ class Divergence:
         trainings. The worker halts if the script saves the spoiled weights, replaces a file during their training,
         trains them for long, or ends with them as its only training. No snapshot has them.
         Why: A rollback and a sweep expect a NaN, and only what the script does next shows that.
-        Checked in tests/unit/rescue/guards/test_non_finite.py.
+        Checked in tests/rescue/unit/worker/guards/test_non_finite.py.
         """
         if self.halt is None:
             self.halt, self._thread = halt, (os.getpid(), threading.get_ident())

@@ -52,7 +52,7 @@ def is_replaced(checkpoint: str, proof: Proof) -> bool:
     Rule "A path is no proof": A checkpoint or a best model counts for a training only while it is what that training
     has written. The records of releases before 0.10 have no proof of a folder, and are trusted.
     Why: Folds, seeds and stages often share one folder, and would succeed with each other's weights.
-    Checked in tests/unit/rescue/test_stages.py.
+    Checked in tests/rescue/unit/worker/test_stages.py.
     """
     has_any = False
     for name, fields in proof.items():

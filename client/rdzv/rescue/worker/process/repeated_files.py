@@ -62,7 +62,7 @@ class RepeatedFiles:
         Why: A script's list of its checkpoints goes back with the saved step, and the disk does not. Its rotation would
         fail in each resumed round. Any other error stays. So does that of a file for which the script has polled by
         removing it, or such a trigger would return in each round.
-        Checked in tests/unit/rescue/test_script_files.py.
+        Checked in tests/rescue/unit/worker/test_script_files.py.
         """
         if not _is_of_script():
             call.run()

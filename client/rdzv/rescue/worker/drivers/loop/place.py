@@ -114,7 +114,7 @@ def winner(loaded: Loaded, place: LoopPlace, step: int, *, has_epochs: bool, is_
     Rule "One step": Weights and data come from the same step. A checkpoint that the script has loaded wins if it is as
     far as the snapshot, or if the script has moved its position by it. One that is not finite never wins.
     Why: A resume restores only what the training has changed, and takes back nothing that the script has loaded.
-    Checked in tests/unit/rescue/drivers/loop/test_own_checkpoints.py.
+    Checked in tests/rescue/unit/worker/drivers/loop/test_own_checkpoints.py.
     """
     own = place.epoch_item if has_epochs else None if place.start is None else place.start + place.index
     starts_later = loaded.start is not None and own is not None and loaded.start > own

@@ -31,7 +31,7 @@ class FaultHistory(NamedTuple):
         Rule "The interval remembers": Each resume counts as a fault, unless a planned stop has saved its step. Two
         faults within ten minutes clear the history.
         Why: A job on spot nodes restarts all day and loses nothing by that. A burst of faults predicts further ones.
-        Checked in tests/unit/rescue/stores/test_fault_history.py.
+        Checked in tests/rescue/unit/worker/stores/test_fault_history.py.
         """
         if self.is_stop:
             return FaultHistory(self.since_s, tuple(self.between_s))

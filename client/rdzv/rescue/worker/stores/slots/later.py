@@ -30,7 +30,7 @@ def vacate(slots: Sequence[Slot], later: Later, ranks: Exchange, *, is_local: bo
     Rule "Later trainings stay": A training that only repeats its end copies nothing. Any other one first writes the
     newest snapshots of later trainings to storage. If that fails, it leaves their slots alone.
     Why: A restart runs the script from its first line, and all its trainings have the same slots.
-    Checked in tests/sim/test_catalogue.py.
+    Checked in tests/rescue/sim/test_catalogue.py.
     """
     if not later.keys:
         return list(slots)

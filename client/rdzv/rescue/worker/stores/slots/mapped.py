@@ -132,7 +132,7 @@ class MappedSlots:
 
         Rule "Pin beside the steps": A thread pins the slots in small pieces, and copies are unpinned until then.
         Why: A driver pins for one process at a time, so a node's slots can take minutes.
-        Checked in tests/unit/rescue/stores/test_pinning.py.
+        Checked in tests/rescue/unit/worker/stores/test_pinning.py.
         """
         with self.lock, suppress(OSError, RuntimeError):  # a copy allocates by itself
             if self.have_given_way:

@@ -80,7 +80,7 @@ def scarce_below(spare_bytes: float, *, is_first: bool) -> float:
     Rule "Scarce memory": The newest snapshot is written when a node has used three quarters of its spare memory, and
     again whenever the rest has halved.
     Why: A leak ends with freed slots. At any rate of growth, the last write then comes shortly before that.
-    Checked in tests/unit/rescue/stores/test_scarcity.py.
+    Checked in tests/rescue/unit/worker/stores/test_scarcity.py.
     """
     return spare_bytes / (4 if is_first else 2)
 
@@ -145,7 +145,7 @@ def paying_interval_s(cost_s: float, healthy_s: float) -> float:
     Rule "Saving must pay": The interval is the square root of twice the cost of a saved step times the time between
     faults, and at most five minutes. While that time is under ten minutes, a job saves each step.
     Why: A job that fails once a month loses more by saving each step than by repeating a few minutes.
-    Checked in tests/sim/test_plan.py.
+    Checked in tests/rescue/sim/test_plan.py.
     """
     if healthy_s < PROBATION_S:
         return 0.0

@@ -15,8 +15,8 @@ A step is saved only if its ticket has a slot and all ranks have filled that. So
 - a rank has not filled the slot: see `Vote.failure`
 - its boundary gets no ticket, because the ranks are far apart: see `_open_tickets`
 
-`Reason` lists all causes, and `rdzvrun --log-level=debug` prints each `Decision`. tests/sim/test_plan.py checks that
-no ticket takes the last whole snapshot, and that this snapshot is no older than the job has said.
+`Reason` lists all causes, and `rdzvrun --log-level=debug` prints each `Decision`. tests/rescue/sim/test_plan.py checks
+that no ticket takes the last whole snapshot, and that this snapshot is no older than the job has said.
 """
 
 from __future__ import annotations
@@ -257,7 +257,7 @@ class Plan:
 
         Rule "The last slot": A rank's only slot is overwritten only while storage has a whole step.
         Why: A kill during that copy leaves no step in memory.
-        Checked in tests/sim/test_plan.py.
+        Checked in tests/rescue/sim/test_plan.py.
         """
         is_expendable = self.slot_count == 1 and self.has_stored
         return self.pinned() if self.whole is None or is_expendable else self.pinned() | {self.whole}
@@ -401,7 +401,7 @@ def _steps_to_look(plan: Plan, tally: Vote, whole: Snapshot) -> int:
 
     Rule "By the clock": The ranks vote ten times in a gap, and end it if its seconds have passed before its steps.
     Why: A gap is counted in steps, and steps can get slower.
-    Checked in tests/sim/test_plan.py.
+    Checked in tests/rescue/sim/test_plan.py.
     """
     steps = tally.reached - whole.boundary
     passed_s = steps * tally.mean_step_us / 1e6

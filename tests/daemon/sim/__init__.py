@@ -1,0 +1,1 @@
+"""The daemon's core and engine in simulated time."""

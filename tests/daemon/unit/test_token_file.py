@@ -1,0 +1,112 @@
+"""The file with tokens."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from rdzv.net import credentials
+from rendezvousd.common.token_lines import parse
+from rendezvousd.config import load as config
+from rendezvousd.rpc.tokens import Tokens, owner
+
+pytestmark = pytest.mark.smoke
+
+SECRET = "0123456789abcdef"
+
+
+@pytest.mark.parametrize(
+    ("line", "why"),
+    [
+        (SECRET, "expected name:roles:jobs:secret"),
+        (f"a:node:{SECRET}", "expected name:roles:jobs:secret"),
+        (f"a:admin:*:{SECRET}", "role admin: expected node, operator, reader, separated by commas"),
+        ("a:node:*:short", "the secret is too short: expected at least 16 characters"),
+        ("# rendezvousd tokens, version 2", "its version is 2"),
+    ],
+)
+def test_a_wrong_line_is_named_without_its_secret(line: str, why: str) -> None:
+    with pytest.raises(ValueError, match=why) as error:
+        parse(line)
+    assert SECRET not in str(error.value)
+
+
+def test_the_daemon_of_one_job_accepts_a_secret_alone() -> None:
+    assert parse(f"{SECRET}\n", one_job=True) == (owner("owner", SECRET),)
+
+
+def test_a_new_token_is_valid_at_once(tmp_path: Path) -> None:
+    file = tmp_path / "tokens"
+    file.write_text(f"a:node:*:{SECRET}\n")
+    tokens = Tokens(str(file))
+    new = "fedcba9876543210"
+    assert tokens.find(new) is None
+    file.write_text(f"a:node:*:{SECRET}\nb:node:*:{new}\n")
+    assert tokens.find(new) is not None
+
+
+def test_a_file_that_cannot_be_used_is_reported_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    file = tmp_path / "tokens"
+    good = f"a:node:*:{SECRET}\n"
+    file.write_text(good)
+    tokens = Tokens(str(file))
+    for text in ("a:node", good, "a:node"):
+        file.write_text(text)
+        for _ in range(3):  # the daemon looks once a second
+            tokens.refresh()
+        assert tokens.find(SECRET) is not None
+    assert len(caplog.messages) == 2, caplog.messages
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_files_are_read_as_editors_save_them(tmp_path, encoding, newline):
+    def saved(text):
+        (tmp_path / "file").write_text(text, encoding=encoding, newline=newline)
+        return str(tmp_path / "file")
+
+    path = saved(f"#old:node:*:{'x' * 16}\nb:node:*:cn=Team #1 # ops\n a:node:*:{SECRET}  # für: a:b:c\n")
+    tokens = Tokens(path)
+    assert (len(tokens), tokens.find("x" * 16), tokens.find(SECRET).token.name) == (2, None, "a")
+    assert tokens.find_certificate((), "Team #1").token.name == "b"
+    assert credentials.token({credentials.TOKEN_FILE: path}) == SECRET
+    assert credentials.token({credentials.TOKEN_FILE: saved(f"{SECRET} # since 12:00:00: mine")}) == SECRET
+    assert config.load(["--config", saved("heartbeat = 2\n")], {}).timing.heartbeat_s == 2
+
+
+def test_an_empty_file_closes_the_daemon_unless_it_is_being_written(tmp_path, monkeypatch):
+    file = tmp_path / "tokens"
+    file.write_text(f"a:node:*:{SECRET}\n")
+    tokens = Tokens(str(file))
+    file.write_text("")
+    for look_s, is_valid in ((1000.0, True), (0.0, False)):
+        monkeypatch.setattr("rendezvousd.rpc.tokens.LOOK_S", look_s)
+        tokens.refresh()
+        assert (tokens.find(SECRET) is not None) is is_valid
+    with pytest.raises(ValueError, match="it has no token"):
+        Tokens(str(file))
+
+
+def test_a_file_of_3_gb_is_refused_in_one_line_and_the_old_tokens_stay(tmp_path, caplog):
+    file = tmp_path / "tokens"
+    file.write_text(f"a:node:*:{SECRET}\n")
+    tokens = Tokens(str(file))
+    os.truncate(file, 3 << 30)
+    limit = "expected a text file of at most 16 MiB"
+    assert tokens.find("an unknown secret") is None
+    assert limit in caplog.text
+    assert tokens.find(SECRET) is not None
+    with pytest.raises(credentials.CredentialsError, match=limit):
+        credentials.token({credentials.TOKEN_FILE: str(file)})
+    with pytest.raises(config.ConfigError, match=limit):
+        config.load([f"--config={file}"], {})
+
+
+@pytest.mark.parametrize(("name", "reason"), [("large", "at most 16 MiB"), (".", "Is a directory")])
+def test_a_certificate_that_cannot_be_read_is_refused_with_its_option(tmp_path, name, reason):
+    with (tmp_path / "large").open("wb") as file:
+        file.truncate(3 << 30)
+    with pytest.raises(config.ConfigError, match=f"--tls-cert=.*{reason}"):
+        config.load([f"--tls-cert={tmp_path / name}", f"--tls-key={tmp_path / name}"], {})

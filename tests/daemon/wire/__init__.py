@@ -1,0 +1,1 @@
+"""A real daemon over gRPC, and a real etcd."""

@@ -1,1 +1,0 @@
-"""Schedulers and containers, with stand-ins."""

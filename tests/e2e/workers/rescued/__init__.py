@@ -1,1 +1,0 @@
-"""Trainings for the differential test of --rescue, whose plans are in tests/e2e/rescue_plans.py."""

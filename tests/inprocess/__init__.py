@@ -1,0 +1,1 @@
+"""Recovery inside the process, and the state of a training."""

@@ -1,0 +1,1 @@
+"""The launcher: `rdzvrun`, its processes, and the backend for torchrun."""

@@ -1,0 +1,201 @@
+"""`rdzvrun --hosts`, with the system's ssh and sshd in network namespaces."""
+
+from __future__ import annotations
+
+import json
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+import rdzv
+from tests.support.e2e.harness import STAND_IN, JobHarness, LauncherProcess, until
+from tests.support.e2e.ssh_hosts import SshHosts, missing, ssh_hosts
+from tests.support.paths import ROOT
+
+pytestmark = [pytest.mark.system(missing()), pytest.mark.torch(False)]
+
+ARGUMENTS = ["two words", 'it\'s "$(touch made)"; `touch made` \\', "--hosts=x", "", "line\nbreak", "\udcff"]
+REPORTS = """
+import json, os, sys
+names = ("NCCL_MINE", "TORCH_MINE", "NAMED", "NOT_NAMED", "RENDEZVOUSD_TOKEN")
+print(json.dumps([sys.executable, os.getcwd(), sys.argv[1:], [os.environ.get(name) for name in names]]))
+"""
+
+
+@pytest.fixture
+def hosts(jobs: JobHarness) -> Iterator[SshHosts]:
+    with ssh_hosts(jobs, ("n1", "n2", "n3", "n4", "n5", "n6")) as hosts:
+        yield hosts
+
+
+def start(hosts: SshHosts, names: str, *options: str) -> LauncherProcess:
+    for name in names.split(","):
+        hosts.boot(name)
+    return hosts.run("rdzvrun", f"--hosts={names}", *options, *STAND_IN)
+
+
+def ends_everywhere(jobs: JobHarness) -> None:
+    until(lambda: not jobs.alive(), "no process is left", detail=lambda: str(jobs.alive()))
+
+
+def test_a_job_survives_a_host_which_returns_and_ends_everywhere_at_ctrl_c(jobs: JobHarness, hosts: SshHosts) -> None:
+    command = start(hosts, "n1,n2,n3", "--nnodes=2")
+    first = jobs.world(2)
+    assert first.nodes == ("n1", "n2")
+    command.prints("^this node waits as a spare$")
+    [token] = {it.environ()["RENDEZVOUSD_TOKEN"] for it in jobs.alive(what="--node-name=")}
+    assert not [it for it in psutil.process_iter(["cmdline"]) if token in " ".join(it.info["cmdline"] or ())]
+
+    hosts.kill("n1")
+    second = jobs.world(2, after=first)
+    assert second.nodes == ("n2", "n3")
+    hosts.boot("n1")
+    command.prints("^n1 is back$")
+    hosts.kill("n2")
+    assert set(jobs.world(2, after=second).nodes) == {"n1", "n3"}
+
+    command.send(signal.SIGINT)
+    assert command.ends() == 130
+    ends_everywhere(jobs)
+    assert command.text().count("round 1: 2 nodes, 2 ranks") == 1
+    assert token not in command.text()
+
+
+def test_the_hosts_get_the_python_the_folder_the_arguments_and_the_variables(jobs: JobHarness, hosts: SshHosts) -> None:
+    folder = jobs.directory / "it's a $folder"
+    folder.mkdir()
+    (folder / "json.py").write_text("")  # it must not hide the module from a launcher
+    (folder / "code").mkdir()
+    (folder / "code/reports.py").write_text(REPORTS)
+    (folder / "hostfile").write_text("# the head trains too\r\nlocalhost slots=2\r\nn2\r\n")
+    (hosts.folder / ".bashrc").write_text("printf 'welcome'\n")
+    for name in ("head", "n2"):
+        hosts.boot(name)
+    env = {"NCCL_MINE": "1", "TORCH_MINE": "a 'b'\n", "NAMED": "$HOME", "NOT_NAMED": "x", "RENDEZVOUSD_TOKEN": "mine"}
+    words = ("rdzvrun", "--hostfile=hostfile", "--env=NAMED", "code/reports.py", *ARGUMENTS)
+    command = hosts.run(*words, env=env, directory=folder)
+    assert command.ends() == 0
+    reports = dict(line.split(" ", 1) for line in command.text().splitlines() if line.endswith("]]"))
+    assert sorted(reports) == ["[localhost:0]", "[localhost:1]", "[n2:2]"]
+    for python, directory, arguments, (*values, token) in map(json.loads, reports.values()):
+        assert (Path(python).parent, directory, arguments) == (Path(sys.executable).parent, str(folder), ARGUMENTS)
+        assert values == ["1", "a 'b'\n", "$HOME", None]
+        assert token.startswith("worker.")
+    assert command.summary() == ["job succeeded"]
+    assert not command.printed("master 127|welcome")
+    assert not list(jobs.directory.rglob("made"))
+
+
+def test_the_example_exits_with_the_code_of_the_job(jobs: JobHarness, hosts: SshHosts) -> None:
+    for name in ("n1", "n2"):
+        hosts.boot(name)
+    command = hosts.run(str(ROOT / "examples/ssh.sh"), "n1,n2", "--outcome-file=outcome", *STAND_IN)
+    jobs.world(2)
+    jobs.order("rank-1", "exit 143")  # a launcher that gets SIGTERM has this code too
+    assert command.ends() == 143
+    assert command.summary()[0].startswith("job failed: rank 1 on n2 exited with code 143")
+    assert len(jobs.progress(event="start")) == 2
+    assert (jobs.directory / "outcome").read_text() == "143\n"
+
+
+def test_rdzvctl_finds_the_job_on_a_head_that_trains_too(jobs: JobHarness, hosts: SshHosts) -> None:
+    command = start(hosts, "head,n1")
+    jobs.world(2)
+    run_id = command.prints("^run id (.*)$")[1]
+    assert hosts.run("rdzvctl", "close", "--yes", run_id).ends() == 0
+    assert command.ends() == 92
+
+
+def test_the_launchers_leave_when_the_command_is_killed(jobs: JobHarness, hosts: SshHosts) -> None:
+    command = start(hosts, "n1,n2")
+    jobs.world(2)
+    command.kill()
+    ends_everywhere(jobs)
+    until(lambda: not hosts.processes("head"), "the head has no process")
+
+
+def test_each_host_that_cannot_run_the_job_is_named_before_any_worker_starts(jobs: JobHarness, hosts: SshHosts) -> None:
+    folder, packages = jobs.directory / "shared/work", jobs.directory / "packages"
+    for path in (folder / "code", packages):
+        path.mkdir(parents=True)
+    (folder / "code/train.py").write_text("open('started', 'w')")
+    older = f"mkdir {packages}/rdzv && echo '__version__ = \"0.9.0\"' > {packages}/rdzv/__init__.py"
+    hosts.boot("head")
+    hosts.boot("n1", keys="host.pub")
+    hosts.boot("n2", before=f"mount -t tmpfs empty {Path(sys.executable).parent}")
+    hosts.boot("n3", before=f"mount -t tmpfs empty {folder}/code")
+    hosts.boot("n4", before=f"mount -t tmpfs other {packages} && {older}")
+    hosts.boot("n6", before=f"mount -t tmpfs empty {folder.parent}")
+    unknown = hosts.hosts["head"].address
+    env = {"PYTHONPATH": f"{packages}:{jobs.environment('')['PYTHONPATH']}"}
+    command = hosts.run(
+        "rdzvrun", f"--hosts=head,n1,n2,n3,n4,n5,n6,{unknown}", "code/train.py", env=env, directory=folder
+    )
+    assert command.ends() == 2
+    expected = [
+        "warning: n1: the login is refused",
+        f"warning: n2: no Python at {Path(sys.executable).parent}",
+        "warning: n3: training script code/train.py: no such file",
+        f"warning: n4: rendezvousd 0.9.0 is installed, and this command has {rdzv.__version__}",
+        "warning: n5: ssh: connect to host n5 port 22: Connection refused",
+        f"warning: n6: cannot enter the folder {folder}: No such file",
+        f"warning: {unknown}: the host key is unknown",
+        "the job does not start: 1 of 8 hosts can run it",
+    ]
+    assert [line[: len(start)] for line, start in zip(command.lines(), expected, strict=True)] == expected
+    assert not (folder / "started").exists()
+
+
+@pytest.mark.slow
+def test_a_short_cut_restarts_nothing(jobs: JobHarness, hosts: SshHosts) -> None:
+    with (hosts.folder / "config").open("a") as config:
+        config.write("ServerAliveInterval 1\nServerAliveCountMax 1\n")
+    command = start(hosts, "n1,n2")
+    world = jobs.world(2)
+    with hosts.cut("n2"):
+        command.prints("node n2 is silent")
+    command.prints("node n2 was silent")
+    jobs.goes_on(world)
+    jobs.order("finish")
+    assert command.ends() == 0
+    assert not command.printed("lost n2")
+
+
+@pytest.mark.slow
+def test_a_launcher_leaves_when_its_link_is_gone_for_good(jobs: JobHarness, hosts: SshHosts) -> None:
+    command = start(hosts, "n1,n2", "--nnodes=1:2", "--rdzv-conf=join_timeout=20,lease=5,last_call_timeout=20")
+    first = jobs.world(2)
+    with hosts.cut("n2"):
+        alone = jobs.world(1, after=first)
+        until(lambda: not jobs.alive("n2", "python"), "the launcher of n2 leaves")
+    assert jobs.world(2, after=alone).nodes == ("n1", "n2")
+    jobs.order("finish")
+    assert command.ends() == 0
+
+
+@pytest.mark.slow
+def test_a_killed_launcher_starts_again(jobs: JobHarness, hosts: SshHosts) -> None:
+    command = start(hosts, "n1,n2")
+    first = jobs.world(2)
+    [launcher] = jobs.alive("n2", "--node-name=")
+    launcher.kill()
+    assert jobs.world(2, after=first).nodes == ("n1", "n2")
+    assert command.printed(r"the launcher of n2 has ended: signal 9 \(SIGKILL\); it starts again$")
+
+
+@pytest.mark.slow
+def test_a_new_link_ends_the_launcher_of_one_that_only_the_command_has_lost(jobs: JobHarness, hosts: SshHosts) -> None:
+    command = start(hosts, "n1,n2")
+    first = jobs.world(2)
+    [launcher] = jobs.alive("n2", "--node-name=")
+    launcher.parent().parent().suspend()  # the session's sshd, which would pass on the end of the connection
+    [ssh] = [it for it in hosts.processes("head") if it.name() == "ssh" and "n2" in it.cmdline()]
+    ssh.kill()
+    assert jobs.world(2, after=first).nodes == ("n1", "n2")
+    assert not launcher.is_running()
+    command.send(signal.SIGTERM)
+    assert command.ends() == 143

@@ -1,0 +1,113 @@
+"""A job without options is watched, and can be asked: its steps, its stalls and its logs."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.e2e.harness import WORKERS, JobHarness
+from tests.support.wire.ctl import Rdzvctl
+
+# It prints three steps, and waits for an order. In the first round, that is to fail.
+PRINTS = """
+import os, pathlib, sys, time
+round_number = os.environ["RENDEZVOUSD_ROUND"]
+for step in (1, 2, 3):
+    print(f"\\x1b[1mstep {step}\\x1b[0m of round {round_number} with", os.environ["DB_PASSWORD"])
+while not pathlib.Path(os.environ["HARNESS_DIR"], "orders", "end-" + round_number).exists():
+    time.sleep(0.05)
+sys.exit(round_number == "1")
+"""
+SECRET = {"DB_PASSWORD": "an-unusual-value"}
+
+
+@pytest.mark.smoke
+@pytest.mark.torch(False)
+def test_any_program_shows_its_steps_its_stall_and_its_lines(jobs: JobHarness) -> None:
+    rdzvctl = Rdzvctl(jobs.daemon().endpoint)
+    options = ["--no-python", "--progress=output:^step", "--warn-after=1"]
+    worker = [sys.executable, "-u", "-c", PRINTS]
+    nodes = [jobs.launch(name, "2", restarts=1, options=options, worker=worker, env=SECRET) for name in "ab"]
+    for node in nodes:
+        node.prints(r"no step, output or collective for \d+ s: rank.* --hang-timeout would restart the job")
+    jobs.until(lambda: "step 3 of this round" in rdzvctl.run("status").out, "the steps are shown")
+    jobs.order("end-1")
+    jobs.until(lambda: "step 3 of round 2" in rdzvctl.run("logs", "--rank=1").out, "the second round prints")
+    lines = rdzvctl.run("logs", "--rank=1").out.splitlines()
+    assert [line.partition(":")[2] for line in lines] == [
+        f"1 round {number}] step {step} of round {number} with [removed]" for number in (1, 2) for step in (1, 2, 3)
+    ]
+    jobs.order("end-2")
+    assert [node.ends() for node in nodes] == [0, 0]
+
+
+@pytest.mark.torch(False)
+def test_rdzvctl_finds_a_job_with_its_own_daemon(jobs: JobHarness) -> None:
+    node = jobs.run("a", "--no-python", "sh", "-c", 'echo "job $RENDEZVOUSD_RUN_ID"; exec sleep 1000')
+    run_id = jobs.until(lambda: re.search(r"^job (\S+)$", node.text(), re.MULTILINE), "the worker runs")[1]
+
+    def rdzvctl(*words: str) -> str:
+        return subprocess.run(
+            [sys.executable, "-m", "rdzv.ctl", *words], capture_output=True, text=True, check=True
+        ).stdout
+
+    assert run_id in rdzvctl("jobs", "-o", "name").split()
+    assert f"] job {run_id}" in rdzvctl("logs", run_id)
+    rdzvctl("close", run_id, "--success", "--yes")
+    assert node.ends() == 0
+
+
+@pytest.mark.slow
+def test_hang_timeout_alone_serves_a_script_that_reports_nothing(jobs: JobHarness) -> None:
+    node = jobs.run("a", "--nproc-per-node=2", "--hang-timeout=8", str(WORKERS / "unaware.py"))
+    assert node.ends() != 0
+    assert node.printed(r"job failed: rank 1 on \S+ hangs at <module> \(unaware.py:\d+\)")
+
+
+EVALUATES = """
+import time, torch
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters())
+for step in range(8):
+    model(torch.ones(2)).sum().backward()
+    optimizer.step()
+    until = time.monotonic() + (20 if step == 5 else 0)  # the length of the evaluation is the point
+    while time.monotonic() < until:
+        model(torch.ones(2))
+        time.sleep(0.5)
+"""
+
+
+@pytest.mark.slow
+def test_a_long_evaluation_is_no_hang(jobs: JobHarness) -> None:
+    script = jobs.directory / "train.py"
+    script.write_text(EVALUATES)
+    assert jobs.run("a", "--hang-timeout=6", str(script)).ends() == 0
+
+
+COMPILES = """
+import torch
+class Descent(torch.optim.Optimizer):
+    @torch.no_grad()
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            parameter.sub_(parameter.grad)
+model, graphs = torch.nn.Linear(2, 1), []
+optimizer = Descent(model.parameters(), {})
+update = torch.compile(lambda: optimizer.step(), fullgraph=True, backend=lambda graph, _: graphs.append(graph) or graph)
+for step in range(4):
+    model(torch.ones(2)).sum().backward()
+    update()
+    optimizer.step()
+assert len(graphs) == 1
+"""
+
+
+@pytest.mark.slow
+def test_the_count_changes_no_compiled_step(jobs: JobHarness) -> None:
+    script = jobs.directory / "train.py"
+    script.write_text(COMPILES)
+    assert jobs.run("a", str(script)).ends() == 0

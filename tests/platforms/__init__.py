@@ -1,1 +1,0 @@
-"""The files of deploy/ on real schedulers, in network namespaces: `make test-platforms`."""

@@ -1,0 +1,60 @@
+"""TorchX and Ray start nodes on this machine, with the first command of their page in docs/integrations."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from tests.project.docs.pages import blocks
+from tests.support.e2e.harness import RDZVRUN, JobHarness
+from tests.support.paths import ROOT
+
+
+def command(page: str) -> str:
+    """Return the first command of a page."""
+    if importlib.util.find_spec(page) is None:
+        pytest.skip(f"{page} is not installed")
+    return blocks(f"docs/integrations/{page}.md")[0].text.strip()
+
+
+def run(line: str, jobs: JobHarness) -> str:
+    """Run a command with this Python, in a directory with a train.py that prints its rank. Return the output."""
+    shutil.copy(ROOT / "tests/project/docs/quick.py", jobs.directory / "train.py")
+    (jobs.directory / "examples").symlink_to(ROOT / "examples")
+    ours = {"PATH": f"{RDZVRUN.parent}:{os.environ['PATH']}", "PET_START_METHOD": "exec"}
+    with (jobs.directory / "output").open("w+") as output:
+        environment = jobs.environment("scheduler", ours)
+        done = subprocess.run(
+            ["bash", "-c", line], cwd=jobs.directory, env=environment, check=False, stdout=output, stderr=output
+        )
+        output.seek(0)
+        text = output.read()
+    assert done.returncode == 0, text
+    return text
+
+
+@pytest.mark.slow
+def test_torchx_runs_two_nodes_on_this_host(jobs: JobHarness) -> None:
+    text = run(command("torchx"), jobs)
+    assert sorted(re.findall(r"rank \d of \d$", text, re.MULTILINE)) == [f"rank {rank} of 4" for rank in range(4)]
+
+
+def test_torchx_starts_nodes_at_a_daemon(jobs: JobHarness) -> None:
+    line = (
+        command("torchx")
+        .replace("torchx run", "torchx run --dryrun")
+        .replace("--script", "--rdzv_endpoint=head --script")
+    )
+    text = " ".join(re.sub(r"'\s+'", "", run(line, jobs)).split())
+    assert text.count("--rdzv-endpoint=head train.py") == 3  # of the app, and of each node
+
+
+@pytest.mark.slow
+def test_ray_runs_a_node_in_each_task(jobs: JobHarness) -> None:
+    text = run(command("ray").replace("--gpus=8", "--gpus=0"), jobs)
+    assert sorted(re.findall(r"rank \d of \d$", text, re.MULTILINE)) == ["rank 0 of 2", "rank 1 of 2"]

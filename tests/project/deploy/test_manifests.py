@@ -1,0 +1,159 @@
+"""The manifests in deploy/kubernetes are valid, and agree with each other and with the launcher."""
+
+from __future__ import annotations
+
+import base64
+import copy
+import json
+import os
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import jsonschema
+import pytest
+import yaml  # type: ignore[import-untyped]
+
+from rendezvousd.common.exit_codes import BAD_NUMBERS, DO_NOT_RUN_AGAIN, DRAINED, USAGE
+from rendezvousd.common.token_lines import parse
+from tests.support import helm, needs
+from tests.support.e2e.pods import MANIFESTS, manifest, pod_spec
+from tests.support.paths import ROOT
+
+SCHEMAS = ROOT / "tests/support/schemas"
+FOLDERS = sorted(path.parent for path in MANIFESTS.glob("*/kustomization.yaml"))
+OBJECTS = [
+    pytest.param(each, id=f"{path.parent.name}/{path.stem} {each['kind']}")
+    for path in sorted(MANIFESTS.glob("*/*.yaml"))
+    if path.name != "kustomization.yaml"
+    for each in yaml.safe_load_all(path.read_text())
+]
+JOBS = (("job/job.yaml", "Job"), ("jobset/jobset.yaml", "JobSet"), ("trainer/runtime.yaml", "ClusterTrainingRuntime"))
+
+
+def problems(manifest: dict[str, Any]) -> list[str]:
+    """Return what the API server would refuse."""
+    kind = f"{manifest['apiVersion']} {manifest['kind']}"
+    for path in SCHEMAS.glob("*.json"):
+        schemas = json.loads(path.read_text())
+        if kind in schemas["kinds"]:
+            schema = {**schemas["kinds"][kind], "definitions": schemas["definitions"]}
+            return [error.message for error in jsonschema.Draft7Validator(schema).iter_errors(manifest)]
+    return [f"no schema for {kind}"]
+
+
+@pytest.mark.parametrize("each", OBJECTS)
+def test_the_api_server_accepts_a_manifest(each: dict[str, Any]) -> None:
+    assert problems(each) == []
+
+
+@pytest.mark.parametrize(("path", "kind"), JOBS)
+def test_a_wrong_field_of_a_pod_is_found(path: str, kind: str) -> None:
+    """The schemas reach down to the containers."""
+    wrong = copy.deepcopy(manifest(path, kind))
+    pod_spec(wrong)["containers"][0]["comand"] = ["rdzvrun"]
+    assert any("comand" in problem for problem in problems(wrong))
+
+
+@pytest.mark.parametrize("folder", FOLDERS, ids=lambda folder: folder.name)
+def test_a_kustomization_has_all_manifests_of_its_folder(folder: Path) -> None:
+    kustomization = yaml.safe_load((folder / "kustomization.yaml").read_text())
+    assert sorted(kustomization["resources"]) == sorted(
+        path.name for path in folder.glob("*.yaml") if path.name != "kustomization.yaml"
+    )
+
+
+@pytest.mark.system(needs.program("kubectl"))
+@pytest.mark.parametrize("folder", FOLDERS, ids=lambda folder: folder.name)
+def test_kustomize_builds_a_folder(folder: Path, tmp_path: Path) -> None:
+    copied = shutil.copytree(folder, tmp_path / folder.name)
+    (copied / "tokens").write_text("jobs:node:*:0123456789abcdef\n")
+    built = subprocess.run(["kubectl", "kustomize", copied], capture_output=True, text=True, check=True).stdout
+    made = list(yaml.safe_load_all(built))
+    assert [problems(each) for each in made] == [[]] * len(made)
+    assert "image: training\n" not in built, "images of other registries replace the names in the manifests"
+
+
+@pytest.mark.system(needs.program("kubectl"))
+@pytest.mark.parametrize(("folder", "kind"), [("jobset", "JobSet"), ("trainer", "ClusterTrainingRuntime")])
+def test_one_setting_sends_a_job_to_the_clusters_daemon(folder: str, kind: str, tmp_path: Path) -> None:
+    made = helm.of_kind(helm.at_cluster_daemon(folder, tmp_path), kind)
+    assert problems(made) == []
+    values = {each["name"]: each.get("value") for each in pod_spec(made)["containers"][0]["env"]}
+    of_job = pod_spec(manifest("job/job.yaml", "Job"))["containers"][0]["env"]
+    assert {"name": "PET_RDZV_ENDPOINT", "value": values["PET_RDZV_ENDPOINT"]} in of_job
+    assert "RENDEZVOUSD_TOKEN" not in values, "it would override the file"
+
+
+@pytest.mark.system(helm.MISSING)
+def test_the_daemons_manifests_are_made_from_the_chart(tmp_path: Path) -> None:
+    env = os.environ | {"PATH": f"{os.path.dirname(helm.HELM)}:{os.environ['PATH']}"}
+    subprocess.run([helm.CHART.with_name("render.sh"), tmp_path], env=env, check=True)
+    for name in ("etcd.yaml", "rendezvousd.yaml"):
+        assert (MANIFESTS / "daemon" / name).read_text() == (tmp_path / name).read_text(), "run `.ci/run manifests`"
+
+
+@pytest.mark.system(helm.MISSING)
+@pytest.mark.parametrize(
+    ("values", "kinds"),
+    [
+        (["tls.secret=1234x", "etcd.storageClass=fast"], {"StatefulSet", "PodDisruptionBudget", "Secret"}),
+        (["backend=memory", "extraArgs={--join-timeout=1h}", "imagePullSecrets[0].name=pull"], {"Secret"}),
+        (["etcd.endpoints={a:2379,b:2379}", "tokens.secret=mine"], {"PodDisruptionBudget"}),
+    ],
+)
+def test_the_chart_makes_valid_objects(values: list[str], kinds: set[str]) -> None:
+    made = helm.rendered(*values)
+    assert {each["kind"] for each in made} == {"Deployment", "Service", "NetworkPolicy", *kinds}
+    assert [problems(each) for each in made] == [[]] * len(made)
+
+
+@pytest.mark.system(helm.MISSING)
+def test_the_service_monitor_has_the_secret_of_a_reader() -> None:
+    made = helm.rendered("backend=memory", "serviceMonitor.enabled=true")
+    monitor, service = helm.of_kind(made, "ServiceMonitor")["spec"], helm.of_kind(made, "Service")
+    assert monitor["selector"]["matchLabels"] == service["metadata"]["labels"]
+    data = {key: base64.b64decode(value).decode() for key, value in helm.of_kind(made, "Secret")["data"].items()}
+    secret = data[monitor["endpoints"][0]["authorization"]["credentials"]["key"]]
+    assert [token.roles for token in parse(data["tokens"]) if token.secret == secret] == [{"reader"}]
+
+
+@pytest.mark.system(helm.MISSING)
+@pytest.mark.parametrize(
+    ("values", "error"),
+    [
+        (["image="], "set image to your build"),
+        (["backend=folder"], "backend"),
+        (["tls.secretName=x"], "secretName"),
+        (["backend=memory", "etcd.endpoints={a:2379}"], "etcd.endpoints needs backend=etcd"),
+        (["serviceMonitor.enabled=true", "serviceMonitor.tokenKey=x"], "tokens.create has no token x"),
+    ],
+)
+def test_the_chart_refuses_wrong_values(values: list[str], error: str) -> None:
+    with pytest.raises(subprocess.CalledProcessError) as failed:
+        helm.rendered(*values)
+    assert error in failed.value.stderr
+
+
+def _job_spec(node: Any) -> dict[str, Any]:
+    """Return the specification of the Job that an object is or makes."""
+    children = node.values() if isinstance(node, dict) else node if isinstance(node, list) else ()
+    if isinstance(node, dict) and "podFailurePolicy" in node:
+        return node
+    return next((found for child in children if (found := _job_spec(child))), {})
+
+
+@pytest.mark.parametrize(("path", "kind"), JOBS)
+def test_exit_codes_decide_whether_a_pod_is_replaced(path: str, kind: str) -> None:
+    rules = _job_spec(manifest(path, kind))["podFailurePolicy"]["rules"]
+    codes = {rule["action"]: rule["onExitCodes"]["values"] for rule in rules if "onExitCodes" in rule}
+    assert codes == {"Ignore": [DRAINED], "FailJob": [USAGE, DO_NOT_RUN_AGAIN, BAD_NUMBERS]}
+
+
+@pytest.mark.parametrize(("path", "kind"), JOBS)
+def test_a_deleted_pod_has_the_time_that_its_launcher_needs(path: str, kind: str) -> None:
+    spec = pod_spec(manifest(path, kind))
+    values = {each["name"]: each.get("value", "") for each in spec["containers"][0]["env"]}
+    shutdown_timeout_s = 30
+    assert spec["terminationGracePeriodSeconds"] >= int(values["PET_DRAIN_GRACE"]) + shutdown_timeout_s

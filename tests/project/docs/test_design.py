@@ -1,0 +1,106 @@
+"""Each rule is in the docstring of its function, and what the rules and docs/design.md point to exists."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.support import invariants, source_parts
+from tests.support.paths import ROOT
+
+DESIGN = (ROOT / "docs/design.md").read_text()
+GUIDES = ("node", "rescue/drivers/loop", "integrations")  # the manual leaves their docstrings to name the files
+_RULE = re.compile(r'Rule "([^"]+)": .+ Why: .+ Checked in (\S+)\.')
+
+
+class Rule(NamedTuple):
+    name: str
+    test: str
+
+
+def _sources() -> dict[str, str]:
+    paths = [*(ROOT / "rendezvousd").rglob("*.py"), *(ROOT / "client").rglob("*.py")]
+    return {str(path.relative_to(ROOT)): text for path in sorted(paths) if 'Rule "' in (text := path.read_text())}
+
+
+def _rules() -> Iterator[Rule]:
+    """Yield the paragraphs of docstrings of functions that have a rule, its reason and its test."""
+    for source in _sources().values():
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
+                for paragraph in (ast.get_docstring(node) or "").split("\n\n"):
+                    if found := _RULE.fullmatch(" ".join(paragraph.split())):
+                        yield Rule(found[1], found[2])
+
+
+RULES = list(_rules())
+INVARIANTS = re.findall(r"^- ([A-Z][\w -]+): ", invariants.__doc__ or "", re.MULTILINE)
+CATALOGUE = {*(rule.name for rule in RULES), *INVARIANTS}
+# A module's first sentence ends with the rules that it is about: "... (Offer, Members first)."
+NAMED = re.compile(r"\(([A-Z][\w -]*(?:, [A-Z][\w -]*)*)\)\.$")
+
+
+def _about_rules() -> list[Path]:
+    return [
+        *(ROOT / "rendezvousd/core/rules").glob("[a-z]*.py"),
+        *(ROOT / "tests/daemon/unit/core/rules").glob("test_*.py"),
+    ]
+
+
+@pytest.mark.parametrize("path", _about_rules(), ids=lambda path: path.name)
+def test_a_module_names_its_rules_as_the_catalogue_does(path: Path) -> None:
+    first_line = (ast.get_docstring(ast.parse(path.read_text())) or "").partition("\n")[0]
+    named = NAMED.search(first_line)
+    assert named is not None, f"{path.name}: end the first sentence with (Rule, Rule)"
+    assert set(named[1].split(", ")) <= CATALOGUE
+
+
+def test_complaints_of_the_simulation_name_rules() -> None:
+    code = "".join(path.read_text() for path in (ROOT / "tests/sim/world").glob("*.py"))
+    named = set(re.findall(r'fail\(\s*"([A-Z][^"]*)",', code))
+    assert len(named) > 10
+    assert named <= CATALOGUE
+
+
+def test_each_rule_has_a_function_a_reason_and_a_test() -> None:
+    begun = [name for source in _sources().values() for name in re.findall(r'Rule "([^"]+)":', source)]
+    assert len(RULES) > 50
+    assert sorted(begun) == sorted({rule.name for rule in RULES})
+    assert [rule for rule in RULES if not (ROOT / rule.test).is_file()] == []
+
+
+def test_every_path_exists() -> None:
+    contributing = (ROOT / "CONTRIBUTING.md").read_text()
+    guides = [ROOT / "client/rdzv" / package / "__init__.py" for package in GUIDES]
+    texts = [DESIGN, contributing, *(path.read_text() for path in guides)]
+    paths = re.findall(r"`(\w+/[\w/]+(?:\.\w+)?)`", "".join(texts))
+    bases = [ROOT, ROOT / "rendezvousd", *(ROOT / "client/rdzv" / part for part in ("", "node", "rescue", "storage"))]
+    missing = [path for path in paths if not any((base / path).exists() for base in bases)]
+    assert len(paths) > 10
+    assert missing == []
+
+
+def test_the_sizes_of_the_parts_are_roughly_true() -> None:
+    rows = re.findall(r"^\| ([\w -]+) \| ([\d,]+) \| (optional)?", DESIGN, re.MULTILINE)
+    assert {part: int(lines.replace(",", "")) for part, lines, _ in rows} == pytest.approx(
+        dict(source_parts.sizes()), rel=0.15
+    )
+    assert {part for part, _, optional in rows if optional} == set(source_parts.OPTIONAL)
+
+
+def test_the_reading_order_has_its_length_and_stays_in_the_core() -> None:
+    section = DESIGN.partition("## Reading order")[2].partition("\n## ")[0]
+    (stated,) = re.findall(r"([\d,]+) lines", section)
+    paths = re.findall(r"`(\S+\.py)`", section)
+    assert sum(map(source_parts.lines_of, paths)) == pytest.approx(int(stated.replace(",", "")), rel=0.15)
+    assert set(map(source_parts.part_of, paths)) == {"daemon", "launcher"}
+
+
+def test_each_path_of_a_part_exists() -> None:
+    paths = [path for paths in (source_parts.CORE | source_parts.OPTIONAL).values() for path in paths]
+    assert [path for path in paths if not (ROOT / source_parts.CLIENT / path).exists()] == []

@@ -1,0 +1,1 @@
+"""`--rescue` and `--self-test`."""

@@ -1,0 +1,1 @@
+"""Saved steps in simulated jobs."""

@@ -1,0 +1,99 @@
+"""A trainer whose loader is at a wrong position reads it again, and goes back only if that fails."""
+
+from functools import partial
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from tests.rescue.unit.worker.data_sets import end_loader_processes
+from tests.rescue.unit.worker.loop_job import Broken, Script
+from tests.support.slow import slow
+
+pytestmark = [
+    pytest.mark.filterwarnings("ignore"),
+    pytest.mark.xdist_group("optimizers"),
+    pytest.mark.parametrize("framework", ["lightning"], indirect=True),
+]
+
+ROWS = torch.arange(96.0).view(-1, 4).sin()
+
+
+class Forgetful(DataLoader):
+    def state_dict(self):
+        return {"epoch": 0}
+
+    def load_state_dict(self, saved):
+        pass
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        yield from ROWS
+
+
+def stateful(*arguments, **options):
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    return StatefulDataLoader(*arguments, **options)
+
+
+LOADERS = {
+    "a state without a position": lambda: Forgetful(ROWS, 2),
+    "processes": lambda: Forgetful(ROWS, 2, num_workers=1),
+}
+
+
+def train(script, make, accumulation=1):
+    import pytorch_lightning as lightning
+
+    from rdzv.rescue.frameworks.lightning import rescue
+
+    class Model(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = script.model
+
+        def training_step(self, batch):
+            if self.global_step == script.breaks_at:
+                raise Broken
+            return (self.net(batch) - batch).square().mean()
+
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.net.parameters())
+
+    options = {"max_epochs": 2, "barebones": True, "accumulate_grad_batches": accumulation}
+    try:
+        rescue.fit(lightning.Trainer.fit, lightning.Trainer(default_root_dir="trained", **options), Model(), make())
+    finally:
+        end_loader_processes()
+
+
+@pytest.mark.parametrize("accumulation", [1, slow(2)])
+@pytest.mark.parametrize("loader", [slow(name) if name == "processes" else name for name in LOADERS])
+def test_a_loader_at_another_batch_is_read_again(job, framework, caplog, loader, accumulation):
+    job.resume(partial(train, make=LOADERS[loader], accumulation=accumulation), 4, later=[9])
+    assert "the trainer's loader was at another batch" in caplog.text
+
+
+def test_a_loader_in_its_place_is_not_read_again(job, framework, caplog):
+    job.resume(partial(train, make=lambda: stateful(ROWS, 2)), 4, later=[12])
+    assert "read again" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("step", "accumulation", "workers"),
+    [
+        (4, 1, 0),
+        *(pytest.param(*case, marks=pytest.mark.slow) for case in [(11, 1, 0), (12, 1, 0), (13, 1, 0), (6, 2, 1)]),
+    ],
+)
+def test_a_stream_keeps_the_batch_that_lightning_has_read_ahead(job, framework, caplog, step, accumulation, workers):
+    job.resume(partial(train, make=lambda: stateful(Stream(), 2, num_workers=workers), accumulation=accumulation), step)
+    assert "read again" not in caplog.text
+
+
+def test_the_job_goes_back_if_reading_again_fails(job, framework):
+    run = partial(train, make=lambda: Forgetful(ROWS, 2, shuffle=True, generator=torch.Generator().manual_seed(1)))
+    job.fail(run, Script(4))
+    job.goes_back(run, Script(), "is not at its batch 3. It was restored by its own state, and then by reading")

@@ -1,0 +1,1 @@
+from tests.rescue.unit.worker.stores.one_rank import launcher, rank  # noqa: F401

@@ -1,9 +1,0 @@
-"""Write docs/transcripts: `make transcripts`."""
-
-from __future__ import annotations
-
-from tests.transcripts.stories import FOLDER, STORIES
-
-if __name__ == "__main__":
-    for name, story in STORIES.items():
-        (FOLDER / name).write_text(story().text, encoding="utf-8")

@@ -1,6 +1,0 @@
-"""The fixtures with which this process is a worker under --rescue."""
-
-from tests.unit.rescue.loop_job import gradients, job
-from tests.unit.rescue.worker import worker
-
-__all__ = ["gradients", "job", "worker"]

@@ -1,1 +1,0 @@
-from tests.unit.rescue.stores.one_rank import launcher, rank  # noqa: F401
