@@ -33,7 +33,7 @@ $(VENV)/.installed-packages: $(VENV)/.installed
 	$(INSTALL_BESIDE) --no-deps --target build/transformers-4.57 transformers==4.57.6 tokenizers==0.22.2 $(BESIDE_4)
 	@touch $@
 
-# The versions that docs/curves.md names. In .venv, each Trainer of Transformers 4 would report to MLflow.
+# The versions that docs/frameworks/wandb-and-tensorboard.md names. In .venv, each Trainer of Transformers 4 would report to MLflow.
 build/loggers/.installed: | $(BIN)/pip
 	$(INSTALL_BESIDE) --no-compile --no-warn-conflicts --target $(@D) mlflow-skinny==3.19.0 tensorboard==2.22.0 wandb==0.32.0
 	@touch $@

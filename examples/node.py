@@ -1,4 +1,4 @@
-"""A node with one worker, from the protocol's stubs and torch alone. docs/protocol.md explains it.
+"""A node with one worker, from the protocol's stubs and torch alone. docs/reference/protocol.md explains it.
 
     python examples/node.py HOST:PORT RUN_ID MIN:MAX MAX_RESTARTS COMMAND...
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Train on hosts that you reach with ssh, without a scheduler. See docs/ssh.md.
+# Train on hosts that you reach with ssh, without a scheduler. See docs/clusters/ssh.md.
 #
 #     examples/ssh.sh node-a,node-b --nproc-per-node=8 --max-restarts=3 train.py
 

@@ -1,6 +1,6 @@
 """The rendezvous daemon.
 
-These words of the source are not in docs/glossary.md:
+These words of the source are not in docs/reference/glossary.md:
 
 arbiter     the etcd or the folder that decides which daemon leads
 baton       the file in such a folder; the daemon that has renamed it last leads

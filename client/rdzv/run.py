@@ -31,8 +31,8 @@ NEEDS_LINUX = "the launcher needs Linux; on this system use torchrun, or run rdz
 
 
 def main() -> int:
-    """Run the launcher and exit with one of the codes in docs/rdzvrun.md. Return only if it cannot start, or with
-    --wrap."""
+    """Run the launcher and exit with one of the codes in docs/reference/rdzvrun.md. Return only if it cannot start, or
+    with --wrap."""
     if sys.platform != "linux":
         print(f"rdzvrun: error: {NEEDS_LINUX}", file=sys.stderr)
         return USAGE

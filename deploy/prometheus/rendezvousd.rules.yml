@@ -1,5 +1,5 @@
 # Alerts for Prometheus. They need `rendezvousd --http` as a target. The thresholds fit a few dozen jobs; change them
-# for your cluster. docs/operations.md explains what to do.
+# for your cluster. docs/troubleshooting/job-does-not-train.md explains what to do.
 # An alert about a job has the labels run_id and token. The part after `or on ()` raises it without them, for a job
 # that has no series of its own.
 groups:

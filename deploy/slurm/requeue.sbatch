@@ -3,7 +3,7 @@
 #
 # Five minutes before the end of the time limit the workers save their state, and the job goes back into the queue. It
 # also goes back if it is preempted or the infrastructure has failed, and not if the training has failed. The script
-# must be one that --rescue can save (docs/rescue.md), or call rdzv.should_stop() (docs/worker-api.md) and resume from
+# must be one that --rescue can save (docs/concepts/rescue.md), or call rdzv.should_stop() (docs/frameworks/progress-drains-and-store.md) and resume from
 # its newest checkpoint. Change the #SBATCH lines, and `train.py` below.
 
 #SBATCH --job-name=train
@@ -19,10 +19,10 @@
 #SBATCH --open-mode=append
 
 # ELASTIC: with a smaller number, the job trains on after the loss of a node. That can change its global batch, and
-# shards of a fixed size go back to the last checkpoint: see docs/elastic.md.
+# shards of a fixed size go back to the last checkpoint: see docs/concepts/elastic-jobs.md.
 min_nodes=$SLURM_NNODES
 max_requeues=100 # then something else is wrong
-bad_hosts=$PWD/bad-hosts # the next attempt excludes them: docs/bad-hosts.md
+bad_hosts=$PWD/bad-hosts # the next attempt excludes them: docs/clusters/bad-hosts.md
 
 # Any node can host the rendezvous. All nodes must share this folder, which also keeps other users out.
 folder=$PWD/.rendezvous

@@ -1,8 +1,8 @@
 #!/bin/bash
 # Train on several nodes, and go on when a worker dies. Submit it with: sbatch train.sbatch
 #
-# With --rescue a failure costs a few steps, or minutes in a job that has long been healthy: see docs/overhead.md.
-# Change the #SBATCH lines, and `train.py` below. docs/slurm.md explains the rest.
+# With --rescue a failure costs a few steps, or minutes in a job that has long been healthy: see docs/concepts/rescue-overhead.md.
+# Change the #SBATCH lines, and `train.py` below. docs/clusters/slurm.md explains the rest.
 
 #SBATCH --job-name=train
 #SBATCH --nodes=2
@@ -14,7 +14,7 @@
 #SBATCH --open-mode=append
 
 # ELASTIC: with a smaller number, the job trains on after the loss of a node. That can change its global batch, and
-# shards of a fixed size go back to the last checkpoint: see docs/elastic.md.
+# shards of a fixed size go back to the last checkpoint: see docs/concepts/elastic-jobs.md.
 min_nodes=$SLURM_NNODES
 
 # Any node can host the rendezvous. All nodes must share this folder, which also keeps other users out.

@@ -13,26 +13,31 @@ html_show_copyright = html_show_sphinx = html_copy_source = False
 sys.path.insert(0, str(Path(__file__).parent))
 extensions = ["myst_parser", "sphinxcontrib.mermaid", "redirects"]
 root_doc = "README"
-include_patterns = ["*.md", "docs/*.md", "docs/*/*.md", "tests/*.md", "tests/*/README.md"]
+TESTS_PAGES = "tests/*/**/README.md"
+include_patterns = ["*.md", "docs/**.md", "tests/**.md"]
 myst_heading_anchors = 4
 myst_fence_as_directive = ["mermaid"]
 smartquotes = False  # it would join the two dashes of an option
 
 # Here, and not in a page, so that the pages stay plain Markdown. A page that is missing here fails the build.
 NAVIGATION = {
-    "Get started": "tutorial torchrun wrap head-host long-jobs alternatives",
-    "Frameworks": (
-        "scripts integrations/trainers loops shards integrations/README rehearsal checkpoints saved-steps curves"
-        " worker-api"
+    "get-started": ("quickstart coming-from-torchrun keep-your-launch-command first-cluster long-jobs alternatives"),
+    "frameworks": (
+        "choose-a-recovery hugging-face-and-lightning own-loop sharded-models other-frameworks accelerate ray"
+        " torchft torchx rehearsal checkpoints continue-or-export wandb-and-tensorboard progress-drains-and-store"
     ),
-    "Clusters": "ssh slurm kubernetes spot hosting daemon security daemon-loss gpu bad-hosts",
-    "Concepts": "elastic services rescue overhead interval dead-hosts silence outages in-process zygote inside",
-    "Troubleshooting": "start crashes operations alerts rescue-messages debugging",
-    "Reference": "rdzvrun rdzvctl cli api protocol metrics limits versions benchmarks upgrading glossary ../CHANGELOG",
-    "Internals": "design transcripts/README ../CONTRIBUTING ../tests/README ../tests/matrix ../SECURITY",
+    "clusters": ("ssh slurm kubernetes spot-instances endpoints daemon tokens-and-tls daemon-loss gpu bad-hosts"),
+    "concepts": (
+        "elastic-jobs services rescue rescue-overhead rescue-interval dead-hosts failure-detection outages"
+        " in-process-recovery fast-restarts inside-a-worker"
+    ),
+    "troubleshooting": ("job-does-not-start crashes job-does-not-train hangs-and-alerts rescue-messages debugging"),
+    "reference": (
+        "rdzvrun rdzvctl options python-api protocol metrics limits tested-versions benchmarks upgrading glossary"
+        " ../../CHANGELOG"
+    ),
+    "internals": ("design transcripts/README ../../CONTRIBUTING ../../tests/README ../../tests/matrix ../../SECURITY"),
 }
-BELOW = {"docs/integrations/README": "docs/integrations/*.md", "tests/README": "tests/*/README.md"}
-PLACED = {f"docs/{page}" for pages in NAVIGATION.values() for page in pages.split()}
 
 
 def _toctree(entries: list[str], option: str) -> str:
@@ -41,12 +46,12 @@ def _toctree(entries: list[str], option: str) -> str:
 
 def _add_navigation(app: Any, name: str, source: list[str]) -> None:
     if name == root_doc:
-        for caption, pages in NAVIGATION.items():
-            source[0] += _toctree([f"docs/{page}" for page in pages.split()], f":caption: {caption}")
-    elif name in BELOW:
-        root = Path(app.srcdir)
-        names = [str(page.relative_to(root).with_suffix("")) for page in sorted(root.glob(BELOW[name]))]
-        source[0] += _toctree([f"/{other}" for other in names if other not in PLACED], "")
+        for folder, pages in NAVIGATION.items():
+            caption = folder.replace("-", " ").capitalize()
+            source[0] += _toctree([f"docs/{folder}/{page}" for page in pages.split()], f":caption: {caption}")
+    elif name == "tests/README":
+        pages_below = sorted(Path(app.srcdir).glob(TESTS_PAGES))
+        source[0] += _toctree([f"/{page.relative_to(app.srcdir).with_suffix('')}" for page in pages_below], "")
 
 
 def _add_index(app: Any, _: Exception | None) -> None:

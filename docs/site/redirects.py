@@ -1,7 +1,7 @@
 """Lead old links of the site to their subject. Each line of redirects.txt has an old link and its new place.
 
-An old anchor without a line leads to the top of its page, or to the new place of that page. Sphinx's extensions for
-redirects do not serve, because they cannot move an anchor to another page.
+An old anchor without a line follows its page.
+Sphinx's extensions for redirects do not serve, because they cannot move an anchor to another page.
 """
 
 import json
@@ -13,7 +13,8 @@ SCRIPT = """{
   const moved = %s;
   const root = new URL("..", document.currentScript.src).href;
   const link = location.href.replace(location.search, "").slice(root.length);
-  const place = moved[link] ?? moved[link.split("#")[0]];
+  const page = moved[link.split("#")[0]];
+  const place = moved[link] ?? (page && (page.includes("#") ? page : page + location.hash));
   if (place) location.replace(root + place);
 }
 """
@@ -33,6 +34,7 @@ def _write(app: Any, _: Exception | None) -> None:
     Path(app.outdir, "_static/redirects.js").write_text(SCRIPT % json.dumps(moved))
     for old, place in moved.items():
         if "#" not in old:
+            Path(app.outdir, old).parent.mkdir(exist_ok=True)
             Path(app.outdir, old).write_text(REMOVED_PAGE.format(root="../" * old.count("/"), place=place))
 
 

@@ -1,4 +1,5 @@
-"""A DDP trainer that learns from the texts of a model server. The server is a service of its job (docs/services.md).
+"""A DDP trainer that learns from the texts of a model server. The server is a service of its job
+(docs/concepts/services.md).
 
     rdzvrun --rdzv-endpoint=head --rdzv-id=distil --needs=teacher --nproc-per-node=2 --max-restarts=3 \\
         examples/frameworks/distil.py --server='http://${hosts.teacher.0}:8000'

@@ -1,4 +1,5 @@
-"""A Ray driver that starts the head of its cluster. The other nodes are a service of its job (docs/services.md).
+"""A Ray driver that starts the head of its cluster. The other nodes are a service of its job
+(docs/concepts/services.md).
 
     rdzvrun --rdzv-endpoint=head --rdzv-id=pi --needs=ray:2 --max-restarts=3 examples/frameworks/ray_driver.py
     rdzvrun --rdzv-endpoint=head --rdzv-id=pi --service=ray --no-python ray start --block --address='${rank0_host}:6379'

@@ -1,4 +1,5 @@
-"""The exit codes of a launcher, whether it chooses one itself or the daemon does. docs/rdzvrun.md has the full table.
+"""The exit codes of a launcher, whether it chooses one itself or the daemon does. docs/reference/rdzvrun.md has the
+full table.
 
 The numbers have no other common meaning: programs use small ones, sysexits.h has 64 to 78, and shells, `timeout` and
 containers use 124 and more. This module imports nothing, because `rdzvrun` needs it before it handles signals.

@@ -32,7 +32,7 @@ def ca_warning(path: str) -> str:
         return ""
     return (
         f"the certificate in {path} is a CA, so its key can sign certificates with any name: "
-        f"make a new CA and new certificates as in {page_path('security.md')}"
+        f"make a new CA and new certificates as in {page_path('clusters/tokens-and-tls.md')}"
     )
 
 

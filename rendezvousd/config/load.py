@@ -378,7 +378,7 @@ def parser() -> argparse.ArgumentParser:
         prog="rendezvousd",
         usage="rendezvousd [options]",
         description=DESCRIPTION,
-        epilog=EPILOG.format(manual=page_path("daemon.md")),
+        epilog=EPILOG.format(manual=page_path("clusters/daemon.md")),
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
         argument_default=argparse.SUPPRESS,

@@ -7,7 +7,7 @@ A node is one launcher process. It opens one Join stream and sends its whole act
 daemon replies with the node's whole desired state every time. No message says what happened. So a lost, repeated or
 late message does no harm: the next one has everything again, and the receiver compares.
 
-How to write a client in another language (docs/protocol.md has an overview, the token and an example):
+How to write a client in another language (docs/reference/protocol.md has an overview, the token and an example):
 
   1. Choose a random `node_uid` for the life of the process. Open Join. Send a NodeReport with `spec`. Then send the
      same NodeReport with the next `seq` at least every `heartbeat_ms` of the last DesiredState, and at once when
@@ -1391,7 +1391,7 @@ global___LateSeat = LateSeat
 
 @typing.final
 class Alert(google.protobuf.message.Message):
-    """Something that the user of a job must know. Equal alerts are one. docs/alerts.md has the kinds."""
+    """Something that the user of a job must know. Equal alerts are one. docs/troubleshooting/hangs-and-alerts.md has the kinds."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -2784,7 +2784,7 @@ global___DesiredState = DesiredState
 
 @typing.final
 class Partners(google.protobuf.message.Message):
-    """The movers that a node must know. They send snapshots to each other; see docs/dead-hosts.md."""
+    """The movers that a node must know. They send snapshots to each other; see docs/concepts/dead-hosts.md."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

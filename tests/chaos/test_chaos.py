@@ -20,7 +20,7 @@ from tests.support.slow import slow
 pytestmark = pytest.mark.smoke
 
 WHY_NOT = sandbox.missing()
-SLOW = ("hosted", "moving-etcd")
+SLOW = ("memory", "hosted", "moving-etcd")
 
 
 @pytest.mark.system(WHY_NOT)

@@ -22,8 +22,13 @@ def ci(tmp_path):
     """Return a function that runs .ci/run with programs that do nothing. `make` fails for the target FAILS."""
     (tmp_path / ".ci").mkdir()
     script = shutil.copy(ROOT / ".ci/run", tmp_path / ".ci")
+    for name in (".ci/stages", "requirements-newest-torch.txt"):
+        shutil.copy(ROOT / name, tmp_path / name)
     programs = {"make": 'echo "make $*"; [ "$1" != "$FAILS" ]', "git": f"echo {COMMIT}456", "apt-get": ""}
     programs[".ci/as-newcomer"] = 'echo "as a newcomer"; "$@"'
+    for environment in (".venv", "build/python3.10", "build/python3.13", "build/python3.14"):
+        (tmp_path / environment / "bin").mkdir(parents=True)
+        programs[f"{environment}/bin/python"] = 'echo "$0 $*"'
     for name, line in programs.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{line}\n")
         (tmp_path / name).chmod(0o755)
@@ -35,32 +40,33 @@ def test_ci_runs_each_stage_and_prints_its_time(ci):
     done = ci()
     assert done.returncode == 0, done.stderr
     assert re.findall(r"^(\w+) +\d+ min", done.stdout, re.MULTILINE) == ci("--list").stdout.split()
-    names = ("core", "parts", "frameworks", "system", "lives", "promises", "dependencies")
-    made = " ".join(re.findall(r"^make (.+)", done.stdout, re.MULTILINE)).split()
-    assert {"test", *(f"test-{name}" for name in names)} <= set(made)
+    for words in ("make lint", "core_alone", "-m not smoke and not slow", "-m system", "tests/lives", "unpinned"):
+        assert words in done.stdout
     assert "as a newcomer\nmake test\n" in done.stdout
 
 
 def test_a_failure_ends_the_run_and_names_its_stage(ci):
     done = ci("proto", "parts", FAILS="proto")
     assert done.returncode == 1
-    assert "test-parts" not in done.stdout
+    assert "pytest" not in done.stdout
     assert done.stdout.endswith(f"To repeat it: COMMIT={COMMIT} .ci/run proto\n")
+    assert ci("checks", FAILS="lint").returncode == 1
     assert ci("test", "typo").returncode == 2
     assert ci("test", COMMIT="main").returncode == 2
 
 
 def test_the_commit_chooses_the_python(ci):
     output = "".join(ci("python", COMMIT=f"00000a{number}").stdout for number in (1, 2, 3))
-    assert sorted(re.findall(r"test-python(\d+)", output)) == ["310", "313", "314"]
+    assert sorted(re.findall(r"build/python([\d.]+)/.installed", output)) == ["3.10", "3.13", "3.14"]
 
 
 def test_the_workflow_has_each_stage_and_each_part_of_the_slow_cases(ci):
     jobs = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]
     assert jobs["stage"]["strategy"]["matrix"]["stage"] == ci("--list").stdout.replace("python", "pythons").split()
-    assert f"PARTS ?= {' '.join(jobs['slow']['strategy']['matrix']['part'])}\n" in (ROOT / "Makefile").read_text()
+    assert f"slow_parts=({' '.join(jobs['slow']['strategy']['matrix']['part'])})\n" in (ROOT / ".ci/stages").read_text()
 
 
 def test_the_help_has_only_the_main_targets():
     shown = re.findall(r"^  (\S+)", run("make", "help").stdout, re.MULTILINE)
-    assert shown == ["demo", "check", "test", "ci", "test-parts", "test-release", "docs", "bench", "clean"]
+    assert shown == re.findall(r"^\.PHONY: (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)[0].split()
+    assert len(shown) <= 15

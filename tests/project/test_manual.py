@@ -30,7 +30,7 @@ def texts_with_a_page() -> Iterator[str]:
 
 def test_each_page_that_a_program_names_exists() -> None:
     names = set(texts_with_a_page())
-    assert "operations.md" in names
+    assert "troubleshooting/job-does-not-train.md" in names
     paths = {name: Path(manual.page_path(name)) for name in names}
     assert [name for name, path in paths.items() if not (path.is_absolute() and path.is_file())] == [], "use page_path"
 
@@ -43,8 +43,8 @@ def test_a_help_ends_with_the_path_of_its_page(program) -> None:
 
 def test_the_pages_in_the_package_come_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(manual, "_PACKAGE", str(tmp_path / "rendezvousd"))
-    assert manual.page_path("daemon.md") == "docs/daemon.md"
+    assert manual.page_path("clusters/daemon.md") == "docs/clusters/daemon.md"
     for folder in (tmp_path / "docs", tmp_path / "rendezvousd/docs"):
-        folder.mkdir(parents=True)
-        (folder / "daemon.md").touch()
-        assert manual.page_path("daemon.md") == str(folder / "daemon.md")
+        (folder / "clusters").mkdir(parents=True)
+        (folder / "clusters/daemon.md").touch()
+        assert manual.page_path("clusters/daemon.md") == str(folder / "clusters/daemon.md")

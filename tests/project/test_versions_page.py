@@ -67,8 +67,8 @@ def test_words_select_environments_and_cells() -> None:
         matrix.selected(["newest:lop"])
 
 
-def test_the_makefile_has_each_environment() -> None:
-    (names,) = re.findall(r"^CELLS \?= (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)
+def test_the_stage_has_each_environment() -> None:
+    (names,) = re.findall(r"CELLS:-(.*?)}", (ROOT / ".ci/stages").read_text())
     assert sorted(names.split()) == sorted(matrix.ENVIRONMENTS)
 
 

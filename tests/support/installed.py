@@ -79,7 +79,10 @@ def check_manual(made: Environment, program: str) -> None:
     """Exit unless the help of an installed program ends with the path of an installed page."""
     shown = subprocess.run([made.program(program), "--help"], cwd="/", capture_output=True, text=True, check=True)
     page = Path(shown.stdout.rpartition("The manual is ")[2].strip())
-    if not page.is_relative_to(made.directory / "venv") or page.read_text() != (ROOT / "docs" / page.name).read_text():
+    if (
+        not page.is_relative_to(made.directory / "venv")
+        or page.read_text() != (ROOT / "docs" / page.parent.name / page.name).read_text()
+    ):
         sys.exit(f"{program} --help names {page}: expected a page that the wheel has installed")
 
 

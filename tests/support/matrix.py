@@ -140,7 +140,7 @@ def _newest_torch() -> Path:
     return BUILD / next(it for it in lines if it.startswith("torch==")).replace("==", "-")
 
 
-# The Makefile has the same names in CELLS.
+# The stage `matrix` of .ci/stages has the same names in CELLS.
 ENVIRONMENTS = {
     "oldest": Environment(BUILD / "oldest/bin/python"),
     "3.10": Environment(BUILD / "python3.10/bin/python"),

@@ -94,7 +94,7 @@ def parser() -> argparse.ArgumentParser:
     top = _Parser(
         prog="rdzvctl",
         description="Show and control the jobs of rendezvousd.",
-        epilog=EPILOG.format(manual=page_path("rdzvctl.md")),
+        epilog=EPILOG.format(manual=page_path("reference/rdzvctl.md")),
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
         parents=[_common()],

@@ -8,7 +8,7 @@ from rdzv.operator.safe_text import paragraph
 
 
 class ExitCode(enum.IntEnum):
-    """The exit codes, as in docs/rdzvctl.md."""
+    """The exit codes, as in docs/reference/rdzvctl.md."""
 
     DONE = 0
     FAILED = 1

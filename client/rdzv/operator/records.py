@@ -228,7 +228,7 @@ class StoreKey(Struct, kw_only=True):
 class Diagnosis(Struct, kw_only=True):
     """Why a job or a node is in its state, and what to do about it."""
 
-    topic: str  # heading in docs/operations.md
+    topic: str  # heading in docs/troubleshooting/job-does-not-train.md
     text: str
     todo: str = ""  # empty: nothing
     details: str = ""  # such as a traceback

@@ -139,7 +139,9 @@ def explain(found: Diagnosis, printer: Printer, *, brief: bool = False) -> None:
         printer.text(found.details, style="dim")
     if found.todo and not brief:
         printer.text(f"To do: {found.todo}", wraps="--rescue-from=" not in found.todo)
-        printer.text(f"More: {page_path('operations.md')}#{found.topic}", style="dim", wraps=False)
+        printer.text(
+            f"More: {page_path('troubleshooting/job-does-not-train.md')}#{found.topic}", style="dim", wraps=False
+        )
 
 
 def _diagnosis(client: Client, name: str | None) -> Diagnosis:

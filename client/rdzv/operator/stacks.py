@@ -26,7 +26,7 @@ def stacks(client: Client, options: Namespace, printer: Printer) -> None:
         first = workers[0]
         why = first.evidence.no_stack or "its node did not reply in time"
         text = f"no stack of rank {first.evidence.rank} on {first.node_name}: {why}"
-        raise Failure(ExitCode.FAILED, f"{text}; see {page_path('rdzvctl.md')}")
+        raise Failure(ExitCode.FAILED, f"{text}; see {page_path('reference/rdzvctl.md')}")
     alike: dict[tuple[str, ...], list[pb.WorkerStack]] = {}
     for it in workers:
         alike.setdefault(tuple(it.evidence.stack) or (_unknown(it),), []).append(it)

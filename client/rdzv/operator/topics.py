@@ -10,7 +10,7 @@ from rdzv.operator.safe_text import argument
 
 
 class Topic(str, enum.Enum):
-    """The headings of docs/operations.md."""
+    """The headings of docs/troubleshooting/job-does-not-train.md."""
 
     TOO_FEW = "too-few-nodes"
     SIMILAR_IDS = "two-jobs-under-similar-ids"

@@ -1,4 +1,4 @@
-# The objects have fixed names, so give each release its own namespace. See docs/kubernetes.md.
+# The objects have fixed names, so give each release its own namespace. See docs/clusters/kubernetes.md.
 
 # Required: your build of deploy/docker/Dockerfile, with its tag.
 image: ""

@@ -1,4 +1,4 @@
-# Two daemons and three members of etcd, as the Helm chart makes them. See docs/kubernetes.md.
+# Two daemons and three members of etcd, as the Helm chart makes them. See docs/clusters/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: rendezvousd
@@ -10,7 +10,7 @@ images:
   - name: rendezvousd
     newName: registry.example.com/rendezvousd
     newTag: 0.12.0
-# The file `tokens` has your secrets. docs/kubernetes.md shows how to make it.
+# The file `tokens` has your secrets. docs/clusters/kubernetes.md shows how to make it.
 secretGenerator:
   - name: rendezvousd-tokens
     files: [tokens]

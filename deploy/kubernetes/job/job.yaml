@@ -13,7 +13,7 @@ spec:
   successPolicy:
     rules:
       - succeededCount: 1
-  # The exit codes of rdzvrun decide whether a pod is replaced: docs/rdzvrun.md
+  # The exit codes of rdzvrun decide whether a pod is replaced: docs/reference/rdzvrun.md
   podFailurePolicy:
     rules:
       - action: Ignore  # its host was drained, preempted or lost: replace the pod
@@ -64,7 +64,7 @@ spec:
             failureThreshold: 6
           # resources:
           #   limits: {nvidia.com/gpu: 8}
-          #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # also for snapshots: docs/kubernetes.md
+          #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # also for snapshots: docs/clusters/kubernetes.md
           volumeMounts:
             - {name: shared-memory, mountPath: /dev/shm}
             # - {name: output, mountPath: /output}
@@ -72,7 +72,7 @@ spec:
       volumes:
         - name: shared-memory  # for data loaders and NCCL; containers have 64 MiB without it
           emptyDir: {medium: Memory}
-        # for checkpoints, and for the loss of all pods at once (ReadWriteMany): docs/kubernetes.md
+        # for checkpoints, and for the loss of all pods at once (ReadWriteMany): docs/clusters/kubernetes.md
         # - name: output
         #   persistentVolumeClaim: {claimName: output}
         - name: tokens

@@ -1,4 +1,4 @@
-# A training job that needs nothing else: its first node hosts the daemon. See docs/kubernetes.md.
+# A training job that needs nothing else: its first node hosts the daemon. See docs/clusters/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

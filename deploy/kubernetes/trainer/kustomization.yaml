@@ -1,4 +1,4 @@
-# A runtime for Kubeflow Trainer v2, and a job that uses it. See docs/kubernetes.md.
+# A runtime for Kubeflow Trainer v2, and a job that uses it. See docs/clusters/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -25,7 +25,7 @@ spec:
               successPolicy:
                 rules:
                   - succeededCount: 1
-              # The exit codes of rdzvrun decide whether a pod is replaced: docs/rdzvrun.md
+              # The exit codes of rdzvrun decide whether a pod is replaced: docs/reference/rdzvrun.md
               podFailurePolicy:
                 rules:
                   - action: Ignore  # its host was drained, preempted or lost: replace the pod
@@ -68,6 +68,6 @@ spec:
                   volumes:
                     - name: shared-memory  # for data loaders and NCCL; containers have 64 MiB without it
                       emptyDir: {medium: Memory}
-                    # for checkpoints, and for the loss of all pods at once (ReadWriteMany): docs/kubernetes.md
+                    # for checkpoints, and for the loss of all pods at once (ReadWriteMany): docs/clusters/kubernetes.md
                     # - name: output
                     #   persistentVolumeClaim: {claimName: output}

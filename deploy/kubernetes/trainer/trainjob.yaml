@@ -9,4 +9,4 @@ spec:
     command: [rdzvrun, --rescue, train.py]  # where you had torchrun
     # resourcesPerNode:
     #   limits: {nvidia.com/gpu: 8}
-    #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # also for snapshots: docs/kubernetes.md
+    #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # also for snapshots: docs/clusters/kubernetes.md

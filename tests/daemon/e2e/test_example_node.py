@@ -1,4 +1,4 @@
-"""examples/node.py follows docs/protocol.md, and trains beside a real launcher."""
+"""examples/node.py follows docs/reference/protocol.md, and trains beside a real launcher."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ class Site:
         self.rotate()
 
     def rotate(self) -> None:
-        """Replace everything, in the order that docs/security.md has."""
+        """Replace everything, in the order that docs/clusters/tokens-and-tls.md has."""
         self._generation += 1
         new, before = (f"ca-{self._generation - step}" for step in (0, 1))
         make_ca(self._directory, new)

@@ -15,7 +15,7 @@ from rendezvousd.rpc.tokens import Tokens
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.support.simloop import simulate
 
-ENDS_WITHIN_S = 5.0  # what docs/security.md promises
+ENDS_WITHIN_S = 5.0  # what docs/clusters/tokens-and-tls.md promises
 SECRET, OTHER = "0123456789abcdef", "fedcba9876543210"
 
 

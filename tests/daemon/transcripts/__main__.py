@@ -1,4 +1,4 @@
-"""Write docs/transcripts: `make docs`."""
+"""Write docs/internals/transcripts: `make docs`."""
 
 from __future__ import annotations
 

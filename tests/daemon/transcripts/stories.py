@@ -8,7 +8,7 @@ from tests.daemon.transcripts import core_stories, engine_stories
 from tests.daemon.transcripts.transcript import Transcript
 from tests.support.paths import ROOT
 
-FOLDER = ROOT / "docs" / "transcripts"
+FOLDER = ROOT / "docs/internals/transcripts"
 
 STORIES: dict[str, Callable[[], Transcript]] = {
     "round-forms.txt": core_stories.a_round_forms,

@@ -1,4 +1,4 @@
-"""The transcripts in docs/transcripts show what the code does today."""
+"""The transcripts in docs/internals/transcripts show what the code does today."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ pytestmark = pytest.mark.smoke
 def test_a_transcript_is_up_to_date(name: str) -> None:
     path, now = FOLDER / name, STORIES[name]().text
     before = path.read_text(encoding="utf-8") if path.exists() else ""
-    diff = "\n".join(unified_diff(before.splitlines(), now.splitlines(), "in docs/transcripts", "now", lineterm=""))
+    diff = "\n".join(
+        unified_diff(before.splitlines(), now.splitlines(), "in docs/internals/transcripts", "now", lineterm="")
+    )
     assert before == now, f"{name} has changed. Run `make docs`, and review the difference:\n{diff}"
 
 

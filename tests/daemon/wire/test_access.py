@@ -83,7 +83,9 @@ def test_a_token_sees_and_drains_its_own_jobs_only(tmp_path, monkeypatch):
 @pytest.mark.parametrize("encoding", [slow("utf-8-sig"), "utf-16"])
 def test_a_node_cannot_sign_an_operator_with_the_recipe_of_the_manual(tmp_path, monkeypatch, encoding):
     monkeypatch.chdir(tmp_path)
-    recipe = "".join(re.findall(r"```sh\n(openssl .*?)```", (ROOT / "docs/security.md").read_text(), re.DOTALL))
+    recipe = "".join(
+        re.findall(r"```sh\n(openssl .*?)```", (ROOT / "docs/clusters/tokens-and-tls.md").read_text(), re.DOTALL)
+    )
     forge = """
         openssl req -x509 -key node.key -CA node.crt -CAkey node.key -subj /CN=alice -out alice.crt
         cat node.crt >> alice.crt; cat ca.crt >> node.crt"""

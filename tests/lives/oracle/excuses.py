@@ -13,48 +13,50 @@ class Excuse(NamedTuple):
 
 
 LOSS = ("repeats", "only copy")
-SET_UP = "rescue.md#a-set-up-that-differs"
+SET_UP = "concepts/rescue.md#a-set-up-that-differs"
 EXCUSES = (
-    Excuse("lost files", LOSS, "empty_rescue_folder", "went back", "rescue.md#the-files"),
-    Excuse("lost end", LOSS, "finished before its files were lost", "no files of this one", "rescue.md#the-files"),
+    Excuse("lost files", LOSS, "empty_rescue_folder", "went back", "concepts/rescue.md#the-files"),
+    Excuse(
+        "lost end", LOSS, "finished before its files were lost", "no files of this one", "concepts/rescue.md#the-files"
+    ),
     Excuse(
         "lost removal",
         ("restarts", "repeats"),
         "empty_rescue_folder",
         "(?s)unlink.*FileNotFoundError.*the rescue is set aside",
-        "rescue.md#the-files",
+        "concepts/rescue.md#the-files",
     ),
     Excuse(
         "cut data",
         LOSS,
         "cuts its data",
         "the script has cut its data at its checkpoint",
-        "loops.md#your-own-checkpoints",
+        "frameworks/own-loop.md#your-own-checkpoints",
     ),
-    Excuse("damaged file", LOSS, "damage_rescue", "cannot read|is not used", "rescue.md#the-files"),
+    Excuse("damaged file", LOSS, "damage_rescue", "cannot read|is not used", "concepts/rescue.md#the-files"),
     Excuse("finished otherwise", LOSS, "finished with another set-up", "it has another folder|max_steps is", SET_UP),
     Excuse("two differences", LOSS, "another folder and length", "max_steps is", SET_UP),
-    Excuse("unlisted run", LOSS, "killed in another folder", "to continue it, add", "rescue.md#a-later-job"),
+    Excuse("unlisted run", LOSS, "killed in another folder", "to continue it, add", "concepts/rescue.md#a-later-job"),
     Excuse(
         "unfinished step",
         ("repeats",),
         "stopped before a later line",
         "resuming from the snapshot",
-        "interval.md#a-script-that-stops-by-itself",
+        "concepts/rescue-interval.md#a-script-that-stops-by-itself",
     ),
     Excuse(
         "suspected rescue",
         ("repeats a bug",),
         "first met in a resume",
         "the rescue is taken back",
-        "rescue.md#if-a-resumed-round-fails",
+        "concepts/rescue.md#if-a-resumed-round-fails",
     ),
     Excuse(
         "resized epoch",
         ("other samples",),
         "",
         "may repeat or leave out some samples",
-        "elastic.md#jobs-that-change-their-size",
+        "concepts/elastic-jobs.md#jobs-that-change-their-size",
     ),
 )
 

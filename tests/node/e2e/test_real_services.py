@@ -1,4 +1,5 @@
-"""The two jobs of docs/services.md, on hosts in network namespaces. Each loses a process and a host on either side.
+"""The two jobs of docs/concepts/services.md, on hosts in network namespaces. Each loses a process and a host on either
+side.
 
 They need packages that the project does not install: `ray`, and `transformers[serving]`.
 """

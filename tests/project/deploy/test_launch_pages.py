@@ -1,4 +1,4 @@
-"""TorchX and Ray start nodes on this machine, with the first command of their page in docs/integrations."""
+"""TorchX and Ray start nodes on this machine, with the first command of their page in docs/frameworks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def command(page: str) -> str:
     """Return the first command of a page."""
     if importlib.util.find_spec(page) is None:
         pytest.skip(f"{page} is not installed")
-    return blocks(f"docs/integrations/{page}.md")[0].text.strip()
+    return blocks(f"docs/frameworks/{page}.md")[0].text.strip()
 
 
 def run(line: str, jobs: JobHarness) -> str:

@@ -5,8 +5,8 @@
     stories.py     runs the jobs whose consoles are quoted
     test_docs.py   the tests
     test_old_links.py checks the links of earlier releases, and those that the programs print
-    test_picture.py takes docs/page.png
-    test_design.py checks the rules in docstrings, and the paths in docs/design.md
+    test_picture.py takes docs/images/page.png
+    test_design.py checks the rules in docstrings, and the paths in docs/internals/design.md
 
 Every code block is fenced. The language selects the test:
 

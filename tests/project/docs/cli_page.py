@@ -1,4 +1,4 @@
-"""docs/cli.md, the list of all options, from the parsers."""
+"""docs/reference/options.md, the list of all options, from the parsers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ underscores, as in torchrun.
 RENDEZVOUSD = """
 ## rendezvousd
 
-Serve rendezvous to the nodes: `rendezvousd [options]`. [daemon.md](daemon.md) has the details.
+Serve rendezvous to the nodes: `rendezvousd [options]`. [daemon.md](../clusters/daemon.md) has the details.
 
 The variable `RENDEZVOUSD_NAME` sets `--name`, for example `RENDEZVOUSD_LISTEN`. So does `name` in a TOML file that
 `--config` names. `rendezvousd --help` and [rendezvousd.toml](../deploy/rendezvousd.toml) also list the timeouts,
@@ -45,34 +45,34 @@ LEFT_OUT = ("timing", "limits", "etcd")  # groups of the daemon
 COMMON = {"--help", "--endpoint", "-o", "--reason", "--yes"}
 # Where an option of rdzvrun is explained, if its line is not enough.
 MORE = {
-    "--rescue": "rescue.md",
-    "--rehearse": "rehearsal.md",
-    "--rescue-interval": "overhead.md#the-interval",
-    "--rescue-write-interval": "overhead.md#storage",
-    "--rescue-bandwidth": "overhead.md#network",
-    "--host-daemon": "hosting.md",
+    "--rescue": "../concepts/rescue.md",
+    "--rehearse": "../frameworks/rehearsal.md",
+    "--rescue-interval": "../concepts/rescue-overhead.md#the-interval",
+    "--rescue-write-interval": "../concepts/rescue-overhead.md#storage",
+    "--rescue-bandwidth": "../concepts/rescue-overhead.md#network",
+    "--host-daemon": "../clusters/endpoints.md",
     "--rdzv-conf": "rdzvrun.md#--rdzv-conf-keyvalue",
     "--rdzv-id": "rdzvrun.md#one-run-id-used-again",
     "--log-dir": "rdzvrun.md#log-files",
     "--console": "rdzvrun.md#the-console",
-    "--hang-timeout": "alerts.md#hangs",
+    "--hang-timeout": "../troubleshooting/hangs-and-alerts.md#hangs",
     "--exit-codes": "rdzvrun.md#exit-codes",
     "--isolate": "rdzvrun.md#no-process-is-left-behind",
     "--chaos": "rdzvrun.md#faults-on-purpose",
-    "--drain-grace": "spot.md#the-deadline",
-    "--no-progress-restarts": "worker-api.md#report-progress",
-    "--progress": "worker-api.md#report-progress",
-    "--on-daemon-loss": "daemon-loss.md",
-    "--start-method": "zygote.md",
-    "--secure": "head-host.md",
-    "--token-file": "security.md",
-    "--backend": "daemon.md#when-the-daemon-dies",
-    "--http": "daemon.md#dashboard-and-metrics",
+    "--drain-grace": "../clusters/spot-instances.md#the-deadline",
+    "--no-progress-restarts": "../frameworks/progress-drains-and-store.md#report-progress",
+    "--progress": "../frameworks/progress-drains-and-store.md#report-progress",
+    "--on-daemon-loss": "../clusters/daemon-loss.md",
+    "--start-method": "../concepts/fast-restarts.md",
+    "--secure": "../get-started/first-cluster.md",
+    "--token-file": "../clusters/tokens-and-tls.md",
+    "--backend": "../clusters/daemon.md#when-the-daemon-dies",
+    "--http": "../clusters/daemon.md#dashboard-and-metrics",
 }
 
 
 def page() -> str:
-    """Return the content of docs/cli.md."""
+    """Return the content of docs/reference/options.md."""
     parts = [HEAD, RDZVRUN, *_tables(arguments.parser()), RENDEZVOUSD, *_tables(config.parser())]
     top = command_line.parser()
     return "".join([*parts, RDZVCTL, *_tables(top), *_command_table(top)])

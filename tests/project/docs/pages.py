@@ -8,13 +8,9 @@ from dataclasses import dataclass
 
 from tests.support.paths import ROOT
 
-_FOLDERS = ("docs", "docs/integrations")
-PAGES = (
-    "README.md",
-    *(str(page.relative_to(ROOT)) for folder in _FOLDERS for page in sorted((ROOT / folder).glob("*.md"))),
-)
+PAGES = ("README.md", *(str(page.relative_to(ROOT)) for page in sorted(ROOT.glob("docs/*/*.md"))))
 
-TUTORIAL = "docs/tutorial.md"
+TUTORIAL = "docs/get-started/quickstart.md"
 
 _BLOCK = re.compile(r"((?:^<!-- [^\n]* -->\n)*)^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _DIRECTIVE = re.compile(r"<!-- (printed by|beside|file): (.*) -->")

@@ -1,4 +1,4 @@
-"""The training in docs/page.png. One worker fails in the first round."""
+"""The training in docs/images/page.png. One worker fails in the first round."""
 
 import time
 

@@ -22,25 +22,26 @@ MORE = {
 }
 # The guides have these examples too, so the page links to them. `help()` still shows those of the docstrings.
 EXAMPLES = {
-    "epochs": "loops.md",
-    "publish": "checkpoints.md#write-a-complete-checkpoint",
-    "rescue_point": "loops.md#a-loop-that-resumes-by-itself",
-    "rounds": "in-process.md#the-loop",
-    "State": "in-process.md#the-loop",
-    "load": "in-process.md#sharded-models",
-    "StepSampler": "elastic.md#the-same-training-at-each-size",
+    "epochs": "../frameworks/own-loop.md",
+    "publish": "../frameworks/checkpoints.md#write-a-complete-checkpoint",
+    "rescue_point": "../frameworks/own-loop.md#a-loop-that-resumes-by-itself",
+    "rounds": "../concepts/in-process-recovery.md#the-loop",
+    "State": "../concepts/in-process-recovery.md#the-loop",
+    "load": "../concepts/in-process-recovery.md#sharded-models",
+    "StepSampler": "../concepts/elastic-jobs.md#the-same-training-at-each-size",
 }
 SIGNATURE_WIDTH = 100
 
 
 def api() -> str:
-    """Return docs/api.md. griffe reads the source, so torch is not imported."""
+    """Return docs/reference/python-api.md. griffe reads the source, so torch is not imported."""
     package = griffe.load("rdzv", search_paths=[ROOT / "client"], allow_inspection=False)
     paths = {f"rdzv.{name}": ".".join(rdzv._HOMES[name]) for name in sorted(rdzv.__all__, key=str.lower)} | MORE
     found = {name: package[path.removeprefix("rdzv.")] for name, path in paths.items()}
     parts = [
         f"# Python API\n\n{MADE}\n\n",
-        "`import rdzv` needs no torch. [worker-api.md](worker-api.md) shows the usual calls.\n",
+        "`import rdzv` needs no torch. "
+        "[progress-drains-and-store.md](../frameworks/progress-drains-and-store.md) shows the usual calls.\n",
     ]
     for title, belongs in (
         ("Functions", lambda it: it.is_function),
@@ -117,7 +118,7 @@ def _prose(it) -> str:
 
 
 def metrics() -> str:
-    """Return docs/metrics.md."""
+    """Return docs/reference/metrics.md."""
     registry = Metrics(LeaderGate(), lambda: 0)._registry
     labels = {it._name: it._labelnames for it in registry._collector_to_names if hasattr(it, "_labelnames")}
     rows = []
@@ -128,14 +129,18 @@ def metrics() -> str:
             rows.append(f"| `{name}` | {family.type} | {', '.join(names)} | {family.documentation} |\n")
     return (
         f"# Metrics\n\n{MADE}\n\n"
-        "[`rendezvousd --http`](daemon.md#dashboard-and-metrics) serves these at `/metrics`,"
+        "[`rendezvousd --http`](../clusters/daemon.md#dashboard-and-metrics) serves these at `/metrics`,"
         " with the usual `process_*` metrics. Those with the label `run_id` belong to"
-        " [single jobs](daemon.md#metrics-of-each-job).\n\n"
+        " [single jobs](../clusters/daemon.md#metrics-of-each-job).\n\n"
         "| name | type | labels | meaning |\n| --- | --- | --- | --- |\n"
     ) + "".join(rows)
 
 
-PAGES = {"docs/cli.md": cli_page.page, "docs/api.md": api, "docs/metrics.md": metrics}
+PAGES = {
+    "docs/reference/options.md": cli_page.page,
+    "docs/reference/python-api.md": api,
+    "docs/reference/metrics.md": metrics,
+}
 
 if __name__ == "__main__":
     for path, make in PAGES.items():

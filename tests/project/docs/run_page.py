@@ -1,4 +1,4 @@
-"""Run the commands and the Python of one page: python -m tests.project.docs.run_page docs/rdzvrun.md
+"""Run the commands and the Python of one page: python -m tests.project.docs.run_page docs/reference/rdzvrun.md
 
 Everything happens in namespaces of its own (see tests/chaos/sandbox.py), where the host names of the pages lead to this
 machine and their ports are free. A daemon serves, unless the block starts one itself. Blocks that have only commands of
@@ -30,7 +30,7 @@ HOSTS = ("localhost", "node-a", "head", "head-1", "head-2", "etcd-1", "etcd-2", 
 DAEMON_PORT, ETCD_PORT = 29400, 2379
 ETCD = f"{binary()} --listen-client-urls http://0.0.0.0:{ETCD_PORT} --advertise-client-urls http://etcd-1:{ETCD_PORT}"
 # Pages whose `train.py` trains with torch, in workers that start by default.
-WITH_TORCH = ("README.md", "docs/torchrun.md", "docs/zygote.md")
+WITH_TORCH = ("README.md", "docs/get-started/coming-from-torchrun.md", "docs/concepts/fast-restarts.md")
 JOB = "rdzvrun --node-name=node-b --rdzv-endpoint=head --rdzv-id=myjob --no-python sleep 600"
 READY = "rdzvctl wait myjob --for=running"
 LIMIT_S = 240.0  # for the commands of a block, on the most loaded machine
@@ -50,7 +50,7 @@ def main() -> None:
         else:
             shutil.copy(HERE / "quick.py", "train.py")
             os.environ["PET_START_METHOD"] = "exec"
-        if page == "docs/slurm.md":
+        if page == "docs/clusters/slurm.md":
             os.environ["PET_RDZV_CONF"] = "trust_folder=1"  # its nodes share the local disk
         operators = [block for block in blocks(page) if block.language == "sh" and _only_rdzvctl(block)]
         for block in blocks(page):

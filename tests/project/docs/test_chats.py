@@ -29,7 +29,9 @@ class Webhook(BaseHTTPRequestHandler):
 
 def post(chat):
     """Run the manual's lines for this chat. Return the path and the body of the request."""
-    lines = re.search(rf"^# {chat}.*?\n(.*?)\n(\n|```)", (ROOT / "docs/bad-hosts.md").read_text(), re.M | re.S)[1]
+    lines = re.search(
+        rf"^# {chat}.*?\n(.*?)\n(\n|```)", (ROOT / "docs/clusters/bad-hosts.md").read_text(), re.M | re.S
+    )[1]
     variables, stdin = message(Event(END, (TEXT,), exit_code=1), "job")
     with HTTPServer(("127.0.0.1", 0), Webhook) as server:
         threading.Thread(target=server.handle_request, daemon=True).start()

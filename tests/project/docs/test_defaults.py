@@ -26,36 +26,36 @@ BACKENDS = {
 }
 # A page, its words with {} for the value, and the constant: a module and the attributes below it.
 CONSTANTS = [
-    ("limits", "until the daemon is {} old", "rdzv.node.hosting.hosting:STALE_NAME_S"),
-    ("limits", "line of output | {}", "rdzv.node.output.line_prefixer:LINE_MAX"),
-    ("limits", "a slow console | {}", "rdzv.node.output.writer:PENDING_MAX"),
-    ("limits", "a log folder that hangs | {}", "rdzv.node.output.log_writer:PENDING_MAX"),
-    ("limits", "at the launcher's exit | {}", "rdzv.node.output.log_writer:HUNG_S"),
-    ("limits", "step of a round | {} times", "rdzv.node.agent.limits:FIRST_STEPS_FACTOR"),
-    ("limits", "3 times the longest so far, and at least {}", "rdzv.node.agent.limits:LEARNT_MIN_S"),
-    ("limits", "5 times the longest so far, and at least {}", "rdzv.node.agent.limits:RESCUE_MIN_S"),
-    ("limits", "Work in the first {}", "rdzv.node.agent.pauses:SETTLE_S"),
-    ("limits", "of the process groups, and at least {}", "rdzv.node.agent.pauses:LONG_MIN_S"),
-    ("limits", "a save in which nothing moves | {}", "rdzv.node.agent.limits:SAVE_S"),
-    ("limits", "slow `--event-log` | {}", "rendezvousd.app.event_log:WAITING_MAX"),
-    ("limits", "report once a second | {}", "rendezvousd.core.lease_math:HEARTBEATS_PER_S"),
-    ("limits", "keys of its store | {}", "rendezvousd.rpc.waiters:WAITERS_MAX"),
-    ("limits", "--follow` does | {}", "rendezvousd.rpc.events:READERS_MAX"),
-    ("limits", "are followed for {} levels", "rdzv.state.policy:DEPTH"),
-    ("limits", "the training changes | {}", "rdzv.state.policy:LONG"),
-    ("limits", "DDP are compared every {}", "rdzv.rescue.worker.guards.replicas:COMPARED_STEPS"),
-    ("rehearsal", "It reads {} entries", "rdzv.rescue.worker.rehearsal.census:DATA_ITEMS_MAX"),
-    ("limits", "exceed it by {} in all", "rdzv.rescue.worker.budget.costly_values:GRACE_S"),
-    ("limits", "random state is restored | {}", "rdzv.rescue.worker.data.processes:PROCESSES_MAX"),
-    ("overhead", "By default it is at least {}", "rdzv.rescue.worker.stores.slots.pace:REST_S"),
-    ("limits", "with NaN | {} steps", "rdzv.rescue.worker.guards.divergence:STEPS_MAX"),
-    ("limits", "1,000 steps or {}", "rdzv.rescue.worker.guards.divergence:SECONDS_MAX"),
-    ("limits", "the start of an epoch | {}", "rdzv.rescue.worker.budget.spent:EPOCH_S"),
-    ("limits", "before the second step | {}", "rdzv.rescue.worker.budget.spent:START_S"),
-    ("limits", "makes other steps | up to {}", "rdzv.inprocess.meeting:LONG_S"),
-    ("design", "`r` = {} is", "rendezvousd.core.lease_math:CLOCK_RATE"),
-    ("rdzvrun", "for this time | {} with etcd", "rdzv.node.hosting.meeting:ETCD_TTL_S"),
-    ("rdzvrun", "with etcd, {} with a folder", "rendezvousd.common.folder_tree:TTL_S"),
+    ("reference/limits", "until the daemon is {} old", "rdzv.node.hosting.hosting:STALE_NAME_S"),
+    ("reference/limits", "line of output | {}", "rdzv.node.output.line_prefixer:LINE_MAX"),
+    ("reference/limits", "a slow console | {}", "rdzv.node.output.writer:PENDING_MAX"),
+    ("reference/limits", "a log folder that hangs | {}", "rdzv.node.output.log_writer:PENDING_MAX"),
+    ("reference/limits", "at the launcher's exit | {}", "rdzv.node.output.log_writer:HUNG_S"),
+    ("reference/limits", "step of a round | {} times", "rdzv.node.agent.limits:FIRST_STEPS_FACTOR"),
+    ("reference/limits", "3 times the longest so far, and at least {}", "rdzv.node.agent.limits:LEARNT_MIN_S"),
+    ("reference/limits", "5 times the longest so far, and at least {}", "rdzv.node.agent.limits:RESCUE_MIN_S"),
+    ("reference/limits", "Work in the first {}", "rdzv.node.agent.pauses:SETTLE_S"),
+    ("reference/limits", "of the process groups, and at least {}", "rdzv.node.agent.pauses:LONG_MIN_S"),
+    ("reference/limits", "a save in which nothing moves | {}", "rdzv.node.agent.limits:SAVE_S"),
+    ("reference/limits", "slow `--event-log` | {}", "rendezvousd.app.event_log:WAITING_MAX"),
+    ("reference/limits", "report once a second | {}", "rendezvousd.core.lease_math:HEARTBEATS_PER_S"),
+    ("reference/limits", "keys of its store | {}", "rendezvousd.rpc.waiters:WAITERS_MAX"),
+    ("reference/limits", "--follow` does | {}", "rendezvousd.rpc.events:READERS_MAX"),
+    ("reference/limits", "are followed for {} levels", "rdzv.state.policy:DEPTH"),
+    ("reference/limits", "the training changes | {}", "rdzv.state.policy:LONG"),
+    ("reference/limits", "DDP are compared every {}", "rdzv.rescue.worker.guards.replicas:COMPARED_STEPS"),
+    ("frameworks/rehearsal", "It reads {} entries", "rdzv.rescue.worker.rehearsal.census:DATA_ITEMS_MAX"),
+    ("reference/limits", "exceed it by {} in all", "rdzv.rescue.worker.budget.costly_values:GRACE_S"),
+    ("reference/limits", "random state is restored | {}", "rdzv.rescue.worker.data.processes:PROCESSES_MAX"),
+    ("concepts/rescue-overhead", "By default it is at least {}", "rdzv.rescue.worker.stores.slots.pace:REST_S"),
+    ("reference/limits", "with NaN | {} steps", "rdzv.rescue.worker.guards.divergence:STEPS_MAX"),
+    ("reference/limits", "1,000 steps or {}", "rdzv.rescue.worker.guards.divergence:SECONDS_MAX"),
+    ("reference/limits", "the start of an epoch | {}", "rdzv.rescue.worker.budget.spent:EPOCH_S"),
+    ("reference/limits", "before the second step | {}", "rdzv.rescue.worker.budget.spent:START_S"),
+    ("reference/limits", "makes other steps | up to {}", "rdzv.inprocess.meeting:LONG_S"),
+    ("internals/design", "`r` = {} is", "rendezvousd.core.lease_math:CLOCK_RATE"),
+    ("reference/rdzvrun", "for this time | {} with etcd", "rdzv.node.hosting.meeting:ETCD_TTL_S"),
+    ("reference/rdzvrun", "with etcd, {} with a folder", "rendezvousd.common.folder_tree:TTL_S"),
 ]
 
 
@@ -98,7 +98,7 @@ def test_the_help_of_the_launcher_has_its_defaults(name):
 
 
 def test_the_settings_of_a_job():
-    page = (ROOT / "docs/rdzvrun.md").read_text()
+    page = (ROOT / "docs/reference/rdzvrun.md").read_text()
     names = {"heartbeat": "heartbeat", "short_round": "short-round"}
     pairs = [
         pair

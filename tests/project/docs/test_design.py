@@ -1,4 +1,4 @@
-"""Each rule is in the docstring of its function, and what the rules and docs/design.md point to exists."""
+"""Each rule is in the docstring of its function, and what the rules and docs/internals/design.md point to exists."""
 
 from __future__ import annotations
 
@@ -10,11 +10,15 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.support import invariants, source_parts
+from tests.support import invariants
 from tests.support.paths import ROOT
 
-DESIGN = (ROOT / "docs/design.md").read_text()
-GUIDES = ("node", "rescue/drivers/loop", "integrations")  # the manual leaves their docstrings to name the files
+DESIGN = (ROOT / "docs/internals/design.md").read_text()
+GUIDES = (
+    "node",
+    "rescue/worker/drivers/loop",
+    "rescue/frameworks",
+)  # the manual leaves their docstrings to name the files
 _RULE = re.compile(r'Rule "([^"]+)": .+ Why: .+ Checked in (\S+)\.')
 
 
@@ -79,28 +83,33 @@ def test_every_path_exists() -> None:
     guides = [ROOT / "client/rdzv" / package / "__init__.py" for package in GUIDES]
     texts = [DESIGN, contributing, *(path.read_text() for path in guides)]
     paths = re.findall(r"`(\w+/[\w/]+(?:\.\w+)?)`", "".join(texts))
-    bases = [ROOT, ROOT / "rendezvousd", *(ROOT / "client/rdzv" / part for part in ("", "node", "rescue", "storage"))]
+    bases = [
+        ROOT,
+        ROOT / "rendezvousd",
+        *(ROOT / "client/rdzv" / part for part in ("", "node", "rescue", "rescue/worker")),
+    ]
     missing = [path for path in paths if not any((base / path).exists() for base in bases)]
     assert len(paths) > 10
     assert missing == []
 
 
+def _lines(path: Path) -> int:
+    files = [path] if path.is_file() else [file for file in path.rglob("*.py") if "_pb2" not in file.name]
+    return sum(file.read_text().count("\n") for file in files)
+
+
 def test_the_sizes_of_the_parts_are_roughly_true() -> None:
-    rows = re.findall(r"^\| ([\w -]+) \| ([\d,]+) \| (optional)?", DESIGN, re.MULTILINE)
-    assert {part: int(lines.replace(",", "")) for part, lines, _ in rows} == pytest.approx(
-        dict(source_parts.sizes()), rel=0.15
-    )
-    assert {part for part, _, optional in rows if optional} == set(source_parts.OPTIONAL)
+    rows = re.findall(r"^\| [^|]+ \| ([\d,]+) \| (.+) \|$", DESIGN, re.MULTILINE)
+    assert len(rows) > 5
+    for lines, where in rows:
+        bases = (ROOT, ROOT / "client/rdzv")
+        paths = [base / name for name in re.findall(r"`(\S+/)`", where) for base in bases]
+        assert sum(map(_lines, paths)) == pytest.approx(int(lines.replace(",", "")), rel=0.15), where
 
 
 def test_the_reading_order_has_its_length_and_stays_in_the_core() -> None:
     section = DESIGN.partition("## Reading order")[2].partition("\n## ")[0]
-    (stated,) = re.findall(r"([\d,]+) lines", section)
+    (stated,) = re.findall(r"These ([\d,]+) lines", section)
     paths = re.findall(r"`(\S+\.py)`", section)
-    assert sum(map(source_parts.lines_of, paths)) == pytest.approx(int(stated.replace(",", "")), rel=0.15)
-    assert set(map(source_parts.part_of, paths)) == {"daemon", "launcher"}
-
-
-def test_each_path_of_a_part_exists() -> None:
-    paths = [path for paths in (source_parts.CORE | source_parts.OPTIONAL).values() for path in paths]
-    assert [path for path in paths if not (ROOT / source_parts.CLIENT / path).exists()] == []
+    assert sum(_lines(ROOT / path) for path in paths) == pytest.approx(int(stated.replace(",", "")), rel=0.15)
+    assert all(path.startswith(("examples/", "rendezvousd/", "client/rdzv/node/")) for path in paths)

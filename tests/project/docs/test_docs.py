@@ -27,7 +27,13 @@ from tests.support.slow import slow
 WITH_STORIES = [page for page in PAGES if page != TUTORIAL]
 WITH_COMMANDS = [page for page in WITH_STORIES if any(b.language in ("sh", "python") for b in blocks(page))]
 # Each block of these imports torch several times, and other tests run the same features.
-SLOW_PAGES = [f"docs/{it}.md" for it in ("torchrun", "in-process", "worker-api", "gpu", "elastic")]
+SLOW_PAGES = [
+    "docs/get-started/coming-from-torchrun.md",
+    "docs/concepts/in-process-recovery.md",
+    "docs/frameworks/progress-drains-and-store.md",
+    "docs/clusters/gpu.md",
+    "docs/concepts/elastic-jobs.md",
+]
 EXCERPTS = [block for page in WITH_STORIES for block in blocks(page, "console")]
 # `python3` is for the signatures of the generated reference. test_tutorial.py checks each `diff`.
 LANGUAGES = {"sh", "python", "console", "mermaid", "python3", "diff", *fragments.CHECKS}
@@ -128,7 +134,7 @@ def _listed(help_text: str) -> set[str]:
 
 
 def test_the_manual_of_the_launcher_has_all_settings_of_a_job() -> None:
-    manual = (ROOT / "docs/rdzvrun.md").read_text()
+    manual = (ROOT / "docs/reference/rdzvrun.md").read_text()
     assert [name for name, key in KEYS.items() if key.help and f"`{name}`" not in manual] == []
 
 
@@ -205,7 +211,9 @@ def test_no_vague_words(text: str) -> None:
     assert [found[0] for found in VAGUE.finditer(words)] == []
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if page not in ("docs/glossary.md", *reference.PAGES)])
+@pytest.mark.parametrize(
+    "page", [page for page in PAGES if page not in ("docs/reference/glossary.md", *reference.PAGES)]
+)
 def test_the_pages_use_the_words_of_the_field(page: str) -> None:
     """Released messages keep their words, so quotes, headings and links may have them. The glossary translates them."""
     words = re.sub(r"`[^`]*`|\]\([^)]*\)|^[#><].*", "", _prose(page), flags=re.MULTILINE)

@@ -13,7 +13,7 @@ from tests.support.paths import ROOT
 # Each line has a page of an earlier release, and its anchors.
 OLD = [line.split() for line in Path(__file__).with_name("old_links.txt").read_text().splitlines()]
 MOVED = dict(line.split() for line in (ROOT / "docs/site/redirects.txt").read_text().splitlines())
-MANUAL = "docs/operations.md"
+MANUAL = "docs/troubleshooting/job-does-not-train.md"
 NAMED = re.compile(r"(?<![\w/])(docs/[\w/-]+\.md)(?:#([\w-]+))?")
 
 
@@ -39,7 +39,7 @@ def test_each_page_that_a_program_or_a_manifest_names_exists() -> None:
     files = [it for folder in ("client", "rendezvousd", "deploy", "examples") for it in (ROOT / folder).rglob("*.*")]
     texts = [it.read_text(errors="replace") for it in files if it.is_file() and it.suffix != ".pyc"]
     named = {link for text in texts for link in NAMED.findall(text)}
-    named |= {(f"docs/{it}", "") for text in texts for it in re.findall(r"page_path\(.([\w-]+\.md)", text)}
+    named |= {(f"docs/{it}", "") for text in texts for it in re.findall(r"page_path\(.([\w/-]+\.md)", text)}
     assert len(named) > 10
     assert [link for link in named if not _leads_somewhere(*link)] == []
 

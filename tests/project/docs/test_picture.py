@@ -1,4 +1,4 @@
-"""docs/page.png shows a real job with `--rescue`. `.ci/run picture` takes it again."""
+"""docs/images/page.png shows a real job with `--rescue`. `.ci/run picture` takes it again."""
 
 from __future__ import annotations
 

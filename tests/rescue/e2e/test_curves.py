@@ -71,7 +71,7 @@ def test_a_restart_and_a_requeue_leave_one_curve(jobs, monkeypatch, driver):
 
 
 def test_each_recipe_of_the_page_is_a_part_of_the_example():
-    page = (ROOT / "docs/curves.md").read_text()
+    page = (ROOT / "docs/frameworks/wandb-and-tensorboard.md").read_text()
     source = (ROOT / "examples/frameworks/curves.py").read_text()
     rows = re.findall(r"^\| (?:TensorBoard|wandb|MLflow) \|.*", page, re.MULTILINE)
     calls = [call for row in rows for call in re.findall("`(.*?)`", row)]

@@ -1,4 +1,5 @@
-"""Whether workers go on in the next round as docs/in-process.md says, and whether the job keeps its progress."""
+"""Whether workers go on in the next round as docs/concepts/in-process-recovery.md says, and whether the job keeps its
+progress."""
 
 from __future__ import annotations
 

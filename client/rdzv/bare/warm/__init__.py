@@ -1,4 +1,5 @@
-"""Warm starts: the modules of ../zygote.py, and the spawner's side of them. docs/zygote.md has the behaviour.
+"""Warm starts: the modules of ../zygote.py, and the spawner's side of them. docs/concepts/fast-restarts.md has the
+behaviour.
 
 zygotes.py             the spawner's side of the zygotes
 zygote_process.py      one of them

@@ -204,7 +204,7 @@ def parser() -> argparse.ArgumentParser:
         prog="rdzvrun",
         usage="rdzvrun [options] script.py [arguments of the script]\n       rdzvrun [options] --wrap COMMAND ...",
         description=DESCRIPTION,
-        epilog=EPILOG.format(keys=_keys(), manual=page_path("rdzvrun.md")),
+        epilog=EPILOG.format(keys=_keys(), manual=page_path("reference/rdzvrun.md")),
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
         argument_default=argparse.SUPPRESS,

@@ -89,7 +89,7 @@ class DaemonHost:
                 is_ours = all(endpoint.host != ALL_ADDRESSES for endpoint in listen)
                 self._news(messages.hosting(str(rule.endpoints[0]), is_ours=is_ours))
                 if not credentials.is_given() and not all(is_loopback(endpoint.host) for endpoint in listen):
-                    self._news(messages.unprotected_host(page_path("security.md")))
+                    self._news(messages.unprotected_host(page_path("clusters/tokens-and-tls.md")))
                 self._serves()
                 await own.keep()
             self._quiet_until = 0.0

@@ -165,7 +165,7 @@ class MovingHost:
         if leads and not self._leads:
             self._news("hosting the rendezvous here; another node takes over if this one is lost")
             if not credentials.is_given() and not is_loopback(self._meeting.address):
-                self._news(messages.unprotected_host(page_path("security.md")))
+                self._news(messages.unprotected_host(page_path("clusters/tokens-and-tls.md")))
         self._leads = leads
 
     async def _failed(self, why: str) -> None:

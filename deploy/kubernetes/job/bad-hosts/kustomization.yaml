@@ -1,4 +1,4 @@
-# Keep the pods of this namespace's training Jobs off a bad host for a day. See docs/bad-hosts.md.
+# Keep the pods of this namespace's training Jobs off a bad host for a day. See docs/clusters/bad-hosts.md.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

@@ -1,4 +1,4 @@
-"""The examples of docs/integrations train on two nodes, with the real packages. A worker is killed on the way."""
+"""The examples of docs/frameworks train on two nodes, with the real packages. A worker is killed on the way."""
 
 from __future__ import annotations
 

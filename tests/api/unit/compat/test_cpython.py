@@ -1,4 +1,4 @@
-"""The functions of rdzv.compat that depend on the version of CPython. The Makefile runs this on each supported one."""
+"""The functions of rdzv.compat that depend on the version of CPython. CI runs this on each supported one."""
 
 import contextlib
 import ctypes

@@ -14,7 +14,7 @@ from rendezvousd.core.rules.root_cause import exit_code_of
 
 pytestmark = pytest.mark.smoke
 
-DOCUMENTED = re.findall(r"^\| (\d+) \| ", Path("docs/rdzvrun.md").read_text(), re.MULTILINE)
+DOCUMENTED = re.findall(r"^\| (\d+) \| ", Path("docs/reference/rdzvrun.md").read_text(), re.MULTILINE)
 
 
 def test_each_code_is_documented_once() -> None:

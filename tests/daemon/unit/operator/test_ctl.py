@@ -43,14 +43,14 @@ def test_the_schema_of_json_output_is_documented() -> None:
 
 
 def test_each_answer_has_a_section_in_the_manual() -> None:
-    headings = re.findall(r"^## (.+)$", (ROOT / "docs/operations.md").read_text(), re.MULTILINE)
+    headings = re.findall(r"^## (.+)$", (ROOT / "docs/troubleshooting/job-does-not-train.md").read_text(), re.MULTILINE)
     assert {heading.lower().replace(" ", "-") for heading in headings} == set(Topic)
 
 
 def test_each_cause_of_a_break_has_a_section_and_a_remedy() -> None:
     assert set(CAUSES) == set(records.CAUSES.values())
     assert set(CAUSES.values()) <= REMEDIES.keys()
-    manual = (ROOT / "docs/operations.md").read_text()
+    manual = (ROOT / "docs/troubleshooting/job-does-not-train.md").read_text()
     assert [kind for kind in CAUSES if f"`{kind}`" not in manual] == []
 
 
@@ -61,7 +61,7 @@ def test_a_run_id_in_a_remedy_is_quoted_for_the_shell(topic: Topic) -> None:
 
 
 def test_each_exit_code_is_documented() -> None:
-    table = re.findall(r"^\| (\d) \|", (ROOT / "docs/rdzvctl.md").read_text(), re.MULTILINE)
+    table = re.findall(r"^\| (\d) \|", (ROOT / "docs/reference/rdzvctl.md").read_text(), re.MULTILINE)
     assert table == [str(int(code)) for code in ExitCode]
 
 

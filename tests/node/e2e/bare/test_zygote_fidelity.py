@@ -1,6 +1,6 @@
 """A worker that was forked from the zygote, or from a warm one, or that runs with --progress=optimizer, compared with
 the same script run as `python -u script.py`: what it sees, what it prints, how it ends. Permitted differences are
-listed here, and all others fail. docs/zygote.md has the same list for users."""
+listed here, and all others fail. docs/concepts/fast-restarts.md has the same list for users."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.xdist_group(
 )  # these tests run in one group, because the fixture does most of the work
 
 FOLDER = ROOT / "tests/support/e2e/fidelity"
-DOCUMENT = ROOT / "docs" / "zygote.md"
+DOCUMENT = ROOT / "docs/concepts/fast-restarts.md"
 STEPS = "steps"  # a new Python, with --progress=optimizer
 LIGHT = "light"  # a zygote without torch: the exit of each forked worker takes torch apart, which costs a second
 WAYS = ("zygote", LIGHT, "heir", STEPS)
@@ -42,7 +42,7 @@ ASKS = f"""import sys
 sys.exit(not any(hasattr(finder, "get") and finder.get("{LATER}") for finder in sys.meta_path))"""
 AT_ONCE = 3  # the number of these processes; some of them start others
 
-# Permitted differences of the probe in a forked worker: the item, and the text of docs/zygote.md.
+# Permitted differences of the probe in a forked worker: the item, and the text of docs/concepts/fast-restarts.md.
 MAY_DIFFER = {
     "parent-death signal": "a parent-death signal is set",
     "gc.get_freeze_count()": "`gc.get_freeze_count()`",

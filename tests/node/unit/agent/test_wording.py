@@ -71,7 +71,7 @@ LINES: dict[str, list[str]] = {
     "no_train_job_status": [
         messages.no_train_job_status(error) for error in (OSError("403 Forbidden"), TimeoutError())
     ],
-    "unprotected_host": [messages.unprotected_host("docs/security.md")],
+    "unprotected_host": [messages.unprotected_host("docs/clusters/tokens-and-tls.md")],
     "hosting": [messages.hosting(HEAD, is_ours=is_ours) for is_ours in (True, False)],
     "hosted_by": [messages.hosted_by("node-abd")],
     "default_endpoint": [messages.default_endpoint("127.0.0.1:29500")],

@@ -449,7 +449,7 @@ def test_the_help_fits_a_terminal_and_has_the_important_options(
         parse(["--help"], {})
     out = capsys.readouterr().out
     assert max(map(len, out.splitlines()[:-1])) <= 80  # the last line has a path
-    assert all(word in out for word in ("examples:", "exit codes:", "join_timeout", "docs/rdzvrun.md"))
+    assert all(word in out for word in ("examples:", "exit codes:", "join_timeout", "docs/reference/rdzvrun.md"))
     assert set(KEYS) <= set(known_keys())
 
 

@@ -1,4 +1,5 @@
-"""Notice a training that goes bad without a crash. See docs/alerts.md. The daemon decides what happens then.
+"""Notice a training that goes bad without a crash. See docs/troubleshooting/hangs-and-alerts.md. The daemon decides
+what happens then.
 
 non_finite.py     refuses an update whose gradients are NaN or infinite, and watches the loss scale of fp16
 late_checks.py    lets an update begin before the GPU has delivered that result

@@ -1,0 +1,44 @@
+"""A training whose installation is replaced in step 4, after which a worker dies: `upgraded.py plain|rescued`.
+
+A plain one does not import rdzv. Its last line names the hooks' modules that the worker has.
+"""
+
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+rows = torch.randn(32, 4)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
+wrapped = torch.nn.parallel.DistributedDataParallel(model)
+steps = enumerate(range(1, 9))
+samplers = []
+if sys.argv[1] == "rescued":
+    import rdzv
+
+    steps = rdzv.batches(rdzv.State(model=model, optimizer=optimizer), range(1, 9))
+
+for _, step in steps:
+    if sys.argv[1] == "rescued" and step == 2:
+        samplers.append(rdzv.StepSampler(32, global_batch=4))  # a snapshot names the module of its class
+    print(f"step {step}", flush=True)
+    optimizer.zero_grad()
+    wrapped(rows[step + dist.get_rank() :: 8]).square().mean().backward()
+    optimizer.step()
+    if step == 4 and dist.get_rank() == 1 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        print("waiting for the upgrade", flush=True)
+        while not Path("upgraded").exists():
+            time.sleep(0.05)
+        os.kill(os.getpid(), signal.SIGKILL)
+    dist.barrier()
+
+hooks = [name for name in ("rdzv.page.counting", "rdzv.api.reporting") if name in sys.modules]
+print(f"trained with {len(samplers)} samplers and {hooks}", flush=True)
+dist.destroy_process_group()
