@@ -27,7 +27,7 @@ def upgraded_job(jobs, version, tmp_path):
         script = shutil.copy(HERE / "upgraded.py", jobs.directory)
         words = ("--standalone", "--nproc-per-node=2", "--max-restarts=1", *options, script, kind)
         node = jobs.start("a", *LAUNCHER, *words, env=env, directory=jobs.directory)
-        node.prints("waiting for the upgrade")
+        jobs.until(lambda: "waiting for the upgrade" in node.text(), "step 4")
         for package in ("client/rdzv", "rendezvousd"):
             shutil.rmtree(installation / package)
             shutil.copytree(ROOT / package, installation / package)

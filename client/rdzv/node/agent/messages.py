@@ -209,7 +209,7 @@ def hosting(endpoint: str, *, is_ours: bool) -> str:
 def unprotected_host(page: str) -> str:
     return (
         "any process that reaches this port can join the job:\n"
-        f"  set RENDEZVOUSD_TOKEN in the launch script (see {page})"
+        f"  set RENDEZVOUSD_TOKEN in the launch script; see {page}"
     )
 
 
