@@ -27,7 +27,7 @@ if sys.argv[1] == "rescued":
 
 for _, step in steps:
     if sys.argv[1] == "rescued" and step == 2:
-        samplers.append(rdzv.StepSampler(32, global_batch=4))  # a snapshot names the module of its class
+        samplers.append(rdzv.StepSampler(range(32), global_batch=4))  # a snapshot names the module of its class
     print(f"step {step}", flush=True)
     optimizer.zero_grad()
     wrapped(rows[step + dist.get_rank() :: 8]).square().mean().backward()

@@ -31,7 +31,7 @@ RENDEZVOUSD = """
 Serve rendezvous to the nodes: `rendezvousd [options]`. [daemon.md](../clusters/daemon.md) has the details.
 
 The variable `RENDEZVOUSD_NAME` sets `--name`, for example `RENDEZVOUSD_LISTEN`. So does `name` in a TOML file that
-`--config` names. `rendezvousd --help` and [rendezvousd.toml](../deploy/rendezvousd.toml) also list the timeouts,
+`--config` names. `rendezvousd --help` and [rendezvousd.toml](../../deploy/rendezvousd.toml) also list the timeouts,
 the limits and the options for etcd.
 """
 RDZVCTL = """
