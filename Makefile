@@ -72,7 +72,7 @@ lint: $(VENV)/.installed  ## check format, style, types and import contracts
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-proto:  ## generate rendezvousd/v1 and rendezvousd/etcd_pb from proto/
+proto:  ## generate the code of the messages in proto/
 	proto/generate.sh
 
 docs: $(VENV)/.installed  ## write the reference pages and the transcripts again, from the programs

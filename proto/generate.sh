@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Regenerates rendezvousd/v1 and rendezvousd/etcd_pb from the .proto files here. CI runs it and fails on a difference.
+# Regenerates the code in rendezvousd/ from the .proto files here. CI runs it and fails on a difference.
 #
 # protoc is pinned and old on purpose: code made by grpcio-tools 1.62 is read by protobuf 4.25 to 7.x, while newer ones
 # refuse older runtimes, and training images pin protobuf. It gets a virtual environment of its own, so that it does not
@@ -13,8 +13,8 @@ if [ ! -x "$venv/bin/protoc-gen-mypy" ]; then
     'grpcio-tools==1.62.3' 'protobuf==4.25.9' 'mypy-protobuf==3.6.0' 'types-protobuf==4.25.0.20240417' 'setuptools<81'
 fi
 PATH="$venv/bin:$PATH" "$venv/bin/python" -m grpc_tools.protoc --proto_path=proto \
-  --python_out=. --mypy_out=quiet:. proto/rendezvousd/v1/*.proto proto/rendezvousd/etcd_pb/*.proto
-touch rendezvousd/v1/__init__.py rendezvousd/etcd_pb/__init__.py
+  --python_out=. --mypy_out=quiet:. proto/rendezvousd/*/*.proto
+touch rendezvousd/{v1,etcd_pb,standard_pb}/__init__.py
 cat >> rendezvousd/v1/rendezvous_pb2.py <<'END'
 
 from rendezvousd.legacy_proto import add_old_names as _add_old_names

@@ -38,12 +38,14 @@ from rendezvousd.rpc.admission import Admission, Shares
 from rendezvousd.rpc.call_times import CallTimes
 from rendezvousd.rpc.daemon_info import About
 from rendezvousd.rpc.events import EventStreams
+from rendezvousd.rpc.health import Health
 from rendezvousd.rpc.join import RendezvousStreams
 from rendezvousd.rpc.logs import LogCalls
 from rendezvousd.rpc.operator import OperatorService
 from rendezvousd.rpc.other_daemon import describe_listener
 from rendezvousd.rpc.permissions import LocalOperators, Permissions
-from rendezvousd.rpc.server import Health, add_reflection, handlers, server_options
+from rendezvousd.rpc.reflection import add_reflection
+from rendezvousd.rpc.server import handlers, server_options
 from rendezvousd.rpc.store import StoreService
 from rendezvousd.rpc.tls import page_context, server_credentials
 from rendezvousd.rpc.tokens import Tokens, owner
@@ -138,7 +140,6 @@ async def running(
     services = Services(leader_gate, streams, store, health, lambda: _print_state("serves", config, addresses))
     if metrics is not None:
         services = replace(services, on_etcd_call=metrics.etcd.observe)
-    await health.begin()
     await server.start()
     try:
         async with (

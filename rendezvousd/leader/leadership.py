@@ -27,8 +27,8 @@ from rendezvousd.leader.etcd_arbiter import EtcdArbiter
 from rendezvousd.leader.folder_arbiter import FolderArbiter
 from rendezvousd.leader.kept_history import KeptHistories
 from rendezvousd.leader.tenure import START_S, HandOver, Tenure
+from rendezvousd.rpc.health import Health
 from rendezvousd.rpc.join import RendezvousStreams
-from rendezvousd.rpc.server import Health
 from rendezvousd.rpc.store import StoreService
 
 log = logging.getLogger("rendezvousd.leadership")
@@ -125,7 +125,7 @@ async def _serving(services: Services, engine: Engine, stores: Stores | None) ->
     services.store.open(stores)
     engine.add_keeper(services.store)
     services.leader_gate.open(engine)
-    await services.health.set(serving=True)
+    services.health.set(serving=True)
     try:
         yield engine
     except BaseException:  # mostly a cancellation, also when the term itself ends
@@ -137,7 +137,7 @@ async def _serving(services: Services, engine: Engine, stores: Stores | None) ->
     finally:
         services.leader_gate.close(why)
         services.store.close(NotLeader(why))
-        await services.health.set(serving=False)
+        services.health.set(serving=False)
         await services.streams.end_all(why)
 
 

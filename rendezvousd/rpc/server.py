@@ -6,11 +6,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import grpc
-from grpc_health.v1 import health, health_pb2, health_pb2_grpc
-from grpc_reflection.v1alpha import reflection
 
 from rendezvousd import legacy
-from rendezvousd.common.calls import OPERATOR, RENDEZVOUS, STORE
+from rendezvousd.common.calls import OPERATOR, RENDEZVOUS
 from rendezvousd.core.settings import Limits
 from rendezvousd.engine.node_leases import PING_TIMEOUT_S
 from rendezvousd.rpc.daemon_info import About
@@ -19,9 +17,7 @@ from rendezvousd.rpc.join import RendezvousStreams
 from rendezvousd.rpc.logs import LogCalls
 from rendezvousd.rpc.operator import OperatorService
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1 import store_pb2
 
-LIVENESS = "liveness"
 # A connection without a call is closed after this time, so that connections of strangers do not stay. Our own clients
 # close theirs earlier (rdzv/net/channels.py), because gRPC may print a line when the server does.
 IDLE_MS = 120_000
@@ -98,30 +94,3 @@ def handlers(
         grpc.method_handlers_generic_handler(RENDEZVOUS, rendezvous),
         grpc.method_handlers_generic_handler(OPERATOR, operators),
     )
-
-
-class Health:
-    """The grpc.health.v1 service. All names are SERVING while this daemon leads, and LIVENESS always is."""
-
-    def __init__(self) -> None:
-        self._servicer = health.aio.HealthServicer()
-
-    def add_to(self, server: grpc.aio.Server) -> None:
-        health_pb2_grpc.add_HealthServicer_to_server(self._servicer, server)
-
-    async def begin(self) -> None:
-        """Report that this daemon is alive but does not serve yet. (By default the library reports '' as serving.)"""
-        await self.set(serving=False)
-        await self._servicer.set(LIVENESS, health_pb2.HealthCheckResponse.SERVING)
-
-    async def set(self, *, serving: bool) -> None:
-        status = health_pb2.HealthCheckResponse.SERVING if serving else health_pb2.HealthCheckResponse.NOT_SERVING
-        for service in ("", RENDEZVOUS, OPERATOR, STORE):
-            await self._servicer.set(service, status)
-
-
-def add_reflection(server: grpc.aio.Server) -> None:
-    """Let grpcurl and similar tools read the services from the daemon."""
-    assert store_pb2.DESCRIPTOR is not None  # imported so that its descriptors are in the pool
-    names = (RENDEZVOUS, OPERATOR, STORE, health.SERVICE_NAME, reflection.SERVICE_NAME)
-    reflection.enable_server_reflection(names, server)

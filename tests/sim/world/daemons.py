@@ -38,7 +38,7 @@ AGE = 1024  # how often in a row a node could not reach its peers after days of 
 
 
 class _Health:
-    async def set(self, *, serving: bool) -> None:
+    def set(self, *, serving: bool) -> None:
         pass
 
 
