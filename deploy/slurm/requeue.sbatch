@@ -3,8 +3,9 @@
 #
 # Five minutes before the end of the time limit the workers save their state, and the job goes back into the queue. It
 # also goes back if it is preempted or the infrastructure has failed, and not if the training has failed. The script
-# must be one that --rescue can save (docs/concepts/rescue.md), or call rdzv.should_stop() (docs/frameworks/progress-drains-and-store.md) and resume from
-# its newest checkpoint. Change the #SBATCH lines, and `train.py` below.
+# must be one that --rescue can save (docs/concepts/rescue.md). Remove --rescue if the script calls rdzv.should_stop()
+# and resumes from its newest checkpoint (docs/frameworks/progress-drains-and-store.md).
+# Change the #SBATCH lines, and `train.py` below.
 
 #SBATCH --job-name=train
 #SBATCH --nodes=2

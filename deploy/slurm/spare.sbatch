@@ -3,6 +3,8 @@
 #
 # The sound nodes keep their allocation, and wait up to an hour for the new one. That is a second job of Slurm, which runs
 # this script too. To outlive the first node, add the watchers of train.sbatch. Change the #SBATCH lines, and `train.py`.
+#
+# On a few reliable nodes, remove --rescue: it costs more there than it saves (docs/concepts/rescue-overhead.md).
 
 #SBATCH --job-name=train
 #SBATCH --nodes=2

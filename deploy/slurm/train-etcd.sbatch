@@ -4,6 +4,8 @@
 #
 # No port is needed on the compute nodes, and operators see all jobs in one place: `rdzvctl jobs`. Change the #SBATCH
 # lines, the daemons' names and your token's file, and `train.py` below.
+#
+# On a few reliable nodes, remove --rescue: it costs more there than it saves (docs/concepts/rescue-overhead.md).
 
 #SBATCH --job-name=train
 #SBATCH --nodes=2

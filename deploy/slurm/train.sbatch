@@ -1,7 +1,7 @@
 #!/bin/bash
 # Train on several nodes, and go on when a worker dies. Submit it with: sbatch train.sbatch
 #
-# With --rescue a failure costs a few steps, or minutes in a job that has long been healthy: see docs/concepts/rescue-overhead.md.
+# On a few reliable nodes, remove --rescue: it costs more there than it saves (docs/concepts/rescue-overhead.md).
 # Change the #SBATCH lines, and `train.py` below. docs/clusters/slurm.md explains the rest.
 
 #SBATCH --job-name=train

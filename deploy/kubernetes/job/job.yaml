@@ -32,6 +32,7 @@ spec:
       containers:
         - name: node
           image: training
+          # On a few reliable nodes, remove --rescue (docs/concepts/rescue-overhead.md).
           command: [rdzvrun, --rescue, train.py]
           env:
             - {name: PET_NNODES, value: "2"}

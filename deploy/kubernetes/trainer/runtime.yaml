@@ -43,6 +43,7 @@ spec:
                   containers:
                     - name: node
                       image: training
+                      # On a few reliable nodes, remove --rescue (docs/concepts/rescue-overhead.md).
                       command: [rdzvrun, --rescue, train.py]
                       env:
                         - {name: PET_MAX_RESTARTS, value: "3"}

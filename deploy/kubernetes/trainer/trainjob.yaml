@@ -6,6 +6,7 @@ spec:
   runtimeRef: {name: rdzvrun}
   trainer:
     numNodes: 2
+    # On a few reliable nodes, remove --rescue (docs/concepts/rescue-overhead.md).
     command: [rdzvrun, --rescue, train.py]  # where you had torchrun
     # resourcesPerNode:
     #   limits: {nvidia.com/gpu: 8}

@@ -588,8 +588,9 @@ most used:
   --nnodes N|MIN:MAX     number of nodes, or a range for an elastic job (1)
   --nproc-per-node N     workers on this node; auto: one for each GPU (1)
   --max-restarts N       worker failures that the whole job survives (0)
+  --hosts HOST,...       start all nodes from here, through ssh
+  --hang-timeout SECONDS restart the job after this long without a step
   --rescue               after a failure, resume from an in-memory checkpoint
-  --rehearse             test whether --rescue resumes this script exactly
   --rdzv-endpoint WHERE  HOST[:PORT] of the daemon or a node, or file:///FOLDER
   --rdzv-id ID           name of the job, the same on all nodes
   --wrap COMMAND ...     keep a launch command, such as accelerate launch
@@ -603,23 +604,26 @@ DESCRIPTION = """\
 Run a training script on this node as part of a PyTorch job, as torchrun does.
 
 examples:
-  # One node. After a failure, resume from an in-memory checkpoint.
-  rdzvrun --rescue --max-restarts=3 --nproc-per-node=8 train.py
+  # One node.
+  rdzvrun --max-restarts=3 --nproc-per-node=8 train.py
 
-  # Test whether --rescue resumes this script exactly.
-  rdzvrun --rehearse --nproc-per-node=8 train.py
+  # Two hosts and a spare, through ssh.
+  rdzvrun --hosts=a,b,c --nnodes=2 --max-restarts=3 --nproc-per-node=8 train.py
 
   # Four nodes that share a folder. Run this on each node, and on any spares.
-  rdzvrun --rescue --max-restarts=3 --nproc-per-node=8 --nnodes=4 \\
+  rdzvrun --max-restarts=3 --nproc-per-node=8 --nnodes=4 \\
           --rdzv-id=myjob --rdzv-endpoint=file:///shared/rendezvous train.py
 
   # The same with `rendezvousd --secure` on the host "head", and its token.
   export RENDEZVOUSD_TOKEN_FILE=/path/to/token
-  rdzvrun --rescue --max-restarts=3 --nproc-per-node=8 --nnodes=4 \\
+  rdzvrun --max-restarts=3 --nproc-per-node=8 --nnodes=4 \\
           --rdzv-id=myjob --rdzv-endpoint=head train.py
 
   # Keep the launch command of another tool.
-  rdzvrun --rescue --max-restarts=3 --wrap accelerate launch train.py
+  rdzvrun --max-restarts=3 --wrap accelerate launch train.py
+
+  # Spot nodes: after a failure, resume from an in-memory checkpoint.
+  rdzvrun --rescue --max-restarts=3 --nproc-per-node=8 train.py
 """
 
 EPILOG = """\
