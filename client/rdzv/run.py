@@ -59,6 +59,8 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
     outer = nesting.leave_outer_job(os.environ)
     try:
         line = read(argv, os.environ)
+        if not line.flag("wrap"):  # there, the command decides which Python runs
+            _choose_python()
         if line.given.keys() & {"hosts", "hostfile", "env"}:
             from rdzv.node.ssh.plan import make_plan
             from rendezvousd.common import aio
@@ -94,6 +96,15 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
     return _run_launcher(options, () if replaces else argv, began_at)
 
 
+def _choose_python() -> None:
+    """Let the workers run in the user's Python if ours has no torch."""
+    from rdzv.node.processes.interpreter import active_python
+
+    if python := active_python(os.environ):
+        os.environ["PYTHON_EXEC"] = python
+        print(f"[rdzvrun] the workers run in {python}", file=sys.stderr)
+
+
 def _for_debugger(options: Options) -> Options:
     """Return the options for workers that a debugger attaches to, and that may stand at a breakpoint for hours."""
     from dataclasses import replace
@@ -118,10 +129,12 @@ def _run_launcher(options: Options, argv: Sequence[str], began_at: float) -> int
         options, make = for_self_test(options), SelfTestNode
     elif options.rehearse:
         from rdzv.node.launcher.worker_env import can_rescue
+        from rdzv.node.processes.interpreter import how_to_install
         from rdzv.rescue.node.rehearsal.node import RehearsalNode, for_rehearsal
 
         if not can_rescue(options, os.environ):  # the script would train to its end
-            print("rdzvrun: error: --rehearse needs rendezvousd in the workers' Python", file=sys.stderr)
+            cure = how_to_install(os.environ)
+            print(f"rdzvrun: error: --rehearse needs rendezvousd in the workers' Python: {cure}", file=sys.stderr)
             return USAGE
         options, make = for_rehearsal(options), RehearsalNode
     aio.run(run_node(options, began_at, make, _terminal if os.isatty(2) else None))

@@ -21,7 +21,9 @@ smartquotes = False  # it would join the two dashes of an option
 
 # Here, and not in a page, so that the pages stay plain Markdown. A page that is missing here fails the build.
 NAVIGATION = {
-    "get-started": ("quickstart coming-from-torchrun keep-your-launch-command first-cluster long-jobs alternatives"),
+    "get-started": (
+        "install quickstart coming-from-torchrun keep-your-launch-command first-cluster long-jobs alternatives"
+    ),
     "frameworks": (
         "choose-a-recovery hugging-face-and-lightning own-loop sharded-models other-frameworks accelerate ray"
         " torchft torchx rehearsal checkpoints continue-or-export wandb-and-tensorboard progress-drains-and-store"

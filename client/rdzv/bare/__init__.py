@@ -12,6 +12,7 @@ warm/                  all else that makes a restart quick
 wrapped/               what runs in the processes of a command under --wrap
 script.py              runs a script like `python -u script.py`
 hooks.py               what the count of steps and --rescue add to a script
+lending.py             lets those hooks import rdzv in a Python that lacks it
 crashes.py             prints the stack of a worker that crashes
 unlisted.py            hides the folder of rescues from a script's listings
 stale_keys.py          warns a script that makes its process group again

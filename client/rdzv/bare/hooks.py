@@ -42,7 +42,7 @@ if __name__ == "__main__":  # run by path: see __init__.py
     if not getattr(sys.flags, "safe_path", False):
         del sys.path[0]
 
-from . import crashes, own_port, proc_title, stale_keys, unlisted
+from . import crashes, lending, own_port, proc_title, stale_keys, unlisted
 from .prctl import SET_PTRACER, prctl
 from .script import Command
 
@@ -165,10 +165,11 @@ def _step_hook(target: str) -> Callable[..., None]:
     def at_step(optimizer: object, *_: object) -> None:
         if not found:
             try:
+                lending.lend_if_missing()
                 found.append(_function(target) if _is_in_package(target) else id)
                 if dynamo := sys.modules.get("torch._dynamo"):  # in a compiled step, it would trace the function
                     found[0] = dynamo.disable(found[0])
-            except ImportError:  # the workers' Python has no rdzv, or an earlier release
+            except ImportError:  # the workers' Python has an earlier release
                 found.append(id)
         found[0](optimizer)
 

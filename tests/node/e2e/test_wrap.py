@@ -238,7 +238,7 @@ def test_workers_run_in_the_commands_python_also_if_it_lacks_our_package(jobs: J
     node = wrap(jobs, "other/bin/python -m deepspeed.launcher.launch shows.py", "--rescue", env=env)
     assert node.ends() == 0
     assert shown(node)[0]["python"] == f"{other}/bin/python"
-    assert node.printed("no rdzv in .*other/bin/python: --rescue has no effect")
+    assert node.printed("--rescue has no effect without rendezvousd .*other/bin/python")
 
 
 IN_PROCESS = """

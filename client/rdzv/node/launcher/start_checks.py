@@ -13,7 +13,7 @@ from rdzv.node.agent import facts, model, symptoms
 from rdzv.node.agent.state import Agent
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.script_source import sources
-from rdzv.node.processes.interpreter import other_environment
+from rdzv.node.processes.interpreter import how_to_install, other_environment
 from rendezvousd.common import aio
 from rendezvousd.common.vitals import CHECKPOINT
 
@@ -56,7 +56,10 @@ class StartChecks:
     def worker_failed(self, ended: facts.WorkerEnded) -> None:
         if self._has_named_environment or self._options.no_python or not symptoms.is_import_error(ended.text):
             return
-        if text := other_environment(self._environ):
+        if "No module named 'rdzv'" in ended.text:
+            self._has_named_environment = True
+            self._warn(f"`import rdzv` needs rendezvousd in the workers' Python: {how_to_install(self._environ)}")
+        elif text := other_environment(self._environ):
             self._has_named_environment = True
             self._warn(text)
 

@@ -139,10 +139,10 @@ def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...
         hooks += STEP_HOOKS
     # Drains and limits work with any program, so they alone are no reason to assume that PYTHON_EXEC is a Python.
     needs_python = options.rescue or options.start_method == "zygote"
-    can_hook = has_rdzv(environ) and (needs_python or is_python(environ))
-    if options.drains and can_hook:
+    can_hook = needs_python or is_python(environ)
+    if options.drains and can_hook and has_rdzv(environ):  # a loader's new Python is lent nothing
         hooks += DRAIN_HOOKS
-    if options.counts_steps and can_hook and not options.rescue:  # that has its own hook for updates
+    if options.counts_steps and can_hook and not can_rescue(options, environ):  # that has its own hook for updates
         hooks += COUNT_HOOKS
     if (options.counts_steps or options.hang_limits.exist) and can_hook:
         hooks += END_HOOKS

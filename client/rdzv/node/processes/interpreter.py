@@ -6,6 +6,7 @@ import importlib.machinery
 import importlib.util
 import os
 import shlex
+import shutil
 import sys
 from collections.abc import Mapping
 from functools import lru_cache
@@ -65,13 +66,61 @@ def workers_python(environ: Mapping[str, str]) -> str:
     return environ.get("PYTHON_EXEC") or sys.executable
 
 
+def active_python(environ: Mapping[str, str]) -> str:
+    """Return the Python for the workers if ours has no torch, as after `uv tool install`, and the user's has it.
+
+    Empty: the workers run in the Python of `workers_python`.
+    """
+    if environ.get("PYTHON_EXEC") or _about(sys.executable, environ).has_torch:
+        return ""
+    path = environ.get("PATH")
+    python = _python_of_prefix(environ) or shutil.which("python", path=path) or shutil.which("python3", path=path)
+    if not python:
+        return ""
+    about = _about(python, environ)
+    return os.path.abspath(python) if about.has_replied and about.has_torch else ""
+
+
+def _python_of_prefix(environ: Mapping[str, str]) -> str:
+    """Return the Python of the active virtual or conda environment. Empty: there is none."""
+    prefix = environ.get("VIRTUAL_ENV") or environ.get("CONDA_PREFIX")
+    python = os.path.join(prefix, "bin", "python") if prefix else ""
+    return python if os.path.exists(python) else ""
+
+
+def how_to_install(environ: Mapping[str, str]) -> str:
+    """Return the command that installs this rendezvousd in the workers' Python."""
+    python = workers_python(environ)
+    has_pip = _has_module(python, "pip", environ)
+    installer = [python, "-m", "pip", "install"] if has_pip else ["uv", "pip", "install", "--python", python]
+    return shlex.join([*installer, _own_source()])
+
+
+def _own_source() -> str:
+    """Return where this installation has come from, as installers record it (PEP 610)."""
+    import json
+    from importlib import metadata  # slow to import
+    from urllib.parse import unquote
+
+    with suppress(metadata.PackageNotFoundError, ValueError, KeyError):
+        installed = metadata.distribution("rendezvousd")
+        if (text := installed.read_text("direct_url.json")) is None:
+            return f"rendezvousd=={installed.version}"
+        source = json.loads(text)
+        url: str = source["url"]
+        if repository := source.get("vcs_info"):
+            return f"{repository['vcs']}+{url}@{repository['commit_id']}"
+        return unquote(url.removeprefix("file://")) if url.startswith("file://") else url
+    return "PATH_OF_THE_CHECKOUT"
+
+
 def problem(options: Workload, environ: Mapping[str, str]) -> str:
     """Return why workers cannot run; empty: no problem was found. This does not import torch."""
     if options.no_python:
         return ""  # other programs are not checked
     python, module = workers_python(environ), options.training_script
     if not has_torch(options, environ):
-        return f"no torch in {python}: {other_environment(environ) or f'{python} -m pip install torch'}"
+        return f"no torch in {python}: {_how_to_get_torch(environ)}"
     if options.module and not _has_module(python, module, environ):
         script = f"; for the script {module}, leave out -m" if os.path.isfile(module) else ""
         if not script and (other := other_environment(environ)):
@@ -80,12 +129,18 @@ def problem(options: Workload, environ: Mapping[str, str]) -> str:
     return ""
 
 
+def _how_to_get_torch(environ: Mapping[str, str]) -> str:
+    if environ.get("PYTHON_EXEC"):
+        return f"{workers_python(environ)} -m pip install torch"
+    return "activate an environment that has torch, or name its Python in PYTHON_EXEC"
+
+
 def other_environment(environ: Mapping[str, str]) -> str:
     """Return a line if the user has activated another environment than that of the workers. Empty: it is the same."""
-    prefix = environ.get("VIRTUAL_ENV") or environ.get("CONDA_PREFIX")
-    python = workers_python(environ)
-    if not prefix or environ.get("PYTHON_EXEC") or not os.path.exists(active := os.path.join(prefix, "bin", "python")):
+    python, active = workers_python(environ), _python_of_prefix(environ)
+    if not active or environ.get("PYTHON_EXEC"):
         return ""
+    prefix = os.path.dirname(os.path.dirname(active))
     if os.path.realpath(prefix) == os.path.realpath(sys.prefix):
         return ""
     return (
@@ -106,8 +161,8 @@ def notes(options: Workload, environ: Mapping[str, str]) -> list[str]:
     for flag, is_given in (("--progress=optimizer", options.reports_steps), ("--rescue", options.rescue)):
         if is_given and not is_recent(environ):
             found.append(f"PYTHON_EXEC is Python {older}: {flag} has no effect, because it needs {recent}")
-        elif is_given and not _about(python, environ).has_rdzv:
-            found.append(f"no rdzv in {python}: {flag} has no effect; install rendezvousd there")
+    if options.rescue and is_recent(environ) and not has_rdzv(environ):
+        found.append(f"--rescue has no effect without rendezvousd in the workers' Python: {how_to_install(environ)}")
     return found
 
 
@@ -117,7 +172,7 @@ def has_torch(options: Workload, environ: Mapping[str, str]) -> bool:
 
 
 def has_rdzv(environ: Mapping[str, str]) -> bool:
-    """Return whether workers can import rdzv."""
+    """Return whether the workers' Python has rendezvousd. If not, rdzv.bare.lending serves the hooks for steps."""
     return _about(workers_python(environ), environ).has_rdzv
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from rdzv.node.cli.options import parse
-from rdzv.node.processes.interpreter import notes, problem
+from rdzv.node.processes.interpreter import active_python, notes, problem
 from tests.support.e2e.harness import RDZVRUN
 
 
@@ -92,7 +93,7 @@ def test_a_package_may_define_where_its_modules_are(tmp_path: Path, monkeypatch:
     ("found", "note"),
     [
         ("3 11 1 1", None),
-        ("3 11 1 0", "no rdzv in {}: --progress=optimizer has no effect; install rendezvousd there"),
+        ("3 11 1 0", None),
         ("3 9 1 1", "PYTHON_EXEC is Python 3.9: --progress=optimizer has no effect, because it needs 3.10"),
     ],
 )
@@ -105,3 +106,32 @@ def test_an_interpreter_that_cannot_report_the_steps_of_optimizers_is_named(
     python.chmod(0o755)
     options = parse(["--progress=optimizer", "--start-method=exec", __file__], {})
     assert notes(options, {"PYTHON_EXEC": str(python)}) == ([note.format(python)] if note else [])
+
+
+def fake_python(folder, answer):
+    """`answer`: its version, and whether it has torch and rdzv."""
+    python = folder / "bin/python"
+    python.parent.mkdir(parents=True)
+    python.write_text(f"#!/bin/sh\necho {answer}\n")
+    python.chmod(0o755)
+    return str(python)
+
+
+def test_the_active_python_is_taken_only_if_it_has_the_torch_that_ours_lacks(tmp_path, monkeypatch):
+    python = fake_python(tmp_path / "with", "3 12 1 0")
+    fake_python(tmp_path / "without", "3 12 0 0")
+    conda = {"CONDA_PREFIX": str(tmp_path / "with"), "PATH": ""}
+    assert active_python(conda) == ""
+    monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
+    assert active_python(conda) == python
+    assert active_python({"PATH": str(tmp_path / "with/bin")}) == python
+    assert active_python(conda | {"PYTHON_EXEC": "other"}) == ""
+    assert active_python(conda | {"VIRTUAL_ENV": str(tmp_path / "without")}) == ""
+    assert active_python({"PATH": ""}) == ""
+
+
+def test_a_rescue_without_the_package_gets_the_command_that_installs_it(tmp_path):
+    python = fake_python(tmp_path, "3 12 1 0")
+    (note,) = notes(parse(["--rescue", __file__], {}), {"PYTHON_EXEC": python})
+    assert note.startswith("--rescue has no effect without rendezvousd in the workers' Python: uv pip install")
+    assert Path(shlex.split(note.partition(": ")[2])[-1]).exists()
