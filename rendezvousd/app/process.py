@@ -44,6 +44,7 @@ from rendezvousd.rpc.logs import LogCalls
 from rendezvousd.rpc.operator import OperatorService
 from rendezvousd.rpc.other_daemon import describe_listener
 from rendezvousd.rpc.permissions import LocalOperators, Permissions
+from rendezvousd.rpc.profiles import ProfileCalls
 from rendezvousd.rpc.reflection import add_reflection
 from rendezvousd.rpc.server import handlers, server_options
 from rendezvousd.rpc.store import StoreService
@@ -128,6 +129,7 @@ async def running(
                 EventStreams(leader_gate),
                 ended_jobs.claim_report,
                 LogCalls(leader_gate),
+                ProfileCalls(leader_gate),
             ),
             store.handler(),
         )

@@ -180,6 +180,7 @@ class WorkerEvidence(Struct, frozen=True, kw_only=True):
     steps: int = 0  # grows with its steps
     loader_pid: int = 0  # it waits for this process of its DataLoader, and `stack` is that one's
     pause: Pause | None = None  # None: `limit_s` is not the default of --rescue
+    waits_for: str = ""  # see rendezvousd.common.waits; empty: unknown
 
     @property
     def works(self) -> bool:
@@ -206,10 +207,10 @@ class WorkerEvidence(Struct, frozen=True, kw_only=True):
         """The innermost frame in the user's own code; empty: unknown."""
         own = (frame for frame in self.stack if not any(path in frame for path in LIBRARIES))
         loader = f" in its loader process {self.loader_pid}" if self.loader_pid else ""
-        return _short(next(own, self.stack[0] if self.stack else "")) + loader
+        return short_frame(next(own, self.stack[0] if self.stack else "")) + loader
 
 
-def _short(frame: str) -> str:
+def short_frame(frame: str) -> str:
     """Return a frame with the name of its file instead of the whole path."""
     name, _, file = frame.partition(" (")
     return f"{name} ({file.rpartition('/')[2]}" if file else frame

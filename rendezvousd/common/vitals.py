@@ -38,10 +38,14 @@ SILENCE_OVER = "silence-over"
 STALL = "stall"
 STALL_OVER = "stall-over"
 SERVICE_ENDED = "service-ended"
+SERVICE_STATE = "service-state"
+WAIT = "wait"
+LOST_STEPS = "lost-steps"
 KINDS = (
     *(NO_FIRST_STEP, NO_EXIT, LOADER, SHARED_MEMORY, CHECKPOINT, JOB_SIZE, SET_UP, RESUME_DIFFERS, AT_RISK),
     *(GRADIENTS, HEALED, WEIGHTS, SCALER, REPLICA, SLOW_RANK, BAD_NODE, NETWORK, NODES_DIFFER, LONG_PAUSE),
     *(SILENCE, SILENCE_OVER, MEMORY_GROWTH, STALL, STALL_OVER, STEPS_ASIDE, NEW_FOLDER, SERVICE_ENDED),
+    *(SERVICE_STATE, WAIT, LOST_STEPS),
 )
 BY_CHAOS = " (after a fault of --chaos)"  # the end of the text of a root cause
 ALERTS_MAX = 4  # in one message between a node and the daemon
@@ -78,6 +82,7 @@ class Stall(Struct, frozen=True, kw_only=True):
     seconds: int  # when the node first reported it
     has_steps: bool = False  # in this round
     note: str = ""  # for people: what would restart the job
+    works: bool = False  # a worker still runs code, or reads or writes a little
 
 
 class RankSpeed(Struct, frozen=True, kw_only=True):

@@ -385,6 +385,7 @@ def _evidence(it: pb.WorkerEvidence) -> WorkerEvidence:
         is_awaited=it.is_awaited,
         steps=min(it.steps, NUMBER_MAX),
         loader_pid=min(it.loader_pid, COUNT_MAX),
+        waits_for=_evidence_text(it.waits_for),
         pause=read_pause(it.pause) if it.HasField("pause") else None,
     )
 

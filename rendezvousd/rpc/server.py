@@ -16,6 +16,7 @@ from rendezvousd.rpc.events import EventStreams
 from rendezvousd.rpc.join import RendezvousStreams
 from rendezvousd.rpc.logs import LogCalls
 from rendezvousd.rpc.operator import OperatorService
+from rendezvousd.rpc.profiles import ProfileCalls
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 # A connection without a call is closed after this time, so that connections of strangers do not stay. Our own clients
@@ -58,6 +59,7 @@ def handlers(
     events: EventStreams,
     claim_report: Callable[..., Awaitable[pb.ClaimReportReply]],
     logs: LogCalls,
+    profiles: ProfileCalls,
 ) -> tuple[grpc.GenericRpcHandler, ...]:
     """Return the Rendezvous and Operator services. Join moves raw bytes, and views are sent as bytes."""
 
@@ -71,6 +73,7 @@ def handlers(
         "GetDaemon": unary(about.get_daemon, pb.GetDaemonRequest, pb.DaemonView),
         "ClaimReport": unary(claim_report, pb.ClaimReportRequest, pb.ClaimReportReply),
         "SendLogs": unary(logs.send_logs, pb.SendLogsRequest, pb.SendLogsReply),
+        "SendProfile": unary(profiles.send_profile, pb.SendProfileRequest, pb.SendProfileReply),
     }
     operators = {
         "RemoveNode": unary(operator.remove_node, pb.RemoveNodeRequest, pb.RemoveNodeReply),
@@ -81,6 +84,7 @@ def handlers(
         "GetStartups": unary(operator.get_startups, pb.GetJobRequest, pb.GetStartupsReply),
         "GetStacks": unary(operator.get_stacks, pb.GetStacksRequest, pb.GetStacksReply),
         "GetLogs": unary(logs.get_logs, pb.GetLogsRequest, pb.GetLogsReply),
+        "GetProfile": unary(profiles.get_profile, pb.GetProfileRequest, pb.GetProfileReply),
         "GetJob": unary(operator.get_job, pb.GetJobRequest),
         "ListJobs": unary(operator.list_jobs, pb.ListJobsRequest),
         "GetAccounts": unary(operator.get_accounts, pb.GetAccountsRequest, pb.GetAccountsReply),

@@ -1472,20 +1472,24 @@ class Stall(google.protobuf.message.Message):
     SECONDS_FIELD_NUMBER: builtins.int
     HAS_STEPS_FIELD_NUMBER: builtins.int
     NOTE_FIELD_NUMBER: builtins.int
+    WORKS_FIELD_NUMBER: builtins.int
     seconds: builtins.int
     """when the node first reported it"""
     has_steps: builtins.bool
     """they have made a step in this round"""
     note: builtins.str
     """for people: what would restart the job"""
+    works: builtins.bool
+    """a worker still runs code, or reads or writes a little"""
     def __init__(
         self,
         *,
         seconds: builtins.int = ...,
         has_steps: builtins.bool = ...,
         note: builtins.str = ...,
+        works: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["has_steps", b"has_steps", "note", b"note", "seconds", b"seconds"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_steps", b"has_steps", "note", b"note", "seconds", b"seconds", "works", b"works"]) -> None: ...
 
 global___Stall = Stall
 
@@ -2293,6 +2297,7 @@ class WorkerEvidence(google.protobuf.message.Message):
     STEPS_FIELD_NUMBER: builtins.int
     LOADER_PID_FIELD_NUMBER: builtins.int
     PAUSE_FIELD_NUMBER: builtins.int
+    WAITS_FOR_FIELD_NUMBER: builtins.int
     rank: builtins.int
     """global rank"""
     local_rank: builtins.int
@@ -2315,6 +2320,8 @@ class WorkerEvidence(google.protobuf.message.Message):
     """grows with the steps that it makes in this round"""
     loader_pid: builtins.int
     """it waits for this process of its DataLoader, and `stack` is that one's; 0: it does not"""
+    waits_for: builtins.str
+    """"terminal", "service", "compiler" or "peers"; empty: unknown"""
     @property
     def stack(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """the Python frames of its main thread, innermost first: "load (/home/me/data.py:12)" """
@@ -2345,9 +2352,10 @@ class WorkerEvidence(google.protobuf.message.Message):
         steps: builtins.int = ...,
         loader_pid: builtins.int = ...,
         pause: global___Pause | None = ...,
+        waits_for: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["pause", b"pause"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["answers", b"answers", "collectives", b"collectives", "idle_ms", b"idle_ms", "is_awaited", b"is_awaited", "limit_ms", b"limit_ms", "loader_pid", b"loader_pid", "local_rank", b"local_rank", "moves_data", b"moves_data", "no_stack", b"no_stack", "pause", b"pause", "pid", b"pid", "process_state", b"process_state", "rank", b"rank", "stack", b"stack", "steps", b"steps"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["answers", b"answers", "collectives", b"collectives", "idle_ms", b"idle_ms", "is_awaited", b"is_awaited", "limit_ms", b"limit_ms", "loader_pid", b"loader_pid", "local_rank", b"local_rank", "moves_data", b"moves_data", "no_stack", b"no_stack", "pause", b"pause", "pid", b"pid", "process_state", b"process_state", "rank", b"rank", "stack", b"stack", "steps", b"steps", "waits_for", b"waits_for"]) -> None: ...
 
 global___WorkerEvidence = WorkerEvidence
 
@@ -2656,6 +2664,7 @@ class DesiredState(google.protobuf.message.Message):
     PARTNERS_FIELD_NUMBER: builtins.int
     WRITE_TROUBLE_FIELD_NUMBER: builtins.int
     LOGS_WANTED_FIELD_NUMBER: builtins.int
+    PROFILES_WANTED_FIELD_NUMBER: builtins.int
     ACK_SEQ_FIELD_NUMBER: builtins.int
     term: builtins.str
     """identifies one period in which this daemon leads; revisions of two terms cannot be compared"""
@@ -2742,6 +2751,10 @@ class DesiredState(google.protobuf.message.Message):
     def logs_wanted(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LogsWanted]:
         """each is sent once. Reply with SendLogs"""
 
+    @property
+    def profiles_wanted(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ProfileWanted]:
+        """each is sent once. Reply with SendProfile"""
+
     def __init__(
         self,
         *,
@@ -2774,10 +2787,11 @@ class DesiredState(google.protobuf.message.Message):
         partners: global___Partners | None = ...,
         write_trouble: builtins.str = ...,
         logs_wanted: collections.abc.Iterable[global___LogsWanted] | None = ...,
+        profiles_wanted: collections.abc.Iterable[global___ProfileWanted] | None = ...,
         ack_seq: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "drain", b"drain", "ended", b"ended", "partners", b"partners", "peer_check", b"peer_check", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark", "work", b"work"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "host_command", b"host_command", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "logs_wanted", b"logs_wanted", "neighbours", b"neighbours", "partners", b"partners", "peer_check", b"peer_check", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work", "write_trouble", b"write_trouble"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "host_command", b"host_command", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "logs_wanted", b"logs_wanted", "neighbours", b"neighbours", "partners", b"partners", "peer_check", b"peer_check", "profiles_wanted", b"profiles_wanted", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work", "write_trouble", b"write_trouble"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["status", b"status"]) -> typing.Literal["assigned", "waiting", "ended", "removed"] | None: ...
 
 global___DesiredState = DesiredState
@@ -4113,6 +4127,202 @@ class SendLogsReply(google.protobuf.message.Message):
     ) -> None: ...
 
 global___SendLogsReply = SendLogsReply
+
+@typing.final
+class GetProfileRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RUN_ID_FIELD_NUMBER: builtins.int
+    SECONDS_FIELD_NUMBER: builtins.int
+    WITH_STACKS_FIELD_NUMBER: builtins.int
+    run_id: builtins.str
+    seconds: builtins.int
+    """1 to 60"""
+    with_stacks: builtins.bool
+    """then at most 16 nodes are asked"""
+    def __init__(
+        self,
+        *,
+        run_id: builtins.str = ...,
+        seconds: builtins.int = ...,
+        with_stacks: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["run_id", b"run_id", "seconds", b"seconds", "with_stacks", b"with_stacks"]) -> None: ...
+
+global___GetProfileRequest = GetProfileRequest
+
+@typing.final
+class GetProfileReply(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODES_FIELD_NUMBER: builtins.int
+    WORLD_SIZE_FIELD_NUMBER: builtins.int
+    world_size: builtins.int
+    @property
+    def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeProfile]:
+        """that were asked. They have at most 8,192 ranks"""
+
+    def __init__(
+        self,
+        *,
+        nodes: collections.abc.Iterable[global___NodeProfile] | None = ...,
+        world_size: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["nodes", b"nodes", "world_size", b"world_size"]) -> None: ...
+
+global___GetProfileReply = GetProfileReply
+
+@typing.final
+class NodeProfile(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_NAME_FIELD_NUMBER: builtins.int
+    RANKS_FIELD_NUMBER: builtins.int
+    node_name: builtins.str
+    @property
+    def ranks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RankProfile]:
+        """empty: the node has not replied"""
+
+    def __init__(
+        self,
+        *,
+        node_name: builtins.str = ...,
+        ranks: collections.abc.Iterable[global___RankProfile] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["node_name", b"node_name", "ranks", b"ranks"]) -> None: ...
+
+global___NodeProfile = NodeProfile
+
+@typing.final
+class RankProfile(google.protobuf.message.Message):
+    """Where one worker has spent its time. All counts are samples."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RANK_FIELD_NUMBER: builtins.int
+    SAMPLES_FIELD_NUMBER: builtins.int
+    PROBLEM_FIELD_NUMBER: builtins.int
+    IN_DATA_FIELD_NUMBER: builtins.int
+    DATA_PLACE_FIELD_NUMBER: builtins.int
+    IN_PEERS_FIELD_NUMBER: builtins.int
+    PLACES_FIELD_NUMBER: builtins.int
+    LOADER_FUNCTION_FIELD_NUMBER: builtins.int
+    LOADER_BUSY_FIELD_NUMBER: builtins.int
+    STACKS_FIELD_NUMBER: builtins.int
+    rank: builtins.int
+    samples: builtins.int
+    """of its main thread"""
+    problem: builtins.str
+    """why it has none, for people"""
+    in_data: builtins.int
+    """it waits for a batch"""
+    data_place: builtins.str
+    """the line of the script that asks for the batch"""
+    in_peers: builtins.int
+    """in a collective or a backward pass"""
+    loader_function: builtins.str
+    """in which its loader spends the most time; empty: unknown"""
+    loader_busy: builtins.float
+    """the share of the time in which its loader processes work"""
+    @property
+    def places(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Sampled]:
+        """the most frequent of the other lines"""
+
+    @property
+    def stacks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Sampled]:
+        """the most frequent ones, folded, with the outermost frame first"""
+
+    def __init__(
+        self,
+        *,
+        rank: builtins.int = ...,
+        samples: builtins.int = ...,
+        problem: builtins.str = ...,
+        in_data: builtins.int = ...,
+        data_place: builtins.str = ...,
+        in_peers: builtins.int = ...,
+        places: collections.abc.Iterable[global___Sampled] | None = ...,
+        loader_function: builtins.str = ...,
+        loader_busy: builtins.float = ...,
+        stacks: collections.abc.Iterable[global___Sampled] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["data_place", b"data_place", "in_data", b"in_data", "in_peers", b"in_peers", "loader_busy", b"loader_busy", "loader_function", b"loader_function", "places", b"places", "problem", b"problem", "rank", b"rank", "samples", b"samples", "stacks", b"stacks"]) -> None: ...
+
+global___RankProfile = RankProfile
+
+@typing.final
+class Sampled(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TEXT_FIELD_NUMBER: builtins.int
+    COUNT_FIELD_NUMBER: builtins.int
+    text: builtins.str
+    count: builtins.int
+    def __init__(
+        self,
+        *,
+        text: builtins.str = ...,
+        count: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["count", b"count", "text", b"text"]) -> None: ...
+
+global___Sampled = Sampled
+
+@typing.final
+class ProfileWanted(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: builtins.int
+    REQUEST_FIELD_NUMBER: builtins.int
+    BYTES_MAX_FIELD_NUMBER: builtins.int
+    request_id: builtins.str
+    bytes_max: builtins.int
+    """of the reply"""
+    @property
+    def request(self) -> global___GetProfileRequest: ...
+    def __init__(
+        self,
+        *,
+        request_id: builtins.str = ...,
+        request: global___GetProfileRequest | None = ...,
+        bytes_max: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["request", b"request"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["bytes_max", b"bytes_max", "request", b"request", "request_id", b"request_id"]) -> None: ...
+
+global___ProfileWanted = ProfileWanted
+
+@typing.final
+class SendProfileRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RUN_ID_FIELD_NUMBER: builtins.int
+    REQUEST_ID_FIELD_NUMBER: builtins.int
+    RANKS_FIELD_NUMBER: builtins.int
+    run_id: builtins.str
+    request_id: builtins.str
+    @property
+    def ranks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RankProfile]: ...
+    def __init__(
+        self,
+        *,
+        run_id: builtins.str = ...,
+        request_id: builtins.str = ...,
+        ranks: collections.abc.Iterable[global___RankProfile] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ranks", b"ranks", "request_id", b"request_id", "run_id", b"run_id"]) -> None: ...
+
+global___SendProfileRequest = SendProfileRequest
+
+@typing.final
+class SendProfileReply(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___SendProfileReply = SendProfileReply
 
 @typing.final
 class GetStartupsReply(google.protobuf.message.Message):

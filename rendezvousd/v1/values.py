@@ -109,6 +109,7 @@ def evidence_pb(it: WorkerEvidence) -> pb.WorkerEvidence:
         is_awaited=it.is_awaited,
         steps=it.steps,
         loader_pid=it.loader_pid,
+        waits_for=it.waits_for,
         pause=None if it.pause is None else pb.Pause(**asdict(it.pause)),
     )
 
