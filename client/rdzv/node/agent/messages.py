@@ -56,12 +56,14 @@ def killed_after_grace(who: str, grace_s: float) -> str:
     return f"{who} was killed: it did not stop within {grace_s:g} s; --shutdown-timeout gives it more time"
 
 
-def formed(seat: Assignment, note: str = "") -> str:
+def formed(seat: Assignment, note: str = "", *, is_for_job: bool = False) -> str:
+    """`is_for_job`: leave out which ranks this node has."""
     last = seat.first_rank + seat.slots - 1
     ranks = f"rank {seat.first_rank}" if seat.slots == 1 else f"ranks {seat.first_rank}-{last}"
     text = f"round {seat.round}: 1 node, {ranks}"
     if seat.group_size > 1:
-        text = f"round {seat.round}: {seat.group_size} nodes, {ranks} of {seat.world_size}, master {seat.master_addr}"
+        ranks = f"{seat.world_size} ranks" if is_for_job else f"{ranks} of {seat.world_size}"
+        text = f"round {seat.round}: {seat.group_size} nodes, {ranks}, master {seat.master_addr}"
     if seat.service:
         text = f"round {seat.round}: service {seat.service}, index {seat.role_first_rank}, rank 0 on {seat.master_addr}"
     else:

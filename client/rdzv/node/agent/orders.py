@@ -7,6 +7,7 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
+from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.agent.model import Assignment, Cause, NodeReport, Offer
 from rendezvousd.common.paths import Path
 
@@ -194,6 +195,9 @@ class LogLine(Struct, frozen=True):
     after_s: float = 0.0
     is_repeated: bool = False  # other lines have shown this news or wait, or the output of this cause
     key: str = ""  # waits with the same key count as one, whatever their texts and the news between them
+    kind: LineKind = LineKind.OF_NODE
+    round: int = 0  # that begins or ends with this line
+    for_job: str = ""  # the text for a console of the whole job; empty: the same
 
 
 class Exit(Struct, frozen=True, kw_only=True):
@@ -202,6 +206,7 @@ class Exit(Struct, frozen=True, kw_only=True):
     code: int
     text: str
     is_outcome: bool = False  # the code is the job's, not only this node's
+    is_bad_host: bool = False  # the node leaves, because its host is bad
     has_failed: bool = False  # the outcome of the job is a failure
     cause: Cause | None = None
     flush_s: float = 0.0

@@ -28,6 +28,7 @@ from rdzv.node.agent import (
 from rdzv.node.agent.facts import LeaseEnds, LeaveRequested
 from rdzv.node.agent.hangs import collect_evidence, note_hang, stop_grace_s
 from rdzv.node.agent.lease import WorkerLease
+from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.agent.model import RESTART_REQUESTED, UNSERVED, Assignment, Ended, Offer, Removed, Waiting, WorkerGroup
 from rdzv.node.agent.orders import DropStore, Exit, LogLine, OpenStore, Order, ReachMaster, Stop, Topic
 from rdzv.node.agent.state import Agent
@@ -238,8 +239,14 @@ def _take_seat(agent: Agent, now: float) -> Step:
         agent = replace(
             agent, worker_lease=lease.renewed(desired_state.active_round_uid, sent_at, desired_state.lease_s)
         )
-    formed = messages.formed(seat, desired_state.work.getting_ready)
-    logged = LogLine(Topic.NEWS, formed, is_repeated=verdicts.is_announced(agent, seat))
+    logged = LogLine(
+        Topic.NEWS,
+        messages.formed(seat, desired_state.work.getting_ready),
+        is_repeated=verdicts.is_announced(agent, seat),
+        kind=LineKind.ROUND,
+        round=seat.round,
+        for_job=messages.formed(seat, is_for_job=True),
+    )
     agent, warnings = _warn_of_seat(agent, seat)
     noticed += warnings
     if offer is not None and offer.port is not None and offer.offer_id == seat.master_offer_id:
@@ -364,7 +371,8 @@ def _exit(agent: Agent, now: float) -> Exit | None:
     if agent.leaving is not None:
         code = 128 + agent.leaving.signal if agent.leaving.signal else DRAINED if agent.leaving.drained else RUN_AGAIN
         code = 0 if agent.leaving.succeeded else USAGE if agent.leaving.refused else code
-        return Exit(code=code, text=messages.left(agent.leaving), flush_s=LAST_REPORT_S)
+        is_bad_host = code == RUN_AGAIN and bad_host.own_verdict(agent) is not None
+        return Exit(code=code, text=messages.left(agent.leaving), is_bad_host=is_bad_host, flush_s=LAST_REPORT_S)
     if trouble is not None and agent.offer is None and now >= trouble.since + STORE_GIVE_UP_S:
         return Exit(code=RUN_AGAIN, text=messages.store_given_up(trouble.text, STORE_GIVE_UP_S), flush_s=LAST_REPORT_S)
     until = gives_up_at(agent)

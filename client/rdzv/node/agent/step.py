@@ -68,7 +68,8 @@ from rdzv.node.agent.facts import (
     Unreaped,
     ZygoteLearns,
 )
-from rdzv.node.agent.model import Cause, DesiredState, Ended, LoopPhase, Removed, Waiting, WorkerGroup
+from rdzv.node.agent.line_kinds import LineKind
+from rdzv.node.agent.model import DEPARTURES, Cause, DesiredState, Ended, LoopPhase, Removed, Waiting, WorkerGroup
 from rdzv.node.agent.orders import DropStore, LogLine, Order, SendReport, SignalWorkers, Stop, Topic
 from rdzv.node.agent.rules import (
     Step,
@@ -200,7 +201,9 @@ def _write_trouble(old: DesiredState | None, new: DesiredState) -> list[Order]:
 
 
 def _desired_state_received(agent: Agent, desired_state: DesiredState, now: float) -> Step:
-    logged: list[Order] = [LogLine(Topic.NEWS, text) for text in _daemon_news(agent, desired_state)]
+    logged: list[Order] = [
+        LogLine(Topic.NEWS, text, kind=LineKind.OF_JOB) for text in _daemon_news(agent, desired_state)
+    ]
     old, offer, agent = agent.desired_state, agent.offer, replace(agent, away=None)
     logged += _write_trouble(old, desired_state)
     since, trouble = now if agent.unstored is None else agent.unstored.since, desired_state.write_trouble
@@ -263,7 +266,9 @@ def _report_cause(agent: Agent, desired_state: DesiredState, old: DesiredState |
             old is not None and old.active_round_uid == worker_group.round_uid and old.term != desired_state.term
         )
         logged = unknown_round and not agent.is_current
-        return agent, [LogLine(Topic.CAUSE, messages.unknown_round(worker_group.assignment))] if logged else []
+        seat = worker_group.assignment
+        line = LogLine(Topic.CAUSE, messages.unknown_round(seat), kind=LineKind.BREAK, round=seat.round)
+        return agent, [line] if logged else []
     return _print_cause(agent, worker_group, cause) if _is_about(desired_state, worker_group) else (agent, [])
 
 
@@ -302,7 +307,9 @@ def _print_cause(agent: Agent, worker_group: WorkerGroup, cause: Cause) -> Step:
         after_s = UNSETTLED_S
     if worker_group.verdict.is_try:
         after_s = 0.0
-    logged = LogLine(Topic.CAUSE, messages.broke(seat, cause), cause, after_s, verdicts.is_repeated_try(agent))
+    kind = LineKind.PEER_LEFT if cause.kind in DEPARTURES else LineKind.BREAK
+    is_repeated = verdicts.is_repeated_try(agent)
+    logged = LogLine(Topic.CAUSE, messages.broke(seat, cause), cause, after_s, is_repeated, kind=kind, round=seat.round)
     return replace(agent, cause_printed=(worker_group.round_uid, cause.text)), [logged]
 
 
@@ -352,7 +359,7 @@ def _asked_to_leave(agent: Agent, fact: LeaveRequested | DrainRequested | Signal
         return survivors.hurry(replace(agent, leaving=fact, skips_grace=True), now)
     logged: list[Order] = []
     if not agent.no_processes:
-        logged = [LogLine(Topic.NEWS, messages.leaving(fact, agent.config.stop_grace_s))]
+        logged = [LogLine(Topic.NEWS, messages.leaving(fact, agent.config.stop_grace_s), kind=LineKind.STOPS)]
     return replace(agent, leaving=fact), logged
 
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import messages, waits
 from rdzv.node.agent.facts import Alerted, AtRisk, ChaosFault, Measured, Stalled
+from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.agent.orders import LogLine, Order, Topic
 from rdzv.node.agent.state import Agent
@@ -47,7 +48,11 @@ def follow(agent: Agent, _: float) -> tuple[Agent, list[Order]]:
     new = [it for it in dict.fromkeys((*of_job, *agent.alerts)) if it not in agent.alerts_printed]
     own, printed = tuple(it for it in agent.alerts if it not in of_job), (*agent.alerts_printed, *new)[-PRINTED_MAX:]
     lines: list[Order] = [
-        LogLine(Topic.NEWS if it.kind in (HEALED, SILENCE_OVER, STALL_OVER) else Topic.WARN, _text_of(agent, it))
+        LogLine(
+            Topic.NEWS if it.kind in (HEALED, SILENCE_OVER, STALL_OVER) else Topic.WARN,
+            _text_of(agent, it),
+            kind=LineKind.OF_JOB,
+        )
         for it in new
         if _concerns(agent, it)
     ]

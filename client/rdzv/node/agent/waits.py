@@ -6,6 +6,7 @@ Each fault has its short waits, and a spare sees those of all faults. A terminal
 from __future__ import annotations
 
 from rdzv.node.agent import bad_host, messages
+from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.agent.model import Assignment, DesiredState, Waiting
 from rdzv.node.agent.orders import LogLine, Topic
 from rdzv.node.agent.state import Agent
@@ -15,6 +16,7 @@ from rendezvousd.common.verdicts import OUTAGE
 ROUTINE_S = 10.0  # for workers to stop or to save, and for nodes to get ready
 EARLY_S = 15.0  # a node may be this much earlier than the host of its daemon
 BYSTANDER_S = 60.0  # for what a spare sees of the job's faults
+_SPARE = "this node waits as a spare"
 
 # The beginnings of the daemon's explanations.
 _ROUTINE = "waiting for "
@@ -68,7 +70,8 @@ def for_seat(agent: Agent, status: Waiting, explain: str, now: float) -> LogLine
         return LogLine(Topic.WAIT, text, key=f"unfit after round {_last_round(agent)}")
     trains_on = status.reason is WaitReason.RECOVERING and not agent.no_processes
     is_paused = group is not None and explain.startswith(OUTAGE)
-    return LogLine(Topic.WAIT, text, after_s=_quiet_s(agent, status, explain), is_repeated=is_paused or trains_on)
+    after_s = _quiet_s(agent, status, explain)
+    return LogLine(Topic.WAIT, text, after_s=after_s, is_repeated=is_paused or trains_on, kind=LineKind.OF_JOB)
 
 
 def _has_no_room(status: Waiting, explain: str) -> bool:
@@ -88,9 +91,9 @@ def _of_spare(agent: Agent, text: str) -> LogLine:
     last_round = _last_round(agent)
     verdict = bad_host.own_verdict(agent)
     if verdict is None:
-        return LogLine(Topic.WAIT, text, key=f"spare after round {last_round}")
+        return LogLine(Topic.WAIT, text, key=f"spare after round {last_round}", kind=LineKind.SPARE, for_job=_SPARE)
     text = messages.passed_over(is_confirmed=verdict.is_confirmed)
-    return LogLine(Topic.WAIT, text, key=f"suspect after round {last_round}")
+    return LogLine(Topic.WAIT, text, key=f"suspect after round {last_round}", kind=LineKind.SPARE)
 
 
 def _last_round(agent: Agent) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Sequence
 
 from rdzv.compat.swallowed import suppress
 from rdzv.node.cli.options import Options
@@ -16,19 +17,27 @@ _IMPORT = re.compile(r"^\s*(?:from\s+([\w.]+)\s+)?import\s+\(?([\w., \t]+)", re.
 def sources(options: Options) -> list[str]:
     """Return the text of the script, and then of the modules beside it that it imports, also through each other.
     Empty: it has no file here."""
+    return list(project_files(options).values())
+
+
+def project_files(options: Options, folders: Sequence[str] = ()) -> dict[str, str]:
+    """Return the texts of `sources` by their paths. `folders`: further ones in which modules are looked up."""
     if options.module:
-        folder = ""
-        script = _module(folder, options.training_script)
+        folders = ["", *folders]
+        files = _module(folders, options.training_script) | _module(folders, f"{options.training_script}.__main__")
     else:
-        folder = os.path.dirname(options.training_script)
-        script = _read(options.training_script)
-    texts = [script] if script else []
+        folders = [os.path.dirname(options.training_script), *folders]
+        files = {options.training_script: text} if (text := read_source(options.training_script)) else {}
+    paths = list(files)
     seen: set[str] = set()
-    for text in texts:  # it grows
-        names = [name for name in _imported(text) if name not in seen][: MODULES_MAX - len(seen)]
+    for path in paths:  # it grows
+        names = [name for name in _imported(files[path]) if name not in seen][: MODULES_MAX - len(seen)]
         seen.update(names)
-        texts += filter(None, (_module(folder, name) for name in names))
-    return texts
+        for name in names:
+            found = _module([*folders, os.path.dirname(path)], name)  # the last one is for relative imports
+            paths += found.keys() - files.keys()
+            files |= found
+    return files
 
 
 def _imported(text: str) -> list[str]:
@@ -40,12 +49,15 @@ def _imported(text: str) -> list[str]:
     return list(dict.fromkeys(name.strip(".") for name in names if name.strip(".")))
 
 
-def _module(folder: str, name: str) -> str:
-    stem = os.path.join(folder, *name.split("."))
-    return _read(f"{stem}.py") or _read(f"{stem}/__init__.py")
+def _module(folders: Sequence[str], name: str) -> dict[str, str]:
+    """Return the text of a module by its path. Empty: none of the folders has it."""
+    stems = (os.path.join(folder, *name.split(".")) for folder in folders)
+    paths = (stem + end for stem in stems for end in (".py", "/__init__.py"))
+    return next(({path: text} for path in paths if (text := read_source(path))), {})
 
 
-def _read(path: str) -> str:
+def read_source(path: str) -> str:
+    """Return the text of a file. Empty: it cannot be read."""
     with suppress(OSError):
         if os.path.isfile(path):  # a pipe can be read only once
             return read_ascii(path)

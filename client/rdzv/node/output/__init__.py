@@ -2,6 +2,7 @@
 
 console.py         the launcher's own lines on stderr
 debug_lines.py     those of --log-level=debug
+marks.py           the form of those lines for `rdzvrun --hosts`
 wait.py            why the node waits, with a clock
 terminal.py        colours and width of a terminal
 writer.py          writes to stdout or stderr in a thread

@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Protocol
 from msgspec.structs import replace
 
 from rdzv.compat import debug_log
+from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.agent.model import WORKER_HUNG, Cause, Failure
 from rdzv.node.agent.orders import Exit, LogLine, Topic
+from rdzv.node.output import marks
 from rdzv.node.output.failure_report import crash_stack
 from rdzv.node.output.wait import CLOCK_S, Wait, substance
 from rdzv.node.output.writer import Writer
@@ -33,6 +35,8 @@ STOPPED_BY = (9, 15)  # signals that other processes send
 NARROW = 40  # in less room than this, lines are not wrapped
 
 _TIME = "%Y-%m-%d %H:%M:%S"
+_PLAIN = LogLine(Topic.NEWS, "")
+_DETAIL = LogLine(Topic.NEWS, "", kind=LineKind.DETAIL)
 _BREAKS = re.compile(r"(?<=;) |(?<=\D:)(?<!^warning:) ")  # not after a port
 
 
@@ -71,9 +75,17 @@ class Console:
     """
 
     def __init__(
-        self, name: str, writer: Writer, *, log_time: bool = False, terminal: Callable[[], Terminal] | None = None
+        self,
+        name: str,
+        writer: Writer,
+        *,
+        log_time: bool = False,
+        terminal: Callable[[], Terminal] | None = None,
+        is_marked: bool = False,
     ) -> None:
-        """`log_time`: start each line with the date and time. `terminal`: makes the renderer for a terminal."""
+        """`log_time`: start each line with the date and time. `terminal`: makes the renderer for a terminal.
+        `is_marked`: write each line with its kind, for `rdzvrun --hosts`."""
+        self._is_marked = is_marked
         self.writer = writer
         self._prefix = f"[{name}] "
         self._log_time = log_time
@@ -109,9 +121,9 @@ class Console:
                 self._print_cause()
                 self._print_folds(self._last)
                 self.end_wait()
-                self._put(line.text)
+                self._put(line.text, about=line)
             case Topic.WARN:
-                self._put(f"warning: {line.text}", "yellow")
+                self._put(line.text, "yellow", about=line)
             case _:
                 assert_never(line.topic)
 
@@ -163,13 +175,15 @@ class Console:
         self._print_folds(end.cause or self._last)
         for note in notes:
             self._put(note)
-        self._put(end.text, "bold red" if end.code else "green")
+        kind = LineKind.OUTCOME if end.is_outcome else LineKind.BAD_HOST if end.is_bad_host else LineKind.LEFT
+        self._put(end.text, "bold red" if end.code else "green", about=LogLine(Topic.NEWS, end.text, kind=kind))
         if end.cause is not None and end.cause.failure is not None:
             facts, *text = self._about(end.cause.failure, hung=end.cause.kind == WORKER_HUNG)
-            self._put(f"  {facts}")
+            kind = LineKind.SHOWN_ABOVE if self._is_near(end.cause.failure) else LineKind.DETAIL
+            self._put(f"  {facts}", about=LogLine(Topic.NEWS, facts, kind=kind))
             if "\n".join(text) not in end.text:  # it is there if a worker could not be started
                 for line in text:
-                    self._put(f"  {line}", quoted=True)
+                    self._put(f"  {line}", quoted=True, about=_DETAIL)
 
     def close(self) -> None:
         """Return when all lines are written, or no process reads them."""
@@ -179,7 +193,7 @@ class Console:
         if self._cause is None and now >= wait.due_at:
             wait.printed = wait.reason
             self._key_printed = wait.line.key
-            self._put(wait.text)
+            self._put(wait.text, about=wait.line)
 
     def _print_cause(self) -> None:
         """Print why the last round broke, if this is due. If the cause has grown since the last time, print only the
@@ -190,14 +204,14 @@ class Console:
         self._last = line.cause
         if line.is_repeated:
             self._folds = []
-            self._put(line.text, "yellow")
+            self._put(line.text, "yellow", about=line)
             return
         self._print_folds(line.cause)
         before, self._cause_printed = self._cause_printed, line.text
         if before and line.text.startswith(f"{before}; "):
-            self._put(line.text.removeprefix(f"{before}; "))
+            self._put(line.text.removeprefix(f"{before}; "), about=line)
             return
-        self._put(line.text, "yellow")
+        self._put(line.text, "yellow", about=line)
         failure = line.cause.failure if line.cause is not None else None
         if failure is None or failure.signal in STOPPED_BY:
             return  # its last line is unrelated to the signal
@@ -206,7 +220,7 @@ class Console:
             line.cause is None or line.cause.kind == WORKER_HUNG or (failure.rank, failure.pid) not in self._quoted
         ):
             for quote in _crash_of(failure) or [last]:
-                self._put(f"  {quote}", quoted=True)
+                self._put(f"  {quote}", quoted=True, about=_DETAIL)
 
     def _print_folds(self, cause: Cause | None) -> None:
         """Print one line for each worker whose output is held back. Print the output itself if no earlier failure is
@@ -233,14 +247,18 @@ class Console:
         facts = [f"local rank {failure.local_rank}"]
         facts += [f"pid {failure.pid}"] if failure.pid else []
         facts += [ended_at] if failure.ended_unix_s else []
-        shown_at = self._quoted.get((failure.rank, failure.pid))
-        near = shown_at is not None and self.writer.lines - shown_at <= NEAR_LINES and not hung
+        near = self._is_near(failure) and not hung
         if near and (stack := _crash_of(failure)):
             return [", ".join(facts), *stack]
         if failure.text and near:
             has_raised = not failure.signal and exception_at(failure.text) is not None
             facts.append(f"output above: {headline(failure.text)}" if has_raised else "output above")
         return [", ".join(facts), *([] if near else failure.text.splitlines())]
+
+    def _is_near(self, failure: Failure) -> bool:
+        """Return whether the last output of this worker is a few lines above."""
+        shown_at = self._quoted.get((failure.rank, failure.pid))
+        return shown_at is not None and self.writer.lines - shown_at <= NEAR_LINES
 
     def _screen(self) -> Terminal | None:
         """Return the terminal. It is made late, because this takes time."""
@@ -262,7 +280,12 @@ class Console:
         wait.pin_at = now + CLOCK_S
         self.writer.pin(terminal.cut(self._prefix, wait.clocked(now)).encode("utf-8", "backslashreplace"))
 
-    def _put(self, text: str, style: str = "", *, quoted: bool = False) -> None:
+    def _put(self, text: str, style: str = "", *, quoted: bool = False, about: LogLine = _PLAIN) -> None:
+        """`about`: has the topic and the kind of the text."""
+        if self._is_marked:
+            self.writer.put(b"".join(map(marks.encode, _marked(text, about))), own=True)
+            return
+        text = f"warning: {text}" if about.topic is Topic.WARN else text
         prefix = (time.strftime(_TIME + " ") if self._log_time else "") + self._prefix
         terminal = self._screen()
         lines = text.splitlines() or [""]
@@ -276,6 +299,12 @@ class Console:
         else:
             lines = [f"{prefix}{line}" for line in lines]
         self.writer.put("".join(f"{line}\n" for line in lines).encode("utf-8", "backslashreplace"), own=True)
+
+
+def _marked(text: str, about: LogLine) -> list[marks.Marked]:
+    first, *details = text.splitlines() or [""]
+    head = marks.Marked(first, about.kind, about.round, about.for_job, is_warning=about.topic is Topic.WARN)
+    return [head, *(marks.Marked(line, LineKind.DETAIL) for line in details)]
 
 
 def _crash_of(failure: Failure) -> list[str]:
