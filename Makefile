@@ -13,7 +13,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: help demo check test test-slow ci lint proto docs site sim chaos bench clean
+.PHONY: help demo gpu-check check test test-slow ci lint proto docs site sim chaos bench clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -40,6 +40,9 @@ help:  ## list these targets
 
 demo: $(VENV)/.installed-demo  ## train on two nodes, kill a worker and a node, and recover
 	$(BIN)/python examples/demo.py
+
+gpu-check:  ## try the main features on two GPUs, with the torch of the active Python, and print a table
+	$(PYTHON) examples/gpu_check/check.py
 
 # The decisions of the daemon, of the launcher and of the catalogue. None needs a process.
 PURE_CORES = tests/daemon/unit/core tests/node/unit/agent tests/rescue/unit/worker/identity

@@ -57,7 +57,7 @@ WITH_3.14 = $(WITH_3.10)
 
 # The oldest Python, torch, grpcio and protobuf that pyproject.toml accepts.
 build/oldest/.installed: pyproject.toml
-	$(call CONDA_ENV,3.10,2.4.1,'grpcio==1.62.*' 'protobuf==4.25.*')
+	$(call CONDA_ENV,3.10,2.4.1,'grpcio==1.62.*' 'protobuf==4.24.*')
 
 build/old-torch-%/.installed: pyproject.toml
 	$(call CONDA_ENV,3.10,$*)

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Regenerates the code in rendezvousd/ from the .proto files here. CI runs it and fails on a difference.
 #
-# protoc is pinned and old on purpose: code made by grpcio-tools 1.62 is read by protobuf 4.25 to 7.x, while newer ones
+# protoc is pinned and old on purpose: code made by grpcio-tools 1.62 is read by protobuf 4.24 to 7.x, while newer ones
 # refuse older runtimes, and training images pin protobuf. It gets a virtual environment of its own, so that it does not
 # meet the protobuf of the tests.
 set -euo pipefail

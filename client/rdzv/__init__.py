@@ -40,7 +40,7 @@ compat/        private names of torch and CPython, and the former names of our m
 
 Optional parts. A job that uses none of them runs without these:
 
-rescue/        all of `--rescue`, and `--self-test`
+rescue/        all of `--rescue`
 inprocess/     recovery inside the process: `rdzv.rounds()`
 state/         what these two know of a training's state
 declared.py    `rdzv.State`, by the name that pickles have

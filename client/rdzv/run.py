@@ -124,7 +124,7 @@ def _run_launcher(options: Options, argv: Sequence[str], began_at: float) -> int
 
     make: Callable[..., Launcher] = partial(Launcher, argv=argv)
     if options.self_test:
-        from rdzv.rescue.self_test.node import SelfTestNode, for_self_test
+        from rdzv.node.self_test.node import SelfTestNode, for_self_test
 
         options, make = for_self_test(options), SelfTestNode
     elif options.rehearse:

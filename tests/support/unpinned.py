@@ -10,6 +10,7 @@ import subprocess
 import sys
 import sysconfig
 
+from tests.support import newcomers
 from tests.support.installed import build, environment, run
 from tests.support.paths import ROOT
 
@@ -33,6 +34,7 @@ TESTS = {
 def main() -> None:
     made = environment(DIRECTORY)
     wheel = build(DIRECTORY / "dist")
+    newcomers.check(wheel, DIRECTORY / "newcomers")
     made.pip("install", "--no-compile", f"{wheel}[stacks,http,otel]", "numpy")
     run(made.program("python"), "-m", "pip", "freeze")
     (packages,) = DIRECTORY.glob("venv/lib/*/site-packages")

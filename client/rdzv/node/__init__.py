@@ -9,6 +9,7 @@ processes/   the launcher's side of keeper, spawner, zygote and store server
 output/      console and log files
 ssh/         --hosts: runs the daemon, and starts a launcher on each host
 wrap/        --wrap: runs another tool's command, and starts launchers for it
+self_test/   --self-test: checks the GPUs and the network
 
 A worker dies, file by file:
 

@@ -8,7 +8,7 @@ frameworks/  runs in a worker: what is particular to Transformers, Lightning, to
 observer/    runs in a worker: finds what a training changes
 storage/     for workers, rdzvrun and its mover: the catalogue of saved steps, and their places
 saved/       runs in rdzvctl: lists, exports and removes saved steps
-self_test/   `rdzvrun --self-test`
+self_test/   the kills of `rdzvrun --self-test`
 """
 
 from rdzv.compat import former_names

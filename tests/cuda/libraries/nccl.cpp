@@ -59,6 +59,24 @@ ncclResult_t run(ncclComm *comm, Call call) {
   return comm->is_aborted ? ncclInternalError : comm->error.load();
 }
 
+bool is_set(const char *variable) { return getenv(variable) && atoi(getenv(variable)); }
+
+// With ACS or an IOMMU, transfers between the GPUs of a host can hang (troubleshooting.rst). NCCL_P2P_DISABLE avoids
+// them (env.rst).
+bool has_broken_path(ncclComm *comm) {
+  auto is_here = [](const Peer &peer) { return peer.host == setting(WHOLE_HOST, "serial", 0); };
+  bool uses_p2p = !is_set("NCCL_P2P_DISABLE") && std::count_if(comm->peers.begin(), comm->peers.end(), is_here) > 1;
+  return uses_p2p && setting(WHOLE_HOST, "p2p_hangs", 0);
+}
+
+// The line is that of commAlloc in init.cc, with the prefix of debug.cc.
+void log_network() {
+  const char *level = getenv("NCCL_DEBUG"), *path = getenv("NCCL_DEBUG_FILE");
+  if (!level || !path || strcmp(level, "INFO")) return;
+  bool has_ib = setting(WHOLE_HOST, "infiniband", 0) && !is_set("NCCL_IB_DISABLE");
+  std::ofstream(path, std::ios::app) << "host:1:1 [0] NCCL INFO Using network " << (has_ib ? "IB" : "Socket") << "\n";
+}
+
 // Issue the kernels of these operations. The first collective connects the ranks on the host, and waits for all of them
 // (NCCL_RUNTIME_CONNECT in env.rst).
 ncclResult_t launch(ncclComm *comm, std::deque<Call> operations) {
@@ -71,6 +89,7 @@ ncclResult_t launch(ncclComm *comm, std::deque<Call> operations) {
   }
   comm->is_connected = true;
   return run(comm, [=] {
+    while (has_broken_path(comm) && !comm->is_aborted) usleep(10000);
     if (!comm->exchange(-2, "", true).empty()) issue();
   });
 }
@@ -172,6 +191,7 @@ ncclComm *create(const ncclConfig_t *config, bool is_blocking) {
 // one GPU are invalid usage (init.cc).
 void meet(ncclComm *comm, int gpu) {
   if (process.dies_in_init) raise(SIGKILL);
+  log_network();
   mkdir(comm->folder.c_str(), 0700);
   Peer me{getpid(), setting(WHOLE_HOST, "serial", 0), gpu};
   std::vector<Peer> peers;

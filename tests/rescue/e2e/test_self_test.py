@@ -10,14 +10,9 @@ from tests.chaos import sandbox
 from tests.cuda.host import NO_COMPILER, Host
 from tests.support.e2e.harness import ALL_AT_FIRST
 from tests.support.e2e.named_hosts import named_hosts
+from tests.support.e2e.self_test import results
 
 OPTIONS = ("--self-test", "--start-method=zygote")
-
-
-def results(node):
-    """Return the result and the details of each step in the table."""
-    rows = re.findall(r"^([a-z-]+) +(ok|FAILED|skipped) *(?:[\d.]+ s)? *(.*)$", node.text(), re.MULTILINE)
-    return {step: f"{result} {details}".strip() for step, result, details in rows}
 
 
 def test_two_nodes_pass(jobs):
@@ -28,7 +23,10 @@ def test_two_nodes_pass(jobs):
         found = results(node)
         assert found.pop("all-reduce").startswith("ok gloo, 2 ranks")
         assert found.pop("shards").startswith("ok 32 MiB copied in")
+        assert re.fullmatch(r"ok [\d.]+ [MG]B/s", found.pop("node-pairs"))
         assert found == {
+            "network": "skipped it needs NCCL",
+            "in-node": "skipped it needs two workers on a node",
             "health": "ok 2 nodes with nothing to check",
             "ports": "ok 2 connections",
             "rescue": "ok rank 1 on b was killed; no finished step was lost",
@@ -43,7 +41,7 @@ def test_one_worker_skips_what_needs_two(jobs):
     node = jobs.run("a", *OPTIONS)
     assert node.ends() == 0
     skipped = [step for step, text in results(node).items() if text.startswith("skipped")]
-    assert skipped == ["ports", "rescue", "in-process"]
+    assert skipped == ["ports", "network", "in-node", "node-pairs", "rescue", "in-process"]
 
 
 @pytest.mark.slow

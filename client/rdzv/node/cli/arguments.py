@@ -113,7 +113,7 @@ def _self_test(parsed: dict[str, str], script: str | None) -> str:
     if script is not None:
         raise UsageError(f"--self-test takes the place of the script: leave {script} out")
     parsed.update(module="0", no_python="0")
-    return str(resources.files("rdzv").joinpath("rescue/self_test/worker.py"))
+    return str(resources.files("rdzv").joinpath("node/self_test/worker.py"))
 
 
 def _split(argv: Sequence[str]) -> tuple[list[str], str | None, Sequence[str]]:

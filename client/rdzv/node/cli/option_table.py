@@ -66,19 +66,26 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         ),
         Argument("max-restarts", "N", "worker failures that the whole job survives (0)", whole(0)),
         Argument(
+            "hosts",
+            "[USER@]HOST,...",
+            "run the whole job from this command: the daemon here, and a node on each host through ssh; "
+            "--nnodes defaults to all hosts, and further ones are spares",
+            variable=False,
+            ours=True,
+            is_list=True,
+        ),
+        Argument(
+            "hang-timeout",
+            "SECONDS|auto",
+            "restart all workers if one makes no progress for this long; see --progress (never; "
+            "with --rescue, five times the longest step and at least 120 s, if nothing moves)",
+            ours=True,
+        ),
+        Argument(
             "rescue",
             None,
             "after a failure, resume from an in-memory checkpoint, which is at most about five minutes old; "
             "your own loop needs rdzv.epochs() and rdzv.batches()",
-            ours=True,
-        ),
-        Argument(
-            "rehearse",
-            None,
-            "train a few steps with --rescue, kill the workers, resume, and exit with 0 if the resumed steps "
-            "match those of an uninterrupted run",
-            boolean,
-            variable=False,
             ours=True,
         ),
         Argument(
@@ -118,15 +125,6 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
     ),
     "hosts with ssh": (
         Argument(
-            "hosts",
-            "[USER@]HOST,...",
-            "run the whole job from this command: the daemon here, and a node on each host through ssh; "
-            "--nnodes defaults to all hosts, and further ones are spares",
-            variable=False,
-            ours=True,
-            is_list=True,
-        ),
-        Argument(
             "hostfile",
             "FILE",
             "the same as --hosts, with one host on each line; slots=N after a host sets its number of workers",
@@ -143,6 +141,15 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         ),
     ),
     "rescue": (
+        Argument(
+            "rehearse",
+            None,
+            "train a few steps with --rescue, kill the workers, resume, and exit with 0 if the resumed steps "
+            "match those of an uninterrupted run",
+            boolean,
+            variable=False,
+            ours=True,
+        ),
         Argument(
             "rescue-dir",
             "PATH|URL",
@@ -392,13 +399,6 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         ),
     ),
     "hangs": (
-        Argument(
-            "hang-timeout",
-            "SECONDS|auto",
-            "restart all workers if one makes no progress for this long; see --progress (never; "
-            "with --rescue, five times the longest step and at least 120 s, if nothing moves)",
-            ours=True,
-        ),
         Argument(
             "progress",
             "optimizer|output:REGEX|off",

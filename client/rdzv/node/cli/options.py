@@ -115,7 +115,7 @@ class Options(NodeOptions):
     no_progress_restarts: int = 3  # rounds in a row without a greater step, until the job fails; 0: no limit
     health_checks: Literal["on", "warn", "off"] = "on"  # the built-in ones
     health_timeout_s: float = 60.0  # of `health_command`
-    self_test: bool = False  # the script is that of rdzv.rescue.self_test
+    self_test: bool = False  # the script is that of rdzv.node.self_test
     chaos: Chaos | None = None  # deliberate faults
     health_check_port: int | None = None  # replies to HTTP probes
     event_log_handler: str = "null"  # torch's name of the handler that gets its events

@@ -1,1 +1,1 @@
-"""`rdzvrun --self-test`: a job that checks the nodes and their network, and recovers from three kills."""
+"""The second half of `rdzvrun --self-test`: a job that recovers from three kills. rdzv.node.self_test has the first."""

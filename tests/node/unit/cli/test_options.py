@@ -436,7 +436,8 @@ def test_the_help_begins_with_examples_that_parse(capsys: pytest.CaptureFixture[
         parse(["--help"], {})
     top = "\n".join(capsys.readouterr().out.splitlines()[:24]).replace("\\\n", "")
     examples = [line.split()[1:] for line in top.splitlines() if line.startswith("  rdzvrun ")]
-    assert {"--rescue", "--rehearse", "--wrap", "--rdzv-endpoint=head"} <= {word for it in examples for word in it}
+    assert {"--hosts=a,b,c", "--wrap", "--rdzv-endpoint=head"} <= {word for it in examples for word in it}
+    assert not any("--rescue" in example for example in examples[:5])
     for example in examples:
         assert read(example, {}).script in ("train.py", "accelerate")
 

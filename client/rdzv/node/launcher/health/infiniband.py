@@ -35,8 +35,7 @@ class Ports:
         for name in self._seen:
             device, _, port = name.rpartition(":")
             try:
-                with open(os.path.join(self._root, device, "ports", port, "state")) as file:
-                    states[name] = file.read().partition(":")[0] in _ACTIVE
+                states[name] = _is_active(self._root, device, port)
             except FileNotFoundError:
                 log_swallowed()
                 states[name] = False
@@ -54,6 +53,21 @@ class Ports:
         """NCCL skips devices that it cannot open. A container sees those of other containers in /sys."""
         files = glob.glob("uverbs*", root_dir=os.path.join(self._root, device, "device", "infiniband_verbs"))
         return not files or any(os.access(os.path.join(self._devices, it), os.R_OK | os.W_OK) for it in files)
+
+
+def active_ports(root: str = ROOT) -> list[str]:
+    """Return all active ports of this host, also those that NCCL must not or cannot open."""
+    found = []
+    for device, _, port in (path.split(os.sep) for path in sorted(glob.glob("*/ports/*", root_dir=root))):
+        with suppress(OSError):
+            if _is_active(root, device, port):
+                found.append(f"{device}:{port}")
+    return found
+
+
+def _is_active(root: str, device: str, port: str) -> bool:
+    with open(os.path.join(root, device, "ports", port, "state")) as file:
+        return file.read().partition(":")[0] in _ACTIVE
 
 
 def with_nccl_conf(environ: Mapping[str, str]) -> dict[str, str]:

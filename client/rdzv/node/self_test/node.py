@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import importlib.util
+import ipaddress
 import json
 import os
 import platform
@@ -15,12 +17,16 @@ from msgspec import structs
 
 import rdzv
 from rdzv.bare.warm.preload.memory_file import memory_file
+from rdzv.net import interfaces
 from rdzv.node.agent import orders
+from rdzv.node.agent.limits import Limits
 from rdzv.node.agent.model import Waiting
 from rdzv.node.cli.options import Options
+from rdzv.node.launcher.health import infiniband
 from rdzv.node.launcher.launcher import Launcher
-from rdzv.rescue.self_test import report
-from rdzv.rescue.self_test.report import FILE_NAMES, FILES, FOUND_FAULT, STEP_S
+from rdzv.node.processes.interpreter import has_rdzv, how_to_install
+from rdzv.node.self_test import report
+from rdzv.node.self_test.report import FILE_NAMES, FILES, FOUND_FAULT, STEP_S
 from rendezvousd.common.model import WaitReason
 from rendezvousd.common.text import headline
 
@@ -35,6 +41,7 @@ FAULTS = {
 
 def for_self_test(options: Options) -> Options:
     """Return the options of the test job. Those that describe nodes, network and health checks stay as they are."""
+    recovers = not _why_no_recovery(os.environ)
     conf = options.rdzv_conf
     conf = replace(conf, grow="never", join_s=conf.join_s or JOIN_S)
     if conf.last_call_s is None and conf.last_call_max_s is None:  # a late node would not be tested
@@ -43,9 +50,11 @@ def for_self_test(options: Options) -> Options:
         options,
         run_id=options.run_id and f"{options.run_id}-self-test",  # it must not join the real job
         rdzv_conf=conf,
-        max_restarts=KILLS,
-        recovery="inprocess",
-        rescue=True,  # users cannot have both, but these workers use one after the other
+        max_restarts=KILLS if recovers else 0,
+        recovery="inprocess" if recovers else "process",
+        hang_limits=Limits(),  # each step has its own limit
+        warn_after_s=0.0,
+        rescue=recovers,  # users cannot have both, but these workers use one after the other
         no_retry_exit_codes=frozenset({FOUND_FAULT}),
         no_progress_restarts=0,
         shutdown_timeout_s=min(options.shutdown_timeout_s, STEP_S),
@@ -57,6 +66,25 @@ def for_self_test(options: Options) -> Options:
         on_event="",
         bad_hosts_file="",
     )
+
+
+def _why_no_recovery(environ: Mapping[str, str]) -> str:
+    """Return why only the GPUs and the network can be tested. Empty: the recovery can be tested too."""
+    if importlib.util.find_spec("rdzv.rescue") is None:
+        return "this installation lacks the optional parts"
+    if not has_rdzv(environ):
+        return f"these steps need rendezvousd in the workers' Python: {how_to_install(environ)}"
+    return ""
+
+
+def _interfaces(address: str) -> list[str]:
+    """Return the interfaces that may reach other nodes, the one with this address first. Blocks."""
+    names = [interfaces.interface_of(address)]
+    for name, text in interfaces.addresses_by_interface():
+        found = ipaddress.ip_address(text)
+        if not found.is_loopback and not found.is_link_local and interfaces.is_running(name):
+            names.append(name)
+    return list(dict.fromkeys(filter(None, names)))
 
 
 class SelfTestNode(Launcher):
@@ -113,6 +141,9 @@ class SelfTestNode(Launcher):
             "faults": [it.text for it in gate.failed],
             "warnings": [it for it in gate.warnings if it not in {finding.text for finding in gate.failed}],
             "checks": self._health.describe(),
+            "interfaces": _interfaces(self._session.address),
+            "rdma_ports": infiniband.active_ports(),
+            "why_no_recovery": _why_no_recovery(self._environ),
             "versions": self._versions(),
         }
         Path(self._files["node"]).write_text(json.dumps(about))
