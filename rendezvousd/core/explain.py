@@ -6,6 +6,7 @@ import enum
 from collections.abc import Iterable
 from heapq import nsmallest
 
+from rendezvousd.common.explanations import About
 from rendezvousd.common.model import Outcome
 from rendezvousd.common.text import NAMES_MAX, first_few, listed
 from rendezvousd.common.verdicts import OUTAGE
@@ -41,6 +42,14 @@ class WaitsFor(enum.Enum):
     WORKER_LEASE = "the end of a worker lease"
     LAST_CALL = "the last call"
     OUTAGE = "the next try in an outage"
+
+
+_ABOUT = {
+    WaitsFor.STOPPING: About.ROUTINE,
+    WaitsFor.READY: About.ROUTINE,
+    WaitsFor.LOST_NODES: About.ALL_LOST,
+    WaitsFor.OUTAGE: About.OUTAGE,
+}
 
 
 def waits_for(job: Job) -> WaitsFor | None:
@@ -80,13 +89,71 @@ def explain(job: Job, now: float) -> str:
     return _gathering(job, now)
 
 
+def about(job: Job) -> About:
+    """Return what `explain` is about."""
+    if job.ending is not None or job.recovering is not None:
+        return About.OTHER
+    if silence.is_taken_over(job):
+        return About.ALL_LOST
+    reason = waits_for(job)
+    if reason is WaitsFor.NODES and (lack := shape.lack(job)) is not None:
+        return lack
+    if reason in (WaitsFor.NODES, WaitsFor.LAST_CALL):
+        count = shape.usable(job) if reason is WaitsFor.NODES else sealing.ready(job)
+        return About.ALONE if count == 1 else About.OTHER
+    return About.OTHER if reason is None else _ABOUT.get(reason, About.OTHER)
+
+
+def about_for_operator(job: Job) -> About:
+    """Return what `about` does, in more detail. It may look at every node."""
+    is_checking = waits_for(job) is WaitsFor.STOPPING and not busy_worker(job) and _only_checks(_stopping(job))
+    return About.HEALTH_CHECKS if is_checking else about(job)
+
+
+def about_spare(job: Job) -> About:
+    """Return what `explain_spare` is about."""
+    if job.running is None or silence.is_taken_over(job):
+        return about(job)
+    return About.OTHER if _is_silence_shown(job) else About.NO_ROOM
+
+
+def cause_at(job: Job, text: str) -> int:
+    """Return where an explanation of this job begins to repeat why its last round broke. 0: nowhere."""
+    return 0 if job.round is None else max(0, text.find(_broke(job.round)))
+
+
+def growth_needs(job: Job) -> str:
+    """Return what spares lack to join the running round, for people. Empty: nothing."""
+    round_ = job.running
+    if round_ is None or round_.done or len(round_.seats) >= min(job.spec.max_nodes, job.spec.wanted_nodes):
+        return ""
+    demands = shape.explain(job)
+    return demands if demands and not growth.joining(job) else ""
+
+
+def _is_silence_shown(job: Job) -> bool:
+    return bool(job.silence.nodes) and (job.silence.is_announced or silence.are_all_members_silent(job))
+
+
+def _broke(round_: Round) -> str:
+    return f"; round {round_.number} broke because "
+
+
+def _stopping(job: Job) -> list[Node]:
+    return [node for node in job.nodes.values() if node.offer_state is OfferState.BUSY and not node.overdue]
+
+
+def _only_checks(stopping: Iterable[Node]) -> bool:
+    return all(node.health is not None and node.health.is_checking for node in stopping)
+
+
 def explain_spare(job: Job, now: float, *, moves: bool = False, node: Node | None = None) -> str:
     """Return why a spare waits, in one line for its own user, who may have wanted a new job. `moves`: the
     daemon does. `node`: the spare; None: any."""
     round_ = job.running
     if round_ is None or silence.is_taken_over(job):
         return explain(job, now)
-    if job.silence.nodes and (job.silence.is_announced or silence.are_all_members_silent(job)):
+    if _is_silence_shown(job):
         return f"this node waits as a spare of job {job.run_id!r}, in which {silence.describe(job)}"
     hosts = listed([seat.name for seat in round_.seats[:NAMES_MAX]], total=len(round_.seats))
     lasted = ("" if job.timed else "more than ") + duration(now - job.began_at)
@@ -96,8 +163,8 @@ def explain_spare(job: Job, now: float, *, moves: bool = False, node: Node | Non
         why = "and is full"
     elif len(round_.seats) >= job.spec.wanted_nodes:
         why = f"and has the {_nodes(job.spec.target_nodes)} that an operator wants"
-    elif shape.explain(job) and not round_.done and not growth.joining(job):
-        why = f"and cannot grow yet, because {shape.explain(job)}"
+    elif demands := growth_needs(job):
+        why = f"and cannot grow yet, because {demands}"
     else:
         why = (
             "and lets in no more nodes, as some have finished"
@@ -223,7 +290,7 @@ def _gathering(job: Job, now: float) -> str:
     lost = waits_for(job) is WaitsFor.LOST_NODES  # the line already has the cause
     if job.round is not None and job.round.cause is not None and not lost:
         sure = "" if job.round.final else " (not final yet)"
-        why = f"; round {job.round.number} broke because {job.round.cause.text}{sure}"
+        why = f"{_broke(job.round)}{job.round.cause.text}{sure}"
     if sealing.expects_survivors(job, now) and waits_for(job) is WaitsFor.LAST_CALL:
         why = "; other nodes may still look for the daemon at an old address"
     return f"{_waiting(job, now)}{_sitting_out(job, now)}{why}"
@@ -236,8 +303,8 @@ def _waiting(job: Job, now: float) -> str:
         case WaitsFor.STOPPING:
             if worker := busy_worker(job):
                 return f"waiting for a worker with the state: {worker}"
-            stopping = [n for n in job.nodes.values() if n.offer_state is OfferState.BUSY and not n.overdue]
-            checks = all(n.health is not None and n.health.is_checking for n in stopping)
+            stopping = _stopping(job)
+            checks = _only_checks(stopping)
             return f"waiting for {'health checks' if checks else 'workers to stop'} on {_names(stopping)}"
         case WaitsFor.LOST_NODES:
             return _held_back(job, job.lost_at, job.hold_until_at, now)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from immutables import Map
 
+from rendezvousd.common.explanations import About
 from rendezvousd.common.text import listed
 from rendezvousd.core.lineup import Part, within_places
 from rendezvousd.core.model import Domains, Job, Node, NodeCounts, NodeUid, OfferState, Round
@@ -188,12 +189,25 @@ def missing(job: Job) -> str:
     """Return what a job with too few nodes lacks besides their number, as the end of a longer line."""
     if job.lineup.awaits_options:
         return "; only services have joined, and no node that trains"
+    texts = _missing_parts(job)
+    return (f"; missing: {listed(texts)}" if texts else "") + ("" if job.lineup.places else _left_over(job))
+
+
+def lack(job: Job) -> About | None:
+    """Return what `missing` is about. None: neither a segment nor a part."""
+    if job.lineup.awaits_options:
+        return About.LACKS_PART
+    if not job.lineup.places and not job.work.node_counts and job.counts.usable > usable(job):
+        return About.NO_SEGMENT
+    return About.LACKS_PART if _missing_parts(job) else None
+
+
+def _missing_parts(job: Job) -> list[str]:
     wanted = job.lineup.minimums
     if usable(job) < min(job.counts.usable, least(job)):  # spares of other roles wait
         wanted |= {Part(False, role): count for role, count in Counter(job.lineup.places).items()}
     counts = {part: _usable_of(job, part) for part in wanted}
-    texts = [f"{part} ({counts[part]} of {count})" for part, count in wanted.items() if counts[part] < count]
-    return (f"; missing: {listed(texts)}" if texts else "") + ("" if job.lineup.places else _left_over(job))
+    return [f"{part} ({counts[part]} of {count})" for part, count in wanted.items() if counts[part] < count]
 
 
 def _left_over(job: Job) -> str:

@@ -19,6 +19,7 @@ RECORDS = JobUid("cordons")  # where the hosts are stored, beside the stores of 
 HOSTS_MAX = 10_000
 # A refused launcher is remembered this long (s): its job waits for it until the join timeout, and can then be read.
 REFUSED_S = 900.0
+LIFTS_MAX = 1024
 JOBS_MAX, HOSTS_PER_JOB_MAX = 1024, 64  # of refused launchers
 
 
@@ -33,6 +34,7 @@ class Cordons:
         self._unreadable = ""  # why the stored hosts are neither read nor changed
         self._records = records
         self.hosts: dict[str, str] = {}
+        self.lifted_at: dict[str, float] = {}  # by host. `rdzvrun --hosts` then gives a drained one a new launcher
         self._refused: dict[str, dict[str, float]] = {}  # when a launcher was refused last, by run id and host
 
     async def load(self) -> None:
@@ -93,6 +95,13 @@ class Cordons:
     def jobs(self, now: float) -> list[str]:
         """Return the run ids of refused launchers."""
         return [run_id for run_id in self._refused if self.of(run_id, now)]
+
+    def note_lift(self, host: str, now: float) -> None:
+        """Remember that an operator has given this host back."""
+        self.lifted_at.pop(host, None)
+        self.lifted_at[host] = now
+        if len(self.lifted_at) > LIFTS_MAX:
+            del self.lifted_at[next(iter(self.lifted_at))]
 
     async def lift(self, host: str) -> None:
         """Let this host join again."""

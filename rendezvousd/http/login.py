@@ -62,13 +62,19 @@ def routes(tokens: Tokens) -> list[web.RouteDef]:
     """Return the routes of the login form."""
     refused = FORM.read_text().replace(" hidden>", ">")
 
-    async def form(_: web.Request) -> web.StreamResponse:
-        return web.FileResponse(FORM)
+    async def form(request: web.Request) -> web.StreamResponse:
+        """An address may have the token of a reader. Others stay out of the history of a browser."""
+        given = request.query.get("token", "")
+        grant = _find(tokens, given)
+        return admit(request, given) if grant is not None and grant.roles == {"reader"} else web.FileResponse(FORM)
 
     async def log_in(request: web.Request) -> web.StreamResponse:
         given = str((await request.post()).get("token", "")).strip()
         if _find(tokens, given) is None:
             return web.Response(text=refused, content_type="text/html", status=401)
+        return admit(request, given)
+
+    def admit(request: web.Request, given: str) -> web.StreamResponse:
         reply = web.HTTPSeeOther("/")
         reply.set_cookie(COOKIE, given, httponly=True, samesite="Strict", secure=request.secure)
         return reply

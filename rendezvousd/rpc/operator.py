@@ -138,12 +138,14 @@ class OperatorService:
             if request.host and request.lift:
                 log.info("%s lifts the cordon of host %s", real_peer(context.peer()), request.host)
                 await engine.cordons.lift(request.host)
+                engine.cordons.note_lift(request.host, engine.now())
             elif request.host:
                 reason = _reason(engine, request.reason)
                 log.info("%s cordons host %s: %s", real_peer(context.peer()), request.host, reason)
                 who = _caller(context)
                 await engine.cordons.add(request.host, f"{reason}, by {who}" if reason else f"by {who}")
-            return pb.CordonReply(hosts=engine.cordons.hosts, durable=engine.shared is not None)
+            lifted_ms = {host: int((engine.now() - at) * 1000) for host, at in engine.cordons.lifted_at.items()}
+            return pb.CordonReply(hosts=engine.cordons.hosts, durable=engine.shared is not None, lifted_ms=lifted_ms)
 
     async def get_stacks(self, request: pb.GetStacksRequest, context: Context) -> pb.GetStacksReply:
         async with refusals(context):

@@ -9,16 +9,17 @@ from __future__ import annotations
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
+from rendezvousd.common.explanations import About
 from rendezvousd.common.model import WaitReason
 from rendezvousd.common.partners import Peer
 from rendezvousd.core.assignment import Assigned, Waiting, active_round_uid, desired_state, hang_check, waits_like_all
 from rendezvousd.core.command import OTHER_COMMAND
-from rendezvousd.core.explain import explain_offer, explain_spare
+from rendezvousd.core.explain import about, about_spare, cause_at, explain_offer, explain_spare
 from rendezvousd.core.hosting import STANDING, Hosting
 from rendezvousd.core.model import Job, Node, NodeUid
 from rendezvousd.core.ring import neighbours
 from rendezvousd.core.rules import agreed_stop
-from rendezvousd.core.rules.admit import why_it_waits
+from rendezvousd.core.rules.admit import about_wait, why_it_waits
 from rendezvousd.core.rules.partners import of_node, staying
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import JobEntry
@@ -115,6 +116,7 @@ class Renderer:
         """Return the answer to a node that waits for the end of the job with its run id: only why it waits."""
         now = self.engine.now()
         message = self._of_daemon(job_entry, why_it_waits(job_entry.job, waiter.report, now))
+        message.explain_kind = about_wait(job_entry.job).value
         message.waiting.reason = pb.GATHERING
         message.waiting.left_ms = max(1, int((waiter.until_at - now) * 1000))
         data: bytes = message.SerializeToString()
@@ -164,6 +166,8 @@ class Renderer:
     def _make_common(self, job_entry: JobEntry, last: _Common | None, now: float) -> _Common:
         job = job_entry.job
         message = self._of_daemon(job_entry, self.engine.explain(job_entry))
+        message.explain_kind = about(job).value
+        message.explain_cause_at = cause_at(job, message.explain)
         message.job_uid = job.uid
         message.write_trouble = self.engine.write_trouble(job.run_id)
         message.active_round_uid = active_round_uid(job)
@@ -201,12 +205,19 @@ class Renderer:
             return ""
         return why if self.engine.has_applied(job_entry.job.run_id, node.uid, job_entry.revision) else ""
 
-    def _own_explanation(self, job_entry: JobEntry, node: Node | None, waiting: Waiting, bad_offer: str) -> str:
-        """Return the line that replaces the explanation for all nodes. Empty: that one fits."""
-        text = ""
+    def _explain_wait(
+        self, message: pb.DesiredState, job_entry: JobEntry, node: Node | None, waiting: Waiting, bad_offer: str
+    ) -> None:
+        """Set what replaces the explanation for all nodes, unless that one fits."""
+        job, text = job_entry.job, ""
         if waiting.reason is WaitReason.SPARE:
-            text = explain_spare(job_entry.job, self.engine.now(), moves=self.hosting.moves, node=node)
-        return f"{text or self.engine.explain(job_entry)}; {bad_offer}" if bad_offer else text
+            text = explain_spare(job, self.engine.now(), moves=self.hosting.moves, node=node)
+            message.explain_kind = about_spare(job).value
+        elif job.running is not None and node is not None and node.unfit:
+            message.explain_kind = About.OWN_UNFIT.value
+        message.explain = f"{text or self.engine.explain(job_entry)}; {bad_offer}" if bad_offer else text
+        if message.explain:
+            message.explain_cause_at = cause_at(job, message.explain)
 
     def _own_bytes(self, job_entry: JobEntry, common: _Common, uid: NodeUid) -> bytes:
         job, engine = job_entry.job, self.engine
@@ -229,7 +240,7 @@ class Renderer:
         else:
             message = status_pb(it, job.spec.max_restarts, engine.term)
         if isinstance(it, Waiting):
-            message.explain = self._own_explanation(job_entry, node, it, bad_offer)
+            self._explain_wait(message, job_entry, node, it, bad_offer)
         if node is not None and node.drain is not None and node.drain.removed and node.leaving is None:
             grace_s = agreed_stop.grace_left_s(job, engine.now())
             message.drain.CopyFrom(pb.Drain(reason=node.drain.reason, grace_ms=max(1, int(grace_s * 1000))))

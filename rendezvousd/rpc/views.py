@@ -21,7 +21,7 @@ from rendezvousd.common.model import Progress
 from rendezvousd.common.vitals import Description
 from rendezvousd.core import avoidable, shape
 from rendezvousd.core.assignment import next_decision
-from rendezvousd.core.explain import WaitsFor, busy_worker, explain_spare, waits_for
+from rendezvousd.core.explain import WaitsFor, about_for_operator, busy_worker, explain_spare, growth_needs, waits_for
 from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Seat
 from rendezvousd.core.oddities import oddities
 from rendezvousd.core.progress import Straggler, straggler
@@ -190,6 +190,8 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         job_uid=job.uid,
         phase=pb.JOB_ENDED if job.ending is not None else pb.JOB_RUNNING if round_ is not None else pb.JOB_GATHERING,
         explain=engine.explain(job_entry),
+        explain_kind=about_for_operator(job).value,
+        commands=[pb.Command(script=command.script, arguments=command.arguments) for command in job.commands],
         watermark=watermark_pb(job.watermark, job.uid),
         min_nodes=job.spec.min_nodes,
         max_nodes=job.spec.max_nodes,
@@ -224,6 +226,7 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         view.left_ms = waiting_pb(next_decision(job, now)).left_ms
     if round_ is not None and job.counts.newcomers_ready and growth.growth_due_at(job) is None:
         view.spares_explain = explain_spare(job, now)
+        view.growth_needs = growth_needs(job)
     view.kept_out.extend(engine.kept_out(job))
     view.cordoned_hosts.update(engine.cordons.of(job.run_id, now))
     for (activity, kind), seconds in spent.items():

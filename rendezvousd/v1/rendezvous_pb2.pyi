@@ -2647,6 +2647,8 @@ class DesiredState(google.protobuf.message.Message):
     WATERMARK_FIELD_NUMBER: builtins.int
     BREAK_CAUSE_FIELD_NUMBER: builtins.int
     EXPLAIN_FIELD_NUMBER: builtins.int
+    EXPLAIN_KIND_FIELD_NUMBER: builtins.int
+    EXPLAIN_CAUSE_AT_FIELD_NUMBER: builtins.int
     ASSIGNED_FIELD_NUMBER: builtins.int
     WAITING_FIELD_NUMBER: builtins.int
     ENDED_FIELD_NUMBER: builtins.int
@@ -2688,6 +2690,12 @@ class DesiredState(google.protobuf.message.Message):
     """processes may act only in this round; empty: in none"""
     explain: builtins.str
     """one line for people: why the job is in its state and what it waits for"""
+    explain_kind: builtins.str
+    """What `explain` is about: "routine", "all-lost", "outage", "alone", "no-segment", "lacks-part", "no-room",
+    "behind-job", "own-unfit" or "other". Take an unknown value for "other". Empty: the daemon is older than 0.12.
+    """
+    explain_cause_at: builtins.int
+    """the character at which `explain` begins to repeat `break_cause`; 0: nowhere"""
     run_id: builtins.str
     """Only from a daemon that a launcher hosts. It serves one job, and this is the job's run id. A node that reported an
     empty run_id joins this job.
@@ -2770,6 +2778,8 @@ class DesiredState(google.protobuf.message.Message):
         watermark: global___JobWatermark | None = ...,
         break_cause: global___BreakCause | None = ...,
         explain: builtins.str = ...,
+        explain_kind: builtins.str = ...,
+        explain_cause_at: builtins.int | None = ...,
         assigned: global___Assigned | None = ...,
         waiting: global___Waiting | None = ...,
         ended: global___Ended | None = ...,
@@ -2790,8 +2800,11 @@ class DesiredState(google.protobuf.message.Message):
         profiles_wanted: collections.abc.Iterable[global___ProfileWanted] | None = ...,
         ack_seq: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "drain", b"drain", "ended", b"ended", "partners", b"partners", "peer_check", b"peer_check", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark", "work", b"work"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "host_command", b"host_command", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "logs_wanted", b"logs_wanted", "neighbours", b"neighbours", "partners", b"partners", "peer_check", b"peer_check", "profiles_wanted", b"profiles_wanted", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work", "write_trouble", b"write_trouble"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_explain_cause_at", b"_explain_cause_at", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "drain", b"drain", "ended", b"ended", "explain_cause_at", b"explain_cause_at", "partners", b"partners", "peer_check", b"peer_check", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark", "work", b"work"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_explain_cause_at", b"_explain_cause_at", "ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "explain_cause_at", b"explain_cause_at", "explain_kind", b"explain_kind", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "host_command", b"host_command", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "logs_wanted", b"logs_wanted", "neighbours", b"neighbours", "partners", b"partners", "peer_check", b"peer_check", "profiles_wanted", b"profiles_wanted", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work", "write_trouble", b"write_trouble"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_explain_cause_at", b"_explain_cause_at"]) -> typing.Literal["explain_cause_at"] | None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["status", b"status"]) -> typing.Literal["assigned", "waiting", "ended", "removed"] | None: ...
 
 global___DesiredState = DesiredState
@@ -3873,21 +3886,43 @@ class CordonReply(google.protobuf.message.Message):
         ) -> None: ...
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
+    @typing.final
+    class LiftedMsEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.int
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.int = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     HOSTS_FIELD_NUMBER: builtins.int
     DURABLE_FIELD_NUMBER: builtins.int
+    LIFTED_MS_FIELD_NUMBER: builtins.int
     durable: builtins.bool
     """they outlive this daemon"""
     @property
     def hosts(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """all cordoned hosts after this call, each with who cordoned it and why"""
 
+    @property
+    def lifted_ms(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+        """the time since the last `lift` of each host, whether it was cordoned or not"""
+
     def __init__(
         self,
         *,
         hosts: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         durable: builtins.bool = ...,
+        lifted_ms: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["durable", b"durable", "hosts", b"hosts"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["durable", b"durable", "hosts", b"hosts", "lifted_ms", b"lifted_ms"]) -> None: ...
 
 global___CordonReply = CordonReply
 
@@ -4564,6 +4599,9 @@ class JobView(google.protobuf.message.Message):
     ADVICE_FIELD_NUMBER: builtins.int
     NEEDS_FIELD_NUMBER: builtins.int
     SERVICE_COUNT_FIELD_NUMBER: builtins.int
+    EXPLAIN_KIND_FIELD_NUMBER: builtins.int
+    GROWTH_NEEDS_FIELD_NUMBER: builtins.int
+    COMMANDS_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     job_uid: builtins.str
     phase: global___JobPhase.ValueType
@@ -4603,6 +4641,10 @@ class JobView(google.protobuf.message.Message):
     """as in Work, if the job has ended without a success"""
     service_count: builtins.int
     """the part of `node_count` that runs a service"""
+    explain_kind: builtins.str
+    """as in DesiredState, and "health-checks" """
+    growth_needs: builtins.str
+    """for people: what spares lack to join the round; empty: nothing"""
     @property
     def watermark(self) -> global___JobWatermark: ...
     @property
@@ -4649,6 +4691,10 @@ class JobView(google.protobuf.message.Message):
 
     @property
     def needs(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Need]: ...
+    @property
+    def commands(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Command]:
+        """the scripts and arguments of the last round; empty: unknown"""
+
     def __init__(
         self,
         *,
@@ -4688,9 +4734,12 @@ class JobView(google.protobuf.message.Message):
         advice: collections.abc.Iterable[builtins.str] | None = ...,
         needs: collections.abc.Iterable[global___Need] | None = ...,
         service_count: builtins.int = ...,
+        explain_kind: builtins.str = ...,
+        growth_needs: builtins.str = ...,
+        commands: collections.abc.Iterable[global___Command] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["break_cause", b"break_cause", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["advice", b"advice", "age_ms", b"age_ms", "alerts", b"alerts", "break_cause", b"break_cause", "busy", b"busy", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "explain", b"explain", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["advice", b"advice", "age_ms", b"age_ms", "alerts", b"alerts", "break_cause", b"break_cause", "busy", b"busy", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "explain", b"explain", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
 
 global___JobView = JobView
 

@@ -16,6 +16,7 @@ from rdzv.operator.durations import duration
 from rdzv.operator.records import Diagnosis, Event, Job, Node
 from rdzv.operator.safe_text import argument
 from rdzv.operator.topics import CAUSES, REMEDIES, Topic, remedy
+from rendezvousd.common.explanations import About
 from rendezvousd.common.hosts import IS_BAD, MAY_BE_BAD
 from rendezvousd.common.text import first_few, listed
 from rendezvousd.common.trainings import how_to_continue
@@ -258,7 +259,7 @@ def _stopping(facts: Facts) -> Diagnosis | None:
     job = facts.job
     if job.waits_for != "stopping":
         return None
-    if "waiting for health checks" in job.explain:
+    if job.explain_kind == About.HEALTH_CHECKS.value:
         return Diagnosis(topic=Topic.UNFIT, text=f"{job.id} waits: {job.explain}.")
     busy = [node for node in facts.nodes if node.state in ("stopping", "leaving")]
     longest = max((node.state_s for node in busy), default=0.0)
@@ -269,7 +270,7 @@ def _stopping(facts: Facts) -> Diagnosis | None:
 
 def _no_segment(facts: Facts) -> Diagnosis | None:
     job = facts.job
-    if job.waits_for != "nodes" or "fill no segment" not in job.explain:
+    if job.waits_for != "nodes" or job.explain_kind != About.NO_SEGMENT.value:
         return None
     todo = f"Start more nodes in one of these domains: rdzvctl nodes -o wide {argument(job.id)}"
     return Diagnosis(topic=Topic.TOO_FEW, text=f"{job.id} waits: {job.explain}.", todo=todo)
@@ -277,7 +278,7 @@ def _no_segment(facts: Facts) -> Diagnosis | None:
 
 def _lacks_part(facts: Facts) -> Diagnosis | None:
     job = facts.job
-    if job.waits_for != "nodes" or not any(sign in job.explain for sign in ("; missing: ", "; only services ")):
+    if job.waits_for != "nodes" or job.explain_kind != About.LACKS_PART.value:
         return None
     todo = f"Start the missing nodes with --rdzv-id={shlex.quote(job.id)}. A spare replaces only its own kind."
     text = " ".join(
@@ -361,8 +362,7 @@ def _running(facts: Facts) -> Diagnosis:
     if facts.is_below_minimum:
         text += f" The next round needs {job.min_nodes} nodes, and the job has {facts.usable}."
         return Diagnosis(topic=Topic.TOO_FEW, text=text, todo=_lower_minimum(facts))
-    if "cannot grow yet" in job.spares_explain:
-        why = job.spares_explain.partition("because ")[2].partition(";")[0]
+    if why := job.growth_needs:
         return Diagnosis(topic=Topic.SPARE, text=f"{text} Spares wait, because {why}.", todo="Start more nodes.")
     if job.spares_explain:
         full = job.round_nodes >= (job.target_nodes or job.max_nodes)

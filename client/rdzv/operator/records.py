@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from rendezvousd.common import earlier_wording
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import OUTCOME_NAMES
 
@@ -182,6 +183,8 @@ class Job(Struct, kw_only=True):
     advice: list[str] = []  # costs that the user can avoid, with their fixes
     needs: dict[str, int] = {}  # the number of nodes of each service in a round. `round_nodes` leaves them out
     service_count: int = 0  # the part of `node_count` that runs a service
+    explain_kind: str = "other"  # what `explain` is about, as in the protocol
+    growth_needs: str = ""  # what spares lack to join the round
 
     @property
     def trainer_count(self) -> int:
@@ -264,6 +267,8 @@ def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
         waits_for=WAITS[view.waits_for] if view.waits_for else "",
         left_s=view.left_ms / 1000 if view.left_ms else None,
         spares_explain=view.spares_explain,
+        explain_kind=view.explain_kind or earlier_wording.about_job(view.explain).value,
+        growth_needs=view.growth_needs if view.explain_kind else earlier_wording.growth_needs(view.spares_explain),
         kept_out=list(view.kept_out),
         cordoned_hosts=dict(view.cordoned_hosts),
         round=view.watermark.round,

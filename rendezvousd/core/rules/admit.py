@@ -8,6 +8,7 @@ from itertools import chain
 from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
+from rendezvousd.common.explanations import About
 from rendezvousd.common.model import JobUid, JobWatermark
 from rendezvousd.common.services import needs_text
 from rendezvousd.core.command import continues, is_same, or_entry
@@ -165,6 +166,14 @@ def why_it_waits(job: Job, report: NodeReport, now: float) -> str:
         nodes = f"{len(job.nodes)} nodes are" if len(job.nodes) != 1 else "1 node is"
         until = f"this node waits until its {nodes} gone, then it starts a new job"
     return f"job {job.run_id!r} {who}; {until}"
+
+
+def about_wait(job: Job) -> About:
+    """Return what `why_it_waits` is about."""
+    if job.ending is not None:
+        return About.OTHER
+    job = lost.for_newcomer(job)
+    return About.OTHER if job.lost_at is not None and not job.nodes else About.BEHIND_JOB
 
 
 def yields_to(job: Job, report: NodeReport, now: float) -> bool:

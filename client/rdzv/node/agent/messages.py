@@ -19,15 +19,11 @@ from rendezvousd.common.verdicts import Resume, Verdict
 
 DAEMON = "rendezvousd"  # `Removed.by` if the daemon itself removed the node
 
-_BROKE = re.compile(r"; round \d+ broke because .*", re.DOTALL)
-_NOT_FINAL = "(not final yet)"
 _LAST_FAULT = re.compile(r"; in the last one, .*|(?<=its workers no longer start): .*", re.DOTALL)
 
 
-def waiting(status: Waiting, explain: str, *, cause_known: bool) -> str:
-    """`cause_known`: this node has printed why the last round broke, so that part of `explain` is left out. So is a
-    cause that is not final, which may name a victim."""
-    text = _BROKE.sub("", explain) if cause_known or explain.endswith(_NOT_FINAL) else explain
+def waiting(status: Waiting, text: str) -> str:
+    """`text`: the explanation of the daemon."""
     if not text:
         return f"waiting ({status.reason.value})"
     return text if text.startswith("waiting") else f"waiting: {text}"

@@ -13,6 +13,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from rendezvousd.common.decisions import Decisions
+from rendezvousd.common.explanations import About
 from rendezvousd.common.hosts import Hosts
 from rendezvousd.common.model import (
     Hang,
@@ -195,6 +196,8 @@ class DesiredState(Struct, frozen=True, kw_only=True):
     daemon_id: str = ""
     cause: Cause | None = None
     explain: str = ""
+    about: About | None = None  # what `explain` is about; None: the daemon does not send it
+    cause_at: int = 0  # with `about`: where `explain` begins to repeat `cause`; 0: nowhere
     write_trouble: str = ""  # why the daemon cannot store a change of the job
     run_id: str = ""  # of a hosted daemon's only job, or the command's own one; empty: as in the options
     hosted_by: str = ""  # the node of that launcher

@@ -249,7 +249,7 @@ def _desired_state_received(agent: Agent, desired_state: DesiredState, now: floa
             logged.append(stopping)
     elif isinstance(desired_state.status, Waiting):
         agent, causes = _report_cause(agent, desired_state, old)
-        logged += [*causes, waits.for_seat(agent, desired_state.status, desired_state.explain, now)]
+        logged += [*causes, waits.for_seat(agent, desired_state.status, desired_state, now)]
     else:
         agent, causes = _report_missed_cause(agent, desired_state)
         logged += causes

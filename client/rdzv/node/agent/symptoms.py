@@ -6,8 +6,10 @@ import re
 import signal
 from collections.abc import Mapping, Sequence
 
+from rdzv.node.agent import waits
 from rdzv.node.agent.facts import Alerted, WorkerEnded
 from rdzv.node.agent.model import Assignment, DesiredState
+from rendezvousd.common.explanations import About
 from rendezvousd.common.host_memory import host_memory
 from rendezvousd.common.model import LIBRARIES
 from rendezvousd.common.text import headline
@@ -119,7 +121,7 @@ def is_alone(desired: DesiredState | None) -> bool:
         return True
     if isinstance(desired.status, Assignment):
         return desired.status.round == desired.status.group_size == 1
-    return not desired.watermark.round and desired.explain.startswith("1 of ")
+    return not desired.watermark.round and waits.about(desired) is About.ALONE
 
 
 def _place(output: str) -> str:

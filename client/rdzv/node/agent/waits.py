@@ -10,25 +10,36 @@ from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.agent.model import Assignment, DesiredState, Waiting
 from rdzv.node.agent.orders import LogLine, Topic
 from rdzv.node.agent.state import Agent
+from rendezvousd.common import earlier_wording
+from rendezvousd.common.explanations import About
 from rendezvousd.common.model import WaitReason
-from rendezvousd.common.verdicts import OUTAGE
 
 ROUTINE_S = 10.0  # for workers to stop or to save, and for nodes to get ready
 EARLY_S = 15.0  # a node may be this much earlier than the host of its daemon
 BYSTANDER_S = 60.0  # for what a spare sees of the job's faults
 _SPARE = "this node waits as a spare"
 
-# The beginnings of the daemon's explanations.
-_ROUTINE = "waiting for "
-_NO_ROOM = "job "
-_RUNS = "round "
-_BEHIND_JOB = "; this node waits until its "
-_ALL_LOST = "this job's nodes were lost"
+
+def about(desired: DesiredState, node_name: str = "") -> About:
+    """Return what the daemon's explanation is about."""
+    is_spare = isinstance(desired.status, Waiting) and desired.status.reason is WaitReason.SPARE
+    return desired.about or earlier_wording.about_node(desired.explain, node_name, is_spare=is_spare)
+
+
+def without_cause(desired: DesiredState, *, is_known: bool) -> str:
+    """Return the explanation without why the last round broke, if this node has printed that. A cause that is not final
+    is left out too, because it may name a victim."""
+    at = desired.cause_at
+    is_final = desired.cause is None or desired.cause.final
+    if desired.about is None:
+        at = earlier_wording.cause_at(desired.explain)
+        is_final = earlier_wording.is_final(desired.explain)
+    return desired.explain[:at] if at and (is_known or not is_final) else desired.explain
 
 
 def stands_by(agent: Agent, desired: DesiredState) -> bool:
     """Return the value of `Agent.stands_by` after this desired state."""
-    if isinstance(desired.status, Waiting) and _has_no_room(desired.status, desired.explain):
+    if isinstance(desired.status, Waiting) and about(desired) is About.NO_ROOM:
         return True
     return agent.stands_by and not isinstance(desired.status, Assignment)
 
@@ -54,28 +65,25 @@ def for_daemon(agent: Agent, error: str, left_s: float) -> LogLine:
     return LogLine(Topic.WAIT, messages.no_daemon(error, left_s, hint), after_s=BYSTANDER_S if agent.stands_by else 0.0)
 
 
-def for_seat(agent: Agent, status: Waiting, explain: str, now: float) -> LogLine:
-    """Return the line of a node that has received this status and explanation from the daemon."""
+def for_seat(agent: Agent, status: Waiting, desired: DesiredState, now: float) -> LogLine:
+    """Return the line of a node that has received this status from the daemon."""
     stopping = for_workers(agent, now)
     if stopping is not None:
         return stopping
     group = agent.worker_group
     cause_known = group is not None and agent.cause_printed[0] == group.round_uid
-    text = messages.waiting(status, explain, cause_known=cause_known)
-    if agent.worker_group is None and (_has_no_room(status, explain) or _BEHIND_JOB in explain):
+    text = messages.waiting(status, without_cause(desired, is_known=cause_known))
+    kind = about(desired, agent.config.node_name)
+    if agent.worker_group is None and kind in (About.NO_ROOM, About.BEHIND_JOB):
         text += _how_to_end_job(agent)
-    if _has_no_room(status, explain):
+    if kind is About.NO_ROOM:
         return _of_spare(agent, text)
-    if explain.startswith(_RUNS) and f"; {agent.config.node_name} is unfit" in explain:
+    if kind is About.OWN_UNFIT:
         return LogLine(Topic.WAIT, text, key=f"unfit after round {_last_round(agent)}")
     trains_on = status.reason is WaitReason.RECOVERING and not agent.no_processes
-    is_paused = group is not None and explain.startswith(OUTAGE)
-    after_s = _quiet_s(agent, status, explain)
+    is_paused = group is not None and kind is About.OUTAGE
+    after_s = _quiet_s(agent, status, kind)
     return LogLine(Topic.WAIT, text, after_s=after_s, is_repeated=is_paused or trains_on, kind=LineKind.OF_JOB)
-
-
-def _has_no_room(status: Waiting, explain: str) -> bool:
-    return status.reason is WaitReason.SPARE and explain.startswith(_NO_ROOM)
 
 
 def _how_to_end_job(agent: Agent) -> str:
@@ -100,9 +108,9 @@ def _last_round(agent: Agent) -> int:
     return 0 if agent.worker_group is None else agent.worker_group.assignment.round
 
 
-def _quiet_s(agent: Agent, status: Waiting, explain: str) -> float:
-    if explain.startswith(_ALL_LOST):  # no member is left to print it
+def _quiet_s(agent: Agent, status: Waiting, kind: About) -> float:
+    if kind is About.ALL_LOST:  # no member is left to print it
         return 0.0
     if agent.stands_by and status.reason not in (WaitReason.GROWING, WaitReason.COOLDOWN):
         return BYSTANDER_S
-    return ROUTINE_S if status.reason is WaitReason.RECOVERING or explain.startswith(_ROUTINE) else 0.0
+    return ROUTINE_S if status.reason is WaitReason.RECOVERING or kind is About.ROUTINE else 0.0

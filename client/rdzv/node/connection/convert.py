@@ -32,6 +32,7 @@ from rdzv.node.agent.model import (
     WorkerGroup,
 )
 from rdzv.node.cli.node_options import NodeOptions
+from rendezvousd.common.explanations import about
 from rendezvousd.common.hosts import BadHost, Hosts, LostHost
 from rendezvousd.common.model import (
     Grow,
@@ -383,6 +384,8 @@ def desired_state(message: pb.DesiredState, now: float, sent_at: float | None = 
         sent_at=sent_at,
         cause=_cause(message.break_cause, now) if message.HasField("break_cause") else None,
         explain=message.explain,
+        about=about(message.explain_kind),
+        cause_at=message.explain_cause_at,
         write_trouble=message.write_trouble,
         run_id=message.run_id,
         hosted_by=message.hosted_by,

@@ -48,7 +48,7 @@ def event(kind: str, number: int = 0, why: str = "", unix_s: float = 0) -> Event
 CASES: dict[Topic, list[Facts]] = {
     Topic.TOO_FEW: [
         facts(waits_for="nodes"),
-        facts(waits_for="nodes", explain="3 more fill no segment"),
+        facts(waits_for="nodes", explain_kind="no-segment"),
         facts(state="failed", last_break=cause("join-timeout")),
     ],
     Topic.SIMILAR_IDS: [
@@ -91,7 +91,7 @@ CASES: dict[Topic, list[Facts]] = {
     Topic.UNFIT: [
         facts(state="running", nodes=[node("a", "running"), node("b", "unfit")]),
         facts(waits_for="nodes", nodes=[node("b", "unfit")]),
-        facts(waits_for="stopping", explain="waiting for health checks on b"),
+        facts(waits_for="stopping", explain_kind="health-checks"),
     ],
     Topic.JOINS: [facts(state="running", nodes=[node("a", "running"), node("b", "spare")])],
     Topic.BUSY: [facts(state="running", busy="on b, rank 1"), facts(waits_for="stopping", busy="on b, rank 1")],

@@ -11,6 +11,7 @@ from rdzv.node.agent import messages
 from rdzv.node.agent.facts import DrainRequested, LeaveRequested, WorkerEnded
 from rdzv.node.agent.model import Cause, Ended, Failure, Removed, Waiting
 from rdzv.node.processes.facts import NotPreloaded, SlowImport
+from rendezvousd.common import earlier_wording
 from rendezvousd.common.model import Outcome, WaitReason
 from rendezvousd.common.verdicts import Resume, Verdict
 from rendezvousd.core.explain import explain_spare
@@ -30,9 +31,7 @@ AWAY = f"{HEAD}: Connection refused"
 
 WARNINGS = "warning: "
 LINES: dict[str, list[str]] = {
-    "waiting": [
-        messages.waiting(Waiting(reason=WaitReason.GATHERING), "31 of 32 nodes joined, 595 s left", cause_known=True)
-    ],
+    "waiting": [messages.waiting(Waiting(reason=WaitReason.GATHERING), "31 of 32 nodes joined, 595 s left")],
     "how_to_end_job": ["this node waits as a spare" + messages.how_to_end_job("myjob", HEAD, "node-a")],
     "stopping": [messages.stopping(30)],
     "killed_after_grace": [WARNINGS + messages.killed_after_grace("rank 1234", 300)],
@@ -161,10 +160,10 @@ def test_a_message_fits_80_columns_without_a_break_inside_a_fact(text: str) -> N
 def test_neither_a_wait_nor_its_cause_is_printed_twice() -> None:
     status = Waiting(reason=WaitReason.GATHERING)
     explained = "waiting for workers to stop on b; round 1 broke because rank 0 on b exited with code 1"
-    assert messages.waiting(status, explained, cause_known=True) == "waiting for workers to stop on b"
-    assert messages.waiting(status, explained, cause_known=False) == explained
-    assert messages.waiting(status, "1 of 2 nodes joined, 9 s left", cause_known=False).startswith("waiting: 1 of 2")
-    assert messages.waiting(status, "", cause_known=False) == "waiting (gathering)"
+    assert explained[: earlier_wording.cause_at(explained)] == "waiting for workers to stop on b"
+    assert messages.waiting(status, explained) == explained
+    assert messages.waiting(status, "1 of 2 nodes joined, 9 s left").startswith("waiting: 1 of 2")
+    assert messages.waiting(status, "") == "waiting (gathering)"
 
 
 def test_a_line_from_the_daemon_fits_too() -> None:

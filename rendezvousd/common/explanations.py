@@ -1,0 +1,28 @@
+"""What a daemon's explanation of a job is about. Code decides by this, because the wording may change."""
+
+from __future__ import annotations
+
+import enum
+
+
+class About(enum.Enum):
+    """The values are those of `explain_kind` in the protocol."""
+
+    OTHER = "other"
+    ROUTINE = "routine"  # workers stop, or nodes get ready
+    HEALTH_CHECKS = "health-checks"  # only in the view of a job; for a node it is routine
+    ALL_LOST = "all-lost"  # all nodes were lost, and may return
+    OUTAGE = "outage"
+    ALONE = "alone"  # one node waits for others
+    NO_SEGMENT = "no-segment"  # nodes have joined that fill no segment
+    LACKS_PART = "lacks-part"  # a role or a service is missing
+    NO_ROOM = "no-room"  # this node is a spare of a running round
+    BEHIND_JOB = "behind-job"  # this node waits until the nodes of another job with its run id are gone
+    OWN_UNFIT = "own-unfit"  # a round runs, and this node is unfit
+
+
+def about(kind: str) -> About | None:
+    """Return the meaning of an `explain_kind`. None: the daemon sends none; see earlier_wording.py."""
+    if not kind:
+        return None
+    return next((known for known in About if known.value == kind), About.OTHER)
