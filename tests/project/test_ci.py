@@ -32,7 +32,7 @@ def ci(tmp_path):
     for name, line in programs.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{line}\n")
         (tmp_path / name).chmod(0o755)
-    defaults = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "COMMIT": ""}
+    defaults = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "COMMIT": "", "PART": "", "CONTINUE": ""}
     return lambda *stages, **variables: run("bash", script, *stages, **defaults | variables)
 
 
@@ -70,3 +70,16 @@ def test_the_help_has_only_the_main_targets():
     shown = re.findall(r"^  (\S+)", run("make", "help").stdout, re.MULTILINE)
     assert shown == re.findall(r"^\.PHONY: (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)[0].split()
     assert len(shown) <= 15
+
+
+def test_each_part_of_the_slow_cases_has_the_journal(ci):
+    commands = [line for line in ci("slow").stdout.splitlines() if "-m pytest" in line]
+    assert commands
+    assert [line for line in commands if "--journal=" not in line] == []
+
+
+@pytest.mark.parametrize(("variables", "kept"), [({}, "journal.old"), ({"CONTINUE": "1"}, "journal")])
+def test_an_earlier_pass_counts_only_on_request(ci, tmp_path, variables, kept):
+    (tmp_path / "journal").write_text("passed")
+    assert ci("slow", JOURNAL=str(tmp_path / "journal"), **variables).returncode == 0
+    assert {path.name: path.read_text() for path in tmp_path.glob("journal*")} == {kept: "passed"}

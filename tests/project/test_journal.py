@@ -51,18 +51,3 @@ def test_only_the_cases_that_have_not_passed_run_again(tmp_path, workers):
     assert run() == (True, dict.fromkeys(("fails", "skips", "dies"), "passed"))
     assert run() == (True, {})
     assert len(run(tmp_path / "build/another-torch")[1]) == 4
-
-
-def test_each_part_of_the_slow_cases_has_the_journal():
-    recipes = subprocess.check_output(["make", "--dry-run", "test-slow"], cwd=ROOT, text=True)
-    commands = [line for line in recipes.splitlines() if "-m pytest" in line]
-    assert commands
-    assert [line for line in commands if "--journal=" not in line] == []
-
-
-@pytest.mark.parametrize(("words", "kept"), [((), "journal.old"), (("CONTINUE=1",), "journal")])
-def test_an_earlier_pass_counts_only_on_request(tmp_path, words, kept):
-    (tmp_path / "journal").write_text("passed")
-    command = ["make", "test-slow", "MAKE=true", f"JOURNAL={tmp_path}/journal", *words]
-    subprocess.run(command, cwd=ROOT, check=True)
-    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {kept: "passed"}

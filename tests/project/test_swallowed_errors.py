@@ -6,7 +6,8 @@ import pytest
 
 from tests.support.private_names import CLIENT
 
-FOLDERS = ("rescue", "storage/places", "storage/core", "observer", "state", "links", "integrations")
+FOLDERS = ("rescue/worker", "rescue/storage/places", "rescue/storage/core", "rescue/observer", "rescue/frameworks")
+FOLDERS += ("state", "api/links", "integrations")
 
 
 def is_silent(node):
@@ -28,6 +29,7 @@ def silent_lines(source):
 
 def test_no_error_is_ignored_in_silence():
     package = CLIENT / "rdzv"
+    assert all((package / folder).is_dir() for folder in FOLDERS)
     found = [
         f"{path}:{line}"
         for folder in FOLDERS

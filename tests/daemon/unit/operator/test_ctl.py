@@ -111,7 +111,8 @@ def test_the_shell_completes_commands_and_names(shell: str, capsys: pytest.Captu
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_each_command_names_a_function(command: str) -> None:
-    assert callable(resolve_name(f"rdzv.operator.{COMMANDS[command].get_default('run')}"))
+    package = "rdzv.rescue.saved" if command == "rescues" else "rdzv.operator"
+    assert callable(resolve_name(f"{package}.{COMMANDS[command].get_default('run')}"))
 
 
 def test_a_table_fits_a_terminal_of_80_columns() -> None:
