@@ -22,12 +22,13 @@ steps = enumerate(range(1, 9))
 samplers = []
 if sys.argv[1] == "rescued":
     import rdzv
+    from rdzv import StepSampler
 
     steps = rdzv.batches(rdzv.State(model=model, optimizer=optimizer), range(1, 9))
 
 for _, step in steps:
     if sys.argv[1] == "rescued" and step == 2:
-        samplers.append(rdzv.StepSampler(range(32), global_batch=4))  # a snapshot names the module of its class
+        samplers.append(StepSampler(range(32), global_batch=4))  # a snapshot names the module of its class
     print(f"step {step}", flush=True)
     optimizer.zero_grad()
     wrapped(rows[step + dist.get_rank() :: 8]).square().mean().backward()

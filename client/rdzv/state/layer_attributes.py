@@ -10,7 +10,6 @@ import functools
 import numbers
 from collections import deque
 from collections.abc import Hashable, Iterator, Mapping
-from contextlib import suppress
 from enum import Enum
 from itertools import islice
 from operator import is_
@@ -21,6 +20,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from rdzv.compat import torch_private
+from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.state import plain, policy, tensors, values
 
 Owner = TypeVar("Owner", bound=Hashable)
@@ -177,6 +177,7 @@ def _are_equal(one: Any, other: Any) -> bool:
     try:
         return bool(one == other)
     except (RuntimeError, ValueError, TypeError):  # a container has got a tensor or an array
+        log_swallowed()
         return False
 
 
@@ -230,6 +231,7 @@ def _as_plain(value: Any) -> Any:
             return DECLARED, plain.read(value.state_dict())
         return plain.read(value)
     except Exception:  # noqa: BLE001  state_dict() is code of the script, which may not expect a call yet
+        log_swallowed()
         return _ABSENT
 
 
