@@ -45,7 +45,7 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", 
     _fill_stdio()
     from rdzv.node.cli import confines
 
-    confines.raise_file_limit()  # before the import that notes the limit for the workers
+    confines.raise_limits()  # before the import that notes the limits for the workers
     from dataclasses import replace
 
     from rdzv.bare.wrapped import variables
@@ -227,6 +227,16 @@ def _terminal() -> Terminal:
     return Terminal()
 
 
+def _console(options: Options, terminal: Callable[[], Terminal] | None) -> Console:
+    from rdzv.node.output import marks
+    from rdzv.node.output.console import Console
+    from rdzv.node.output.writer import Writer
+
+    name = "rdzvrun" if options.standalone else options.node_name
+    is_marked = bool(os.environ.pop(marks.VARIABLE, ""))
+    return Console(name, Writer(2, name), log_time=options.log_time, terminal=terminal, is_marked=is_marked)
+
+
 async def run_node(
     options: Options, began_at: float, make: Callable[..., Launcher], terminal: Callable[[], Terminal] | None
 ) -> NoReturn:
@@ -235,23 +245,21 @@ async def run_node(
     from rdzv.compat import debug_log
     from rdzv.net import credentials
     from rdzv.node.agent import messages
+    from rdzv.node.agent.line_kinds import LineKind
     from rdzv.node.agent.orders import LogLine, Topic
     from rdzv.node.cli.node_options import with_node_name
     from rdzv.node.connection.driver import CallbackFailed
     from rdzv.node.hosting.host_plan import find_meeting
     from rdzv.node.hosting.host_rule import CannotHost
     from rdzv.node.hosting.own_daemon import NotServing
-    from rdzv.node.output.console import Console
     from rdzv.node.output.debug_lines import DebugLines
-    from rdzv.node.output.writer import Writer
     from rdzv.node.processes.spawner_process import SpawnError
 
     credentials.use(options.rdzv_conf.credentials)
     if options.standalone:
         credentials.use_own()
     options = with_node_name(options)
-    name = "rdzvrun" if options.standalone else options.node_name
-    console = Console(name, Writer(2, name), log_time=options.log_time, terminal=terminal)
+    console = _console(options, terminal)
     if options.log_level == "debug":
         debug_log.turn_on(DebugLines(console).write)
     try:
@@ -262,7 +270,7 @@ async def run_node(
         # First of all lines, because nodes of one job that were given different ids are found by comparing it.
         if not options.standalone and options.run_id:
             why = "" if options.run_id_given else " (the scheduler's job id; no --rdzv-id given)"
-            console.log(LogLine(Topic.NEWS, messages.run_id(options.run_id, why)), began_at)
+            console.log(LogLine(Topic.NEWS, messages.run_id(options.run_id, why), kind=LineKind.RUN_ID), began_at)
         if options.is_default_endpoint:
             console.log(LogLine(Topic.NEWS, messages.default_endpoint(str(options.endpoints[0]))), began_at)
         for note in options.notes:

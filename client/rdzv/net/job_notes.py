@@ -17,7 +17,8 @@ from rdzv.compat.swallowed import suppress
 from rendezvousd.common.memory_file import memory_file
 
 NAME = "rdzvrun-note"
-BYTES_MAX = 64 << 10
+BYTES_MAX = 512 << 10
+HOSTS_MAX = 1024  # in a note
 
 
 class Note(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,6 +28,7 @@ class Note(msgspec.Struct, frozen=True, kw_only=True):
     endpoint: str  # as for --endpoint
     is_own: bool = False  # the daemon serves only this launcher, and has no TLS
     token: str = ""  # of such a daemon, if the launcher has made it up. It opens no other one
+    hosts: tuple[str, ...] = ()  # the first nodes of `rdzvrun --hosts`, in the note of its command
     is_here: bool = False  # the reader sets it: the launcher has the same working directory
 
 
@@ -60,7 +62,8 @@ def read_all(proc: Path = Path("/proc")) -> list[Note]:
         with suppress(OSError):  # it has ended, or belongs to another user
             if process.stat().st_uid == os.geteuid() and _network_of(process) == _network_of(proc / "self"):
                 found += (replace(note, is_here=_is_here(process)) for note in _notes_of(process))
-    return list({(note.run_id, note.endpoint): note for note in sorted(found, key=lambda note: note.is_here)}.values())
+    found.sort(key=lambda note: (note.is_own, bool(note.hosts), note.is_here))  # only a command's note has its token
+    return list({(note.run_id, note.endpoint): note for note in found}.values())
 
 
 def _is_here(process: Path) -> bool:

@@ -18,7 +18,8 @@ from rdzv.operator.records import Job
 from rdzv.operator.show import list_jobs, missing
 from rendezvousd.common.text import listed
 
-OF_CLUSTER = ("cordon", "uncordon", "token")  # these commands change more than a job, so no note serves them
+OF_HOSTS = ("cordon", "uncordon")  # these change more than a job, so only the note of `rdzvrun --hosts` serves them
+OF_CLUSTER = (*OF_HOSTS, "token")
 OF_NODE = ("remove", "drain")  # these change a job, and need not name it
 LIVE = ("waiting", "running")
 NAMES_MAX = 10
@@ -80,6 +81,8 @@ def _is_same(one: Place, other: Place) -> bool:
 def find(options: Namespace) -> Found:
     """Return the daemon for this command. If it is that of a note, `options.job` becomes its job. Raises Failure."""
     given, noted = Found(options.endpoints), _of_notes()
+    if not options.has_endpoint and options.command in OF_HOSTS and (found := _with_host(options.host, given, noted)):
+        return found
     if options.has_endpoint or options.command in OF_CLUSTER:
         own = (job for job in noted if job.note is not None and job.note.is_own)
         return next((job for job in own if _is_same(job.place, given.place)), given)
@@ -87,6 +90,20 @@ def find(options: Namespace) -> Found:
     if chosen.run_id and getattr(options, "job", "") is None:
         options.job = chosen.run_id
     return chosen
+
+
+def _with_host(host: str | None, default: Found, noted: list[Found]) -> Found | None:
+    """Return the daemon of a command's job on this host. None: there is none, or a daemon at the default port."""
+    hosts_of = [(job, job.note.hosts) for job in noted if job.note is not None and job.note.hosts]
+    matches = [job for job, hosts in hosts_of if host in hosts] or [
+        job for job, _ in hosts_of if job.note and job.note.is_own
+    ]
+    if not matches or default.answers():
+        return None
+    if len({format_place(job.place) for job in matches}) > 1:
+        choices = [f"--endpoint={format_place(job.place)} ({job.run_id})" for job in matches]
+        raise Failure(ExitCode.USAGE, f"several jobs run on this machine: give one of {listed(choices, NAMES_MAX)}")
+    return matches[0]
 
 
 def _choose(options: Namespace, default: Found, noted: list[Found]) -> Found:

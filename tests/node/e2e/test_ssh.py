@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.system(missing()), pytest.mark.torch(False)]
 ARGUMENTS = ["two words", 'it\'s "$(touch made)"; `touch made` \\', "--hosts=x", "", "line\nbreak", "\udcff"]
 REPORTS = """
 import json, os, sys
-names = ("NCCL_MINE", "TORCH_MINE", "NAMED", "NOT_NAMED", "RENDEZVOUSD_TOKEN")
+names = ("NCCL_MINE", "TORCH_MINE", "NAMED_TOKEN", "PLAIN", "OTHER_TOKEN", "RENDEZVOUSD_TOKEN")
 print(json.dumps([sys.executable, os.getcwd(), sys.argv[1:], [os.environ.get(name) for name in names]]))
 """
 
@@ -73,20 +73,22 @@ def test_the_hosts_get_the_python_the_folder_the_arguments_and_the_variables(job
     (folder / "code/reports.py").write_text(REPORTS)
     (folder / "hostfile").write_text("# the head trains too\r\nlocalhost slots=2\r\nn2\r\n")
     (hosts.folder / ".bashrc").write_text("printf 'welcome'\n")
-    for name in ("head", "n2"):
-        hosts.boot(name)
-    env = {"NCCL_MINE": "1", "TORCH_MINE": "a 'b'\n", "NAMED": "$HOME", "NOT_NAMED": "x", "RENDEZVOUSD_TOKEN": "mine"}
-    words = ("rdzvrun", "--hostfile=hostfile", "--env=NAMED", "code/reports.py", *ARGUMENTS)
+    hosts.boot("n2")  # the head needs no sshd
+    env = {"NCCL_MINE": "1", "TORCH_MINE": "a 'b'\n", "NAMED_TOKEN": "$HOME", "PLAIN": "x"}
+    env |= {"OTHER_TOKEN": "private", "RENDEZVOUSD_TOKEN": "mine"}
+    words = ("rdzvrun", "--hostfile=hostfile", "--env=NAMED_*", "code/reports.py", *ARGUMENTS)
     command = hosts.run(*words, env=env, directory=folder)
     assert command.ends() == 0
     reports = dict(line.split(" ", 1) for line in command.text().splitlines() if line.endswith("]]"))
     assert sorted(reports) == ["[localhost:0]", "[localhost:1]", "[n2:2]"]
-    for python, directory, arguments, (*values, token) in map(json.loads, reports.values()):
+    for prefix, report in reports.items():
+        python, directory, arguments, (*values, token) = json.loads(report)
         assert (Path(python).parent, directory, arguments) == (Path(sys.executable).parent, str(folder), ARGUMENTS)
-        assert values == ["1", "a 'b'\n", "$HOME", None]
+        assert values == ["1", "a 'b'\n", "$HOME", "x", None if "n2" in prefix else "private"]
         assert token.startswith("worker.")
     assert command.summary() == ["job succeeded"]
-    assert not command.printed("master 127|welcome")
+    assert command.printed("the hosts do not get .*OTHER_TOKEN")
+    assert not command.printed("master 127|welcome|private")
     assert not list(jobs.directory.rglob("made"))
 
 
@@ -124,13 +126,12 @@ def test_each_host_that_cannot_run_the_job_is_named_before_any_worker_starts(job
         path.mkdir(parents=True)
     (folder / "code/train.py").write_text("open('started', 'w')")
     older = f"mkdir {packages}/rdzv && echo '__version__ = \"0.9.0\"' > {packages}/rdzv/__init__.py"
-    hosts.boot("head")
     hosts.boot("n1", keys="host.pub")
     hosts.boot("n2", before=f"mount -t tmpfs empty {Path(sys.executable).parent}")
     hosts.boot("n3", before=f"mount -t tmpfs empty {folder}/code")
     hosts.boot("n4", before=f"mount -t tmpfs other {packages} && {older}")
     hosts.boot("n6", before=f"mount -t tmpfs empty {folder.parent}")
-    unknown = hosts.hosts["head"].address
+    unknown = hosts.hosts["n1"].address
     env = {"PYTHONPATH": f"{packages}:{jobs.environment('')['PYTHONPATH']}"}
     command = hosts.run(
         "rdzvrun", f"--hosts=head,n1,n2,n3,n4,n5,n6,{unknown}", "code/train.py", env=env, directory=folder
@@ -138,7 +139,7 @@ def test_each_host_that_cannot_run_the_job_is_named_before_any_worker_starts(job
     assert command.ends() == 2
     expected = [
         "warning: n1: the login is refused",
-        f"warning: n2: no Python at {Path(sys.executable).parent}",
+        f"warning: n2: {Path(sys.executable).parent}",
         "warning: n3: training script code/train.py: no such file",
         f"warning: n4: rendezvousd 0.9.0 is installed, and this command has {rdzv.__version__}",
         "warning: n5: ssh: connect to host n5 port 22: Connection refused",
@@ -187,15 +188,79 @@ def test_a_killed_launcher_starts_again(jobs: JobHarness, hosts: SshHosts) -> No
     assert command.printed(r"the launcher of n2 has ended: signal 9 \(SIGKILL\); it starts again$")
 
 
+def test_a_job_trains_on_without_its_connections(jobs: JobHarness, hosts: SshHosts) -> None:
+    command = start(hosts, "n1,n2")
+    world = jobs.world(2)
+    for ssh in [it for it in hosts.processes("head") if it.name() == "ssh"]:
+        ssh.kill()
+    command.prints("^n1 is back$")
+    command.prints("^n2 is back$")
+    jobs.goes_on(world)
+    jobs.order("finish")
+    assert command.ends() == 0
+    assert len(jobs.progress(event="start")) == 2
+    ends_everywhere(jobs)
+
+
 @pytest.mark.slow
-def test_a_new_link_ends_the_launcher_of_one_that_only_the_command_has_lost(jobs: JobHarness, hosts: SshHosts) -> None:
+def test_uncordon_gives_a_drained_host_a_new_launcher(jobs: JobHarness, hosts: SshHosts) -> None:
     command = start(hosts, "n1,n2")
     first = jobs.world(2)
-    [launcher] = jobs.alive("n2", "--node-name=")
-    launcher.parent().parent().suspend()  # the session's sshd, which would pass on the end of the connection
-    [ssh] = [it for it in hosts.processes("head") if it.name() == "ssh" and "n2" in it.cmdline()]
-    ssh.kill()
+    assert hosts.run("rdzvctl", "drain", "--yes", "n2").ends() == 0
+    command.prints("to give it a new one: rdzvctl uncordon")
+    assert hosts.run("rdzvctl", "uncordon", "n2").ends() == 0
     assert jobs.world(2, after=first).nodes == ("n1", "n2")
-    assert not launcher.is_running()
-    command.send(signal.SIGTERM)
-    assert command.ends() == 143
+    command.send(signal.SIGHUP)
+    assert command.ends() == 129
+
+
+def lasting(jobs: JobHarness, hosts: SshHosts, *arguments: str, on: str = "head") -> LauncherProcess:
+    place = (f"--rdzv-endpoint=file://{jobs.directory}/meet", "--rdzv-id=lasting", "--rdzv-conf=trust_folder=1")
+    options = ("--hosts=n1,n2,n3", "--nnodes=2", "--max-restarts=1")
+    return hosts.run("rdzvrun", *options, *place, *STAND_IN, *arguments, on=on)
+
+
+def test_a_job_with_an_endpoint_outlives_its_command_and_is_followed(jobs: JobHarness, hosts: SshHosts) -> None:
+    for name in ("n1", "n2", "n3"):
+        hosts.boot(name)
+    lasting(jobs, hosts).prints("^this node waits as a spare$")
+    first = jobs.world(2)
+    hosts.kill("head")
+    endpoint = f"--endpoint=file://{jobs.directory}/meet"
+    assert hosts.run("rdzvctl", "drain", endpoint, "--yes", "n2", on="n4").ends() == 0
+    until(lambda: len(jobs.progress(event="start")) == 4, "the spare takes the seat")
+    until(lambda: not jobs.alive("n2", "python"), "the launcher of n2 leaves")
+
+    other = lasting(jobs, hosts, "--lr=2", on="n4")
+    assert other.ends() == 2
+    assert other.printed("runs with another script or other arguments; .* rdzvctl close")
+    follower = lasting(jobs, hosts, on="n4")
+    follower.prints("the launcher of n2 has ended")
+    jobs.goes_on(jobs.world(2, after=first))
+    assert not jobs.alive("n2", "--node-name=")
+    jobs.order("finish")
+    assert follower.ends() == 0
+    ends_everywhere(jobs)
+
+    late = lasting(jobs, hosts, on="n4")
+    assert late.ends() == 0
+    assert late.printed("has succeeded, so nothing starts")
+    logs = list(hosts.folder.rglob("lasting.*.log"))
+    assert [log.stat().st_mode & 0o777 for log in logs] == [0o600] * 3
+
+
+@pytest.mark.slow
+def test_only_ctrl_c_in_the_first_command_cancels_a_job_with_an_endpoint(jobs: JobHarness, hosts: SshHosts) -> None:
+    for name in ("n1", "n2", "n3"):
+        hosts.boot(name)
+    command = lasting(jobs, hosts)
+    command.prints("^this node waits as a spare$")
+    world = jobs.world(2)
+    follower = lasting(jobs, hosts, on="n4")
+    follower.prints("^following the job")
+    follower.send(signal.SIGINT)
+    assert follower.ends() == 130
+    jobs.goes_on(world)
+    command.send(signal.SIGINT)
+    assert command.ends() == 130
+    ends_everywhere(jobs)

@@ -61,12 +61,12 @@ class SshHosts:
         until(lambda: "listening" in log.read_text(), f"sshd of {name} listens", lambda: server.poll() is not None)
 
     def run(
-        self, *arguments: str, env: Mapping[str, str] | None = None, directory: Path | None = None
+        self, *arguments: str, env: Mapping[str, str] | None = None, directory: Path | None = None, on: str = HEAD
     ) -> LauncherProcess:
-        """Start a command on the head host."""
+        """Start a command on the head host, or on another one."""
         env = {"PATH": f"{self.folder}/bin:{RDZVRUN.parent}:{os.environ['PATH']}", **(env or {})}
         return self._jobs.start(
-            HEAD, *self.hosts[HEAD].inside, *arguments, env=env, directory=directory or self._jobs.directory
+            on, *self.hosts[on].inside, *arguments, env=env, directory=directory or self._jobs.directory
         )
 
     def processes(self, name: str) -> list[psutil.Process]:

@@ -182,15 +182,16 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one cas
             assert_never(fact)
 
 
-def _daemon_news(agent: Agent, desired_state: DesiredState) -> list[str]:
+def _daemon_news(agent: Agent, desired_state: DesiredState) -> list[Order]:
     """Return what is new about the daemon, to print."""
     config, old, host = agent.config, agent.desired_state, desired_state.hosted_by
-    lines = ["the daemon is back"] if agent.away is not None and agent.away.reported else []
+    texts = ["the daemon is back"] if agent.away is not None and agent.away.reported else []
     if host and host != config.node_name and (old is None or old.hosted_by != host):
-        lines.append(messages.hosted_by(host))
+        texts.append(messages.hosted_by(host))
+    lines: list[Order] = [LogLine(Topic.NEWS, text, kind=LineKind.OF_JOB) for text in texts]
     if desired_state.run_id not in ("", config.run_id) and (old is None or old.run_id != desired_state.run_id):
         why = f" (another command runs as {config.run_id})" if config.run_id else ""
-        lines.append(messages.run_id(desired_state.run_id, why))
+        lines.append(LogLine(Topic.NEWS, messages.run_id(desired_state.run_id, why), kind=LineKind.RUN_ID))
     return lines
 
 
@@ -201,9 +202,7 @@ def _write_trouble(old: DesiredState | None, new: DesiredState) -> list[Order]:
 
 
 def _desired_state_received(agent: Agent, desired_state: DesiredState, now: float) -> Step:
-    logged: list[Order] = [
-        LogLine(Topic.NEWS, text, kind=LineKind.OF_JOB) for text in _daemon_news(agent, desired_state)
-    ]
+    logged = _daemon_news(agent, desired_state)
     old, offer, agent = agent.desired_state, agent.offer, replace(agent, away=None)
     logged += _write_trouble(old, desired_state)
     since, trouble = now if agent.unstored is None else agent.unstored.since, desired_state.write_trouble

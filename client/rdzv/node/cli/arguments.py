@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
 
+from rdzv.node.cli import other_launchers
 from rdzv.node.cli.option_table import ARGUMENTS, DESCRIPTION, EPILOG, GROUPS, SHORT_HELP, Argument
 from rdzv.node.cli.rdzv_conf import KEYS
 from rdzv.node.cli.values import QuotedValueError
@@ -160,6 +161,8 @@ def _wants_next(token: str) -> bool:
 
 
 def _find(token: str) -> Argument:
+    if advice := other_launchers.advice(token):
+        raise UsageError(advice)
     name = token.partition("=")[0] if token.startswith("--") else token[:2]
     for argument in ARGUMENTS.values():
         if name in argument.spellings or name == argument.short:

@@ -1,4 +1,4 @@
-"""Limits that the launcher inherits: CPUs, open files, and a shell that swallows SIGTERM."""
+"""Limits that the launcher inherits: CPUs, open files, locked memory, and a shell that swallows SIGTERM."""
 
 from __future__ import annotations
 
@@ -19,8 +19,12 @@ CPUS_PER_WORKER = 3  # the training and the copy of a step both spin while they 
 _ROOT = Path("/")
 
 
-def raise_file_limit() -> None:
-    """Raise the soft limit of open files. Workers inherit it, and need a descriptor for each peer and shared tensor."""
+def raise_limits() -> None:
+    """Raise the soft limits that workers inherit. They need a descriptor for each peer and shared tensor, and locked
+    memory for InfiniBand."""
+    _, lockable = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    with contextlib.suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_MEMLOCK, (lockable, lockable))
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(OSError, ValueError):  # a sandbox may forbid it
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, FILES_WANTED)), hard))

@@ -68,7 +68,8 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "hosts",
             "[USER@]HOST,...",
-            "run the whole job from this command: the daemon here, and a node on each host through ssh; "
+            "run the whole job from this command, with a node on each host through ssh; with --rdzv-endpoint, the job "
+            "outlives the command; "
             "--nnodes defaults to all hosts, and further ones are spares",
             variable=False,
             ours=True,
@@ -127,14 +128,16 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "hostfile",
             "FILE",
-            "the same as --hosts, with one host on each line; slots=N after a host sets its number of workers",
+            "the same as --hosts, with one host on each line; slots=N after a host sets its number of workers, and "
+            "gpus=2,3 its GPUs",
             variable=False,
             ours=True,
         ),
         Argument(
             "env",
             "NAME,...",
-            "variables that the hosts get besides NCCL_*, GLOO_*, TORCH*, PYTHONPATH and PYTHON_EXEC",
+            "variables that the hosts get even if they look secret, or their login sets them; patterns such as WANDB_* "
+            "work",
             variable=False,
             ours=True,
             is_list=True,

@@ -1,72 +1,191 @@
-"""Decide which hosts start, which start again, and how the command ends. Pure."""
+"""Decide which hosts start, which start again, and when and how the command ends. Pure."""
 
 from __future__ import annotations
 
 import enum
+import shlex
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal, TypeAlias
 
-from rdzv.node.ssh.protocol import Notice
+from rdzv.node.ssh.protocol import Ended, Host, Identity, Verdict
 from rendezvousd.common.exit_codes import DRAINED, RUN_AGAIN, USAGE
 
+Reply: TypeAlias = Literal["answers", "refuses", "is silent"]
+
+LAST_SIGNAL = 3  # the first one stops the workers, the second kills them, and this one ends the wait for that
+COMMAND_IS_GONE = "its command has ended"
 _OF_SSH = 255  # its exit code for its own errors
-_NO_PROGRAM = (126, 127)  # of a shell
+_NO_PROGRAM = (126, 127)  # of a shell, and of the loader
 _OF_SHUTDOWN = (128 + signal.SIGTERM, 128 + signal.SIGHUP)
+_CANCELS = (signal.SIGINT, signal.SIGQUIT)
 
 
 class Again(enum.Enum):
-    """When a host gets another launcher. The values are for users."""
+    """When a host gets another launcher."""
 
-    SOON = "it starts again"
-    AFTER_REBOOT = "it starts again after a reboot"
-    NEVER = "it does not start again"
+    SOON = enum.auto()
+    WHEN_GIVEN_BACK = enum.auto()
+    NEVER = enum.auto()
 
 
-def again(code: int) -> Again:
-    """Return when a host gets another launcher, after one has ended with this code while the job goes on.
+def again(ended: Ended) -> Again:
+    """Return when a host gets another launcher, after one has ended while the job goes on.
 
-    Rule "Hosts return": A host gets a new launcher after the loss of its link, and after a signal has ended the last
-    one. A launcher that was drained, or has given up its host, is replaced only after the link was lost.
+    Rule "Hosts return": A host gets a new launcher after its last one was lost, or a signal has ended it. One that was
+    drained or removed, or has given up its host, is replaced only after `uncordon`, or a reboot that the command sees.
     Why: A reboot must not shrink the job for good, and a restart must not undo an operator's decision.
     Checked in tests/node/unit/ssh/test_course.py.
     """
-    if code < 0 or code in _OF_SHUTDOWN:
+    if ended.code < 0 or ended.code in _OF_SHUTDOWN or ended.is_shutdown or ended.why:
         return Again.SOON
-    return Again.AFTER_REBOOT if code in (RUN_AGAIN, DRAINED) else Again.NEVER
+    return Again.WHEN_GIVEN_BACK if ended.code in (RUN_AGAIN, DRAINED) else Again.NEVER
 
 
-def failure(code: int | None, errors: str, python: str) -> Notice:
-    """Return why a link has ended, from the exit code and the stderr of ssh."""
-    last = errors.strip().rpartition("\n")[2].strip().rstrip(".") or "the connection has ended"
-    if "Host key verification failed" in last:
+def stays_out(host: Host, job_age_s: float | None) -> bool:
+    """Return whether a later command starts no launcher on this host of a live job. `job_age_s`: None if unknown."""
+    ended = host.ended
+    if ended is None or ended.is_outcome or ended.is_shutdown:
+        return False
+    is_of_this_job = job_age_s is None or host.ended_ago_s <= job_age_s
+    return is_of_this_job and (ended.code == DRAINED or ended.is_bad_host)
+
+
+def why_to_leave(daemon: Reply, silent_s: float, patience_s: float) -> str:
+    """Return why the launcher of a job without an endpoint must end. Empty: it goes on."""
+    if daemon == "refuses":
+        return COMMAND_IS_GONE
+    if daemon == "is silent" and silent_s >= patience_s:
+        return f"its command's machine was silent for {patience_s:g} s (join_timeout)"
+    return ""
+
+
+def failure(code: int | None, errors: str, python: str) -> Verdict:
+    """Return why a link has ended, from the exit code and the stderr of ssh. The text has the host's own error."""
+    lines = [line.strip().rstrip(".") for line in errors.splitlines() if line.strip()]
+    last = lines[-1] if lines else "the connection has ended"
+    of_ssh = lines if code == _OF_SSH else []  # behind a jump host, the cause is not in the last line
+    if found := next((line for line in of_ssh if "Host key verification failed" in line), ""):
         why = "has changed" if "HAS CHANGED" in errors else "is unknown"
-        return Notice("unfit", f"the host key {why}; log in once with ssh, and check the key")
-    if code == _OF_SSH and "Permission denied" in last:
-        return Notice("unfit", f"the login is refused: {last}; it must work with a key, and without a prompt")
+        return Verdict("unfit", f"the host key {why}: {found}; log in once with ssh, and check the key")
+    if found := next((line for line in of_ssh if "Permission denied (" in line), ""):
+        return Verdict("unfit", f"the login is refused: {found}; it must work with a key, and without a prompt")
     if code in _NO_PROGRAM:
-        return Notice("unfit", f"no Python at {python}; all hosts need it at this path")
+        return Verdict("unfit", f"{python} does not start: {last}; all hosts need this Python at this path")
     if "No module named 'rdzv'" in last:
-        return Notice("unfit", f"rendezvousd is not installed for {python}")
-    return Notice("cut off", last)
+        return Verdict("unfit", f"rendezvousd is not installed for {python}: {last}")
+    return Verdict("cut off", "; ".join(of_ssh[-2:]) if "UNKNOWN" in last and of_ssh else last)
 
 
-def problems(verdicts: Mapping[str, Notice]) -> list[str]:
-    """Return one line for each reason why hosts cannot start, with all of them."""
+def by_text(texts: Iterable[tuple[str, str]]) -> list[str]:
+    """Return one line for each text, with all hosts that have it. `texts`: pairs of a host and a text."""
     names_of: dict[str, list[str]] = {}
-    for name, verdict in verdicts.items():
-        if verdict.kind != "ready":
-            names_of.setdefault(verdict.text, []).append(name)
+    for name, text in texts:
+        names_of.setdefault(text, []).append(name)
     return [f"{', '.join(names)}: {text}" for text, names in names_of.items()]
 
 
-def refusal_code(verdicts: Sequence[Notice], min_nodes: int) -> int:
+def problems(verdicts: Mapping[str, Verdict]) -> list[str]:
+    """Return one line for each reason why hosts cannot start, with all of them."""
+    return by_text((name, verdict.text) for name, verdict in verdicts.items() if verdict.kind != "ready")
+
+
+def refusal_code(verdicts: Sequence[Verdict], min_nodes: int) -> int:
     """Return the exit code if too few hosts are ready. It is RUN_AGAIN if a working network would be enough."""
     return RUN_AGAIN if sum(it.kind != "unfit" for it in verdicts) >= min_nodes else USAGE
 
 
+def how_to_close(job: Identity) -> str:
+    return shlex.join(["rdzvctl", "close", f"--endpoint={job.place}", job.run_id])
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sight:
+    """What the daemon or the arbiter has of the job with this run id. Without a `tag`, it has none or did not reply."""
+
+    tag: str = ""  # differs between the jobs with one run id
+    has_ended: bool = False
+    has_succeeded: bool = False
+    code: int | None = None  # of a job that has ended, if it is known
+    has_begun: bool = False  # it has had a round
+    age_s: float | None = None
+    nodes: frozenset[str] = frozenset()  # the names of those that do not leave, among the kind that this command starts
+    runs_another: bool = False  # its nodes have another script or other arguments
+
+
+class Begin(enum.Enum):
+    """What a command does with the job that its endpoint and its run id name."""
+
+    START = enum.auto()
+    FOLLOW = enum.auto()
+    SUCCEEDED = enum.auto()
+    OTHER_RUNS = enum.auto()
+    OTHER_SUCCEEDED = enum.auto()
+
+
+def begin(job: Identity, hosts: Sequence[Host], sight: Sight) -> Begin:
+    """Return what the command does. The hosts remember a success for longer than a daemon does."""
+    running = [host.running.job for host in hosts if host.running is not None]
+    is_live = bool(sight.tag) and not sight.has_ended
+    if running or (is_live and sight.nodes):
+        is_other = any(other != job for other in running) or (is_live and sight.runs_another)
+        return Begin.OTHER_RUNS if is_other else Begin.FOLLOW
+    ends = [host.ended for host in hosts if host.ended is not None and host.ended.is_outcome]
+    succeeded = [ended.job for ended in ends] if not any(ended.code for ended in ends) else []
+    if sight.has_succeeded or (succeeded and not is_live):
+        is_other = sight.runs_another or any(other != job for other in succeeded)
+        return Begin.OTHER_SUCCEEDED if is_other else Begin.SUCCEEDED
+    return Begin.START
+
+
+class End(enum.Enum):
+    """Why the command is over."""
+
+    ALL_LEFT = enum.auto()
+    DETACHED = enum.auto()  # the job goes on without it
+    IMPATIENT = enum.auto()  # the user does not wait for the launchers
+    SILENT = enum.auto()  # the launchers that still run cannot be reached
+    REPLACED = enum.auto()  # another job has its run id now
+    NONE_RETURNED = enum.auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Situation:
+    running: int = 0  # launchers that the command follows
+    silent: int = 0  # those of them whose link is silent
+    expected: int = 0  # hosts that get a launcher, or a link to theirs, as soon as they can be reached
+    has_nodes: bool = False  # the daemon has nodes of the job, with or without a link
+    idle_s: float = 0.0  # since a launcher was last known to run
+    signals: int = 0
+    is_over: bool = False  # no further launcher starts
+    is_detached: bool = False
+    is_replaced: bool = False
+
+
+def end(now: Situation, patience_s: float) -> End | None:
+    """Return why the command is over. None: it goes on."""
+    if now.is_detached:
+        return End.DETACHED
+    if now.signals >= LAST_SIGNAL:
+        return End.IMPATIENT
+    if now.is_over and now.silent == now.running:
+        return End.SILENT if now.silent else End.ALL_LEFT
+    if now.is_replaced:
+        return End.REPLACED
+    if now.running or now.has_nodes:
+        return None
+    if not now.expected:
+        return End.ALL_LEFT
+    return End.NONE_RETURNED if now.idle_s > patience_s else None
+
+
 def exit_code(of_job: int | None, of_launchers: Sequence[int], signalled: int) -> int:
     """Return the exit code of the command. `of_job`: None if the job has no outcome. `of_launchers`: the last code of
-    each host, earliest first. `signalled`: the signal that has stopped the command; 0: none."""
+    each host, earliest first, and after a signal only those since. `signalled`: the signal that has stopped the
+    command; 0: none."""
+    if signalled in _CANCELS and of_job != 0:  # a loop must not run a cancelled job again
+        return 128 + signalled
     if signalled and of_job not in (0, DRAINED):  # a worker may fail because its peer has got the signal first
         return DRAINED if DRAINED in of_launchers else 128 + signalled
     if of_job is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rendezvousd.common.values import whole
 
@@ -12,13 +12,21 @@ from rendezvousd.common.values import whole
 _DESTINATION = re.compile(
     r"(?:\w[\w.@-]*@)?(?:\w[\w.+-]*|[\da-fA-F]*:[\da-fA-F]*:[\da-fA-F:.]*(?:%[\w.-]+)?)", re.ASCII
 )
-_SLOTS, _MAX_SLOTS = "slots", "max_slots"
+_SLOTS, _MAX_SLOTS, _GPUS = "slots", "max_slots", "gpus"
+_SPELLINGS = {"count": _SLOTS, "cpu": _SLOTS, "slots_max": _MAX_SLOTS, "max_count": _MAX_SLOTS, "count_max": _MAX_SLOTS}
+_TYPO = re.compile(r"slot|slts|solts|slotss|gpu|gups")
+_GPU = re.compile(r"\d{1,4}|(?:GPU|MIG)-[\w/-]+", re.ASCII)
+HOSTS_MAX = 16384  # the daemon's default limit for the nodes of a job
+REPEATS_MAX = 1024  # lines of one host
+LINE_MAX = 1000  # characters, without a comment
 
 
 @dataclass(frozen=True, slots=True)
 class SshHost:
     destination: str  # as ssh gets it: [USER@]HOST
     slots: int | None = None  # its number of workers; None: not given
+    gpus: str = ""  # its CUDA_VISIBLE_DEVICES; empty: not given
+    unread: tuple[str, ...] = ()  # the keys on its line that are for other tools
 
 
 def parse_list(text: str) -> list[SshHost]:
@@ -28,27 +36,38 @@ def parse_list(text: str) -> list[SshHost]:
         raise ValueError(f"{repeated[0]} is given twice; --nproc-per-node sets the workers of each host")
     if not names:
         raise ValueError("expected hosts, such as node-a,node-b")
+    if len(names) > HOSTS_MAX:
+        raise ValueError(f"a job has at most {HOSTS_MAX} hosts")
     return [SshHost(name) for name in names]
 
 
 def parse_file(text: str) -> list[SshHost]:
     """Return the hosts of a host file. As in Open MPI, a host on several bare lines has one slot for each. Raises
     ValueError, with the number of the line."""
-    lines_of: dict[str, list[int | None]] = {}  # the slots on each line of a host
+    hosts: dict[str, SshHost] = {}
+    lines: Counter[str] = Counter()
     for number, line in enumerate(text.split("\n"), 1):
-        words = re.sub(r"\s*=\s*", "=", line.partition("#")[0]).split()
-        if not words:
+        if not (line := line.partition("#")[0].strip()):
             continue
         try:
-            slots = lines_of.setdefault(_checked(words[0]), [])
-            slots.append(_slots(words[1:]))
+            host = _host(line)
+            lines[host.destination] += 1
+            _check_counts(host, hosts.get(host.destination), lines)
         except ValueError as error:
             raise ValueError(f"line {number}: {error}") from None
-        if len(slots) > 1 and any(slots):
-            raise ValueError(f"line {number}: {words[0]} is given twice; give it once, with all its slots")
-    if not lines_of:
+        hosts.setdefault(host.destination, host)
+    if not hosts:
         raise ValueError("the file has no host; expected lines such as: node-a slots=8")
-    return [SshHost(name, len(slots) if len(slots) > 1 else slots[0]) for name, slots in lines_of.items()]
+    return [replace(host, slots=lines[name]) if lines[name] > 1 else host for name, host in hosts.items()]
+
+
+def _check_counts(host: SshHost, earlier: SshHost | None, lines: Counter[str]) -> None:
+    if earlier is not None and (host.slots or earlier.slots):
+        raise ValueError(f"{host.destination} is given twice; give it once, with all its slots")
+    if lines[host.destination] > REPEATS_MAX:
+        raise ValueError(f"{host.destination} is on more than {REPEATS_MAX} lines; give it once, with slots=N")
+    if len(lines) > HOSTS_MAX:
+        raise ValueError(f"a job has at most {HOSTS_MAX} hosts")
 
 
 def _checked(name: str) -> str:
@@ -61,14 +80,34 @@ def _checked(name: str) -> str:
     return name
 
 
-def _slots(words: list[str]) -> int | None:
-    found: dict[str, int] = {}
+def _host(line: str) -> SshHost:
+    if len(line) > LINE_MAX:
+        raise ValueError(f"it has more than {LINE_MAX} characters; expected lines such as: node-a slots=8")
+    name, *words = "=".join(part.strip() for part in line.split("=")).split()
+    _checked(name)
+    values: dict[str, str] = {}
     for word in words:
-        key, _, value = word.lower().replace("max-", "max_").partition("=")
-        if key not in (_SLOTS, _MAX_SLOTS) or key in found:
-            raise ValueError(f"unexpected {word}; expected one host, and then slots=N")
-        try:
-            found[key] = whole(1)(value)
-        except ValueError as error:
-            raise ValueError(f"{word}: {error}") from None
-    return found.get(_SLOTS, found.get(_MAX_SLOTS))
+        key, has_value, value = word.partition("=")
+        key = key.lower().replace("-", "_")
+        key = _SPELLINGS.get(key, key)
+        if not has_value or not key.isidentifier() or key in values or _TYPO.fullmatch(key):
+            raise ValueError(f"unexpected {word}; expected one host, and then slots=N or gpus=0,1")
+        values[key] = value
+    counts = [_count(key, values.pop(key)) for key in (_SLOTS, _MAX_SLOTS) if key in values]
+    slots = next(iter(counts), None)
+    if _GPUS not in values:
+        return SshHost(name, slots, unread=tuple(values))
+    gpus = values.pop(_GPUS)
+    devices = gpus.split(",")
+    if not all(map(_GPU.fullmatch, devices)) or len(set(devices)) < len(devices):
+        raise ValueError(f"gpus={gpus}: expected the numbers of different GPUs, such as gpus=2,3")
+    if slots is not None and slots > len(devices):
+        raise ValueError(f"slots={slots} is more than the GPUs in gpus={gpus}, which lists their numbers")
+    return SshHost(name, slots or len(devices), gpus, tuple(values))
+
+
+def _count(key: str, value: str) -> int:
+    try:
+        return whole(1)(value)
+    except ValueError as error:
+        raise ValueError(f"{key}={value}: {error}") from None

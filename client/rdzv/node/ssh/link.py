@@ -4,26 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import math
 import os
+import pwd
 import shlex
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
+
+from msgspec.structs import replace
 
 import rdzv
 from rdzv.bare.prctl import SET_PDEATHSIG, prctl
 from rdzv.net import credentials
-from rdzv.node.ssh import course
-from rdzv.node.ssh.protocol import BEAT_S, BOOT, MARK, RELEASE, Notice, Order, Request, encode
+from rdzv.node.output.marks import Marked
+from rdzv.node.ssh import course, protocol
+from rdzv.node.ssh.protocol import Ended, Order, Output, Request, Verdict, encode
 from rendezvousd.common import aio
 
 LOGIN_S = 30.0  # until Python runs on the host
 ALIVE_S = 10  # between two of ssh's own checks of the connection
-SILENT_S = 5 * BEAT_S
-LINE_BYTES = 1 << 20
 ERRORS_BYTES = 4096
 LAST_WORDS_S = 1.0  # a control master of ssh may keep stderr open
 
@@ -33,17 +34,40 @@ def ssh_command(destination: str, patience_s: float) -> list[str]:
     settings = (
         "BatchMode=yes",  # many hosts cannot share a prompt. An unknown host key is then an error
         "RemoteCommand=none",
+        "ControlMaster=no",  # as a master it would end the sessions of others. An existing master is still used
+        "ClearAllForwardings=yes",
         f"ServerAliveInterval={ALIVE_S}",
         f"ServerAliveCountMax={math.ceil(patience_s / ALIVE_S)}",
     )
     options = [word for setting in settings for word in ("-o", setting)]
-    return ["ssh", "-T", *options, "--", destination, f"exec {shlex.quote(sys.executable)} -c '{BOOT}'"]
+    return ["ssh", "-T", *options, "--", destination, f"exec {shlex.join(tether_command())}"]
+
+
+def tether_command() -> list[str]:
+    return ["/bin/sh", "-c", protocol.BEFORE_PYTHON, "sh", sys.executable, "-c", protocol.BOOT]
+
+
+def own_user() -> str:
+    """Return the name of this user, as `id -un` prints it."""
+    try:
+        return pwd.getpwuid(os.geteuid()).pw_name
+    except KeyError:
+        return str(os.geteuid())
 
 
 class Link:
     """One attempt to run a launcher on a host. `close` must be called."""
 
-    def __init__(self, destination: str, request: Request, on_output: Callable[[int, bytes], None]) -> None:
+    def __init__(
+        self,
+        destination: str,
+        request: Request,
+        on_output: Callable[[Marked | Output], None],
+        own_login: Mapping[str, str] | None = None,
+    ) -> None:
+        """`own_login`: the environment of a tether that starts on this machine, without ssh; None: ssh starts it."""
+        self._own_login = own_login
+        self.other_user = ""  # the name of the login, if it is not the command's
         self._destination, self._request, self._on_output = destination, request, on_output
         self._now = asyncio.get_running_loop().time
         self._process: asyncio.subprocess.Process | None = None
@@ -54,41 +78,37 @@ class Link:
 
     @property
     def is_silent(self) -> bool:
-        return self._now() > self._read_at + SILENT_S
+        return self._now() > self._read_at + protocol.SILENT_S
 
-    async def open(self, logins: asyncio.Semaphore) -> Notice:
+    async def open(self, logins: asyncio.Semaphore) -> Verdict:
         """Log in, and return the result of the host's check."""
         try:
             async with logins, aio.timeout(LOGIN_S):
                 release = await self._log_in()
         except TimeoutError:
-            return Notice("cut off", f"no login within {LOGIN_S:.0f} s")
+            return Verdict("cut off", f"no login within {LOGIN_S:.0f} s")
         except OSError as error:
-            return Notice("unfit", f"cannot run ssh: {error.strerror}")
+            return Verdict("unfit", f"cannot run ssh: {error.strerror}")
         if release not in ("", rdzv.__version__):
-            return Notice("unfit", f"rendezvousd {release} is installed, and this command has {rdzv.__version__}")
+            return Verdict("unfit", f"rendezvousd {release} is installed, and this command has {rdzv.__version__}")
         try:
             async with aio.timeout(self._request.patience_s):
-                return await self._next() or await self.failure()
+                notice = await self._next()
+                return notice if isinstance(notice, Verdict) else await self.failure()
         except TimeoutError:
-            return Notice("cut off", f"the check of the host takes more than {self._request.patience_s:g} s")
+            return Verdict("cut off", f"the check of the host takes more than {self._request.patience_s:g} s")
 
-    async def run(self, options: list[str]) -> int | None:
-        """Run a launcher with these further options, and return its exit code. None: the link has ended first."""
+    async def run(self, order: Order) -> Ended | None:
+        """Start or follow a launcher, and return its end. None: the link has ended first."""
         self.is_running = True
-        self.send(Order(start=options))
+        self.send(order)
         try:
             notice = await self._next()
         finally:
             self.is_running = False
-        return None if notice is None else notice.number
+        return notice if isinstance(notice, Ended) else None
 
-    async def ended(self) -> None:
-        """Return when the link has ended."""
-        while await self._next() is not None:
-            pass
-
-    async def failure(self) -> Notice:
+    async def failure(self) -> Verdict:
         """Return why the link has ended."""
         assert self._process is not None
         await asyncio.wait(self._tasks[:1], timeout=LAST_WORDS_S)
@@ -101,7 +121,7 @@ class Link:
             self._process.stdin.write(encode(message))
 
     async def close(self) -> None:
-        """End ssh. A launcher that still runs then leaves."""
+        """End the link. A launcher that still runs goes on."""
         for task in self._tasks:
             task.cancel()
         if (process := self._process) is None:
@@ -116,30 +136,41 @@ class Link:
 
     async def _log_in(self) -> str:
         """Return the release on the host. Empty: the link has ended."""
+        is_remote = self._own_login is None
         self._process = await asyncio.create_subprocess_exec(
-            *ssh_command(self._destination, self._request.patience_s),
+            *(ssh_command(self._destination, self._request.patience_s) if is_remote else tether_command()),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
-            env=credentials.without_token(os.environ),
-            limit=LINE_BYTES,
+            env=credentials.without_token(os.environ) if is_remote else self._own_login,
+            limit=protocol.LINE_BYTES,
             preexec_fn=partial(prctl, SET_PDEATHSIG, signal.SIGTERM),
             start_new_session=True,  # it must outlast Ctrl-C, to show the end of the job
         )
-        self.send(self._request)
-        self._tasks = [asyncio.create_task(self._read_errors()), asyncio.create_task(self._beat())]
-        return (await self._line_after(RELEASE)).strip()
+        self._tasks = [asyncio.create_task(self._read_errors())]
+        if not (line := await self._line_after(protocol.USER)):
+            return ""
+        request = self._request
+        if (user := line.strip()) != own_user():
+            self.other_user = user or "another user"
+            request = replace(request, offered={})
+        libraries = {**request.offered, **request.imposed}.get(protocol.LIBRARY_PATH, "")
+        assert self._process.stdin is not None
+        self._process.stdin.write(os.fsencode(libraries.partition("\n")[0]) + b"\n")
+        self.send(request)
+        self._tasks.append(asyncio.create_task(self._beat()))
+        return (await self._line_after(protocol.RELEASE)).strip()
 
-    async def _next(self) -> Notice | None:
-        """Pass on the output until another notice arrives, and return that. None: the link has ended."""
-        while line := await self._line_after(MARK):
+    async def _next(self) -> Verdict | Ended | None:
+        """Pass on the output until a verdict or an end arrives, and return that. None: the link has ended."""
+        while line := await self._line_after(protocol.MARK):
             try:
-                notice = Notice(**json.loads(line))
+                notice = protocol.notice_of(line)
             except ValueError:  # a background job of the shell has written into the line
                 continue
-            if notice.kind == "output":
-                self._on_output(notice.number, notice.text.encode("latin-1"))
-            elif notice.kind != "beat":
+            if isinstance(notice, Marked | Output):
+                self._on_output(notice)
+            elif isinstance(notice, Verdict | Ended):
                 return notice
         return None
 
@@ -166,5 +197,5 @@ class Link:
 
     async def _beat(self) -> None:
         while True:
-            await asyncio.sleep(BEAT_S)
+            await asyncio.sleep(protocol.BEAT_S)
             self.send(Order())

@@ -3,53 +3,66 @@
 from __future__ import annotations
 
 import os
-import re
 import secrets
 import sys
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rdzv.net import credentials
+from rdzv.net.arbiters import format_place
+from rdzv.net.endpoints import is_loopback
+from rdzv.node.cli import services
 from rdzv.node.cli.arguments import CommandLine, UsageError
-from rdzv.node.cli.command import working_directory
+from rdzv.node.cli.command import Entry, working_directory
 from rdzv.node.cli.option_table import ARGUMENTS
 from rdzv.node.cli.options import Options, check_alone
+from rdzv.node.cli.rendezvous import with_place
 from rdzv.node.cli.values import as_name, as_nnodes
 from rdzv.node.output.stdio import PREFIX_TEMPLATE
 from rdzv.node.ssh.hosts import SshHost, parse_file, parse_list
+from rdzv.node.ssh.protocol import Identity
+from rdzv.node.ssh.variables import GPUS, Variables, select
+from rendezvousd.common.text import listed
 from rendezvousd.common.text_files import read_text
 from rendezvousd.common.values import whole
 
-_PASSED_ON = re.compile(r"NCCL_.*|GLOO_.*|TORCH.*|PYTHONPATH|PYTHON_EXEC")
 # Options that the command itself uses.
 _OF_COMMAND = ("hosts", "hostfile", "env", "master_port", "local_addr", "log_time", "exit_codes", "outcome_file")
-_OWN_DAEMON = "runs its own daemon"
 _REFUSED = {
-    **dict.fromkeys(("standalone", "rdzv_endpoint", "master_addr", "host_daemon"), _OWN_DAEMON),
+    "standalone": "chooses where the nodes meet",
+    "master_addr": "chooses where the nodes meet",
     "node_rank": "assigns the ranks in the order of the hosts",
     "node_name": "names each node after its host",
     "wrap": "runs a script or a module",
 }
+_NEEDS_ENDPOINT = "runs its own daemon; give --rdzv-endpoint too, or leave it out"
+_DEEPSPEED_ENV = ".deepspeed_env"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodePlan:
     name: str
     destination: str  # for ssh
-    argv: tuple[str, ...]  # of its launcher, without the endpoint and the rank
+    argv: tuple[str, ...]  # of its launcher, without the rank and the endpoint of the command's daemon
+    imposed: Mapping[str, str]  # variables that replace those of its login
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
     options: Options  # only those that need no host to be read
+    job: Identity
     nodes: tuple[NodePlan, ...]
     folder: str
-    variables: Mapping[str, str]
+    variables: Variables
     programs: str  # see Request
-    port: int  # of the daemon; 0: any
-    has_distinct_prefixes: bool  # no line of a worker looks like one of its launcher
+    port: int  # of the command's daemon; 0: any
+    daemons: tuple[str, ...]  # see Request
     warnings: tuple[str, ...]
+
+    @property
+    def outlives_command(self) -> bool:
+        return bool(self.job.place)
 
 
 def make_plan(line: CommandLine, environ: Mapping[str, str]) -> Plan:
@@ -57,11 +70,50 @@ def make_plan(line: CommandLine, environ: Mapping[str, str]) -> Plan:
     hosts = _hosts(line)
     _refuse_others(line)
     check_alone(line, environ)
-    least, most = line.take("nnodes", (len(hosts), len(hosts)), as_nnodes)
-    if least > len(hosts):
-        line.given["nnodes"].refuse(f"more nodes than hosts ({len(hosts)}); give more hosts, or leave it out")
     if not (folder := working_directory()):
         raise UsageError("the working directory was removed, so the hosts cannot enter it")
+    options = _options(line, len(hosts), environ)
+    variables = select(environ, line.text("env").split(","))
+    names = _names(hosts)
+    # A launcher must not take the place of a standing daemon that is down.
+    is_hosted = any(endpoint.host in names and not is_loopback(endpoint.host) for endpoint in options.endpoints)
+    may_host = is_hosted or options.arbiter is not None or "host_daemon" in line.given
+    job = _identity(options, folder)
+    shared = {**variables.imposed, **_own_variables(line, options, job, environ)}
+    nodes = []
+    for host, host_name in zip(hosts, names, strict=True):
+        name = f"{host_name}-{options.service}" if options.service else host_name  # the host may train too
+        defaults = {"node_name": name}
+        if not options.service:
+            defaults["nnodes"] = f"{options.min_nodes}:{options.max_nodes}"
+        if not may_host:
+            defaults["host_daemon"] = "never"
+        if host.slots and not options.service:
+            defaults["nproc_per_node"] = str(host.slots)
+        if not environ.get(PREFIX_TEMPLATE):  # a node with one worker would print no prefix
+            defaults["log_line_prefix_template"] = f"[{name}:${{rank}}] "
+        words = [f"--{ARGUMENTS[dest].name}={text}" for dest, text in defaults.items() if dest not in line.given]
+        imposed = {**shared, GPUS: host.gpus} if host.gpus else shared
+        nodes.append(NodePlan(name=name, destination=host.destination, argv=(*words, *_typed(line)), imposed=imposed))
+    programs = os.path.dirname(sys.executable)
+    return Plan(
+        options=options,
+        job=job,
+        nodes=tuple(nodes),
+        folder=folder,
+        variables=variables,
+        programs=programs if programs in environ.get("PATH", "").split(os.pathsep) else "",
+        port=line.take("master_port", 0, whole(0, 65535)),
+        daemons=() if may_host else tuple(map(str, options.endpoints)),
+        warnings=_warnings(line, hosts, environ),
+    )
+
+
+def _options(line: CommandLine, hosts: int, environ: Mapping[str, str]) -> Options:
+    service, needs = services.read(line)
+    least, most = (hosts, hosts) if service else line.take("nnodes", (hosts, hosts), as_nnodes)
+    if least > hosts:
+        line.given["nnodes"].refuse(f"more nodes than hosts ({hosts}); give more hosts, or leave it out")
     options = Options(
         **line.fields(),
         training_script=line.script,
@@ -70,25 +122,33 @@ def make_plan(line: CommandLine, environ: Mapping[str, str]) -> Plan:
         max_nodes=most,
         run_id=line.take("rdzv_id", "", as_name) or f"ssh-{secrets.token_hex(3)}",
     )
-    template = options.log_line_prefix_template or environ.get(PREFIX_TEMPLATE, "")
-    nodes = []
-    for host, name in zip(hosts, _names(hosts), strict=True):
-        defaults = [f"--nnodes={least}:{most}", f"--node-name={name}", "--host-daemon=never"]
-        if host.slots:
-            defaults.append(f"--nproc-per-node={host.slots}")
-        if not template:  # a node with one worker would print no prefix
-            defaults.append(f"--log-line-prefix-template=[{name}:${{rank}}] ")
-        nodes.append(NodePlan(name=name, destination=host.destination, argv=(*defaults, *_given(line))))
-    programs = os.path.dirname(sys.executable)
-    return Plan(
-        options=options,
-        nodes=tuple(nodes),
-        folder=folder,
-        variables=_variables(line, environ),
-        programs=programs if programs in environ.get("PATH", "").split(os.pathsep) else "",
-        port=line.take("master_port", 0, whole(0, 65535)),
-        has_distinct_prefixes=not re.match(r"\[\$\{?hostname\}?\] ", template),
-        warnings=_warnings(line, hosts, environ),
+    options = replace(
+        options, service=service, needs=needs, module=line.flag("module"), no_python=line.flag("no_python")
+    )
+    if not line.text("rdzv_endpoint"):
+        return options
+    given = line.given["rdzv_endpoint"]
+    if not line.text("rdzv_id"):
+        given.refuse("the job outlives this command, so it needs a name: add --rdzv-id=NAME")
+    options = with_place(options, line, environ, [])
+    if not options.endpoints and options.arbiter is None:
+        given.refuse("expected a daemon or a shared folder; leave it out, and this command runs the daemon")
+    return options
+
+
+def _identity(options: Options, folder: str) -> Identity:
+    place = format_place(options.arbiter or options.endpoints)
+    name = options.training_script
+    is_file = not options.module and not options.no_python
+    entry = Entry(
+        "module" if options.module else "script" if is_file else "program", name, options.training_script_args
+    )
+    return Identity(
+        run_id=options.run_id,
+        key=options.run_id if place else f"ssh-{secrets.token_hex(8)}",
+        place=place,
+        script=os.path.normpath(os.path.join(folder, name)) if is_file else name,
+        digest=entry.lineage("", folder if is_file else ""),
     )
 
 
@@ -108,13 +168,22 @@ def _hosts(line: CommandLine) -> list[SshHost]:
 
 def _refuse_others(line: CommandLine) -> None:
     option = "--hosts" if "hosts" in line.given else "--hostfile"
-    for dest, why in _REFUSED.items():
+    refused = {dest: f"{why}; leave it out" for dest, why in _REFUSED.items()}
+    if line.text("rdzv_endpoint"):
+        why = "runs no daemon if it has an endpoint; leave it out"
+        refused |= dict.fromkeys(("master_port", "local_addr"), why)
+        refused |= dict.fromkeys(("self_test", "rehearse"), "would leave it running at the endpoint; leave that out")
+    else:
+        refused |= dict.fromkeys(("host_daemon", "service", "needs"), _NEEDS_ENDPOINT)
+    for dest, why in refused.items():
         if dest in line.given:
             raise UsageError(f"{line.given[dest].source} cannot be given with {option}, which {why}")
     conf = line.fields().get("rdzv_conf")
-    if conf is not None and (conf.credentials or conf.is_host is not None):
-        key = next(iter(conf.credentials), "is_host")
-        raise UsageError(f"--rdzv-conf: {key} cannot be given with {option}, which {_OWN_DAEMON}")
+    if conf is not None and conf.is_host is not None:
+        raise UsageError(f"--rdzv-conf: is_host cannot be given with {option}, whose hosts all get it; leave it out")
+    if conf is not None and conf.credentials and not line.text("rdzv_endpoint"):
+        key = next(iter(conf.credentials))
+        raise UsageError(f"--rdzv-conf: {key} cannot be given with {option}, which {_NEEDS_ENDPOINT}")
 
 
 def _names(hosts: list[SshHost]) -> list[str]:
@@ -124,12 +193,12 @@ def _names(hosts: list[SshHost]) -> list[str]:
     return [name if counts[name] == 1 else host.destination for name, host in zip(names, hosts, strict=True)]
 
 
-def _given(line: CommandLine) -> list[str]:
-    """Return the user's options, also those from PET_ variables, and the script with its arguments."""
+def _typed(line: CommandLine) -> list[str]:
+    """Return the options of the user's command line, and the script with its arguments."""
     words = []
     for dest, given in line.given.items():
         option = ARGUMENTS[dest]
-        if dest in _OF_COMMAND:
+        if dest in (*_OF_COMMAND, "rdzv_conf") or given.source == option.environment:
             continue
         if option.value is not None:
             words.append(f"--{option.name}={given.text}")
@@ -138,17 +207,17 @@ def _given(line: CommandLine) -> list[str]:
     return words if line.flag("self_test") else [*words, "--", line.script, *line.script_args]
 
 
-def _variables(line: CommandLine, environ: Mapping[str, str]) -> dict[str, str]:
-    found = {name: value for name, value in environ.items() if _PASSED_ON.fullmatch(name)}
-    for word in line.text("env").split(","):
-        name, has_value, _ = word.strip().partition("=")
-        if has_value:
-            raise UsageError(f"--env takes names, because all users can read a command line: export {name} instead")
-        if name and name not in environ:
-            raise UsageError(f"--env={name}: this variable is not set; export it")
-        if name:
-            found[name] = environ[name]
-    return found
+def _own_variables(line: CommandLine, options: Options, job: Identity, environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that are settings of the launchers. Options from PET_ variables stay variables, because all
+    users can read a command line."""
+    passed = {ARGUMENTS[dest].environment: given for dest, given in line.given.items() if dest not in _OF_COMMAND}
+    found = {name: given.text for name, given in passed.items() if given.source == name}
+    conf = [line.text("rdzv_conf")]
+    if job.place:
+        found |= {name: os.path.abspath(environ[name]) for name in credentials.CONF.values() if environ.get(name)}
+    elif not options.rdzv_conf.submission:  # with it, launchers continue the job even if all before them have left
+        conf.append(f"submission={job.key}")
+    return {**found, ARGUMENTS["rdzv_conf"].environment: ",".join(filter(None, conf))}
 
 
 def _warnings(line: CommandLine, hosts: list[SshHost], environ: Mapping[str, str]) -> tuple[str, ...]:
@@ -156,8 +225,12 @@ def _warnings(line: CommandLine, hosts: list[SshHost], environ: Mapping[str, str
     nproc = line.text("nproc_per_node")
     if nproc and any(host.slots and str(host.slots) != nproc for host in hosts):
         found.append(f"the slots of the host file have no effect: --nproc-per-node={nproc} is given")
-    if "CUDA_VISIBLE_DEVICES" in environ and "CUDA_VISIBLE_DEVICES" not in line.text("env"):
-        found.append("the hosts do not get CUDA_VISIBLE_DEVICES, unless you give --env=CUDA_VISIBLE_DEVICES")
-    if credentials.uses_tls(environ):
+    if unread := list(dict.fromkeys(f"{key}=" for host in hosts for key in host.unread)):
+        advice = "; set ports and users in ~/.ssh/config" if {"port=", "user=", "username="} & {*unread} else ""
+        found.append(f"these keys of the host file have no effect: {listed(unread)}{advice}")
+    if credentials.uses_tls(environ) and not line.text("rdzv_endpoint"):
         found.append("your certificates have no effect: the daemon of this command has a token, and no TLS")
+    name = environ.get("DS_ENV_FILE") or _DEEPSPEED_ENV
+    paths = dict.fromkeys(os.path.abspath(os.path.join(folder, name)) for folder in (".", environ.get("HOME", ".")))
+    found += [f"{path} is not read: export its variables instead" for path in paths if os.path.isfile(path)]
     return tuple(found)

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable
-from itertools import groupby
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from rdzv.node.agent.orders import LogLine, Topic
 from rdzv.node.output.console import Console
+from rdzv.node.output.marks import Marked
 from rdzv.node.output.writer import Writer, same_file
-from rdzv.node.ssh.merging import JOB, Line, Merger
+from rdzv.node.ssh.merging import JOB, Line, Merger, Piece
 from rdzv.node.ssh.plan import Plan
+from rdzv.node.ssh.protocol import Output
 
 if TYPE_CHECKING:
     from rdzv.node.output.terminal import Terminal
-
-_WARNING = "warning: "
 
 
 class Screen:
@@ -25,6 +25,7 @@ class Screen:
     def __init__(self, plan: Plan, terminal: Callable[[], Terminal] | None) -> None:
         self.is_merged = same_file(1, 2)
         stderr = Writer(2, JOB)
+        self.is_terminal = stderr.is_terminal
         self._writers = {1: stderr if self.is_merged else Writer(1, JOB), 2: stderr}
         names = (JOB, *(node.name for node in plan.nodes))
         self._consoles = {
@@ -32,26 +33,21 @@ class Screen:
         }
         self.console = self._consoles[JOB]
         self._merger = Merger()
-        self._merges = plan.has_distinct_prefixes
         self._sources: dict[tuple[str, int], object] = {}  # by which a writer knows who continues a line
 
     def inform(self, text: str) -> None:
         self._print(Line(JOB, text))
 
     def warn(self, text: str) -> None:
-        self._print(Line(JOB, _WARNING + text))
+        self._print(Line(JOB, text, is_warning=True))
 
-    def show(self, node: str, fd: int, data: bytes) -> None:
-        """Show a piece of a launcher's output."""
-        source = self._sources.setdefault((node, fd), object())
-        pieces = self._merger.feed(node, fd, data, time.monotonic()) if self._merges else [data]
-        for _, group in groupby(pieces, type):
-            alike = list(group)
-            if output := b"".join(piece for piece in alike if isinstance(piece, bytes)):
-                self._writers[fd].put(output, source, prefix=f"[{node}] ".encode())
-            for piece in alike:
-                if isinstance(piece, Line):
-                    self._print(piece)
+    def show(self, node: str, piece: Marked | Output) -> None:
+        """Show a line of a launcher, or output of its workers."""
+        self._write(self._merger.feed(node, piece, time.monotonic()))
+
+    def tick(self) -> None:
+        """Show what was held back, if it is due."""
+        self._write(self._merger.tick(time.monotonic()))
 
     def note_stop(self) -> None:
         """Note that all launchers have got a signal."""
@@ -59,16 +55,23 @@ class Screen:
 
     def forget(self, node: str) -> None:
         """Note that the output of the node's launcher has ended."""
-        self._merger.forget(node)
         self._sources = {key: source for key, source in self._sources.items() if key[0] != node}
 
     def close(self) -> None:
         """Print the outcome of the job, and return when all is written."""
-        for line in self._merger.outcome():
-            self._print(line)
+        self._write([*self._merger.tick(math.inf), *self._merger.outcome()])
         for writer in self._writers.values():
             writer.close()
 
+    def _write(self, pieces: Iterable[Piece]) -> None:
+        for piece in pieces:
+            if isinstance(piece, Line):
+                self._print(piece)
+                continue
+            fd, data = piece.output.fd, piece.output.text.encode("latin-1")
+            source = self._sources.setdefault((piece.node, fd), object())
+            self._writers[fd].put(data, source, prefix=f"[{piece.node}] ".encode())
+
     def _print(self, line: Line) -> None:
-        topic = Topic.WARN if line.text.startswith(_WARNING) else Topic.NEWS
-        self._consoles[line.name].log(LogLine(topic, line.text.removeprefix(_WARNING)), time.monotonic())
+        topic = Topic.WARN if line.is_warning else Topic.NEWS
+        self._consoles[line.name].log(LogLine(topic, line.text), time.monotonic())

@@ -2,14 +2,82 @@
 
 import pytest
 
-from rdzv.node.ssh.course import Again, again, exit_code, failure, problems, refusal_code
-from rdzv.node.ssh.protocol import Notice
+from rdzv.node.ssh import course
+from rdzv.node.ssh.course import Again, Begin, End, Sight, Situation, exit_code, failure, problems, refusal_code
+from rdzv.node.ssh.protocol import Ended, Host, Identity, Running, Verdict
+
+JOB = Identity(run_id="j", key="j", place="head:29400", script="/train.py", digest="1")
+OTHER = Identity(run_id="j", key="j", place="head:29400", script="/train.py", digest="2")
+LIVE = Sight(tag="t", nodes=frozenset("a"))
+
+
+def again(code, **facts):
+    return course.again(Ended(job=JOB, code=code, **facts))
+
+
+def runs(job):
+    return Host(running=Running(job=job, node_name="a", pid=1))
+
+
+def ended(code, job=JOB, **facts):
+    return Host(ended=Ended(job=job, code=code, **facts), ended_ago_s=50)
 
 
 def test_hosts_return_after_a_signal_and_not_against_an_operator():
     assert [again(code) for code in (-9, 143, 129)] == [Again.SOON] * 3
-    assert [again(code) for code in (91, 93)] == [Again.AFTER_REBOOT] * 2
+    assert [again(code) for code in (91, 93)] == [Again.WHEN_GIVEN_BACK] * 2
     assert [again(code) for code in (0, 2, 92, 130)] == [Again.NEVER] * 4
+    assert again(93, is_shutdown=True) is Again.SOON
+
+
+def test_a_later_command_leaves_out_drained_and_bad_hosts_of_this_job():
+    assert all(course.stays_out(host, 60) for host in (ended(93), ended(91, is_bad_host=True)))
+    assert not any(course.stays_out(host, 60) for host in (Host(), ended(91), ended(-9), ended(93, is_shutdown=True)))
+    assert not course.stays_out(ended(93), 40)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "sight", "begin"),
+    [
+        ([Host()], Sight(), Begin.START),
+        ([runs(JOB), Host()], Sight(), Begin.FOLLOW),
+        ([Host()], LIVE, Begin.FOLLOW),
+        ([runs(OTHER)], LIVE, Begin.OTHER_RUNS),
+        ([Host()], Sight(tag="t", nodes=frozenset("a"), runs_another=True), Begin.OTHER_RUNS),
+        ([ended(0, is_outcome=True), ended(93)], Sight(), Begin.SUCCEEDED),
+        ([Host()], Sight(tag="t", has_ended=True, has_succeeded=True), Begin.SUCCEEDED),
+        ([ended(0, OTHER, is_outcome=True)], Sight(), Begin.OTHER_SUCCEEDED),
+        ([ended(1, is_outcome=True)], Sight(tag="t", has_ended=True), Begin.START),
+    ],
+)
+def test_a_command_starts_follows_or_refuses(hosts, sight, begin):
+    assert course.begin(JOB, hosts, sight) is begin
+
+
+@pytest.mark.parametrize(
+    ("now", "end"),
+    [
+        (Situation(running=1), None),
+        (Situation(running=1, is_over=True), None),
+        (Situation(expected=2, has_nodes=True, idle_s=99), None),
+        (Situation(expected=2, idle_s=9), None),
+        (Situation(expected=2, idle_s=11), End.NONE_RETURNED),
+        (Situation(), End.ALL_LEFT),
+        (Situation(expected=2, is_over=True), End.ALL_LEFT),
+        (Situation(running=1, silent=1, is_over=True), End.SILENT),
+        (Situation(running=1, is_over=True, signals=3), End.IMPATIENT),
+        (Situation(running=1, is_over=True, is_replaced=True), End.REPLACED),
+        (Situation(running=1, is_detached=True), End.DETACHED),
+    ],
+)
+def test_when_the_command_is_over(now, end):
+    assert course.end(now, 10) is end
+
+
+def test_a_launcher_without_a_link_stays_while_the_daemon_answers():
+    assert [course.why_to_leave(*it, 10) for it in (("answers", 0), ("is silent", 9))] == ["", ""]
+    assert course.why_to_leave("refuses", 0, 10) == "its command has ended"
+    assert course.why_to_leave("is silent", 10, 10).endswith("silent for 10 s (join_timeout)")
 
 
 @pytest.mark.parametrize(
@@ -17,7 +85,9 @@ def test_hosts_return_after_a_signal_and_not_against_an_operator():
     [
         (255, "IDENTIFICATION HAS CHANGED!\r\nHost key verification failed.\r\n", "unfit", "the host key has changed"),
         (255, "banner\nme@a: Permission denied (publickey).\r\n", "unfit", "the login is refused: me@a: Perm"),
-        (126, "bash: /py: Permission denied\n", "unfit", "no Python at /py"),
+        (126, "bash: /py: Permission denied\n", "unfit", "/py does not start: bash: /py: Permission denied"),
+        (127, "py: libpython3.so: cannot open it\n", "unfit", "/py does not start: py: libpython3.so"),
+        (255, "me@gate: Permission denied (publickey).\nConnection closed by UNKNOWN", "unfit", "the login is refused"),
         (1, "ModuleNotFoundError: No module named 'rdzv'\n", "unfit", "rendezvousd is not installed for /py"),
         (255, "ssh: Could not resolve hostname a\r\n", "cut off", "ssh: Could not resolve hostname a"),
         (-9, "", "cut off", "the connection has ended"),
@@ -29,8 +99,8 @@ def test_the_end_of_a_link_is_explained(code, errors, kind, text):
 
 
 def test_hosts_with_one_problem_share_a_line_and_a_network_fault_is_worth_another_run():
-    unfit, down = Notice("unfit", "no script"), Notice("cut off", "down")
-    verdicts = {"a": unfit, "b": Notice("ready", "10.0.0.1"), "c": unfit, "d": down}
+    unfit, down = Verdict("unfit", "no script"), Verdict("cut off", "down")
+    verdicts = {"a": unfit, "b": Verdict("ready", "10.0.0.1"), "c": unfit, "d": down}
     assert problems(verdicts) == ["a, c: no script", "d: down"]
     assert [refusal_code(list(verdicts.values()), least) for least in (2, 3)] == [91, 2]
 
@@ -43,6 +113,8 @@ def test_hosts_with_one_problem_share_a_line_and_a_network_fault_is_worth_anothe
         (None, [130, 130], 2, 130),
         (1, [1, 130], 2, 130),
         (0, [0, 130], 2, 0),
+        (None, [93, 130], 2, 130),
+        (93, [93], 2, 130),
         (None, [143, 93], 15, 93),
         (None, [2, 143], 0, 2),
         (None, [0, 0], 0, 0),

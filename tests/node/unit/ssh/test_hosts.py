@@ -42,6 +42,11 @@ def test_a_file_has_slots_in_each_form(text):
     assert parse_file(text) == [SshHost("a", 2), SshHost("b", 4)]
 
 
+def test_a_line_may_pick_gpus_and_have_keys_of_other_tools():
+    found = parse_file("a gpus=2,3\nb count=2 slots-max=8 port=22")
+    assert found == [SshHost("a", 2, "2,3"), SshHost("b", 2, unread=("port",))]
+
+
 def test_a_host_without_slots_has_none():
     assert parse_file("a\nb slots=2") == [SshHost("a"), SshHost("b", 2)]
 
@@ -56,6 +61,12 @@ def test_a_host_without_slots_has_none():
         ("a slots=0", "line 1: slots=0"),
         ("a slots=", "line 1: slots="),
         ("a slots=2\na", "line 2: a is given twice"),
+        ("a gpus=0,0", "different GPUs"),
+        ("a gpus=", "different GPUs"),
+        ("a slots=4 gpus=4", "more than the GPUs"),
+        pytest.param("".join(f"n{number}\n" for number in range(20_000)), "at most 16384 hosts", id="many"),
+        pytest.param("a\n" * 300_000, "line 1025: a is on more than", id="repeated"),
+        pytest.param("a" + " " * 300_000 + "x", "^line 1: it has more than 1000 characters;.{,60}$", id="long"),
         ("# none\n", "has no host"),
     ],
 )

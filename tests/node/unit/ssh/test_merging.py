@@ -1,52 +1,75 @@
 """One console for all launchers."""
 
+import math
+
 import pytest
 
-from rdzv.node.ssh.merging import JOB, SAME_S, Line, Merger
+from rdzv.node.agent.line_kinds import LineKind
+from rdzv.node.output.marks import Marked, Splitter, encode
+from rdzv.node.ssh.merging import GATHER_S, JOB, ORDER_S, SAME_S, Line, Merger, Written
+from rdzv.node.ssh.protocol import Output
 
 
-def feed(merger, node, *texts, now=0.0):
-    return merger.feed(node, 2, "".join(f"[{node}] {text}\n" for text in texts).encode(), now)
+def feed(merger, node, *pieces, now=0.0):
+    return [shown for piece in pieces for shown in merger.feed(node, piece, now)]
 
 
-def test_a_line_of_the_job_is_shown_once_with_its_indented_lines():
-    merger, cause = Merger(), "round 1 is over: rank 1 on b exited with code 1"
-    assert feed(merger, "a", "round 1: 2 nodes, ranks 0-1 of 3, master h", cause, "  KeyError") == [
-        Line(JOB, "round 1: 2 nodes, 3 ranks, master h"),
-        Line(JOB, cause),
-        Line(JOB, "  KeyError"),
-    ]
-    assert feed(merger, "b", "round 1: 2 nodes, rank 2 of 3, master h", cause, "  KeyError") == []
+def begins(number):
+    return Marked(f"own ranks of {number}", LineKind.ROUND, number, f"start {number}")
 
 
-def test_a_line_is_shown_again_if_it_is_about_another_event_or_node():
-    merger, text = Merger(), "got SIGTERM: stopping"
-    assert feed(merger, "a", text, text) == [Line("a", text)] * 2
-    assert feed(merger, "b", text, now=SAME_S) == [Line("b", text)]
-    assert [feed(merger, node, "this host is slow") for node in "ab"] == [
-        [Line(it, "this host is slow")] for it in "ab"
-    ]
+def test_a_line_of_the_job_is_shown_once_with_its_details():
+    merger, lines = Merger(), (begins(1), Marked("cause", LineKind.BREAK, 1), Marked("  KeyError", LineKind.DETAIL))
+    assert feed(merger, "a", *lines) == [Line(JOB, "start 1"), Line(JOB, "cause"), Line(JOB, "  KeyError")]
+    assert [*feed(merger, "b", *lines), *merger.tick(math.inf)] == []
+
+
+def test_a_line_is_shown_again_if_it_is_about_another_event():
+    merger, line = Merger(), Marked("stopping", LineKind.STOPS)
+    assert feed(merger, "a", line, line) == [Line("a", "stopping")] * 2
+    assert feed(merger, "b", line, now=SAME_S) == [Line("b", "stopping")]
+
+
+def test_the_nodes_that_repeat_the_line_of_another_one_are_named():
+    merger, line = Merger(), Marked("slow", is_warning=True)
+    assert [feed(merger, node, line) for node in "abc"] == [[Line("a", "slow", is_warning=True)], [], []]
+    assert merger.tick(GATHER_S) == [Line(JOB, "also on b, c: slow")]
+
+
+def test_a_round_ends_before_a_spare_begins_the_next_one():
+    merger, output = Merger(), Output(1, "step 1\n")
+    feed(merger, "a", begins(1))
+    assert feed(merger, "spare", begins(2), output) == []
+    shown = feed(merger, "a", Marked("end 1", LineKind.BREAK, 1), begins(2))
+    assert shown == [Line(JOB, "end 1"), Line(JOB, "start 2"), Written("spare", output)]
+
+
+def test_a_round_begins_also_if_no_node_reports_the_end_of_the_last_one():
+    merger = Merger()
+    feed(merger, "a", begins(1))
+    assert [*feed(merger, "spare", begins(2)), *merger.tick(ORDER_S - 1)] == []
+    assert merger.tick(ORDER_S) == [Line(JOB, "start 2")]
 
 
 @pytest.mark.parametrize("size", [1, 3, 1000])
 def test_the_output_of_workers_passes_unchanged_wherever_it_is_cut(size):
-    merger, output = Merger(), b"[a:0] same\n[a:0] same\n[a:1] 10%\r[a] 20%\xff\n\n"
-    data = output + b"[a] news\n[a:0] unfinished"
-    pieces = [it for at in range(0, len(data), size) for it in merger.feed("a", 1, data[at : at + size], 0.0)]
-    assert b"".join(it for it in pieces if isinstance(it, bytes)) == output + b"[a:0] unfinished"
-    assert [it for it in pieces if isinstance(it, Line)] == [Line("a", "news")]
+    splitter, output, line = Splitter(), b"[a] same\n\x1e10%\r\xff\n\nopen", Marked("news \udcff")
+    data = output + encode(line) + b"unfinished"
+    pieces = [piece for at in range(0, len(data), size) for piece in splitter.feed(data[at : at + size])]
+    assert b"".join(piece for piece in pieces if isinstance(piece, bytes)) == output + b"unfinished"
+    assert [piece for piece in pieces if isinstance(piece, Marked)] == [line]
 
 
 def test_the_outcome_comes_last_and_repeats_no_traceback():
-    merger, failed = Merger(), "job failed: rank 1 on b"
-    assert feed(merger, "a", failed, "  local rank 0", "  Traceback") == []
-    assert feed(merger, "b", failed, "  local rank 0, output above") == []
-    assert merger.outcome() == [Line(JOB, failed), Line(JOB, "  local rank 0, output above")]
+    merger, failed = Merger(), Marked("failed", LineKind.OUTCOME)
+    assert feed(merger, "a", failed, Marked("  Traceback", LineKind.DETAIL)) == []
+    assert feed(merger, "b", failed, Marked("  see above", LineKind.SHOWN_ABOVE)) == []
+    assert merger.outcome() == [Line(JOB, "failed"), Line(JOB, "  see above")]
 
 
 def test_after_ctrl_c_the_nodes_leave_with_one_line():
     merger = Merger()
     merger.is_stopping = True
-    texts = ("round 1 is over: node c left: got SIGINT", "got SIGINT: stopping", "left the job: got SIGINT")
-    assert [*feed(merger, "a", *texts), *feed(merger, "b", *texts)] == [Line(JOB, texts[1])]
-    assert merger.outcome() == [Line(JOB, texts[2])]
+    lines = (Marked("c left", LineKind.PEER_LEFT, 1), Marked("stopping", LineKind.STOPS), Marked("left", LineKind.LEFT))
+    assert [*feed(merger, "a", *lines), *feed(merger, "b", *lines)] == [Line(JOB, "stopping")]
+    assert merger.outcome() == [Line(JOB, "left")]

@@ -1,0 +1,55 @@
+"""What a host keeps, and what its check finds."""
+
+import pytest
+
+from rdzv.node.ssh.daemons import page_url
+from rdzv.node.ssh.host_check import logind_kills
+from rdzv.node.ssh.host_files import BoundedLog, HostFiles
+from rdzv.node.ssh.protocol import Ended, Identity
+
+JOB = Identity(run_id="a/b", key="a/b", place="head:29400", script="/train.py", digest="1")
+
+
+@pytest.fixture
+def files(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    return HostFiles(JOB, "node")
+
+
+def test_a_log_is_private_and_keeps_only_its_last_two_parts(files):
+    log = BoundedLog(files, limit=4)
+    for number in range(7):
+        log.put(b"%d\n" % number)
+    log.close()
+    found = [(path.read_bytes(), path.stat().st_mode & 0o777) for path in sorted(files.folder.iterdir())]
+    assert found == [(b"6\n", 0o600), (b"4\n5\n", 0o600)]
+
+
+def test_a_record_is_read_unless_it_is_cut_or_of_a_later_version(files):
+    files.write_end(ended := Ended(job=JOB, code=93))
+    assert files.read_end() == ended
+    [record] = files.folder.iterdir()
+    record.write_text('{"vers')
+    assert files.read_end() is None
+    record.write_text('{"version": 2}')
+    with pytest.raises(ValueError, match="has version 2"):
+        files.read_end()
+
+
+@pytest.mark.parametrize(
+    ("properties", "user", "kills"),
+    [
+        ("b true\nas 0\nas 0\n", "me", True),
+        ("b true\nas 0\nas 0\n", "root", False),
+        ('b true\nas 0\nas 1 "me"\n', "me", False),
+        ('b false\nas 1 "me"\nas 0\n', "me", True),
+        ("b false\nas 0\nas 0\n", "me", False),
+    ],
+)
+def test_whether_logind_kills_a_user_s_processes(properties, user, kills):
+    assert logind_kills(properties, user) is kills
+
+
+def test_the_address_of_the_dashboard():
+    assert page_url("0.0.0.0:80", "10.0.0.1", "") == "http://10.0.0.1:80/"
+    assert page_url("[::1]:80", "10.0.0.1", "t") == "http://[::1]:80/login?token=t"
