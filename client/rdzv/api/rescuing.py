@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from rdzv.compat import frames
-from rdzv.declared import State
+
+if TYPE_CHECKING:
+    from rdzv.declared import State
 
 T = TypeVar("T")
 
@@ -54,6 +56,8 @@ def batches(state: State, iterable: Iterable[T], /) -> Iterator[tuple[int, T]]:
 
 
 def _require_state(state: object, call: str) -> None:
+    from rdzv.declared import State
+
     if not isinstance(state, State):
         raise TypeError(f"rdzv.{call}() needs an rdzv.State as its first argument, got {type(state).__name__}")
 
