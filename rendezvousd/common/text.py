@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from itertools import groupby
 
 TRACEBACK = "Traceback (most recent call last)"
+RANGES_MAX = 6
 NAMES_MAX = 3  # in one line, before "and N more"
 _UNINDENTED = re.compile(r"\n(?=\S)")
 _CUT = re.compile(r"\.\.\. \[(\d{1,18}) bytes cut\] \.\.\.\n")
@@ -57,6 +59,13 @@ def listed(names: Sequence[str], limit: int = NAMES_MAX, *, total: int | None = 
     """Return "a, b, c and 5 more". `total`: their number, if `names` has only the first ones of a large job."""
     more = (len(names) if total is None else total) - limit
     return separator.join(names[:limit]) + (f" and {more} more" if more > 0 else "")
+
+
+def ranges(ranks: list[int]) -> str:
+    """Return "0, 2-7" for sorted ranks."""
+    runs = [[rank for _, rank in run] for _, run in groupby(enumerate(ranks), lambda pair: pair[1] - pair[0])]
+    texts = [str(run[0]) if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in runs[:RANGES_MAX]]
+    return listed(texts, len(texts), total=len(texts) + sum(map(len, runs[RANGES_MAX:])))
 
 
 def first_few(texts: Sequence[str], rest: str, limit: int = NAMES_MAX, *, total: int | None = None) -> list[str]:

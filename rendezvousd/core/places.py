@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from itertools import groupby, takewhile
+from itertools import takewhile
 
 from msgspec import Struct
 
 from rendezvousd.common.model import COLLECTIVE_FILES, WorkerEvidence
 from rendezvousd.common.stacks import function_of, is_own
-from rendezvousd.common.text import first_few, listed
+from rendezvousd.common.text import first_few, ranges
 
 PLACES_MAX = 4
-RANGES_MAX = 6
 
 BATCHES = "the ranks probably have different numbers of batches, so give each rank the same number"
 ONE_RANK = "only rank {rank} calls this collective, so call it on all ranks"
@@ -84,19 +83,12 @@ def _is_collective(frame: str) -> bool:
 
 
 def _text(place: Place, ranks: list[int]) -> str:
-    words = [f"rank {ranks[0]} is" if len(ranks) == 1 else f"ranks {_ranges(ranks)} are"]
+    words = [f"rank {ranks[0]} is" if len(ranks) == 1 else f"ranks {ranges(ranks)} are"]
     if place.call or place.waits:
         words.append(f"in {place.call or 'a collective'}")
     if place.line or len(words) == 1:
         words.append(f"at {place.line or 'an unknown line'}")
     return " ".join(words)
-
-
-def _ranges(ranks: list[int]) -> str:
-    """Return "0, 2-7" for sorted ranks."""
-    runs = [[rank for _, rank in run] for _, run in groupby(enumerate(ranks), lambda pair: pair[1] - pair[0])]
-    texts = [str(run[0]) if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in runs[:RANGES_MAX]]
-    return listed(texts, len(texts), total=len(texts) + sum(map(len, runs[RANGES_MAX:])))
 
 
 def _cure(groups: dict[Place, list[int]]) -> str:

@@ -37,6 +37,7 @@ class RoundVitals(Struct, frozen=True, kw_only=True):
     speeds: Map[str, tuple[RankSpeed, ...]] = Map()
     slow_ranks: Map[int, int] = Map()  # in how many windows in a row
     slow_devices: Map[int, int] = Map()  # the same, for the ranks whose probe is slow
+    starved_windows: int = 0  # in a row, in which all ranks have waited for data
     sums: Map[str, tuple[ReplicaSum, ...]] = Map()
     were_equal: bool | None = None  # all replicas, at the last comparison; None: there was none
     odd_replicas: tuple[int, ...] = ()  # their ranks, at that comparison

@@ -27,6 +27,7 @@ TESTS = {
     "aiohttp, prometheus-client, opentelemetry": ("tests/daemon/wire/test_http.py", "tests/daemon/wire/test_traces.py"),
     "rich, pyyaml, shtab": ("tests/daemon/unit/operator/test_ctl.py", "tests/node/unit/output/test_terminal.py"),
     "nvidia-ml-py": ("tests/node/unit/launcher/test_hardware.py",),
+    "regex": ("tests/node/unit/launcher/test_counting.py",),
     "py-spy": ("tests/node/unit/launcher/test_evidence.py",),
 }
 

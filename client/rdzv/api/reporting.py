@@ -291,13 +291,12 @@ def report_optimizer_step(optimizer: object = None) -> None:
     """
     reporter = _reporter
     page = None if reporter.called else reporter.open()
-    if page is not None:
+    if page is not None and counting.count_step(optimizer):
         words, now = page.words, time.monotonic_ns()
         if reporter.reports < FIRST_STEPS:
             reporter.early_report(words, None)
         reporter.step(words, words[_STEP], None, now)
         words[_CHANGED_AT] = now
-        counting.count_step(optimizer)
 
 
 @contextmanager

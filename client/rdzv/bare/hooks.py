@@ -5,6 +5,7 @@ The launcher names each hook as PLACE=MODULE:FUNCTION, in its worker_env.py and 
     start             before the script
     before, step      before and after each step of a torch optimizer, with the optimizer
     count             the same as `step`, but left out of what torch.compile traces, so that it changes no graph
+    made              when an optimizer is constructed, with the optimizer
     end               with the exception that ends the script or None, if the script has used the function's module
     own_end           the same as `end`, but not in a child that the script has forked
     MODULE:NAME       in the place of this function or method, which the hook gets as its first argument
@@ -79,7 +80,7 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
         elif place in ("end", "own_end"):
             pid = os.getpid() if place == "own_end" else None
             command.before_end = functools.partial(_call_if_imported, target, pid, command.before_end)
-        elif place in ("before", "step", "count"):
+        elif place in ("before", "step", "count", "made"):
             hooks.append((OPTIMIZER, functools.partial(_call_at_steps, target, place)))
         elif place not in ("start", "crashes"):
             name, _, path = place.partition(":")
@@ -130,9 +131,25 @@ def _call_if_imported(
 
 def _call_at_steps(target: str, place: str, module: ModuleType) -> None:
     """Call a function at each step of any optimizer. `module`: torch.optim.optimizer."""
+    if place == "made":
+        _call_when_made(_outside_graphs(_step_hook(target), module.torch), module)
+        return
     hook = _outside_graphs(_step_hook(target), module.torch) if place == "count" else _step_hook(target)
     handle = getattr(module, f"register_optimizer_step_{'pre' if place == 'before' else 'post'}_hook")(hook)
     vars(module).setdefault("rdzv_handles", {})[target.partition(":")[2]] = handle  # see rdzv.rescue.worker.gap
+
+
+def _call_when_made(hook: Callable[..., None], module: ModuleType) -> None:
+    """Wrap a method that each constructor calls last. The constructor itself would add a frame to users' errors."""
+    if (stock := getattr(getattr(module, "Optimizer", None), "_patch_step_function", None)) is None:
+        return
+
+    @functools.wraps(stock)
+    def wrapper(optimizer: object) -> None:
+        stock(optimizer)
+        hook(optimizer)
+
+    setattr(module.Optimizer, stock.__name__, wrapper)
 
 
 def _outside_graphs(hook: Callable[..., None], torch: ModuleType) -> Callable[..., None]:
@@ -169,7 +186,7 @@ def _step_hook(target: str) -> Callable[..., None]:
                 found.append(_function(target) if _is_in_package(target) else id)
                 if dynamo := sys.modules.get("torch._dynamo"):  # in a compiled step, it would trace the function
                     found[0] = dynamo.disable(found[0])
-            except ImportError:  # the workers' Python has an earlier release
+            except (ImportError, AttributeError):  # the workers' Python has an earlier release
                 found.append(id)
         found[0](optimizer)
 

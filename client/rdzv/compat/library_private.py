@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Sequence
 from typing import Any
+
+from rdzv.compat import frames
 
 IMPORTER = "_frozen_importlib_external"  # the module that writes the caches of bytecode
 
@@ -87,3 +90,21 @@ def logging_streams() -> list[Any]:
     """Return the streams of all handlers of `logging`."""
     handlers = [reference() for reference in getattr(sys.modules.get("logging"), "_handlerList", ())]
     return [getattr(handler, "stream", None) for handler in handlers]
+
+
+def is_python_thread(ident: int) -> bool:
+    """Return whether a thread is alive, and was not started by a library in C."""
+    return any(it.ident == ident and type(it).__name__ != "_DummyThread" for it in threading.enumerate())
+
+
+def updating_engine() -> Any:
+    """Return the engine of DeepSpeed whose update has called this. None: there is none."""
+    if "deepspeed.runtime.engine" not in sys.modules:
+        return None
+    found = next((frame for frame in frames.stack() if frames.function_of(frame) == "_take_model_step"), None)
+    if found is None:
+        return None
+    variables = frames.locals_of(found)
+    engine = variables.get("self")
+    frames.release_locals(variables)
+    return engine if hasattr(engine, "global_steps") else None

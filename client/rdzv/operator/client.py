@@ -156,14 +156,16 @@ class Client:
                 found.append(endpoint)
         return found
 
-    def call(self, method: str, request: Any, reply: type[Reply], service: str = OPERATOR) -> Reply:
-        """Return the reply of the daemon that leads."""
+    def call(
+        self, method: str, request: Any, reply: type[Reply], service: str = OPERATOR, *, timeout_s: float = 0.0
+    ) -> Reply:
+        """Return the reply of the daemon that leads. `timeout_s`: 0 is CALL_S."""
         give_up_at = time.monotonic() + FAILOVER_S
         while True:
             endpoint = self.leader().endpoint
             stub = self._channel(endpoint).unary_unary(f"/{service}/{method}", serialize, reply.FromString)
             try:
-                answer: Reply = stub(request, timeout=CALL_S, metadata=self._metadata)
+                answer: Reply = stub(request, timeout=timeout_s or CALL_S, metadata=self._metadata)
             except grpc.RpcError as error:
                 self._check(error, endpoint, again=time.monotonic() < give_up_at)
                 time.sleep(RETRY_S)

@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 
 from rdzv.net.arbiters import parse_place
 from rdzv.operator.failures import ExitCode, Failure
+from rendezvousd.common.calls import PROFILE_MAX_S
 from rendezvousd.common.command_line import ArgumentParser, closest
 from rendezvousd.common.manual import page_path
 from rendezvousd.common.values import parse_duration
@@ -156,6 +157,10 @@ def _add_views(add: _Add) -> None:
     stacks = add("stacks", "stacks.stacks", "show what the workers of a job do at this moment", formats=())
     _job(stacks)
     stacks.add_argument("rank", metavar="RANK", nargs="?", type=int, help="only this rank")
+    text = "sample the workers of a running job and their loaders, and show where the time goes"
+    profile = add("profile", "profile.profile", text, formats=(*NO_NAMES, "folded"))
+    _job(profile)
+    profile.add_argument("--seconds", metavar="N", type=_seconds, default=10, help="sample for this many seconds (10)")
     logs = add("logs", "logs.logs", "show the last lines of the workers, also of the round before", formats=())
     _job(logs)
     logs.add_argument("--rank", metavar="RANK", type=_rank, help="only this rank, with more lines (all)")
@@ -278,6 +283,12 @@ def _max_restarts(text: str) -> int:
 def _rank(text: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) < 10):
         raise argparse.ArgumentTypeError(f"expected a rank, such as 0, not {text!r}")
+    return int(text)
+
+
+def _seconds(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) < 10 and 1 <= int(text) <= PROFILE_MAX_S):
+        raise argparse.ArgumentTypeError(f"expected 1 to {PROFILE_MAX_S} seconds, not {text!r}")
     return int(text)
 
 

@@ -20,14 +20,12 @@ from rendezvousd.common.explanations import About
 from rendezvousd.common.hosts import IS_BAD, MAY_BE_BAD
 from rendezvousd.common.text import first_few, listed
 from rendezvousd.common.trainings import how_to_continue
+from rendezvousd.common.vitals import SERVICE_STATE, STALL, WAIT
 
 # A round that broke within this time did not train: its workers fail on every start (s).
 QUICK_S = 120.0
 # A round that has run this long has shown that its nodes reach each other (s).
 CONNECTED_S = 20.0
-# A worker is reported as stalled after this many of its usual steps without progress, but not before STALLED_S.
-STALLED_STEPS, STALLED_S = 10, 10.0
-FIRST_STEP_S = 120.0  # the same, while the time of a step is unknown
 TOGETHER_S = 120.0  # a launcher that was refused this long before a job began may belong to it
 TRACEBACK_LINES = 4
 _AFTER_TRY = "; outage: "  # in the cause of a round that was a try
@@ -114,7 +112,7 @@ def _state_of(facts: Facts, node: Node) -> Diagnosis:
             return _spare(facts, f"{name} waits as a spare {for_s}: {job.spares_explain}.")
         case "spare" if not job.busy:
             return Diagnosis(topic=Topic.JOINS, text=f"{name} is let in soon: {job.explain}.")
-        case "running" | "succeeded" if not _is_stalled(node):
+        case "running" | "succeeded" if node.state != "running" or STALL not in job.alerts:
             return Diagnosis(
                 topic=Topic.RUNNING, text=f"{name} is {node.state} {for_s}: {_ranks(node)} of {job.ranks} in {job.id}."
             )
@@ -334,14 +332,13 @@ def _other_waits(facts: Facts) -> Diagnosis | None:
 
 
 def _stalled(facts: Facts) -> Diagnosis | None:
+    """Only the launchers see all signs of life, so their alert decides. `why_job` adds its text."""
     job = facts.job
-    stalled = [node.progress for node in facts.nodes if node.progress is not None and _is_stalled(node)]
-    if job.state != "running" or not stalled:
+    if job.state != "running" or STALL not in job.alerts:
         return None
-    worst = max(stalled, key=lambda it: it.idle_s)
-    after = "" if worst.step is None else f" since step {worst.step}"
-    usual = f" A step took {worst.step_s:.3g} s." if worst.step_s else ""
-    text = f"{job.id} has made no progress{after}, for {duration(worst.idle_s)} now.{usual} A worker may hang."
+    steps = [node.progress.step for node in facts.nodes if node.progress is not None and node.progress.step is not None]
+    after = f" since step {min(steps)}" if steps else ""
+    text = f"{job.id} has made no progress{after}. A worker may hang."
     todo = f"To see their stacks, with py-spy on the nodes: rdzvctl stacks {argument(job.id)}\n"
     todo += (
         _lower_minimum(facts) if facts.is_below_minimum else f"To start them again: rdzvctl restart {argument(job.id)}"
@@ -374,6 +371,8 @@ def _running(facts: Facts) -> Diagnosis:
             return Diagnosis(topic=topic, text=text, todo=remedy(topic, job=job.id))
     if job.last_break is not None:
         text += f" The previous round broke because {job.last_break.text.partition(_AFTER_TRY)[0]}."
+    if job.alerts.keys() & {WAIT, SERVICE_STATE}:  # a restart would not help
+        return Diagnosis(topic=Topic.RUNNING, text=text, todo=f"To see the last lines: rdzvctl logs {argument(job.id)}")
     return Diagnosis(topic=Topic.RUNNING, text=text, todo=remedy(Topic.RUNNING, job=job.id))
 
 
@@ -446,13 +445,6 @@ def _lower_minimum(facts: Facts) -> str:
         f"Start the missing nodes. Until then a restart would stop the training. "
         f"Or lower the minimum: rdzvctl scale {argument(job.id)} {facts.seatable}:{job.max_nodes}"
     )
-
-
-def _is_stalled(node: Node) -> bool:
-    progress = node.progress
-    if progress is None or progress.phase or node.state != "running":
-        return False
-    return progress.idle_s > (max(STALLED_S, STALLED_STEPS * progress.step_s) if progress.step_s else FIRST_STEP_S)
 
 
 def _kept_out(text: str, facts: Facts) -> Diagnosis:

@@ -1,17 +1,20 @@
 """Count the steps of a script that may never have heard of this package. rdzv.bare.hooks calls this.
 
 The count has its own words in the page, at COUNTED. Nothing that decides about a job reads them, unless an option asks
-for it. A step starts no thread here, waits for no GPU and patches nothing, unless the launcher has a limit for hangs.
+for it. Without a limit for hangs, a step starts no Python thread here and patches nothing. Only one step of a round may
+wait for a GPU; see rdzv.page.optimizers.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 import time
+from types import ModuleType
 from typing import Final
 
-from rdzv.compat import loaded_torch
-from rdzv.page import mine, tally
+from rdzv.compat import library_private, loaded_torch
+from rdzv.page import mine, optimizers, tally
 from rdzv.page.layout import COUNTED, FIRST_STEPS, NO_STEP, Stage, Word
 
 OPTIMIZERS_MAX = 4096  # in one step; a script may make a new optimizer for each update
@@ -39,39 +42,79 @@ class _Counter:
     """Counts one step for the updates of all optimizers, of which a script may have several."""
 
     def __init__(self, page: mine.Page) -> None:
-        self._page = page
+        self.page = page
         self._words = page.words[COUNTED:]
         self._updated: set[int] = set()  # the optimizers of this step
+        self._engine_update = (0, 0)  # the id of the last engine, and its count of steps
+        self._own: optimizers.OwnCount | None = None
 
-    def note_update(self, optimizer: object) -> None:
+    def note_update(self, optimizer: object) -> bool:
+        """Return False if this call only continues the last update. ZeRO makes one for each group of parameters."""
+        owner = optimizer
+        if (engine := library_private.updating_engine()) is not None:
+            before, self._engine_update = self._engine_update, (id(engine), engine.global_steps)
+            if before == self._engine_update:
+                return False
+            owner = engine
         words, updated = self._words, self._updated
-        if id(optimizer) in updated or not words[_COUNT] or len(updated) >= OPTIMIZERS_MAX:
+        if id(owner) in updated or not words[_COUNT] or len(updated) >= OPTIMIZERS_MAX:
             updated.clear()
             if not words[_COUNT]:
-                self._begin_round()
+                self._begin_round(owner)
             add_step(words, time.monotonic_ns())
-        updated.add(id(optimizer))
+        updated.add(id(owner))
+        if self._own is not None and self._own.owner_id == id(owner):
+            self._own.note_update(owner, optimizer)
+        return True
 
-    def _begin_round(self) -> None:
+    def _begin_round(self, owner: object) -> None:
         self._words[Word.COMPILED] = loaded_torch.compiled_ns()
-        if self._page.words[Word.WATCHES_COUNT] and (page := mine.page()) is not None:
+        self._own = optimizers.OwnCount(self._words, owner)
+        if self.page.words[Word.WATCHES_COUNT] and (page := mine.page()) is not None:
             from rdzv.page import evidence, motion
 
+            page.words[Word.MAY_REPORT] = _script_has_rdzv()
             evidence.prepare(page)
             motion.start(page.words)
+        elif not self.page.words[Word.EVIDENCE] and _has_peers_on_gpus():
+            from rdzv.page import evidence
+
+            evidence.serve_recorder(self.page)  # nothing else shows that collectives of NCCL finish
+
+
+def _has_peers_on_gpus() -> bool:
+    return os.environ.get("WORLD_SIZE", "1") != "1" and getattr(sys.modules.get("torch.cuda"), "is_initialized", bool)()
+
+
+def _script_has_rdzv() -> bool:
+    """Return whether other code than our hooks has imported this package."""
+    package = sys.modules["rdzv"]
+    others = (module for name, module in list(sys.modules.items()) if name.partition(".")[0] != "rdzv")
+    plain = (module for module in others if type(module) is ModuleType)  # a lazy module would be loaded
+    return "rdzv.api.reporting" in sys.modules or any(vars(module).get("rdzv") is package for module in plain)
 
 
 _counters: list[_Counter | None] = []  # empty until the first step; None: this process has no page
 os.register_at_fork(after_in_child=_counters.clear)  # the child may be another worker
 
 
-def count_step(optimizer: object = None) -> None:
-    """Note that this optimizer has made an update."""
+def _counter() -> _Counter | None:
     if not _counters:
         page = mine.open_page()
         _counters.append(None if page is None else _Counter(page))
-    if (counter := _counters[0]) is not None:
-        counter.note_update(optimizer)
+    return _counters[0]
+
+
+def count_step(optimizer: object = None) -> bool:
+    """Note that this optimizer has made an update. Return False if the call only continues the last one."""
+    counter = _counter()
+    return counter is None or counter.note_update(optimizer)
+
+
+def note_optimizer(_optimizer: object = None) -> None:
+    """Note that the script has made an optimizer. From now on, a first step is expected."""
+    if (counter := _counter()) is not None:
+        counter.page.words[Word.HAS_OPTIMIZER] = 1
 
 
 def note_end(error: BaseException | None) -> None:

@@ -12,13 +12,13 @@ import faulthandler
 import os
 import signal
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from rdzv.compat import heap, loaded_torch, native
 from rdzv.page.layout import SOCKET, STACK, Word
 from rdzv.page.mine import Page
-from rendezvousd.common.memory_file import memory_file
 
 # No scheduler sends a real-time signal. The workers' SIGUSR1 and SIGUSR2 belong to their scripts.
 STACK_SIGNAL = signal.SIGRTMIN + 9
@@ -38,8 +38,7 @@ def prepare(page: Page) -> None:
             # The stacks of other threads are not safe to read here: this can kill a healthy process.
             faulthandler.register(STACK_SIGNAL, file, all_threads=False)
             _kept.append(file)
-    with contextlib.suppress(OSError, AttributeError, RuntimeError, TypeError):  # another version of torch
-        _serve_recorder(page.path + SOCKET)
+    serve_recorder(page)
 
 
 def prepare_loader(set_handlers: Callable[[], None]) -> None:
@@ -49,28 +48,29 @@ def prepare_loader(set_handlers: Callable[[], None]) -> None:
     faulthandler.enable(2, all_threads=False)
 
 
-def _serve_recorder(path: str) -> None:
-    """Start torch's server at a Unix socket, if the process has loaded torch.distributed."""
-    if "torch.distributed" not in sys.modules:
+def serve_recorder(page: Page) -> None:
+    """Start torch's server at a Unix socket, if the process has loaded torch.distributed and its worker has none."""
+    path = page.path + SOCKET
+    if "torch.distributed" not in sys.modules or os.path.exists(path):
         return
-    with _without_lines("WorkerServer.cpp"):
-        server = loaded_torch.worker_server(path)
-    # It ends with the process. A shutdown waits for its thread without a limit, and may have missed it.
-    heap.keep_for_ever(server)
+    with contextlib.suppress(OSError, AttributeError, RuntimeError, TypeError):  # another version of torch
+        with _without_lines("WorkerServer.cpp", os.path.dirname(path)):
+            server = loaded_torch.worker_server(path)
+        # It ends with the process. A shutdown waits for its thread without a limit, and may have missed it.
+        heap.keep_for_ever(server)
 
 
 @contextlib.contextmanager
-def _without_lines(text: str) -> Iterator[None]:
-    """Leave out lines with this text from what the process writes to stderr in this block."""
-    written, saved = memory_file("stderr"), os.dup(2)
-    os.dup2(written, 2)
-    try:
-        yield
-    finally:
-        os.dup2(saved, 2)
-        os.close(saved)
-        with open(written, "rb") as file:
+def _without_lines(text: str, folder: str) -> Iterator[None]:
+    """Leave out lines with this text from what the process writes to stderr in this block. `folder` buffers them."""
+    with tempfile.TemporaryFile(dir=folder) as file:
+        saved = os.dup(2)
+        os.dup2(file.fileno(), 2)
+        try:
+            yield
+        finally:
+            os.dup2(saved, 2)
+            os.close(saved)
             file.seek(0)
-            rest = b"".join(line for line in file if text.encode() not in line)
-        if rest:
-            os.write(2, rest)
+            if rest := b"".join(line for line in file if text.encode() not in line):
+                os.write(2, rest)

@@ -101,7 +101,7 @@ class Word(enum.IntEnum):
     SAMPLED_PAUSE = 99  # the pause that the next words are about
     NEW_PLACES = 100
     PLACE = 101  # a digest of the present line
-    SAVES = 102  # 1: it is inside a library's function that writes a checkpoint
+    SAVES = 102  # 1: it is inside a library's function that writes a checkpoint, or compiles between counted steps
     COLLECTIVES = 103  # grows with those of the script's process groups
     GROUP_TIMEOUT = 104  # the longest of those groups (s)
     UNSAVED_STEPS = 105  # that --rescue-interval has allowed after the step from which this round resumes
@@ -111,6 +111,13 @@ class Word(enum.IntEnum):
     COUNT = 109  # of rdzv.page.counting
     WATCHES_COUNT = 110  # 1 from the launcher: the counted steps have a limit for hangs
     PRINTED_STEP = 111  # from the launcher: the last STEP that it has taken from the output, plus 1
+    HAS_OPTIMIZER = 112  # 1: the script has made one
+    MAY_REPORT = 113  # 1: the script has imported rdzv, so its first updates may be trials before its own reports
+    # See rdzv.page.optimizers. These are in the second set of words.
+    OPTIMIZER = 114  # a digest of the first one that has made an update; 0: its own count is not known
+    OPTIMIZER_BEGAN = 115  # its own count before this round
+    OPTIMIZER_UPDATES = 116  # in this round
+    OPTIMIZER_SEEN = 117  # COUNT at the last of them
 
 
 class Stage(enum.IntEnum):

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from types import FrameType
 from typing import NamedTuple
 
-from rdzv.compat import frames, loaded_torch
+from rdzv.compat import frames, library_private, loaded_torch
 from rdzv.page import own_time
 from rdzv.page.layout import Word
 
@@ -33,6 +33,7 @@ _WAITS = (
     *("/utils/data/dataloader.py", "/stateful_dataloader.py", "/distributed_c10d.py", "/c10d_logger.py", _OURS),
 )
 _SAVERS = ("/torch/serialization.py", "/checkpoint/state_dict_saver.py", "/safetensors/torch.py")
+_COMPILERS = ("/_dynamo/convert_frame.py", "/_inductor/async_compile.py")  # they may wait for other processes
 
 _training_thread = 0
 # Python ends a thread that wants the GIL back after its exit has begun. Inside of torch, that aborts the process.
@@ -84,12 +85,13 @@ def start(words: memoryview[int]) -> None:
     """Take the calling thread for the one that trains, unless another process of this worker gives the evidence."""
     global _training_thread
     if words[Word.PID] == os.getpid():
+        is_first = not words[Word.THREAD]
         _training_thread = threading.get_ident()
-        if not words[Word.THREAD]:
+        words[Word.THREAD] = threading.get_native_id()
+        if is_first:
             words[Word.GROUP_TIMEOUT] = round(loaded_torch.longest_group_timeout_s())
             atexit.register(_in_torch.acquire, timeout=IDLE_S)
             threading.Thread(target=_run, args=(words,), name="rdzv-motion", daemon=True).start()
-        words[Word.THREAD] = threading.get_native_id()
 
 
 def is_followed(words: memoryview[int]) -> bool:
@@ -100,8 +102,20 @@ def is_followed(words: memoryview[int]) -> bool:
 def _run(words: memoryview[int]) -> None:
     while True:
         time.sleep(IDLE_S)
+        _leave_helper_thread(words)
         if number := words[Word.PAUSE]:
             _sample_pause(words, number)
+
+
+def _leave_helper_thread(words: memoryview[int]) -> None:
+    """Follow the main thread if the followed one has ended, or is not one of Python.
+
+    On a GPU, autograd calls the hooks of a backward pass in its own thread, and an optimizer may step in them.
+    """
+    global _training_thread
+    if not library_private.is_python_thread(_training_thread):
+        _training_thread = threading.main_thread().ident or 0
+        words[Word.THREAD] = os.getpid()
 
 
 def _sample_pause(words: memoryview[int], number: int) -> None:
@@ -121,7 +135,9 @@ def _sample_pause(words: memoryview[int], number: int) -> None:
         words[Word.MOVES] = trail.moves
         words[Word.NEW_PLACES] = trail.new_places
         words[Word.PLACE] = _digest(stack)
-        words[Word.SAVES] = any(line.function.startswith("save") and _is_in(line, _SAVERS) for line in stack)
+        saves = any(line.function.startswith("save") and _is_in(line, _SAVERS) for line in stack)
+        compiles = bool(words[Word.WATCHES_COUNT]) and any(_is_in(line, _COMPILERS) for line in stack)
+        words[Word.SAVES] = saves or compiles
         with _in_torch:
             words[Word.COLLECTIVES] = loaded_torch.count_collectives()
         words[Word.SAMPLED_PAUSE] = number

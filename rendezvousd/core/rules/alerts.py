@@ -17,10 +17,12 @@ from rendezvousd.common.vitals import (
     NO_EXIT,
     NO_FIRST_STEP,
     SERVICE_ENDED,
+    SERVICE_STATE,
     SET_UP,
     SILENCE,
     SLOW_RANK,
     STALL,
+    WAIT,
     Alert,
 )
 from rendezvousd.core.model import Job, Round, Seat
@@ -29,7 +31,7 @@ from rendezvousd.core.vitals import RoundVitals
 KEPT = 32
 _OF_RUNNING_ROUND = (
     *(NO_FIRST_STEP, NO_EXIT, SET_UP, SLOW_RANK, AT_RISK),
-    *(SILENCE, LONG_PAUSE, MEMORY_GROWTH, STALL, SERVICE_ENDED),
+    *(SILENCE, LONG_PAUSE, MEMORY_GROWTH, STALL, SERVICE_ENDED, SERVICE_STATE, WAIT),
 )
 _UNMEASURED = RoundVitals()
 
@@ -82,7 +84,7 @@ def to_print(job: Job) -> list[Alert]:
     """Return the alerts for the nodes. A node may see no desired state between two rounds."""
     recent = (alert for alert in job.vitals.alerts[-ALERTS_MAX:] if alert.round >= job.watermark.round - 1)
     # A node that returns or joins must not report a silence or a stall that is over.
-    return [alert for alert in recent if alert.kind not in (SILENCE, STALL) or alert in standing(job)]
+    return [alert for alert in recent if alert.kind not in (SILENCE, STALL, WAIT) or alert in standing(job)]
 
 
 def remember(job: Job, **changes: object) -> Job:

@@ -6,8 +6,10 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from rendezvousd.common.model import WorkerEvidence
+from rendezvousd.common.stacks import differing_frames
 from rendezvousd.common.text import first_few
-from rendezvousd.common.vitals import NO_FIRST_STEP, Quiet
+from rendezvousd.common.vitals import NO_FIRST_STEP, SERVICE_STATE, Quiet
+from rendezvousd.common.waits import BEYOND_RESTART, PEERS
 from rendezvousd.core.differences import duration
 from rendezvousd.core.hang import STOPPED, UNINTERRUPTIBLE
 from rendezvousd.core.model import Job, Node, Round
@@ -27,7 +29,8 @@ def note(job: Job, node: Node, quiet: Quiet | None) -> Job:
     known = alerts.of_round(job)
     last = known.quiet
     if last is not None and node.uid == known.quiet_node and (quiet is None or quiet.kind != last.kind):
-        job, last = alerts.measured(alerts.end(job, last.kind), quiet=None, wants_places=False), None
+        job = alerts.end(alerts.end(job, last.kind), SERVICE_STATE)
+        job, last = alerts.measured(job, quiet=None, wants_places=False), None
     if quiet is None or (last is not None and (quiet.seconds, bool(quiet.note)) <= (last.seconds, bool(last.note))):
         return job
     return alerts.measured(job, quiet=quiet, quiet_node=node.uid, wants_places=True)
@@ -46,15 +49,39 @@ def name_places(job: Job, round_: Round, workers: Sequence[WorkerEvidence]) -> J
     else:
         what, option = f"the workers still run {duration(quiet.seconds)} after their last step", ""
     last = quiet.note or "the job goes on" + f" ({option} sets a limit)" * bool(option)
+    if is_beyond_restart(workers) and not quiet.note:
+        last = "the job goes on"
+    if quiet.kind == NO_FIRST_STEP:
+        last += self_test_advice(round_, workers)
     return alerts.add(job, quiet.kind, f"{what}: {places(round_, workers)}; {last}") if workers else job
+
+
+def is_beyond_restart(workers: Sequence[WorkerEvidence]) -> bool:
+    """Return whether a worker waits for something that a restart would not bring."""
+    return any(worker.waits_for in BEYOND_RESTART for worker in workers)
+
+
+def self_test_advice(round_: Round, workers: Sequence[WorkerEvidence]) -> str:
+    """Return the end of an alert about workers without a step, if all of them wait in their first collective."""
+    all_wait = len(workers) == round_.world_size > 1 and all(it.waits or it.waits_for == PEERS for it in workers)
+    is_first = all(call.number <= 1 for worker in workers for call in worker.collectives)
+    if all_wait and is_first and len({worker.place for worker in workers}) == 1:
+        return "; to check their network and GPUs, run `rdzvrun --self-test` on the same nodes"
+    return ""
 
 
 def places(round_: Round, workers: Sequence[WorkerEvidence]) -> str:
     """Return where these workers are, grouped by their lines, the odd ones first."""
+    at_line = defaultdict(list)
+    for worker in workers:
+        at_line[worker.place].append(worker)
     groups = defaultdict(list)
-    for it in workers:
-        place = it.place or f"an unknown place ({it.no_stack or 'no reply'})"
-        groups[place + _STATES.get(it.process_state, "")].append(it)
+    for line, sharing in at_line.items():
+        inner = differing_frames({worker.stack for worker in sharing})
+        for it in sharing:
+            place = " > ".join((line, *inner[it.stack])) or f"an unknown place ({it.no_stack or 'no reply'})"
+            wait = f", waiting for {BEYOND_RESTART[it.waits_for]}" if it.waits_for in BEYOND_RESTART else ""
+            groups[place + wait + _STATES.get(it.process_state, "")].append(it)
     odd_first = sorted(groups.items(), key=lambda item: (all(it.waits for it in item[1]), len(item[1])))
     texts = [f"{alerts.named(round_, (it.rank for it in group))} at {place}" for place, group in odd_first]
     return "; ".join(first_few(texts, "places"))

@@ -25,7 +25,7 @@ def note(job: Job, round_: Round, node: Node, speeds: tuple[RankSpeed, ...], now
     """Return the job after this member has measured another window.
 
     Rule "Slow rank": A worker is named if, in two windows in a row, it works or waits for data a quarter of the time
-    longer than the median, or if its GPU is slow in a fixed probe.
+    longer than the median, or if its GPU is slow in a fixed probe. If all wait that long for data, none is named.
     Why: Collectives make the steps of all workers equally long.
     Checked in tests/daemon/unit/core/rules/test_vitals.py.
     """
@@ -40,12 +40,16 @@ def _compare(job: Job, round_: Round, now: float) -> Job:
     known = alerts.of_round(job)
     speeds = sorted((it for of_node in known.speeds.values() for it in of_node), key=lambda it: it.rank)
     own, data, probes = median_low(it.own for it in speeds), median_low(it.data for it in speeds), _slow_probes(speeds)
-    slow = [it for it in speeds if it.own - own >= EXCESS or (it.on_gpu and it.rank in probes)]
+    starved = known.starved_windows + 1 if all(it.data >= EXCESS for it in speeds) else 0
+    slow = [it for it in speeds if (it.own - own >= EXCESS and not starved) or (it.on_gpu and it.rank in probes)]
     ranks = _in_a_row(known.slow_ranks, (it.rank for it in slow))
     devices = _in_a_row(known.slow_devices, (it.rank for it in slow if it.rank in probes))
-    job = alerts.measured(job, speeds=Map(), slow_ranks=ranks, slow_devices=devices)
+    job = alerts.measured(job, speeds=Map(), slow_ranks=ranks, slow_devices=devices, starved_windows=starved)
+    if starved == NAMED_AFTER:
+        text = f"all ranks wait for data, {100 * data:.0f} % of the time; `rdzvctl profile` shows what their loaders do"
+        job = alerts.add(job, SLOW_RANK, text)
     if not slow:
-        return alerts.end(job, SLOW_RANK)
+        return job if starved >= NAMED_AFTER else alerts.end(job, SLOW_RANK)
     if new := [it for it in slow if ranks[it.rank] == NAMED_AFTER]:
         worst = max(new, key=lambda it: (probes.get(it.rank, 0.0), it.own))
         if worst.rank in probes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rendezvousd.common.model import WorkerEvidence
-from rendezvousd.common.vitals import LONG_PAUSE, STALL, STALL_OVER, Stall
+from rendezvousd.common.vitals import LONG_PAUSE, SERVICE_STATE, STALL, STALL_OVER, WAIT, Stall
 from rendezvousd.core.differences import duration
 from rendezvousd.core.hang import TRACED
 from rendezvousd.core.model import Job, Node, Round
@@ -18,6 +18,7 @@ def note(job: Job, round_: Round, node: Node, stall: Stall | None, now: float) -
 
     Rule "Idle job": If all members report a stall, one alert says where the workers are, and another one when the job
     goes on. A round without steps gets only one. No alert comes while a worker is in a debugger. No round breaks.
+    If a worker still works, or waits for the terminal, a service or the compiler, the alert advises no restart.
     Why: A hang is otherwise silent until torch's timeout. While one node works, the others may rightly wait for it.
     Checked in tests/daemon/unit/core/rules/test_stalls.py.
     """
@@ -26,10 +27,15 @@ def note(job: Job, round_: Round, node: Node, stall: Stall | None, now: float) -
         if known.stall_state is StallState.NAMED:
             job = alerts.add(job, STALL_OVER, f"the job goes on after a stall of {duration(now - known.stalled_at)}")
             job = alerts.end(alerts.end(job, STALL), STALL_OVER)
+        if known.stall_state in (StallState.NAMED, StallState.EXCUSED):
+            job = alerts.end(alerts.end(job, WAIT), SERVICE_STATE)
         stalls = known.stalls.delete(node.uid) if node.uid in known.stalls else known.stalls
         return alerts.measured(job, stalls=stalls, stall_state=StallState.NONE)
     stalls = known.stalls.set(node.uid, stall)
     job = alerts.measured(job, stalls=stalls)
+    has_stopped_work = node.uid in known.stalls and known.stalls[node.uid].works
+    if has_stopped_work and known.stall_state is StallState.EXCUSED and not any(it.works for it in stalls.values()):
+        return alerts.measured(alerts.end(job, WAIT), stall_state=StallState.FOUND)
     if len(stalls) < len(round_.seats) or known.stall_state is not StallState.NONE:
         return job
     if known.has_named_stall and not any(other.has_steps for other in stalls.values()):
@@ -48,5 +54,12 @@ def name_places(job: Job, round_: Round, workers: Sequence[WorkerEvidence], now:
         return alerts.measured(job, stall_state=StallState.EXCUSED)
     note = max(known.stalls.values(), key=lambda stall: (stall.has_steps, stall.note)).note
     what = f"no step, output or collective for {duration(now - known.stalled_at)}"
+    text = f"{what}: {quiet.places(round_, workers)}"
+    works = any(stall.works for stall in known.stalls.values())
+    if works or quiet.is_beyond_restart(workers):
+        job = alerts.measured(job, stall_state=StallState.EXCUSED, has_named_stall=True)
+        return alerts.add(job, WAIT, f"{text}; a worker still runs code or moves data" if works else text)
+    if not any(stall.has_steps for stall in known.stalls.values()):
+        note += quiet.self_test_advice(round_, workers)
     job = alerts.measured(job, stall_state=StallState.NAMED, has_named_stall=True)
-    return alerts.add(job, STALL, f"{what}: {quiet.places(round_, workers)}; {note}")
+    return alerts.add(job, STALL, f"{text}; {note}")

@@ -1,6 +1,6 @@
 """The default limit for hangs, in simulated time (Pause with work, Learnt pauses).
 
-Each node has the launcher's DefaultWatch, and the daemon's core decides. The last rank pauses, and the other one waits.
+Each node has the launcher's HangWatch, and the daemon's core decides. The last rank pauses, and the other one waits.
 """
 
 import math
@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from rdzv.node.agent.limits import TICK_MAX_S, BusyWatch, Limits, Reading
-from rdzv.node.agent.pauses import DefaultWatch, Look, PauseWatch
+from rdzv.node.agent.pauses import HangWatch, Look, PauseWatch
 from rdzv.page.layout import CHECKPOINT, NO_STEP, RESCUE, Stage
 from rendezvousd.common.model import Collective
 from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pauses, StoppedPause
@@ -40,7 +40,7 @@ class Training:
     def __init__(self):
         self.sim = JobSim("2", max_restarts=3)
         self.nodes = self.sim.run("a", "b")
-        self.watches = [DefaultWatch(DEFAULT) for _ in self.nodes]
+        self.watches = [HangWatch(DEFAULT) for _ in self.nodes]
         self.step = 0
         self.alerts = []
         self.waiting = lambda seconds: WAITING
@@ -204,7 +204,7 @@ def test_a_spare_knows_the_pauses_of_the_job():
     training = Training()
     training.pause(100)
     training.train()
-    training.watches = [DefaultWatch(DEFAULT) for _ in training.nodes]
+    training.watches = [HangWatch(DEFAULT) for _ in training.nodes]
     assert training.pause(600) == about(500)
 
 

@@ -118,13 +118,18 @@ def test_a_stalled_job_starts_again(served):
     async def story(rdzvctl, make):
         node = make("stalled", "a", "1")
         await started(node)
-        await node.until(lambda it: it.ack_seq == node.state.seq)
+        node.state.work.vitals.stall.CopyFrom(pb.Stall(seconds=35, has_steps=True))
+        await node.report()
+        hang = node.state.worker_group.hang
+        hang.check = (await node.until(lambda it: it.hang_check > 0)).hang_check
+        hang.workers.add(stack=["load (train.py:7)"])
+        await node.report()
+        await node.until(lambda it: bool(it.work.alerts))
         await node.report()
         node.state.progress.CopyFrom(pb.Progress(workers=1, step=7, idle_ms=35_000, step_us=200_000))
         await node.report()
         following = asyncio.create_task(follow(rdzvctl, "stalled", "has made no progress since step 7"))
-        node.state.worker_group.hang.check = (await node.until(lambda it: it.hang_check > 0)).hang_check
-        node.state.worker_group.hang.workers.add(stack=["load (train.py:7)"])
+        hang.check = (await node.until(lambda it: it.hang_check > hang.check)).hang_check
         await node.report()
         assert await following == ["stacks", "restart"]
         assert await next_round(node) == 1

@@ -99,7 +99,7 @@ def test_hang_a_slow_but_healthy_job_finishes(jobs, more):
 @pytest.mark.torch(False)
 def test_hang_timeout_without_progress_is_explained(jobs: JobHarness) -> None:
     jobs.daemon()
-    node = jobs.launch("a", options=["--hang-timeout=1"])
+    node = jobs.launch("a", options=["--hang-timeout=1", "--warn-after=1"])
     node.prints(r"no effect yet; no step was seen for 1 s; .* give --progress=output:REGEX")
     jobs.goes_on(jobs.world(1))
     jobs.order("finish")

@@ -293,7 +293,7 @@ def patches() -> list[tuple[Any, str, Any]]:
     from rdzv.net import run_blocking as blocking
     from rdzv.node.connection import driver, session, split_brain
     from rdzv.node.launcher import launcher, own_address, survey
-    from rdzv.node.launcher.watch import joining
+    from rdzv.node.launcher.watch import core_dumps, sampler
 
     return [
         (blocking, "threading", SimpleNamespace(Thread=_inline_thread)),
@@ -304,8 +304,9 @@ def patches() -> list[tuple[Any, str, Any]]:
         (survey, "run_blocking", run_blocking),
         (survey, "find_paths", lambda *_, **__: survey.Found()),
         (survey, "Describer", lambda *_: SimpleNamespace(describe=lambda: {"python": "3"}, code=dict)),
-        (joining, "run_blocking", run_blocking),
-        (joining, "waits_in", lambda _: ""),
+        (sampler, "run_blocking", run_blocking),
+        (sampler, "look_at", lambda _: []),
+        (core_dumps, "is_dumping", lambda _: False),
         (own_address, "run_blocking", run_blocking),
         (own_address, "given_address_problem", lambda *_: ""),
         (launcher, "uuid", SimpleNamespace(uuid4=lambda: SimpleNamespace(hex=current_node().uid))),

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from rdzv.node.agent.stages import TABLE, Limit, WorkerStage
 from rdzv.page.layout import LOOP_CALLS, WAITS, Stage
 from rendezvousd.common.pauses import Pause
 
@@ -151,25 +152,40 @@ class ProgressWatch(Struct):
 
     def limit_s(self, reading: Reading) -> float:
         """Return how long this worker may make no progress before it hangs; 0: no limit."""
-        if reading.is_left and self.limits.exit_s is not None:
-            return self.limits.exit_s
+        limits = self.limits
+        match TABLE[self._stage_of(reading)].limit:
+            case Limit.EXIT:
+                return (limits.exit_s or 0.0) if reading.is_left else 0.0
+            case Limit.START:
+                return limits.start_s or 0.0
+            case Limit.PHASE:
+                return self._phase_limit_s(reading)
+            case Limit.FIRST_STEPS if limits.steps_s is not None:
+                return max(FIRST_STEPS_FACTOR * limits.steps_s, limits.start_s or 0.0)
+            case Limit.FIRST_STEPS if limits.for_rescue:
+                return max(FIRST_STEPS_FACTOR * RESCUE_MIN_S, self.step_limit_s(), limits.start_s or 0.0)
+            case _:
+                return self.step_limit_s()
+
+    def _stage_of(self, reading: Reading) -> WorkerStage:
+        if reading.is_left and self.limits.exit_s is not None:  # otherwise it keeps the limit that it has
+            return WorkerStage.LEFT
         if reading.done or reading.has_finished:
-            return 0.0
+            return WorkerStage.FINISHED
         if reading.starts:
-            return self.limits.start_s or 0.0
+            return WorkerStage.SET_UP
+        if reading.phase or reading.is_paced or reading.is_save or reading.phase_limit_s:
+            return WorkerStage.PHASE
+        return WorkerStage.FIRST_STEPS if reading.stage is Stage.FIRST_STEPS else WorkerStage.STEPS
+
+    def _phase_limit_s(self, reading: Reading) -> float:
         if reading.is_paced:
             return self.step_limit_s()
         if reading.is_save:
             return self._learnt_s(reading.phase)
         if reading.phase_limit_s:
             return reading.phase_limit_s if self.limits.learns or self.limits.steps_s is not None else 0.0
-        if reading.phase:
-            return self._learnt_s(reading.phase) if self.limits.learns and self._longest_s(reading.phase) else 0.0
-        if reading.stage is Stage.FIRST_STEPS and self.limits.steps_s is not None:
-            return max(FIRST_STEPS_FACTOR * self.limits.steps_s, self.limits.start_s or 0.0)
-        if reading.stage is Stage.FIRST_STEPS and self.limits.for_rescue:
-            return max(FIRST_STEPS_FACTOR * RESCUE_MIN_S, self.step_limit_s(), self.limits.start_s or 0.0)
-        return self.step_limit_s()
+        return self._learnt_s(reading.phase) if self.limits.learns and self._longest_s(reading.phase) else 0.0
 
     def limit_of(self, rank: int, reading: Reading) -> float:
         """Return the same, with what is known of the present pause of this local rank."""

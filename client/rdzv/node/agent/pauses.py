@@ -1,7 +1,7 @@
 """The default limit for hangs, which ends only a pause in which nothing moves (Pause with work). Pure.
 
 It applies under `--rescue` without `--hang-timeout`. `limits.py` has the usual limits, and this module extends them.
-`CountedWatch` does so for a `--hang-timeout` whose steps are counted by default.
+It does the same for a `--hang-timeout` whose steps are counted by default.
 All times of a pause are seconds since the worker's last progress.
 """
 
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import limits, messages
 from rdzv.node.agent.limits import Idle, ProgressWatch, Reading
+from rdzv.node.agent.stages import Sign
 from rdzv.page.layout import CHECKPOINT, NO_STEP
 from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pause, Pauses, StoppedPause
 
@@ -27,6 +28,7 @@ LOOK_S = 2.0  # between the first looks. The interval grows, because each one re
 LOOK_SHARE = 0.04  # of the pause so far
 LOOK_MAX_S = 30.0
 LOOKS_MIN = 3  # in a pause between counted steps; the first one has no sample of the worker
+DATA_BYTES = 64 << 10  # between two looks. Less is what a log writes, or a loop that polls a file
 ENDED_MAX = 8  # this many changes of the phase also show that a worker has gone on
 
 
@@ -40,6 +42,19 @@ class Look(Struct, frozen=True, kw_only=True):
     place: int = 0  # as in Pause
     saves: bool = False  # it is inside a library's function that writes a checkpoint
     group_timeout_s: float = 0.0
+
+    def signs_since(self, before: Look) -> Sign:
+        """Return the signs of life between an earlier look and this one."""
+        signs = Sign.NONE
+        if any(count > before.collectives.get(group, count) for group, count in self.collectives.items()):
+            signs |= Sign.COLLECTIVE
+        if (moved := self.moved_bytes - before.moved_bytes) > 0:
+            signs |= Sign.DATA if moved >= DATA_BYTES else Sign.FEW_BYTES
+        if self.new_places > before.new_places:
+            signs |= Sign.NEW_PLACE
+        if self.new_places and (self.moves > before.moves or not self.moves):
+            signs |= Sign.OLD_PLACE
+        return signs
 
 
 class PauseWatch:
@@ -98,7 +113,8 @@ class PauseWatch:
     def long_s(self) -> float:
         return max(LONG_MIN_S, self._seen.group_timeout_s)
 
-    def add(self, look: Look) -> None:
+    def add(self, look: Look) -> Sign:
+        """Note a look, and return its signs of life."""
         if not self._has_long_limit:
             # A worker that has waited for another one moves too, until its step ends. That needs no alert.
             self._alert_s = max(self._alert_s, self.idle_s + self._settle_s)
@@ -110,21 +126,23 @@ class PauseWatch:
             moved_bytes=max(look.moved_bytes, before.moved_bytes),
             collectives={**before.collectives, **look.collectives},
         )
-        if any(count > before.collectives.get(group, count) for group, count in look.collectives.items()):
+        signs = look.signs_since(before)
+        if Sign.COLLECTIVE in signs:
             self._work = "its collectives finish"
             self._worked_s = self._moved_s = self._long_from_s = self.idle_s
-        elif look.moved_bytes > before.moved_bytes:
+        elif signs & (Sign.DATA | Sign.FEW_BYTES):
             self._work = "it reads or writes data"
             self._worked_s = self._moved_s = self.idle_s
-        elif look.new_places > before.new_places or (look.saves and not before.saves):
+        elif Sign.NEW_PLACE in signs or (look.saves and not before.saves):
             self._moved_s = self.idle_s
-        if look.new_places and (look.moves > before.moves or not look.moves):
+        if Sign.OLD_PLACE in signs:
             self._ran_s = self.idle_s
         if look.saves:
             self._long_from_s = self._moved_s
         # The worker's sampler begins at the first look, which therefore has no place.
         if self._stopped is not None and self._looks > 1 and self._is_at(self._stopped):
             self.repeats = self._stopped
+        return signs
 
     def _is_at(self, stopped: StoppedPause) -> bool:
         return self._seen.place in stopped.places or (stopped.was_long and bool(self.work))
@@ -171,8 +189,34 @@ class PauseWatch:
         )
 
 
-class DefaultWatch(ProgressWatch):
-    """A ProgressWatch that extends the limits of pauses with work, and learns together with the job's other nodes."""
+class CountedPause(PauseWatch):
+    """One worker, from one counted step to the next."""
+
+    @property
+    def _interval_s(self) -> float:
+        return min(super()._interval_s, self.usual_s / (2 * LOOKS_MIN))
+
+    @property
+    def works(self) -> bool:
+        """Whether something has moved lately, or the looks are too few to deny that.
+
+        Rule "Counted pause": A pause between steps that are counted by default is a hang only if nothing has moved in
+        it for --hang-timeout, or for 900 s in a save. Work has no limit.
+        Why: The script declares no evaluation, save or upload, and torchrun would wait for them.
+        Checked in tests/node/unit/agent/test_counted_steps.py.
+        """
+        moved_s = max(self._moved_s, self._ran_s)
+        limit_s = max(self.usual_s, limits.SAVE_S) if self.saves else self.usual_s
+        is_still = self._looks >= LOOKS_MIN and self._looked_s >= moved_s + limit_s
+        return not is_still and (moved_s > 0 or self.idle_s >= self.usual_s)
+
+
+class HangWatch(ProgressWatch):
+    """A ProgressWatch that extends the limits of pauses with work.
+
+    Under the default limit it learns together with the job's other nodes. Otherwise a worker with counted steps has no
+    limit while it works.
+    """
 
     known: Pauses = NO_PAUSES  # the caller sets it before each update, and reports what that has added
     after_step: int | None = None  # that the job had reached before this round
@@ -186,6 +230,33 @@ class DefaultWatch(ProgressWatch):
 
     def update(self, readings: Mapping[int, Reading], now: float) -> dict[int, Idle]:
         found = super().update(readings, now)
+        extend = self._extend_default if self.limits.for_rescue else self._extend_counted
+        self.watches = extend(readings, found)
+        return found
+
+    def _extend_counted(self, readings: Mapping[int, Reading], found: dict[int, Idle]) -> dict[int, PauseWatch]:
+        """Change the limits in `found`, and return the pauses."""
+        watches: dict[int, PauseWatch] = {}
+        for rank, reading in readings.items():
+            idle = found[rank]
+            has_exit_limit = reading.is_left and self.limits.exit_s is not None
+            has_other_limit = reading.phase or has_exit_limit or idle.limit_s != self.limit_s(reading)
+            if not reading.is_counted or not idle.limit_s or has_other_limit:
+                continue
+            watch = self.watches.get(rank)
+            if not isinstance(watch, CountedPause) or watch.reading.changed != reading.changed:
+                watch = CountedPause(reading, None)
+            watch.idle_s = idle.idle_s
+            watch.usual_s = idle.limit_s
+            watches[rank] = watch
+            found[rank] = replace(idle, pause=Pause(works=watch.works))
+            if watch.works:
+                self._after_phase[rank] = 0.0  # the others will need the time of a step to follow
+                found[rank] = replace(found[rank], limit_s=0.0, is_awaited=True)
+        return watches
+
+    def _extend_default(self, readings: Mapping[int, Reading], found: dict[int, Idle]) -> dict[int, PauseWatch]:
+        """Change the limits in `found`, and return the pauses."""
         watches = {}
         for rank, reading in readings.items():
             watch = self.watches.get(rank)
@@ -199,8 +270,7 @@ class DefaultWatch(ProgressWatch):
             watch.usual_s = found[rank].limit_s if is_default else 0.0
             if is_default:
                 found[rank] = self._extended(rank, found[rank], watch)
-        self.watches = watches
-        return found
+        return watches
 
     def _is_default(self, reading: Reading) -> bool:
         """Return whether no user has chosen the limit of this worker."""
@@ -216,7 +286,7 @@ class DefaultWatch(ProgressWatch):
 
     def limit_of(self, rank: int, reading: Reading) -> float:
         watch = self.watches.get(rank)
-        if watch is None or watch.reading.changed != reading.changed or not watch.usual_s:
+        if not self.limits.for_rescue or watch is None or watch.reading.changed != reading.changed or not watch.usual_s:
             return self.limit_s(reading)
         return watch.limit_s()
 
@@ -231,7 +301,9 @@ class DefaultWatch(ProgressWatch):
         return stopped if self.after_step is not None and abs(self.after_step - stopped.step) <= 1 else None
 
     def _learn(self, reading: Reading, took_s: float) -> None:
-        """Learn nothing yet. A true hang also ends with a report, when its collective fails or its rescue begins."""
+        """The default limit learns later, in `_end`. A true hang also ends with a report, when its rescue begins."""
+        if not self.limits.for_rescue:
+            super()._learn(reading, took_s)
 
     def _end(self, rank: int, watch: PauseWatch, after: Reading) -> None:
         """Note the end of a pause, and learn from it as soon as the training has gone on."""
@@ -259,57 +331,3 @@ class DefaultWatch(ProgressWatch):
 
     def _longest_s(self, phase: str) -> float:
         return max(super()._longest_s(phase), self.known.longest_s(phase))
-
-
-class CountedPause(PauseWatch):
-    """One worker, from one counted step to the next."""
-
-    @property
-    def _interval_s(self) -> float:
-        return min(super()._interval_s, self.usual_s / (2 * LOOKS_MIN))
-
-    @property
-    def works(self) -> bool:
-        """Whether something has moved lately, or the looks are too few to deny that.
-
-        Rule "Counted pause": A pause between steps that are counted by default is a hang only if nothing has moved in
-        it for --hang-timeout, or for 900 s in a save. Work has no limit.
-        Why: The script declares no evaluation, save or upload, and torchrun would wait for them.
-        Checked in tests/node/unit/agent/test_counted_steps.py.
-        """
-        moved_s = max(self._moved_s, self._ran_s)
-        limit_s = max(self.usual_s, limits.SAVE_S) if self.saves else self.usual_s
-        is_still = self._looks >= LOOKS_MIN and self._looked_s >= moved_s + limit_s
-        return not is_still and (moved_s > 0 or self.idle_s >= self.usual_s)
-
-
-class CountedWatch(ProgressWatch):
-    """A ProgressWatch in which a worker with counted steps has no limit while it works."""
-
-    watches: dict[int, CountedPause] = field(default_factory=dict)  # by local rank; the caller adds the looks
-
-    def begin_round(self) -> None:
-        super().begin_round()
-        self.watches = {}
-
-    def update(self, readings: Mapping[int, Reading], now: float) -> dict[int, Idle]:
-        found = super().update(readings, now)
-        watches = {}
-        for rank, reading in readings.items():
-            idle = found[rank]
-            has_exit_limit = reading.is_left and self.limits.exit_s is not None
-            has_other_limit = reading.phase or has_exit_limit or idle.limit_s != self.limit_s(reading)
-            if not reading.is_counted or not idle.limit_s or has_other_limit:
-                continue
-            watch = self.watches.get(rank)
-            if watch is None or watch.reading.changed != reading.changed:
-                watch = CountedPause(reading, None)
-            watch.idle_s = idle.idle_s
-            watch.usual_s = idle.limit_s
-            watches[rank] = watch
-            found[rank] = replace(idle, pause=Pause(works=watch.works))
-            if watch.works:
-                self._after_phase[rank] = 0.0  # the others will need the time of a step to follow
-                found[rank] = replace(found[rank], limit_s=0.0, is_awaited=True)
-        self.watches = watches
-        return found

@@ -18,6 +18,7 @@ from rendezvousd.common.vitals import (
     ALERT_BYTES,
     ALERTS_MAX,
     HEALED,
+    LOST_STEPS,
     NEW_FOLDER,
     RESUME_DIFFERS,
     SILENCE_OVER,
@@ -79,8 +80,13 @@ def reservation(agent: Agent) -> str:
     last = agent.watermark.round
     found = (it for it in agent.alerts_printed if it.kind == RESUME_DIFFERS or (it.kind, it.round) == (WEIGHTS, last))
     folders = [it for it in agent.alerts_printed if it.kind == NEW_FOLDER]
-    texts = [it.text for it in (*list(found)[:1], *folders[-1:])]
+    texts = [it.text for it in (*list(found)[:1], *folders[-1:])] + lost_steps(agent)
     return f", but {'; '.join(texts)}" if texts else ""
+
+
+def lost_steps(agent: Agent) -> list[str]:
+    """Return the last line about a restart that has lost steps, if there is one."""
+    return [alert.text for alert in agent.alerts_printed if alert.kind == LOST_STEPS][-1:]
 
 
 def retried_step(agent: Agent) -> int:

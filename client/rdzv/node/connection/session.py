@@ -128,6 +128,7 @@ class Session:
         startup: Callable[[], Startup | None] = lambda: None,
         tally: Callable[[], Tally | None] = lambda: None,
         on_logs_wanted: Callable[[grpc.aio.Channel, pb.LogsWanted], None] = lambda channel, wanted: None,
+        on_profile_wanted: Callable[[grpc.aio.Channel, pb.ProfileWanted], None] = lambda channel, wanted: None,
         local_addr: str | None = None,
         retry_max_s: float | None = None,
         streams_before: int = 0,
@@ -137,6 +138,7 @@ class Session:
         this node may have opened in an earlier process. `watch`: finds a daemon that moves, in place of `endpoints`."""
         self._watch = watch
         self._on_logs_wanted = on_logs_wanted
+        self._on_profile_wanted = on_profile_wanted
         self._endpoints = tuple(endpoints)
         self._identity = identity
         self._own_run_id = ""  # set if another command has the run id of `identity`
@@ -415,6 +417,13 @@ class Session:
         timeout_s: float = (of_several_s if several else FIRST_REPLY_S) * 2.0**turns
         return min(timeout_s, FIRST_REPLY_MAX_S) * random.uniform(1.0, 1.0 + FIRST_REPLY_SPREAD)
 
+    def _pass_on_requests(self, message: pb.DesiredState, channel: Any) -> None:
+        """Pass on what operators ask of this node."""
+        for logs in message.logs_wanted:
+            self._on_logs_wanted(channel, logs)
+        for profile in message.profiles_wanted:
+            self._on_profile_wanted(channel, profile)
+
     async def _receive(self, raw: bytes, channel: Any, endpoint: Endpoint) -> None:
         message = pb.DesiredState.FromString(raw)
         self._follow_run_id(message)
@@ -434,8 +443,7 @@ class Session:
                 self._probing = asyncio.create_task(self._look_for_other_daemons(message.daemon_id))
         if message.retry_max_ms and self._retry_given_s is None:
             self._retry_max_s = message.retry_max_ms / 1000
-        for wanted in message.logs_wanted:
-            self._on_logs_wanted(channel, wanted)
+        self._pass_on_requests(message, channel)
         version, seq = self._sent
         if message.ack_seq >= seq and version > self._acknowledged:
             self._acknowledged = version

@@ -31,6 +31,7 @@ from rdzv.net.job_notes import Note, NoteFile
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import bad_host, facts, messages, model, orders
 from rdzv.node.agent import step as agents
+from rdzv.node.agent.vitals import lost_steps
 from rdzv.node.cli.chaos import run_chaos
 from rdzv.node.cli.job_size import size_warning
 from rdzv.node.cli.options import Options
@@ -62,7 +63,6 @@ from rdzv.node.launcher.watch.collector import EvidenceCollector
 from rdzv.node.launcher.watch.leaks import watch_leaks
 from rdzv.node.launcher.watch.pages import BASE
 from rdzv.node.launcher.watch.set_up import watch_set_up
-from rdzv.node.launcher.watch.vitals import VitalsWatcher
 from rdzv.node.launcher.watch.watcher import WorkerWatcher
 from rdzv.node.launcher.worker_env import can_seat_late, zygote_plan
 from rdzv.node.output.console import Console
@@ -175,6 +175,8 @@ class Launcher(NodeDriver):
                 await self._checks.end()
                 await self._end_survivors()
                 notes = await self._end_rescues()
+                if self._exit.result().code:  # otherwise the last line has it
+                    notes += lost_steps(self._agent)
                 self._console.end_wait()
                 await self._notifier.end(self._agent, self._last_line(), notes)
                 if self._claiming is not None:
@@ -238,6 +240,7 @@ class Launcher(NodeDriver):
         from rdzv.node.connection.session import Session
         from rdzv.node.launcher.survivors import Survivors
         from rdzv.node.launcher.watch.logs import LogReplies
+        from rdzv.node.launcher.watch.profiles import ProfileReplies
         from rdzv.node.launcher.workers import Workers
 
         survivors = Survivors(self._survivor_fact)
@@ -251,6 +254,7 @@ class Launcher(NodeDriver):
         local_addr = await take_master_port(options, self._stores, self._warn)
         local_addr = local_addr or await given_address(options, self._endpoints, self._warn)
         local_addr = local_addr if self._meeting is None else self._meeting.address
+        logs = LogReplies(self._workers.output, self._environ)
         connect = partial(
             Session,
             self._endpoints,
@@ -259,7 +263,8 @@ class Launcher(NodeDriver):
             progress=self._workers.progress,
             tally=self._workers.pages.tally,
             startup=partial(self._startup.report, self._workers.pages, rescues),
-            on_logs_wanted=LogReplies(self._workers.output, self._environ).reply,
+            on_logs_wanted=logs.reply,
+            on_profile_wanted=ProfileReplies(lambda: self._watcher.pids_by_rank()).reply,
             local_addr=local_addr,
             watch=self._watch,
             retry_max_s=options.rdzv_conf.retry_max_s,
@@ -270,7 +275,15 @@ class Launcher(NodeDriver):
         config = replace(config, listing=await self._notifier.start())
         self._begin(config, connect, partial(store_address, local_addr, self._endpoints))
         self._watcher = WorkerWatcher(
-            options, self._workers.pages, self._supervisor, lambda: self._agent, self._apply, self._warn
+            options,
+            self._workers.pages,
+            self._supervisor,
+            lambda: self._agent,
+            self._apply,
+            self._warn,
+            output=self._workers.output,
+            last_lines=logs.last_lines,
+            on_crash=self._read_end,
         )
         self._evidence = EvidenceCollector(
             self._watcher, self._workers, self._supervisor, lambda: self._agent.worker_group, self._apply
@@ -314,9 +327,7 @@ class Launcher(NodeDriver):
         if options.has_peers and options.endpoints:
             self._tasks.create_task(self._warn_of_loopback())
         self._tasks.create_task(self._watcher.run())
-        vitals = VitalsWatcher(options, workers.pages, self._apply, self._watcher.pids, workers.output)
         if not options.service:
-            self._tasks.create_task(vitals.run(lambda: self._agent))
             self._tasks.create_task(watch_leaks(lambda: self._agent, workers.pages, self._watcher.pids, self._apply))
         if options.warns_of_size and not self._never_replaced and (text := size_warning(options, self._environ)):
             self._apply_soon(facts.Alerted(JOB_SIZE, text))
@@ -506,9 +517,8 @@ class Launcher(NodeDriver):
             return  # the launcher is shutting down
         match fact:
             case process_facts.WorkerExited():
-                reading = self._tasks.create_task(self._worker_ended(fact))
-                self._reading.add(reading)
-                reading.add_done_callback(self._reading.discard)
+                if (fact.round_uid, fact.local_rank) not in self._watcher.dumping:  # that end is reported already
+                    self._read_end(fact)
             case process_facts.HelperEnded():
                 self._health.helper_ended(fact)
                 if fact.name == StoreServer.NAME and isinstance(self._stores, StoreServer):
@@ -526,6 +536,11 @@ class Launcher(NodeDriver):
         if self._early is None:  # otherwise no store is open yet, and the first one starts a new server
             text = stores.problem or "its process died"
             self._apply(facts.StoreLost(offer_id="", text=text, unusable=stores.unusable))
+
+    def _read_end(self, fact: process_facts.WorkerExited) -> None:
+        reading = self._tasks.create_task(self._worker_ended(fact))
+        self._reading.add(reading)
+        reading.add_done_callback(self._reading.discard)
 
     async def _worker_ended(self, fact: process_facts.WorkerExited) -> None:
         assert self._workers is not None

@@ -91,7 +91,7 @@ class Workers:
             drains=options.drains,
             bad_numbers=options.bad_numbers,
         )
-        on_output = PrintedSteps(options.step_pattern, self.pages).feed if options.step_pattern else None
+        on_output = PrintedSteps(options.step_pattern, self.pages, warn).feed if options.step_pattern else None
         self._stdio = Stdio(options, environ, stderr, warn, on_output)
         self.output = self._stdio.memory
         self.survivors, self.rescues = survivors, rescues
@@ -136,7 +136,7 @@ class Workers:
         hooks = self.hooks()
         # A worker that is started by exec gets these only beside other hooks.
         if hooks or (options.start_method == "zygote" and is_recent(self._environ)):
-            needs_stacks = (hooks or seat.world_size > 1) and not options.isolate  # see also watch/joining.py
+            needs_stacks = (hooks or seat.world_size > 1) and not options.isolate
             hooks += (f"reader={os.getpid()}", "stale_keys") if needs_stacks else ("stale_keys",)
         for local_rank in range(seat.slots):
             env = worker_environment(

@@ -162,18 +162,11 @@ def test_a_suggested_command_can_be_copied_into_a_shell(name):
     assert command_line.parse(words, {}).job == name
 
 
-@pytest.mark.parametrize(
-    ("idle_s", "step_s", "phase", "topic"),
-    [
-        (35, 0.2, "", Topic.HANG),
-        (5, 0.2, "", Topic.RUNNING),
-        (35, 20, "", Topic.RUNNING),
-        (35, 0.2, "save", Topic.RUNNING),
-    ],
-)
-def test_a_stall_is_reported_without_a_hang_timeout(idle_s, step_s, phase, topic):
-    progress = Progress(workers=1, step=7, idle_s=idle_s, step_s=step_s, phase=phase, facts={})
-    found = facts(state="running", nodes=[msgspec.structs.replace(node("a", "running"), progress=progress)])
+@pytest.mark.parametrize(("kind", "topic"), [("stall", Topic.HANG), ("wait", Topic.RUNNING), ("", Topic.RUNNING)])
+def test_a_hang_is_suspected_only_after_the_alert_of_a_stall(kind, topic):
+    progress = Progress(workers=1, step=7, idle_s=3500, step_s=0.2, phase="", facts={})
+    nodes = [msgspec.structs.replace(node("a", "running"), progress=progress)]
+    found = facts(state="running", nodes=nodes, alerts={kind: "a text"} if kind else {})
     assert why_job(found).topic == why_node(found, "a").topic == topic
 
 

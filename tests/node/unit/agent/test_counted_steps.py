@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rdzv.node.agent.limits import SAVE_S, TICK_S, Limits, Reading
-from rdzv.node.agent.pauses import CountedWatch, Look
+from rdzv.node.agent.pauses import HangWatch, Look
 
 pytestmark = pytest.mark.smoke
 
@@ -16,7 +16,7 @@ COUNTED = Reading(changed=1, is_counted=True)
 
 def hangs_after(look, reading=COUNTED, *, limits=None, is_seen=lambda seconds: True):
     """Return the seconds after which the worker is overdue, or None."""
-    watch = CountedWatch(limits or Limits(steps_s=LIMIT_S))
+    watch = HangWatch(limits or Limits(steps_s=LIMIT_S))
     for tick in range(int(2 * HOUR_S / TICK_S)):
         seconds = tick * TICK_S
         for pause in watch.watches.values():

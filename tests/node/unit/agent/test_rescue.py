@@ -17,7 +17,7 @@ from rdzv.node.agent.facts import (
 from rdzv.node.agent.limits import TICK_S, Limits, Reading
 from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG, Cause, JobWork
 from rdzv.node.agent.orders import AskHolders, LogLine, Stop, WriteRescue
-from rdzv.node.agent.pauses import DefaultWatch
+from rdzv.node.agent.pauses import HangWatch
 from rdzv.node.agent.step import lease_ends, lease_ends_at, report, wakes_at
 from rdzv.page.layout import Stage
 from rendezvousd.common.model import NO_PROGRESS, Rescue, RescuePlan, RescueState, WorkerEvidence, WorkerGroupPhase
@@ -296,7 +296,7 @@ STEP = Reading(changed=1)
 
 def watched(*steps):
     """Return the watch after these steps: pairs of seconds and fields of a Reading."""
-    watch, now = DefaultWatch(FOR_RESCUE), 0.0
+    watch, now = HangWatch(FOR_RESCUE), 0.0
     for changed, (seconds, fields) in enumerate([*steps, (TICK_S, {})], start=1):
         for _ in range(int(seconds / TICK_S)):
             watch.update({0: Reading(changed=changed, **fields)}, now)

@@ -1,35 +1,43 @@
-"""When a node reports that its workers stall."""
+"""When a node reports that its workers stall, make no first step, or have lost steps."""
 
 from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
 
-from rdzv.node.agent.stalls import FAILS_WITHIN_S, POLL_S, Signs, StallWatch
-from rendezvousd.common.vitals import STALL, Alert
+from rdzv.node.agent import lost_steps
+from rdzv.node.agent.alert_watch import FAILS_WITHIN_S, POLL_S, AlertWatch, Sample
+from rdzv.node.agent.limits import Limits, Reading
+from rdzv.node.agent.pauses import Look
+from rdzv.node.agent.stages import Sign
+from rendezvousd.common.vitals import NO_FIRST_STEP, STALL, Alert
 
 pytestmark = pytest.mark.smoke
 
 
 class Node:
-    def __init__(self, after_s=180.0):
-        self.watch = StallWatch(after_s=after_s)
-        self.signs = Signs(others=0)
+    def __init__(self, after_s=180.0, **settings):
+        self.watch = AlertWatch(after_s=after_s, **settings)
         self.now = 0.0
         self.alert = None
+        self.begin_round()
+
+    def begin_round(self):
+        self.watch.begin_round(expects_steps=False, has_peers=True)
+        self.sample = Sample(readings=[Reading(changed=0)])
         self.poll()
 
-    def poll(self, passed_s=POLL_S):
+    def poll(self, passed_s=POLL_S, signs=Sign.NONE):
         self.now += passed_s
-        return self.watch.update(self.signs, self.now, alert=self.alert, note="")
+        self.watch.update(replace(self.sample, signs=signs), self.now, alert=self.alert)
+        return self.watch.stall
 
-    def step(self):
-        self.signs = replace(self.signs, steps=self.signs.steps + 1)
-        return self.poll()
+    def step(self, **reading):
+        self.sample = Sample(readings=[Reading(changed=1, has_stepped=True, **reading)], has_steps=True)
+        return self.poll(signs=Sign.STEP)
 
     def prints(self):
-        self.signs = replace(self.signs, others=self.signs.others + 1)
-        return self.poll()
+        return self.poll(signs=Sign.OUTPUT)
 
     def pause(self, seconds):
         """Return after how many seconds of this pause the node has first reported a stall, or None."""
@@ -53,9 +61,7 @@ def test_a_stall_needs_the_option_s_time_without_any_sign():
 def test_a_stall_needs_five_times_the_longest_pause_but_not_of_the_set_up():
     node = Node()
     for _ in range(2):
-        node.watch.begin_round()
-        node.signs = Signs(others=0)
-        node.poll()
+        node.begin_round()
         node.pause(170)
         node.step()
     node.pause(100)
@@ -86,3 +92,74 @@ def test_a_suspended_job_does_not_stall():
     node = Node()
     node.step()
     assert node.poll(3600) is None
+
+
+@pytest.mark.parametrize(
+    ("look", "works"),
+    [
+        (Look(collectives={"0 nccl": 8}, new_places=3, moves=5), None),
+        (Look(moved_bytes=1 << 20, new_places=3, moves=5), None),
+        (Look(new_places=4, moves=6), None),
+        (Look(moved_bytes=10, new_places=3, moves=5), True),
+        (Look(new_places=3, moves=6), True),
+        (Look(new_places=3, moves=5), False),
+    ],
+)
+def test_work_is_no_stall_and_a_loop_is_reported_as_work(look, works):
+    node, signs = Node(), look.signs_since(Look(collectives={"0 nccl": 7}, new_places=3, moves=5))
+    node.step()
+    stall = [node.poll(signs=signs) for _ in range(200)][-1]
+    assert (stall and stall.works) == works
+    node.pause(200)
+    assert node.watch.stall.works is False
+
+
+def test_a_job_with_an_optimizer_is_named_while_it_prints():
+    node = Node()
+    for has_optimizer, expected in ((False, None), (True, NO_FIRST_STEP)):
+        node.sample = replace(node.sample, has_optimizer=has_optimizer)
+        for _ in range(100):
+            node.prints()
+        assert (node.watch.quiet and node.watch.quiet.kind, node.watch.stall) == (expected, None)
+    assert node.watch.quiet.seconds == 382, "the time counts from the optimizer, and is given from the start"
+    node.step()
+    assert node.watch.quiet is None
+
+
+def test_workers_must_be_seen_twice_in_init_process_group():
+    node, notes = Node(), []
+    while not node.watch.take_look():
+        node.prints()
+    for looks in (1, 2):
+        node.sample = replace(node.sample, join_call="init_process_group", join_looks=looks)
+        node.prints()
+        notes.append((node.watch.quiet and node.watch.quiet.note, node.watch.take_look()))
+    assert notes == [(None, True), ("workers wait for their peers in init_process_group", False)]
+
+
+@pytest.mark.parametrize("reading", [None, {}, {"phase": "save"}, {"has_finished": True}])
+@pytest.mark.parametrize("option", ["", "hang", "exit"])
+def test_no_alert_advises_an_option_that_is_set(reading, option):
+    limits = {"": Limits(), "hang": Limits(steps_s=900), "exit": Limits(exit_s=900)}[option]
+    node = Node(limits=limits)
+    if reading is not None:
+        node.step(**reading)
+    node.pause(200)
+    assert f"--{option}-timeout" not in node.watch.stall.note
+    assert option or "-timeout" in node.watch.stall.note
+
+
+@pytest.mark.parametrize(
+    ("digest", "began", "words"),
+    [
+        (1, 0, "from step 30 to step 0 of the optimizer, which begins again"),
+        (1, 20, "30 to step 20"),
+        (1, 29, ""),
+        (2, 0, ""),
+    ],
+)
+def test_lost_steps_are_named_if_the_optimizers_match(digest, began, words):
+    before = lost_steps.OptimizerCount(digest=1, began=0, reached=30)
+    text = lost_steps.alert(2, before, lost_steps.OptimizerCount(digest=digest, began=began, reached=began + 3))
+    assert words in text
+    assert (bool(text), "--rescue" in text) == (bool(words), "again" in words)

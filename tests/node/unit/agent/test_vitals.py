@@ -7,11 +7,12 @@ import signal
 import pytest
 
 from rdzv.node.agent import symptoms
+from rdzv.node.agent.alert_watch import AlertWatch, Sample
 from rdzv.node.agent.facts import Alerted, Measured, WorkerEnded
 from rdzv.node.agent.limits import Limits, ProgressWatch, Reading
 from rdzv.node.agent.model import Ended, JobWork, Work
 from rdzv.node.agent.orders import Exit, LogLine
-from rdzv.node.agent.silence import SilenceWatch
+from rdzv.node.agent.stages import Sign
 from rdzv.node.agent.state import report
 from rdzv.node.cli.job_size import size_warning
 from rdzv.node.cli.options import parse
@@ -80,8 +81,12 @@ def test_vitals_arrive_complete():
 
 
 def silences(reading, sees_steps=True, after_s=180):
-    watch = SilenceWatch(after_s=after_s, sees_steps=sees_steps)
-    found = dict.fromkeys(watch.update([Reading(**{"changed": 0} | reading(now))], now) for now in range(800))
+    watch, found = AlertWatch(after_s=after_s), {}
+    watch.begin_round(expects_steps=sees_steps, has_peers=False)
+    for now in range(800):
+        fields = {"changed": 0} | reading(now)
+        watch.update(Sample(readings=[Reading(**fields)], signs=Sign.STEP if "updates" in fields else Sign.NONE), now)
+        found[watch.quiet] = None
     return [(it.kind, it.seconds, bool(it.note)) for it in found if it is not None]
 
 

@@ -110,14 +110,14 @@ def test_a_script_has_finished_at_the_last_step_of_its_total(pages, first):
 
 
 def test_matching_lines_are_counted_across_chunks_and_streams(pages):
-    steps = PrintedSteps(r"^loss", pages)
+    steps = PrintedSteps(r"^loss", pages, pytest.fail)
     for stream, chunk in ((1, b"loss 1\nno loss\nlo"), (2, b"\x1b[1mloss 2\n"), (1, b"ss 3\nloss without an end")):
         steps.feed(0, stream, chunk)
     assert (pages.progress().counted_steps, pages.step()) == (3, None)
 
 
 def test_the_first_group_gives_the_step_and_a_redrawn_bar_is_no_progress(pages):
-    steps, page = PrintedSteps(r"step (\S+)/", pages), pages.of_workers[0]
+    steps, page = PrintedSteps(r"step (\S+)/", pages, pytest.fail), pages.of_workers[0]
     steps.feed(0, 2, b"\rstep 1,200/2000\rstep 1,201/2000\r")
     changed = page.reading().changed
     steps.feed(0, 2, b"step 1,201/2000\rstep x/2000\rstep " + b"9" * 30 + b"/2000\n")

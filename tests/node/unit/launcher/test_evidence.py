@@ -14,11 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.node.launcher.watch import evidence, joining, recorder, timeouts
+from rdzv.node.launcher.watch import evidence, recorder, timeouts
 from rdzv.node.launcher.watch.debugging import DebuggedWorkers
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.node.output.failure_report import last_words
 from rdzv.page.layout import PATH, Word
+from rendezvousd.common import waits
 from rendezvousd.common.model import Collective, WorkerEvidence
 from tests.support.e2e.harness import until
 
@@ -275,7 +276,7 @@ def test_a_frame_has_the_same_name_with_each_py_spy(tmp_path, monkeypatch, scope
     program.chmod(0o755)
     monkeypatch.setattr(evidence, "find_py_spy", lambda: str(program))
     assert evidence.py_spy(os.getpid())[1] == ("init_process_group (a.py:1)",)
-    assert joining.waits_in([os.getpid()]) == "init_process_group"
+    assert waits.join_call(evidence.py_spy(os.getpid())[1]) == "init_process_group"
 
 
 @pytest.mark.usefixtures("patient")

@@ -12,7 +12,6 @@ from rdzv.net import worker_paths
 from rdzv.net.exchange import Responder, exchange
 from rdzv.node.agent import paths
 from rdzv.node.launcher.survey import check
-from rdzv.node.launcher.watch import joining
 from rendezvousd.common.paths import DAEMON, GLOO, NCCL, Path, Paths, Result, Trouble
 from tests.support.simloop import simulate
 
@@ -116,22 +115,6 @@ def test_each_obstacle_has_its_cure(own, other, trouble, words):
         Paths(node_name=it, key=it, paths=(Path(library=GLOO, interface="eth0", address=it),)) for it in (own, other)
     )
     assert words in checked(a, b, other, Result(trouble))[0]
-
-
-def test_workers_must_be_seen_twice_in_init_process_group(monkeypatch):
-    stacks = []
-    waits = ("_new_process_group_helper (c10d.py:1)", "init_process_group (c10d.py:2)", "<module> (train.py:3)")
-    monkeypatch.setattr(joining, "py_spy", lambda _: ("", stacks.pop()))
-
-    async def story():
-        watch, seen = joining.JoinWatch(100, 0, lambda: [7]), []
-        for now, stack in [(99, None), (100, waits), (102, ()), (199, None), (200, waits), (202, waits), (232, ())]:
-            stacks.extend([] if stack is None else [stack])
-            await watch.look(now)
-            seen.append(watch.quiet and watch.quiet.seconds)
-        return seen
-
-    assert (asyncio.run(story()), stacks) == ([None] * 5 + [200, None], [])
 
 
 @pytest.mark.parametrize(("first", "has_link"), [("virbr0", True), ("eth9", False)])

@@ -160,8 +160,9 @@ class EvidenceCollector:
         is_late = idle.is_overdue if known.works else idle.idle_s >= idle.limit_s / 2 > 0
         recorder_s = QUICK_S if is_over else RECORDER_S
         look = partial(collect, known, page.path, recorder=page.recorder, recorder_s=recorder_s, save=save)
+        look = partial(look, may_signal=is_over or is_late, has_services=self._watcher.has_services)
         try:
-            found = await run_blocking(lambda: look(may_signal=is_over or is_late), within_s=COLLECT_S)
+            found = await run_blocking(look, within_s=COLLECT_S)
         except (TimeoutError, OSError):
             log_swallowed()
             return replace(known, **more)

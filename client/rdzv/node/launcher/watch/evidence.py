@@ -6,12 +6,14 @@ Each part has its own time limit, because a worker that hangs may not answer. Al
 from __future__ import annotations
 
 import json
+import linecache
 import os
 import re
 import shutil
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
@@ -23,6 +25,7 @@ from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.node.launcher.watch.recorder import QUICK_S, Recorder
 from rdzv.page.evidence import STACK_SIGNAL
 from rdzv.page.layout import STACK
+from rendezvousd.common import waits
 from rendezvousd.common.model import WorkerEvidence
 from rendezvousd.common.stacks import frame, innermost, without_ours
 
@@ -35,6 +38,8 @@ PYSPY_TRIES = 3  # a busy process may free a frame while py-spy reads it, which 
 HANDLER_S = 0.3  # for the signal handler to write the stack
 POLL_S = 0.01
 LOADERS_MAX = 32
+SOURCE_S = 0.1  # to read a line of the script, whose file system may be what hangs
+NOT_INSTALLED = "py-spy is not installed on this node"
 _NO_FRAMES: tuple[str, ...] = ()
 IN_DEBUGGER = "t"  # the process state under gdb, which the daemon does not count as a hang
 NO_ANSWER = ("T", "t", "Z", "X")  # process states in which no signal handler runs
@@ -53,10 +58,12 @@ def collect(
     recorder: Recorder | None = None,
     recorder_s: float = QUICK_S,
     save: Callable[[str], None] = lambda text: None,
+    has_services: bool = False,
 ) -> WorkerEvidence:
     """Return what this worker does. `about` has its ranks and the pid of the process that reports progress; `page` is
     the path of its page. `may_signal`: a signal may interrupt its system calls, because it will probably be stopped.
-    `save` gets the stacks of all its threads. `recorder_s`: how long the dump of its `recorder` may take."""
+    `save` gets the stacks of all its threads. `recorder_s`: how long the dump of its `recorder` may take.
+    `has_services`: the job needs some."""
     pid, began_at = about.pid, time.monotonic()
     processes = [pid, *descendants(pid)]
     before = _moved_bytes(processes)
@@ -101,7 +108,27 @@ def collect(
         no_stack="" if stack else no_stack,
         loader_pid=loader_pid,
         pause=about.pause,
+        waits_for=_waits_for(pid, text, stack, has_services=has_services),
     )
+
+
+def _waits_for(pid: int, text: str, stack: tuple[str, ...], *, has_services: bool) -> str:
+    """`text` begins with the whole stack of the main thread, unless a signal has given it. `stack` may be cut."""
+    if not stack:
+        return ""
+    whole = text.partition("\n\n")[0].splitlines()[1:]
+    file, _, line = stack[0].partition(" (")[2].removesuffix(")").rpartition(":")
+    source = _source_line(os.path.join(f"/proc/{pid}/cwd", file), int(line)) if line.isdecimal() else ""
+    return waits.waits_for(whole if stack[0] in whole else stack, source, has_services=has_services)
+
+
+def _source_line(path: str, number: int) -> str:
+    """Return a line of a file. Empty: it cannot be read in time."""
+    found = []
+    reader = threading.Thread(target=lambda: found.append(linecache.getline(path, number)), daemon=True)
+    reader.start()
+    reader.join(SOURCE_S)
+    return "".join(found)
 
 
 def _waits_in_debugger(text: str) -> bool:
@@ -194,7 +221,7 @@ def py_spy(pid: int, within_s: float = 0.0) -> tuple[str, tuple[str, ...]]:
     within_s = within_s or PYSPY_S
     program = find_py_spy()
     if program is None:
-        raise NoStack("py-spy is not installed on this node")
+        raise NoStack(NOT_INSTALLED)
     command = [program, "dump", "--nonblocking", "--json", "--pid", str(pid)]
     variables = {**os.environ, "RUST_LIB_BACKTRACE": "0"}  # a backtrace would follow the line with the error
     try:
@@ -205,7 +232,7 @@ def py_spy(pid: int, within_s: float = 0.0) -> tuple[str, tuple[str, ...]]:
             if b"(os error 14)" not in done.stderr:
                 break
         if done.returncode:
-            raise NoStack(f"py-spy: {_last_line(done.stderr)}")
+            raise NoStack(f"py-spy: {last_line(done.stderr)}")
         threads = json.loads(done.stdout)
     except subprocess.TimeoutExpired:
         raise NoStack(_too_slow(within_s)) from None
@@ -226,7 +253,7 @@ def _too_slow(limit_s: float) -> str:
     return f"py-spy takes longer than {limit_s:g} s"
 
 
-def _last_line(data: bytes) -> str:
+def last_line(data: bytes) -> str:
     """Return the last line of an error. Rust prints the cause last, and an empty line may follow."""
     lines = data.decode(errors="replace").split("\n")
     return next((line.strip() for line in reversed(lines) if line.strip()), "it failed")

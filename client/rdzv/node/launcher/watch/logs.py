@@ -20,6 +20,7 @@ SEND_S = 3.0  # the daemon waits no longer
 REPLIES_MAX = 4  # at one time; further requests get none
 # Less than is kept of a line, so that a secret at the cut is still whole when it is removed.
 LINE_CHARS = 1000
+LAST_BYTES = 8 << 10
 
 
 def _as_kept(secrets: list[str]) -> list[str]:
@@ -55,6 +56,10 @@ class LogReplies:
         logs = [kept for kept in self._output.of_rounds() if not request.HasField("rank") or kept.rank == request.rank]
         after = {cursor.id: cursor.end for cursor in request.after}
         return [self._log(kept, after.get(kept.id, 0), wanted.bytes_max // len(logs)) for kept in logs]
+
+    def last_lines(self) -> list[str]:
+        """Return the last lines of the newest worker, without secrets."""
+        return [self._shown(line) for kept in self._output.of_rounds()[-1:] for line in kept.read(0, LAST_BYTES)[0]]
 
     def _log(self, kept: KeptLines, after: int, bytes_max: int) -> pb.WorkerLog:
         lines, end = kept.read(after, bytes_max)

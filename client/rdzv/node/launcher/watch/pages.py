@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from rdzv.compat import native
 from rdzv.compat.swallowed import suppress
 from rdzv.node.agent.limits import Reading
+from rdzv.node.agent.lost_steps import OptimizerCount
 from rdzv.node.launcher.watch.recorder import Recorder
 from rdzv.node.processes.scratch import Scratch
 from rdzv.page.layout import (
@@ -22,6 +23,7 @@ from rdzv.page.layout import (
     COUNTED,
     FACTS,
     FACTS_BYTES,
+    FIRST_STEPS,
     NO_STEP,
     PACED,
     PHASE_NAME,
@@ -60,14 +62,18 @@ _OF_ROUND = (
     Word.PHASE_GATE,
     Word.COUNT,
     Word.PRINTED_STEP,
+    Word.OPTIMIZER,
     *range(Word.TALLY_AT, Word.LAST_STEP + 1),
 )
 SAMPLED_NS = 4_000_000_000  # the shares of a shorter time are noise
+OPTIMIZER_LAG = 10  # steps of other optimizers between two updates of one, as in a GAN
 BASE = "/dev/shm"  # not on a disk: a write could wait for the disk, and the training with it
 
 
 class WorkerPage:
     """The launcher's end of one page."""
+
+    counts_from_0 = False  # an earlier round has begun with step 0
 
     def __init__(self, path: str, *, evidence: bool = False, counts: bool = True) -> None:
         """Create the file. `evidence`: the worker must be able to say what it does while it hangs. `counts`: the steps
@@ -136,8 +142,27 @@ class WorkerPage:
         """Return whether its script has returned, or has reported the last step of its `total`."""
         words = self.words
         has_returned = words[Word.RETURNED_AT] > max(words[Word.CHANGED_AT], self._counted[Word.CHANGED_AT])
-        last_step = words[Word.TOTAL] if words[Word.FIRST_STEP] == 1 else words[Word.TOTAL] - 1  # it may count from 0
-        return has_returned or (words[Word.TOTAL] > 0 and words[Word.STEP] >= last_step)
+        total = words[Word.TOTAL]
+        last_steps = (total - 1, total) if self.has_had_step_0 else (total,)  # a later step is of another training
+        return has_returned or (total > 0 and words[Word.STEP] in last_steps)
+
+    @property
+    def has_had_step_0(self) -> bool:
+        return self.counts_from_0 or (self.words[Word.TALLY_AT] != 0 and self.words[Word.FIRST_STEP] == 0)
+
+    @property
+    def has_optimizer(self) -> bool:
+        return bool(self.words[Word.HAS_OPTIMIZER])
+
+    @property
+    def optimizer_count(self) -> OptimizerCount | None:
+        """Return the own count of its first optimizer. None: it is unknown, or the training goes on without it."""
+        words = self._counted
+        count = words[Word.COUNT]
+        if not words[Word.OPTIMIZER] or count - words[Word.OPTIMIZER_SEEN] > OPTIMIZER_LAG:
+            return None
+        began = words[Word.OPTIMIZER_BEGAN]
+        return OptimizerCount(digest=words[Word.OPTIMIZER], began=began, reached=began + words[Word.OPTIMIZER_UPDATES])
 
     @property
     def first_step_at(self) -> int:
@@ -259,6 +284,8 @@ class WorkerPage:
         reading = replace(self.reading(sleeps=sleeps, is_left=is_left), has_finished=self.has_finished)
         if not with_count or not self.is_counted:
             return reading
+        if self.words[Word.MAY_REPORT] and self.count <= FIRST_STEPS:  # trials in its set-up start no limit
+            return replace(reading, has_stepped=True)
         stage = Stage.FIRST_STEPS if self._counted[Word.STAGE] == Stage.FIRST_STEPS else Stage.STEPS
         changed = max(reading.changed, self._counted[Word.CHANGED_AT])
         return replace(reading, changed=changed, stage=stage, idle_s=self.idle_s, has_stepped=True, is_counted=True)
@@ -273,6 +300,7 @@ class Pages:
         """`evidence`, `counts`: as for WorkerPage. `drains`: a SIGTERM may belong to a drain. `bad_numbers`: the
         option."""
         self._counts = counts
+        self._counts_from_0 = False
         self._bad_numbers = self._asked = BadNumbers[bad_numbers.upper()]
         self._sigterm = Sigterm.ASK if drains else Sigterm.DEFAULT
         self._evidence, self._refused = evidence, 0
@@ -297,6 +325,7 @@ class Pages:
                 path = os.path.join(self._scratch.path, f"{round_uid}-{local_rank}")
                 page = WorkerPage(path, evidence=self._evidence, counts=self._counts)
             page.words[Word.SIGTERM], page.words[Word.BAD_NUMBERS] = self._sigterm, self._bad_numbers
+            page.counts_from_0 = self._counts_from_0
             self._pages.append(page)
         return [page.path for page in self._pages]
 
@@ -304,6 +333,7 @@ class Pages:
         """Remove the pages of the last round. A process that still has one mapped can go on writing to it. `keep`:
         local ranks whose pages stay."""
         self._last_tally = self._last_tally or (self.tally(), time.monotonic())
+        self._counts_from_0 = self._counts_from_0 or any(page.has_had_step_0 for page in self._pages)
         dropped = [page for local_rank, page in enumerate(self._pages) if local_rank not in keep]
         for path in (page.path + end for page in dropped for end in ("", STACK, SOCKET)):
             with suppress(OSError):
@@ -392,6 +422,14 @@ class Pages:
         """Return the same, but by the `rdzv.State` of the workers if they have one."""
         states = [page.words[Word.STATE] - 1 for page in self._pages if page.words[Word.STATE] > 0]
         return min(states, default=self.step())
+
+    def optimizer_count(self) -> OptimizerCount | None:
+        """Return that of the first worker. None: it has none."""
+        return self._pages[0].optimizer_count if self._pages else None
+
+    def has_trained(self) -> bool:
+        """Return whether the workers have made enough steps that an optimizer's own count would have been read."""
+        return any(page.count >= FIRST_STEPS for page in self._pages)
 
     def is_done(self) -> bool:
         """Return whether a worker has reported the end of its training, and no step since."""

@@ -1,14 +1,10 @@
-"""Look at the workers that pause. `rdzv.node.agent.pauses` decides when, and evaluates the results."""
+"""Look at a worker that pauses, with the help of its own sampler. See `rdzv.node.agent.pauses`."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Mapping
-
 from msgspec.structs import replace
 
-from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent.pauses import Look, PauseWatch
+from rdzv.node.agent.pauses import Look
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.node.launcher.watch.recorder import QUICK_S
 from rdzv.node.launcher.watch.traffic import Traffic
@@ -44,29 +40,3 @@ class PauseProbe:
             saves=bool(words[Word.SAVES]),
             group_timeout_s=words[Word.GROUP_TIMEOUT],
         )
-
-
-class PauseProbes:
-    """Runs the looks in threads, one at a time for each pause. All calls belong to the event loop of the launcher."""
-
-    def __init__(self, pids: Callable[[], Mapping[int, int]]) -> None:
-        self._pids = pids
-        self._probes: dict[PauseWatch, PauseProbe] = {}
-        self._looks: dict[PauseWatch, asyncio.Task[Look]] = {}
-
-    def poll(self, watches: Mapping[int, PauseWatch], pages: Mapping[int, WorkerPage]) -> None:
-        """Pass the finished looks on, and begin those that are due. Both arguments are by local rank."""
-        for watch in self._probes.keys() - watches.values():
-            self._probes.pop(watch).close()
-        for watch in [watch for watch, task in self._looks.items() if task.done()]:
-            watch.add(self._looks.pop(watch).result())
-        for rank, page in pages.items():
-            if rank in watches and page.words[Word.THREAD]:
-                self._look_if_due(watches[rank], rank, page)
-
-    def _look_if_due(self, watch: PauseWatch, rank: int, page: WorkerPage) -> None:
-        if not watch.wants_look or watch in self._looks or not (pid := self._pids().get(rank)):
-            return
-        if watch not in self._probes:
-            self._probes[watch] = PauseProbe(page, pid, page.idle_s)
-        self._looks[watch] = asyncio.create_task(run_blocking(self._probes[watch].look, within_s=None))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Callable
+from typing import Any
 
 from rdzv.node.launcher.watch.pages import Pages
 from rdzv.node.output.kept_lines import LINE_BYTES, plain
@@ -11,13 +13,19 @@ from rdzv.page import counting
 from rdzv.page.layout import NO_STEP, Word
 
 _NUMBER = re.compile(r"\d{1,18}", re.ASCII)
+SEARCH_S = 0.25  # for one line
+SEARCH_AGAIN_S = 0.01  # after a search has taken too long, because a worker waits while its output is not read
 
 
 class PrintedSteps:
     """The relay's thread calls `feed`."""
 
-    def __init__(self, pattern: str, pages: Pages) -> None:
-        self._pattern = re.compile(pattern)
+    def __init__(self, pattern: str, pages: Pages, warn: Callable[[str], None]) -> None:
+        import regex  # `re` cannot be interrupted, and holds the GIL while it backtracks
+
+        self._pattern = regex.compile(pattern)
+        self._search_s = SEARCH_S
+        self._warn = warn
         self._pages = pages
         self._unfinished: dict[tuple[int, int], bytes] = {}  # by local rank and stream
 
@@ -28,8 +36,17 @@ class PrintedSteps:
         if (page := self._pages.of_workers.get(local_rank)) is None:
             return
         for line in filter(None, lines):
-            if found := self._pattern.search(plain(line[:LINE_BYTES])):
+            if found := self._search(plain(line[:LINE_BYTES])):
                 _add_step(page.words, _number_in(found))
+
+    def _search(self, line: str) -> Any:
+        try:
+            return self._pattern.search(line, concurrent=True, timeout=self._search_s)
+        except TimeoutError:
+            if self._search_s == SEARCH_S:
+                self._warn("the expression of --progress backtracks too long on some lines, which count as no step")
+            self._search_s = SEARCH_AGAIN_S
+            return None
 
 
 def _number_in(found: re.Match[str]) -> int:

@@ -37,9 +37,9 @@ class Traffic:
     """Follows one worker through one pause."""
 
     def __init__(self, pid: int, thread: int, stack_path: str, paused_s: float, *, own_tcp: bool = False) -> None:
-        """`thread`: the id of the training thread in the worker's namespace. `stack_path`: the file to which the worker
-        writes its stack on our signal. `paused_s`: the time since the pause began. `own_tcp`: the connections of the
-        worker itself count too."""
+        """`thread`: the id of the training thread in the worker's namespace; 0: the main one. `stack_path`: the file to
+        which the worker writes its stack on our signal. `paused_s`: the time since the pause began. `own_tcp`: the
+        connections of the worker itself count too."""
         self._own_tcp = own_tcp
         self._pid = pid
         self._thread = thread
@@ -76,10 +76,13 @@ class Traffic:
         for task in _tasks(self._pid):
             with suppress(OSError):  # it has ended
                 thread = int(task.name)
-                yield thread, _read(task), _inner_id(task) == self._thread or self._is_new(thread)
+                yield thread, _read(task), self._is_followed(task) or self._is_new(thread)
         for child in children:
             with suppress(OSError):
                 yield child, _read(Path(f"/proc/{child}")), True
+
+    def _is_followed(self, task: Path) -> bool:
+        return _inner_id(task) == self._thread if self._thread else int(task.name) == self._pid
 
     def _children(self) -> Iterator[int]:
         """Yield the processes that belong to the training."""

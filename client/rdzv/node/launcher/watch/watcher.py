@@ -1,4 +1,4 @@
-"""Poll the workers: whether they make progress, whether they are busy, and with which step they began."""
+"""The one watcher of the workers: whether they hang or crash, whether they are busy, and with which step they began."""
 
 from __future__ import annotations
 
@@ -9,14 +9,19 @@ import time
 from collections.abc import Callable
 
 from rdzv.node.agent import facts, hangs, messages, vitals, work
+from rdzv.node.agent.alert_watch import POLL_S
 from rdzv.node.agent.limits import TICK_S, BusyWatch, Idle, Reading, all_save
 from rdzv.node.agent.model import LoopPhase, Watch, WorkerGroup
-from rdzv.node.agent.pauses import CountedWatch, DefaultWatch
+from rdzv.node.agent.pauses import HangWatch
 from rdzv.node.agent.state import Agent
 from rdzv.node.cli.options import Options
+from rdzv.node.launcher.watch import core_dumps
+from rdzv.node.launcher.watch.alerts import ServiceAlerts, TrainingAlerts
 from rdzv.node.launcher.watch.evidence import outer_pids, process_state
 from rdzv.node.launcher.watch.pages import SETTLE_S, Pages
-from rdzv.node.launcher.watch.pauses import PauseProbes
+from rdzv.node.launcher.watch.sampler import Sampler
+from rdzv.node.output.kept_lines import OutputMemory
+from rdzv.node.processes.facts import WorkerExited
 from rdzv.node.processes.supervisor import Supervisor
 from rdzv.page.layout import Word
 from rendezvousd.common import aio
@@ -25,12 +30,15 @@ from rendezvousd.common.vitals import LONG_PAUSE
 
 BEGIN_S = 0.1  # between two polls for the first step
 EARLY_S = 0.001  # a timer may fire this much before its time
+UNKNOWN_SIGNAL = 128  # as the exit code of a worker that dumps core; a shell would add the signal
 GATE_NS = 500_000_000  # no phase begins for this long after the last poll; the signal to stop comes sooner
 
 
 class WorkerWatcher:
-    """The launcher has one, and runs `run` as a task. It reports to the agent with facts; `rdzv.node.agent.limits`
-    evaluates the readings. All calls belong to the event loop of the launcher."""
+    """Passes the samples of the workers to the rules of `rdzv.node.agent.stages`, and their answers to the agent.
+
+    The launcher has one, and runs `run` as a task. All calls belong to its event loop.
+    """
 
     def __init__(
         self,
@@ -40,14 +48,27 @@ class WorkerWatcher:
         agent: Callable[[], Agent],
         apply: Callable[[facts.Fact], None],
         warn: Callable[[str], None],
+        *,
+        output: OutputMemory,
+        last_lines: Callable[[], list[str]],
+        on_crash: Callable[[WorkerExited], None],
     ) -> None:
+        """`last_lines` returns output without secrets. `on_crash` gets the end of a worker that still dumps core."""
+        self._output = output
+        self._on_crash = on_crash
+        self.has_services = bool(options.needs)
+        self.dumping: set[tuple[str, int]] = set()  # the round and the local rank of each such worker
         self._options, self._pages, self._supervisor = options, pages, supervisor
         self._agent, self._apply, self._warn = agent, apply, warn
         self._now = asyncio.get_running_loop().time
         self._changed = asyncio.Event()
-        limits = options.hang_limits
-        self._progress = DefaultWatch(limits) if limits.for_rescue else CountedWatch(limits)
-        self._probes = PauseProbes(self.pids)
+        self._progress = HangWatch(options.hang_limits)
+        self._sampler = Sampler(pages, output, self.pids)
+        self._alerts = (
+            ServiceAlerts(self.pids, last_lines, apply)
+            if options.service
+            else TrainingAlerts(options, pages, self._sampler, apply)
+        )
         self.idle: dict[int, Idle] = {}  # by local rank, at the last poll
         self._round_uid = ""  # of that poll
         self._started_at = 0.0  # of the workers of that round
@@ -56,6 +77,7 @@ class WorkerWatcher:
         self._task: tuple[str, Watch | None] = "", None  # the round, and why the agent asks for its busy workers
         self._asked_at = 0.0
         self._busy = BusyWatch(progress=self._progress, must_leave=False, patience_s=0.0)
+        self._ended = ""  # the last round whose workers are gone
         self._began = ""  # the last round whose first step is known
 
     def follow(self) -> None:
@@ -71,20 +93,54 @@ class WorkerWatcher:
 
     async def run(self) -> None:
         """Report what the workers do, as long as the launcher runs. Progress is polled every TICK_S if it has a limit,
-        and busy workers every SETTLE_S while the agent asks for them. Otherwise no timer runs."""
+        and busy workers every SETTLE_S while the agent asks for them. All else is polled every POLL_S."""
         tick_at = self._now() + TICK_S if self._options.hang_limits.exist else math.inf
+        poll_at = self._now() + POLL_S
         while True:
             self._changed.clear()
             if self._now() >= tick_at - EARLY_S:
                 tick_at = self._now() + TICK_S
                 self.poll_progress()
+            if self._now() >= poll_at - EARLY_S:
+                poll_at = self._now() + POLL_S
+                self._poll_alerts()
             waits = self.read_start()
             if (group := self._agent().worker_group) is not None and (watch := self._task[1]) is not None:
                 self._poll_busy(group, watch)
             pause_s = SETTLE_S if self._task[1] is not None else BEGIN_S if waits else math.inf
-            pause_s = min(pause_s, tick_at - self._now())
+            pause_s = min(pause_s, min(tick_at, poll_at) - self._now())
             with contextlib.suppress(TimeoutError):
-                await aio.wait_for(self._changed.wait(), None if pause_s == math.inf else pause_s)
+                await aio.wait_for(self._changed.wait(), pause_s)
+
+    def _poll_alerts(self) -> None:
+        agent = self._agent()
+        group = agent.worker_group
+        if group is None or group.phase is not WorkerGroupPhase.RUNNING:
+            return
+        if self._options.service or self._pages.round_uid == group.round_uid:
+            self._alerts.poll(agent, group, self._now())
+        self._poll_core_dumps(group)
+
+    def _poll_core_dumps(self, group: WorkerGroup) -> None:
+        """Report the end of each worker that dumps core, without waiting for it."""
+        inner = self._supervisor.pids()
+        for rank, pid in self._seen_from_here(inner).items():
+            if (group.round_uid, rank) in self.dumping or not core_dumps.is_dumping(pid):
+                continue
+            self.dumping.add((group.round_uid, rank))
+            self._warn(f"{group.assignment.who(rank)} has crashed, and the kernel is writing its core dump")
+            number = core_dumps.fatal_signal(pid, self._output.last_words())
+            exit_code = 0 if number else UNKNOWN_SIGNAL
+            self._on_crash(
+                WorkerExited(
+                    round_uid=group.round_uid,
+                    local_rank=rank,
+                    exit_code=exit_code,
+                    signal=number,
+                    at=self._now(),
+                    pid=inner[rank],
+                )
+            )
 
     def poll_progress(self) -> None:
         """Update `idle`, and report whether a worker has exceeded its limit."""
@@ -105,10 +161,10 @@ class WorkerWatcher:
             for rank, page in pages.items()
         }
         were_near = {rank for rank, idle in self.idle.items() if idle.is_nearly_overdue}
-        if isinstance(self._progress, DefaultWatch):
-            self._poll_pauses(self._progress, group, readings)
+        if limits.for_rescue:
+            self._poll_pauses(group, readings)
         else:
-            self._probes.poll(self._progress.watches, pages)
+            self._sampler.look_inside(self._progress.watches)
             self.idle = self._progress.update(readings, now)
         for rank in (pages.keys() & self.idle.keys()) - were_near:
             if self.idle[rank].is_nearly_overdue:
@@ -122,22 +178,29 @@ class WorkerWatcher:
         if suspected != self._suspected:
             self._suspected = suspected
             self._apply(facts.HangSuspected(round_uid=group.round_uid, suspected=suspected))
-        limit_s = self._progress.step_limit_s()
-        is_silent = now - self._started_at >= limit_s > 0 and not any(it.changed for it in readings.values())
+        if not limits.for_rescue and not any(it.changed or it.has_stepped for it in readings.values()):
+            self._warn_if_blind(group, now - self._started_at)  # rdzv.rescue names a silent script itself
+
+    def _warn_if_blind(self, group: WorkerGroup, silent_s: float) -> None:
+        """Warn that --hang-timeout has no steps to watch, unless they are still to come."""
+        options, limit_s = self._options, self._progress.step_limit_s()
         reads_output = bool(self._options.step_pattern)
         may_be_silent = reads_output and group.assignment.first_rank > 0  # mostly, only rank 0 prints
-        # A script may take long to start, and rdzv.rescue names a silent one.
-        if is_silent and not limits.for_rescue and not may_be_silent:
-            self.warn_once("nothing", messages.nothing_to_watch(limit_s, reads_output=reads_output))
+        if not limit_s or may_be_silent or self._pages.any_has(Word.HAS_OPTIMIZER):
+            return
+        is_hooked = options.is_source and (options.counts_steps or options.reports_steps)
+        due_s = max(limit_s, options.warn_after_s) if is_hooked else limit_s  # its optimizer may follow a long set-up
+        if silent_s >= due_s:
+            self.warn_once("nothing", messages.nothing_to_watch(due_s, reads_output=reads_output))
 
-    def _poll_pauses(self, progress: DefaultWatch, group: WorkerGroup, readings: dict[int, Reading]) -> None:
+    def _poll_pauses(self, group: WorkerGroup, readings: dict[int, Reading]) -> None:
         """Update `idle` under the default limit, and report what the job must know of the pauses."""
-        agent = self._agent()
+        agent, progress = self._agent(), self._progress
         if not agent.is_current:
             return  # the break of the round ends their pauses
         progress.known = agent.pauses
         progress.after_step = group.after_step
-        self._probes.poll(progress.watches, self._pages.of_workers)
+        self._sampler.look_inside(progress.watches)
         self.idle = progress.update(readings, self._now())
         if progress.known != agent.pauses:
             self._apply(facts.PausesLearnt(progress.known))
@@ -151,10 +214,18 @@ class WorkerWatcher:
         for rank, page in self._pages.of_workers.items():
             if rank in pids and page.words[Word.PID]:
                 pids[rank] = page.words[Word.PID]
-        if self._options.isolate:
-            outer = outer_pids(self._supervisor.keeper_pid)
-            pids = {rank: outer.get(pid, 0) for rank, pid in pids.items()}
-        return pids
+        return self._seen_from_here(pids)
+
+    def pids_by_rank(self) -> dict[int, int]:
+        """Return the same by global rank."""
+        group = self._agent().worker_group
+        return {} if group is None else {group.assignment.first_rank + rank: pid for rank, pid in self.pids().items()}
+
+    def _seen_from_here(self, pids: dict[int, int]) -> dict[int, int]:
+        if not self._options.isolate:
+            return pids
+        outer = outer_pids(self._supervisor.keeper_pid)
+        return {rank: outer.get(pid, 0) for rank, pid in pids.items()}
 
     def warn_once(self, kind: str, text: str) -> None:
         """Print only the first warning of each kind."""
@@ -177,6 +248,9 @@ class WorkerWatcher:
         """Return the fact for a round whose workers no longer act."""
         self.read_start()
         is_ours = self._pages.round_uid == round_uid
+        if is_ours and (group := self._agent().worker_group) is not None and self._ended != round_uid:
+            self._ended = round_uid
+            self._alerts.end_round(group)
         reached, is_done = self._pages.reached() if is_ours else None, is_ours and self._pages.is_done()
         return facts.WorkersGone(round_uid=round_uid, step=self._pages.step(), reached=reached, is_done=is_done)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rendezvousd.common.vitals import BY_CHAOS, STALL, STALL_OVER, Stall
+from rendezvousd.common.vitals import BY_CHAOS, STALL, STALL_OVER, WAIT, Stall
 from rendezvousd.core.rules import alerts
 from tests.support.job_sim import JobSim, failure
 from tests.support.vitals import measures, members
@@ -23,9 +23,11 @@ def running():
     return sim
 
 
-def stall(sim, nodes, *, seconds=180, has_steps=True):
+def stall(sim, nodes, *, seconds=180, has_steps=True, works=False):
     for node in nodes:
-        measures(sim, node, stall=Stall(seconds=seconds, has_steps=has_steps, note="an option would restart it"))
+        measures(
+            sim, node, stall=Stall(seconds=seconds, has_steps=has_steps, works=works, note="an option would restart it")
+        )
         sim.exchange()
 
 
@@ -93,3 +95,45 @@ def test_only_the_round_with_a_fault_of_chaos_has_the_mark():
         sim.exchange()
         marks.append(sim.job.last_cause.text.endswith(BY_CHAOS))
     assert marks == [True, False]
+
+
+def test_idle_job_ranks_at_one_line_of_the_script_get_the_frames_in_which_they_differ():
+    sim = running()
+    outer = ("fit (/site-packages/lib.py:15)", "<module> (/me/train.py:2)")
+    reads = ("get (/usr/lib/python3.11/queue.py:9)", "read (/site-packages/io.py:4)", "batch (/site-packages/lib.py:6)")
+    for node in members(sim):
+        node.does = {"stack": (WAITS["stack"][0], *outer)}
+    members(sim)[1].does = {"stack": (*reads, *outer)}
+    stall(sim, members(sim))
+    assert sim.job.vitals.alerts[0].text.split(": ", 1)[1].split("; ")[:2] == [
+        "rank 1 on b at <module> (train.py:2) > batch (lib.py:6) > read (io.py:4)",
+        "ranks 0, 2 on a, c at <module> (train.py:2) > all_reduce (distributed_c10d.py:1)",
+    ]
+
+
+@pytest.mark.parametrize("waits_for", ["terminal", "service", "compiler"])
+def test_idle_job_wait_that_a_restart_does_not_end_gets_no_such_advice(waits_for):
+    sim = running()
+    members(sim)[2].does = {"stack": ("load (/me/data.py:3)",), "waits_for": waits_for}
+    stall(sim, members(sim))
+    (alert,) = alerts.standing(sim.job)
+    assert (alert.kind, "(data.py:3), waiting for" in alert.text, "restart" in alert.text) == (WAIT, True, False)
+    go_on(sim)
+    assert (kinds(sim), alerts.standing(sim.job)) == ([WAIT], [])
+
+
+def test_idle_job_stalls_once_its_last_worker_has_stopped_working():
+    sim = running()
+    stall(sim, members(sim), works=True)
+    assert kinds(sim) == [WAIT]
+    stall(sim, members(sim))
+    assert [alert.kind for alert in alerts.standing(sim.job)] == [STALL]
+
+
+@pytest.mark.parametrize(("has_steps", "all_wait"), [(False, True), (True, True), (False, False)])
+def test_idle_job_stall_in_the_first_collective_points_to_the_self_test(has_steps, all_wait):
+    sim = running()
+    if all_wait:
+        members(sim)[2].does = WAITS
+    stall(sim, members(sim), has_steps=has_steps)
+    assert ("rdzvrun --self-test" in sim.job.vitals.alerts[0].text) == (all_wait and not has_steps)

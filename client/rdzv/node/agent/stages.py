@@ -1,0 +1,71 @@
+"""The table of the watcher: for each stage of a worker, its signs of life, its alert and its limit. Pure.
+
+The launcher's sampler finds the signs. `alert_watch.py` applies the first two columns to the workers of a node, and
+`limits.py` the third one to each worker. docs/troubleshooting/hangs-and-alerts.md has the same table for users.
+"""
+
+from __future__ import annotations
+
+import enum
+
+from msgspec import Struct
+
+from rendezvousd.common.vitals import NO_EXIT, NO_FIRST_STEP, STALL
+
+
+class Sign(enum.Flag):
+    """What a worker has done between two samples."""
+
+    NONE = 0
+    STEP = enum.auto()
+    REPORT = enum.auto()  # of any kind, such as a change of its phase
+    OUTPUT = enum.auto()
+    COLLECTIVE = enum.auto()  # one has finished
+    DATA = enum.auto()  # it has read or written more than a log needs
+    NEW_PLACE = enum.auto()  # in its code
+    # A loop that waits gives these two as well.
+    FEW_BYTES = enum.auto()
+    OLD_PLACE = enum.auto()
+
+
+LIFE = Sign.STEP | Sign.REPORT | Sign.OUTPUT | Sign.COLLECTIVE | Sign.DATA | Sign.NEW_PLACE
+ACTIVITY = Sign.FEW_BYTES | Sign.OLD_PLACE
+
+
+class WorkerStage(enum.Enum):
+    SET_UP = enum.auto()  # before a first step, of which it is not known whether one will be seen
+    JOINING = enum.auto()  # the same, while it connects to its peers
+    STEP_DUE = enum.auto()  # before a first step that is expected
+    FIRST_STEPS = enum.auto()
+    STEPS = enum.auto()
+    PHASE = enum.auto()
+    FINISHED = enum.auto()  # its script has returned, or has reached its total
+    LEFT = enum.auto()  # another worker has succeeded, or it has reported the end of its steps
+
+
+class Limit(enum.Enum):
+    """What ends the round of a worker without progress. The value is its name for users."""
+
+    START = "--start-timeout"
+    FIRST_STEPS = "a multiple of --hang-timeout"
+    STEP = "--hang-timeout"
+    PHASE = "a timeout in rdzv.phase()"
+    EXIT = "--exit-timeout"
+
+
+class Row(Struct, frozen=True):
+    signs: Sign  # each of them restarts the quiet time
+    alert: str  # its kind, once the quiet time reaches --warn-after
+    limit: Limit
+
+
+TABLE = {
+    WorkerStage.SET_UP: Row(LIFE, STALL, Limit.START),
+    WorkerStage.JOINING: Row(Sign.NONE, NO_FIRST_STEP, Limit.START),
+    WorkerStage.STEP_DUE: Row(Sign.NONE, NO_FIRST_STEP, Limit.START),
+    WorkerStage.FIRST_STEPS: Row(LIFE, STALL, Limit.FIRST_STEPS),
+    WorkerStage.STEPS: Row(LIFE, STALL, Limit.STEP),
+    WorkerStage.PHASE: Row(LIFE, STALL, Limit.PHASE),
+    WorkerStage.FINISHED: Row(LIFE, STALL, Limit.EXIT),
+    WorkerStage.LEFT: Row(Sign.STEP | Sign.REPORT, NO_EXIT, Limit.EXIT),
+}
