@@ -371,9 +371,13 @@ def _running(facts: Facts) -> Diagnosis:
             return Diagnosis(topic=topic, text=text, todo=remedy(topic, job=job.id))
     if job.last_break is not None:
         text += f" The previous round broke because {job.last_break.text.partition(_AFTER_TRY)[0]}."
+    return Diagnosis(topic=Topic.RUNNING, text=text, todo=_while_running(job))
+
+
+def _while_running(job: Job) -> str:
     if job.alerts.keys() & {WAIT, SERVICE_STATE}:  # a restart would not help
-        return Diagnosis(topic=Topic.RUNNING, text=text, todo=f"To see the last lines: rdzvctl logs {argument(job.id)}")
-    return Diagnosis(topic=Topic.RUNNING, text=text, todo=remedy(Topic.RUNNING, job=job.id))
+        return f"To see the last lines: rdzvctl logs {argument(job.id)}"
+    return remedy(Topic.RUNNING, job=job.id)
 
 
 RULES: tuple[Callable[[Facts], Diagnosis | None], ...] = (
