@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import messages
 from rdzv.node.agent.facts import DrainRequested, LeaveRequested, StopMissed, StopPlanned, StopPromised
+from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.agent.orders import (
     CheckStop,
@@ -164,7 +165,7 @@ def take_part(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
             if agent.drain is not None and agent.drain.signal and not agent.rescue.has_advanced:
                 # The first step may not get to its end, and the signal has had its line.
                 return replace(agent, worker_group=group), [PrepareStop(group.round_uid)]
-            told = LogLine(Topic.NEWS, messages.stop_wanted(wanted.reason))
+            told = LogLine(Topic.NEWS, messages.stop_wanted(wanted.reason), kind=LineKind.OF_JOB)
             return replace(agent, worker_group=group), [told, PrepareStop(group.round_uid)]
         starts = group.phase is WorkerGroupPhase.STARTING
         promise = StopPromise(refusal=messages.STARTING) if starts else StopPromise(call=1)

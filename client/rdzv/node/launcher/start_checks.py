@@ -12,7 +12,7 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, model, symptoms
 from rdzv.node.agent.state import Agent
 from rdzv.node.cli.options import Options
-from rdzv.node.launcher.script_source import sources
+from rdzv.node.cli.script_source import sources
 from rdzv.node.processes.interpreter import how_to_install, other_environment
 from rendezvousd.common import aio
 from rendezvousd.common.vitals import CHECKPOINT

@@ -21,7 +21,7 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.cli.rdzv_conf import DEFAULT_JOIN_S
-from rdzv.node.launcher.script_source import project_files
+from rdzv.node.cli.script_source import project_files
 from rdzv.node.output.marks import Marked
 from rdzv.node.processes.exits import describe_exit
 from rdzv.node.ssh import course, opening, own_machine
@@ -344,6 +344,7 @@ class SshJob:
                 silent=sum(link.is_silent for link in links),
                 expected=sum(node.again is Again.SOON for node in self._nodes),
                 has_nodes=bool(self._sight.nodes),
+                finishing=sum(node.is_lost and node.plan.name in self._sight.connected for node in self._nodes),
                 idle_s=self._loop.time() - busy_at,
                 signals=self._signals,
                 is_over=self._is_over,
@@ -375,6 +376,8 @@ class SshJob:
             if unreached and not is_closed:
                 close = course.how_to_close(self._plan.job)
                 self._screen.warn(f"the job may go on on {listed(unreached)}; to cancel it: {close}")
+        if self._sight.has_ended and self._sight.explain and not self._screen.has_outcome:
+            self._screen.inform(self._sight.explain)  # no launcher had a link at its end
         has_own_result = self._options.self_test or self._options.rehearse
         return course.exit_code(None if has_own_result else self._outcome, list(self._codes.values()), self._signal)
 

@@ -111,6 +111,8 @@ class Sight:
     has_begun: bool = False  # it has had a round
     age_s: float | None = None
     nodes: frozenset[str] = frozenset()  # the names of those that do not leave, among the kind that this command starts
+    connected: frozenset[str] = frozenset()  # the names of all nodes that are not silent
+    explain: str = ""  # for people
     runs_another: bool = False  # its nodes have another script or other arguments
 
 
@@ -156,6 +158,7 @@ class Situation:
     silent: int = 0  # those of them whose link is silent
     expected: int = 0  # hosts that get a launcher, or a link to theirs, as soon as they can be reached
     has_nodes: bool = False  # the daemon has nodes of the job, with or without a link
+    finishing: int = 0  # launchers without a link that still use the daemon, for example to save
     idle_s: float = 0.0  # since a launcher was last known to run
     signals: int = 0
     is_over: bool = False  # no further launcher starts
@@ -169,11 +172,12 @@ def end(now: Situation, patience_s: float) -> End | None:
         return End.DETACHED
     if now.signals >= LAST_SIGNAL:
         return End.IMPATIENT
-    if now.is_over and now.silent == now.running:
+    is_needed = now.finishing and not now.signals
+    if now.is_over and now.silent == now.running and not is_needed:
         return End.SILENT if now.silent else End.ALL_LEFT
     if now.is_replaced:
         return End.REPLACED
-    if now.running or now.has_nodes:
+    if now.running or now.has_nodes or is_needed:
         return None
     if not now.expected:
         return End.ALL_LEFT

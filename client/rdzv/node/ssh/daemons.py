@@ -29,6 +29,7 @@ from rdzv.node.hosting.host_rule import ALL_ADDRESSES
 from rdzv.node.hosting.own_daemon import CLOSED, Command, NotServing, OwnDaemon
 from rdzv.node.ssh.course import Sight
 from rdzv.node.ssh.plan import Plan
+from rdzv.node.ssh.protocol import SILENT_S
 from rdzv.node.ssh.screen import Screen
 from rendezvousd.common import presence, token_lines
 from rendezvousd.common.calls import OPERATOR, serialize
@@ -158,6 +159,8 @@ class Asker:
             has_begun=bool(view.watermark.round),
             age_s=view.age_ms / 1000,
             nodes=frozenset(node.node_name for node in alike if node.state != "leaving"),
+            connected=frozenset(node.node_name for node in view.nodes if node.silent_ms < 1000 * SILENT_S),
+            explain=view.explain,
             runs_another=is_compared and not is_same,
         )
 

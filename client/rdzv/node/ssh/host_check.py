@@ -22,7 +22,7 @@ from rdzv.net.endpoints import Endpoint, parse_endpoint
 from rdzv.node.cli.devices import BrokenHost
 from rdzv.node.cli.options import UsageError, parse
 from rdzv.node.cli.scheduler import scheduler_host
-from rdzv.node.launcher.script_source import read_source
+from rdzv.node.cli.script_source import read_source
 from rdzv.node.processes import interpreter
 from rdzv.node.ssh import shim, variables
 from rdzv.node.ssh.host_files import HostFiles
@@ -95,11 +95,14 @@ def _enter_environment(request: Request) -> list[str]:
     environ["PWD"] = request.folder
     if request.programs and "PATH" not in request.offered:
         environ["PATH"] = os.pathsep.join((request.programs, environ.get("PATH", os.defpath)))
+    if request.job.place:  # a host may have its own credentials for the team's daemon
+        own = (credentials.TOKEN, *credentials.CONF.values())
+        environ = {name: os.environ[name] for name in own if name in os.environ} | environ
     try:
         has_token = credentials.token(environ) == request.token  # a file is better, because it can be replaced
     except credentials.CredentialsError:
         has_token = False
-    if not has_token:
+    if request.token and not has_token:
         environ[credentials.TOKEN] = request.token
     os.environ.clear()
     os.environ.update(environ)

@@ -35,6 +35,11 @@ class Screen:
         self._merger = Merger()
         self._sources: dict[tuple[str, int], object] = {}  # by which a writer knows who continues a line
 
+    @property
+    def has_outcome(self) -> bool:
+        """Return whether a launcher has sent the last line of the job."""
+        return bool(self._merger.outcome())
+
     def inform(self, text: str) -> None:
         self._print(Line(JOB, text))
 

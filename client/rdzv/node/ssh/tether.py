@@ -11,6 +11,7 @@ import errno
 import os
 import queue
 import select
+import signal
 import socket
 import subprocess
 import sys
@@ -50,6 +51,8 @@ class Tether:
         self._send(encode(verdict))
         if verdict.kind != "ready":
             return
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, _outlast_shutdown)
         to_shim: socket.socket | None = None
         with contextlib.suppress(queue.Empty):
             while (order := self._orders.get(timeout=self._request.patience_s)) is not None:
@@ -132,6 +135,10 @@ class Tether:
         with self._sending, contextlib.suppress(OSError):  # the link has ended, which the input shows too
             sys.stdout.buffer.write(line)
             sys.stdout.buffer.flush()
+
+
+def _outlast_shutdown(*_: object) -> None:
+    """Go on, so that the command gets the lines of the launcher's last save. The end of the link ends a tether."""
 
 
 def _start_thread(target: Callable[[], None]) -> threading.Thread:

@@ -6,7 +6,7 @@ import pytest
 
 from rdzv.node.agent import symptoms
 from rdzv.node.cli.options import parse
-from rdzv.node.launcher.script_source import sources
+from rdzv.node.cli.script_source import sources
 from rdzv.node.processes.interpreter import other_environment
 
 pytestmark = pytest.mark.smoke

@@ -62,6 +62,8 @@ def test_a_command_starts_follows_or_refuses(hosts, sight, begin):
         (Situation(expected=2, has_nodes=True, idle_s=99), None),
         (Situation(expected=2, idle_s=9), None),
         (Situation(expected=2, idle_s=11), End.NONE_RETURNED),
+        (Situation(finishing=1, is_over=True), None),
+        (Situation(finishing=1, is_over=True, signals=1), End.ALL_LEFT),
         (Situation(), End.ALL_LEFT),
         (Situation(expected=2, is_over=True), End.ALL_LEFT),
         (Situation(running=1, silent=1, is_over=True), End.SILENT),
