@@ -50,6 +50,9 @@ KINDS = (
 BY_CHAOS = " (after a fault of --chaos)"  # the end of the text of a root cause
 ALERTS_MAX = 4  # in one message between a node and the daemon
 ALERT_BYTES = 1024
+# Loaders that work this share of the time cannot deliver more. If another rank's are as slow, their own rank waits
+# for it in a collective, and never for a batch.
+SATURATED = 0.9
 
 # The beginnings of the warnings about nodes that may belong to different jobs. The job's last line repeats them.
 OF_SUBMISSIONS = "this job has nodes of"
@@ -95,6 +98,7 @@ class RankSpeed(Struct, frozen=True, kw_only=True):
     probe_ns: int = 0  # the time of a fixed matrix product; 0: unknown
     device: int = 0  # equal for devices of one model
     on_gpu: bool = False
+    loading: float = 0.0  # the share in which its loader processes work; 0: unknown
 
 
 class RefusedUpdate(Struct, frozen=True, kw_only=True):

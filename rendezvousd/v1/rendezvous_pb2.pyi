@@ -1532,6 +1532,7 @@ class RankSpeed(google.protobuf.message.Message):
     PROBE_NS_FIELD_NUMBER: builtins.int
     DEVICE_FIELD_NUMBER: builtins.int
     ON_GPU_FIELD_NUMBER: builtins.int
+    LOADING_FIELD_NUMBER: builtins.int
     rank: builtins.int
     window: builtins.int
     """counts them"""
@@ -1544,6 +1545,8 @@ class RankSpeed(google.protobuf.message.Message):
     device: builtins.int
     """equal for devices of one model"""
     on_gpu: builtins.bool
+    loading: builtins.float
+    """the share in which its loader processes work; 0: it has none, or this is not known"""
     def __init__(
         self,
         *,
@@ -1554,8 +1557,9 @@ class RankSpeed(google.protobuf.message.Message):
         probe_ns: builtins.int = ...,
         device: builtins.int = ...,
         on_gpu: builtins.bool = ...,
+        loading: builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["data", b"data", "device", b"device", "on_gpu", b"on_gpu", "own", b"own", "probe_ns", b"probe_ns", "rank", b"rank", "window", b"window"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["data", b"data", "device", b"device", "loading", b"loading", "on_gpu", b"on_gpu", "own", b"own", "probe_ns", b"probe_ns", "rank", b"rank", "window", b"window"]) -> None: ...
 
 global___RankSpeed = RankSpeed
 

@@ -12,9 +12,9 @@ from statistics import mean, median_low
 from msgspec import Struct
 
 from rendezvousd.common.text import first_few, ranges
+from rendezvousd.common.vitals import SATURATED
 
 NOTABLE = 0.25  # of the time: a wait for data, or the difference from the other ranks
-SATURATED = 0.9  # loaders that work this share of the time cannot deliver more
 SHOWN = 0.05  # smaller shares are noise
 SAMPLES_MIN = 15
 LINES_MAX = 5  # of each kind
@@ -40,8 +40,9 @@ def findings(ranks: Sequence[RankTime]) -> list[str]:
     """Return the verdicts. Empty: there is none."""
     ranks = [it for it in ranks if it.samples >= SAMPLES_MIN]
     starved = [it for it in ranks if it.data >= NOTABLE]
-    # A rank whose loader is as slow waits in the collective instead, while its next batch gets ready.
-    hidden = [it for it in ranks if starved and it.data < NOTABLE and it.loader_busy >= SATURATED]
+    if starved and max(it.data for it in ranks) - min(it.data for it in ranks) < NOTABLE:  # none stands out
+        starved = ranks if mean(it.data for it in ranks) >= NOTABLE else []
+    hidden = [it for it in ranks if 0 < len(starved) < len(ranks) and it.data < NOTABLE and it.loader_busy >= SATURATED]
     if len(starved) + len(hidden) == len(ranks) > 1:
         worst = max(starved, key=lambda it: it.data)
         share = _percent(worst.data) if hidden else _span(it.data for it in ranks)

@@ -9,7 +9,7 @@ from statistics import median_low
 from immutables import Map
 
 from rendezvousd.common.model import RescueState
-from rendezvousd.common.vitals import BAD_NODE, SLOW_RANK, RankSpeed
+from rendezvousd.common.vitals import BAD_NODE, SATURATED, SLOW_RANK, RankSpeed
 from rendezvousd.core.ledger import Kind
 from rendezvousd.core.model import Job, Node, NodeUid, Round
 from rendezvousd.core.progress import EXCESS
@@ -40,13 +40,15 @@ def _compare(job: Job, round_: Round, now: float) -> Job:
     known = alerts.of_round(job)
     speeds = sorted((it for of_node in known.speeds.values() for it in of_node), key=lambda it: it.rank)
     own, data, probes = median_low(it.own for it in speeds), median_low(it.data for it in speeds), _slow_probes(speeds)
-    starved = known.starved_windows + 1 if all(it.data >= EXCESS for it in speeds) else 0
+    most_data = max(it.data for it in speeds)
+    all_wait = most_data >= EXCESS and all(it.data >= EXCESS or it.loading >= SATURATED for it in speeds)
+    starved = known.starved_windows + 1 if all_wait else 0
     slow = [it for it in speeds if (it.own - own >= EXCESS and not starved) or (it.on_gpu and it.rank in probes)]
     ranks = _in_a_row(known.slow_ranks, (it.rank for it in slow))
     devices = _in_a_row(known.slow_devices, (it.rank for it in slow if it.rank in probes))
     job = alerts.measured(job, speeds=Map(), slow_ranks=ranks, slow_devices=devices, starved_windows=starved)
     if starved == NAMED_AFTER:
-        text = f"all ranks wait for data, {100 * data:.0f} % of the time; `rdzvctl profile` shows what their loaders do"
+        text = f"all ranks wait for data, up to {100 * most_data:.0f} % of the time; `rdzvctl profile` shows why"
         job = alerts.add(job, SLOW_RANK, text)
     if not slow:
         return job if starved >= NAMED_AFTER else alerts.end(job, SLOW_RANK)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+import resource
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -111,3 +113,77 @@ def test_the_count_changes_no_compiled_step(jobs: JobHarness) -> None:
     script = jobs.directory / "train.py"
     script.write_text(COMPILES)
     assert jobs.run("a", str(script)).ends() == 0
+
+
+# Its files have the names by which a wait for torch's DataLoader is recognised.
+LOADS = """
+import os, time
+def decode():
+    time.sleep(1000)
+exec(compile("def fetch(): decode()", "/site-packages/torch/utils/data/_utils/fetch.py", "exec"))
+exec(compile("def batch(): fetch()", "/site-packages/torch/utils/data/dataloader.py", "exec"))
+print("ready", flush=True)
+batch() if os.environ["RANK"] == "1" else time.sleep(1000)
+"""
+
+
+@pytest.mark.smoke
+@pytest.mark.torch(False)
+def test_a_profile_names_the_rank_that_waits_for_data(jobs: JobHarness) -> None:
+    rdzvctl = Rdzvctl(jobs.daemon().endpoint)
+    script = jobs.directory / "train.py"
+    script.write_text(LOADS)
+    nodes = [jobs.launch(name, "2", worker=[str(script)]) for name in "ab"]
+    jobs.until(lambda: all("ready" in node.text() for node in nodes), "both workers run")
+    assert re.match(
+        r"rank 1 on \w waits for data 100 % of the time, at train.py:8; its loader is in `decode`\n",
+        rdzvctl.run("profile", "--seconds=2").out,
+    )
+    folded = rdzvctl.run("profile", "--seconds=1", "-o", "folded").out
+    assert re.search(r"^rank 1;worker;.*<module> \(train.py:8\);batch .*;decode \(train.py:4\) \d+$", folded, re.M)
+
+
+FORGETS = """
+import os, torch
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.AdamW(model.parameters())
+for step in range(30):
+    model(torch.ones(1)).backward()
+    optimizer.step()
+os._exit(os.environ["RENDEZVOUSD_ROUND"] == "1")
+"""
+
+
+def test_a_restart_that_begins_again_is_named_in_the_last_line(jobs: JobHarness) -> None:
+    script = jobs.directory / "train.py"
+    script.write_text(FORGETS)
+    node = jobs.run("a", "--max-restarts=1", "--preload=torch._dynamo", "--no-learn-imports", str(script))
+    assert node.ends() == 0
+    assert node.printed("job succeeded, but round 2 went back from step 30 to step 0 of the optimizer")
+
+
+# The kernel needs minutes for the dump of this empty mapping. The file is sparse.
+DUMPS = """
+import ctypes, mmap, os, resource, sys
+os.chdir(sys.argv[1])
+resource.setrlimit(resource.RLIMIT_CORE, (-1, -1))
+empty = mmap.mmap(-1, 12 << 40, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x4000)  # MAP_NORESERVE
+empty[0] = 1
+ctypes.string_at(0)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.torch(False)
+def test_a_worker_that_dumps_core_ends_its_round(jobs: JobHarness) -> None:
+    if (
+        resource.getrlimit(resource.RLIMIT_CORE)[1] != -1
+        or Path("/proc/sys/kernel/core_pattern").read_text()[0] in "|/"
+    ):
+        pytest.skip("this machine writes no core into the working directory")
+    script = jobs.directory / "train.py"
+    script.write_text(DUMPS)
+    node = jobs.run("a", "--shutdown-timeout=1", str(script), str(jobs.directory))
+    assert node.ends() != 0
+    assert node.printed("is writing its core dump")
+    assert node.printed(r"job failed: rank 0 on \S+ was killed by SIGSEGV")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 import threading
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,8 +14,8 @@ from rdzv.bare import hooks
 from rdzv.node.launcher.watch.pages import Pages
 from rdzv.node.launcher.watch.printed_steps import PrintedSteps
 from rdzv.node.launcher.worker_env import COUNT_HOOKS, END_HOOKS
-from rdzv.page import counting, mine
-from rdzv.page.layout import PATH
+from rdzv.page import counting, mine, motion
+from rdzv.page.layout import PATH, Word
 
 OPTIMIZER = object()
 
@@ -125,3 +126,81 @@ def test_the_first_group_gives_the_step_and_a_redrawn_bar_is_no_progress(pages):
     reporting.progress(step=7)
     steps.feed(0, 2, b"step 1,202/2000\n")
     assert pages.step() == 7
+
+
+def test_an_expression_that_backtracks_costs_only_its_line(pages):
+    warnings = []
+    steps = PrintedSteps(r"^(?:a|aa|a)+ step=(\d+)", pages, warnings.append)
+    steps.feed(0, 1, (b"a" * 200 + b"! step=1\n") * 2 + b"a step=2\n")
+    assert (pages.step(), len(warnings)) == (2, 1)
+
+
+@pytest.mark.parametrize("steps", [[(1, 5), (5, 5), (6, None)], [(21, 30), (29, 30)]], ids=["stages", "resumed"])
+def test_a_total_ends_no_limit_while_the_script_trains(pages, steps):
+    for step, total in steps:
+        reporting.progress(step=step, total=total)
+    assert not pages.of_workers[0].has_finished
+
+
+def test_trial_updates_start_no_limit_in_a_script_that_may_report(pages):
+    page, starts = pages.of_workers[0], []
+    page.words[Word.MAY_REPORT] = counting._script_has_rdzv()
+    for _ in range(4):
+        train(1)
+        starts.append(page.watched(with_count=True).starts)
+    assert starts == [True, True, True, False]
+
+
+def test_the_main_thread_is_followed_after_an_update_in_a_thread_that_has_ended(pages, monkeypatch):
+    monkeypatch.setattr(motion, "_training_thread", -1)
+    motion._leave_helper_thread(pages.of_workers[0].words)
+    assert motion._training_thread == threading.main_thread().ident
+
+
+class Adam:
+    """It has as much of an optimizer as the count reads."""
+
+    def __init__(self):
+        self.parameter = type("Parameter", (), {"shape": (2, 3)})()
+        self.param_groups = [{"params": [self.parameter]}]
+        self.load(0)
+
+    def load(self, step):
+        self.state = {self.parameter: {"step": step}}
+
+    def step(self, count):
+        for _ in range(count):
+            self.state[self.parameter]["step"] += 1
+            counting.count_step(self)
+
+
+def test_the_own_count_of_an_optimizer_is_read_after_a_checkpoint_is_loaded(pages):
+    optimizer = Adam()
+    optimizer.step(1)  # as torch.distributed.checkpoint does
+    optimizer.load(20)
+    optimizer.step(10)
+    assert (pages.optimizer_count().began, pages.optimizer_count().reached) == (20, 30)
+    Adam().step(20)
+    assert pages.optimizer_count() is None, "the script has gone on to another training"
+
+
+def test_the_own_count_is_never_read_in_a_captured_graph(pages, monkeypatch):
+    cuda = SimpleNamespace(is_initialized=lambda: True, is_current_stream_capturing=lambda: True)
+    monkeypatch.setitem(sys.modules, "torch.cuda", cuda)
+    Adam().step(5)
+    assert (pages.progress().counted_steps, pages.optimizer_count()) == (5, None)
+
+
+def test_the_calls_of_zero_for_one_update_are_one_step(pages, monkeypatch):
+    class Engine:
+        global_steps = 40
+
+        def _take_model_step(self, optimizer):
+            optimizer.step(5)
+            self.global_steps += 1
+
+    monkeypatch.setitem(sys.modules, "deepspeed.runtime.engine", sys)
+    engine, optimizer = Engine(), Adam()
+    for _ in range(10):
+        engine._take_model_step(optimizer)
+    assert (pages.progress().counted_steps, pages.optimizer_count().reached) == (10, 50)

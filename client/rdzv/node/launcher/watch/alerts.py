@@ -32,7 +32,7 @@ class TrainingAlerts:
         self._apply = apply
         services = " or ".join(need.service for need in options.needs)
         self._watch = AlertWatch(after_s=options.warn_after_s, limits=options.hang_limits, services=services)
-        self._speeds = SpeedWindows()
+        self._speeds = SpeedWindows(sampler.pids)
         self._round_uid = ""
         self._count_before: OptimizerCount | None = None  # of the last round that has had one
         self._lost_at: float | None = None  # when this round was first seen to have lost steps
@@ -52,7 +52,7 @@ class TrainingAlerts:
         if watch.stall != group.vitals.stall:
             self._apply(facts.Measured(group.round_uid, facts.Stalled(watch.stall)))
         first_rank = group.assignment.first_rank
-        if not group.ended and (speeds := self._speeds.end_if_due(self._pages.of_workers, first_rank, now)):
+        if not group.ended and (speeds := self._speeds.poll(self._pages.of_workers, first_rank, now)):
             self._apply(facts.Measured(group.round_uid, speeds))
         if text := self._lost_steps(group):
             self._lost_at = self._lost_at or now

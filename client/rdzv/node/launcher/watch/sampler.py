@@ -92,7 +92,7 @@ class Sampler:
     def __init__(self, pages: Pages, output: OutputMemory, pids: Callable[[], Mapping[int, int]]) -> None:
         self._pages = pages
         self._output = output
-        self._pids = pids
+        self.pids = pids
         self._inside: dict[PauseWatch, PauseProbe] = {}
         self._inside_looks: dict[PauseWatch, asyncio.Task[Look]] = {}
         self._outside: dict[int, OutsideProbe] = {}  # by local rank, in the present pause
@@ -150,7 +150,7 @@ class Sampler:
         """Begin a look at all workers, unless the last one still runs. A later sample has its result."""
         if self._outside_look is not None:
             return
-        pids = self._pids()
+        pids = self.pids()
         with_stdout = self._output.lacks_stdout
         self._outside = {
             rank: self._outside.get(rank) or OutsideProbe(page, pids[rank], with_stdout=with_stdout)
@@ -186,7 +186,7 @@ class Sampler:
                 self._look_inside_if_due(watches[rank], rank, page)
 
     def _look_inside_if_due(self, watch: PauseWatch, rank: int, page: WorkerPage) -> None:
-        if not watch.wants_look or watch in self._inside_looks or not (pid := self._pids().get(rank)):
+        if not watch.wants_look or watch in self._inside_looks or not (pid := self.pids().get(rank)):
             return
         if watch not in self._inside:
             self._inside[watch] = PauseProbe(page, pid, page.idle_s)

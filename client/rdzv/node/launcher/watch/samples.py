@@ -60,10 +60,13 @@ def main_threads(speedscope: bytes) -> dict[int, Counter[Stack]]:
 def summary(rank: int, pid: int, processes: dict[int, Counter[Stack]], *, stack_bytes: int) -> pb.RankProfile:
     """Return where a worker has spent its time. `stack_bytes`: the room for whole stacks."""
     loaders: Counter[Stack] = Counter()
+    has_loaders = False
     others = {}
     for process, stacks in processes.items():
         if in_loop := _in_loader_loop(stacks):
-            loaders += in_loop
+            has_loaders = True
+            if not all(map(_is_idle, in_loop)):  # an idle one may be that of the validation
+                loaders += in_loop
         else:
             others[process] = stacks
     if not others:
@@ -76,7 +79,7 @@ def summary(rank: int, pid: int, processes: dict[int, Counter[Stack]], *, stack_
     busy = Counter({stack: count for stack, count in loaders.items() if not _is_idle(stack)})
     places = _tally((_place(stack), count) for stack, count in by_activity[Activity.OWN].items())
     # Without loader processes, the worker itself loads.
-    loading = busy if loaders else Counter({stack: count for stack, count in in_data.items() if _fetches(stack)})
+    loading = busy if has_loaders else Counter({stack: count for stack, count in in_data.items() if _fetches(stack)})
     return pb.RankProfile(
         rank=rank,
         samples=training.total(),

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from rendezvousd.common.model import NOT_FINITE, Outcome, Progress
-from rendezvousd.common.vitals import NO_EXIT, NO_FIRST_STEP, Alert, Quiet, RefusedUpdate, ReplicaSum
+from rendezvousd.common.vitals import NO_EXIT, NO_FIRST_STEP, Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum
 from rendezvousd.core.history import what_happened
 from rendezvousd.core.progress import straggler
 from rendezvousd.core.rules import alerts
@@ -313,3 +313,13 @@ def test_the_straggler_of_equally_long_steps_is_found_by_its_own_time():
     found = straggler({0: Progress(**same, busiest_own=1.0)})
     assert (found.local_rank, found.ratio) == (2, pytest.approx(5))
     assert straggler({0: Progress(**same, busiest_own=0.3)}) is None
+
+
+@pytest.mark.parametrize("others", [{"own": 0.4, "data": 0.4}, {"own": 0.1, "loading": 1.0}])
+def test_slow_rank_none_is_blamed_if_all_wait_for_data(others):
+    sim = running()
+    for number in (1, 2, 3):
+        for rank, node in enumerate(members(sim)):
+            shares = {"own": 0.8, "data": 0.8} if rank == 0 else others
+            measures(sim, node, speeds=(RankSpeed(rank=rank, window=number, **shares),))
+    assert texts(sim) == ["all ranks wait for data, up to 80 % of the time; `rdzvctl profile` shows why"]
