@@ -311,9 +311,7 @@ def _too_few(facts: Facts) -> Diagnosis | None:
     if gone := facts.absent("node-removed") or facts.absent("node-left"):
         todo = remedy(Topic.TOO_FEW, job=job.id)
         if facts.absent("node-removed"):
-            todo += (
-                f"\nIn a job of rdzvrun --hosts, give the host back instead: rdzvctl uncordon {argument(gone[0].node)}"
-            )
+            todo += f"\nWith rdzvrun --hosts, give a drained host back: rdzvctl uncordon {argument(gone[0].node)}"
         return Diagnosis(topic=Topic.ASKED, text=f"{text} {sentence(gone[0].text)}", todo=todo)
     return Diagnosis(topic=Topic.TOO_FEW, text=text, todo=remedy(Topic.TOO_FEW, job=job.id))
 

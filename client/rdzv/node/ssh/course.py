@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
 from rdzv.node.ssh.protocol import Ended, Host, Identity, Verdict
-from rendezvousd.common.exit_codes import DRAINED, RUN_AGAIN, USAGE
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, DRAINED, RUN_AGAIN, USAGE
 
 Reply: TypeAlias = Literal["answers", "refuses", "is silent"]
 
@@ -34,7 +34,7 @@ def again(ended: Ended) -> Again:
     """Return when a host gets another launcher, after one has ended while the job goes on.
 
     Rule "Hosts return": A host gets a new launcher after its last one was lost, or a signal has ended it. One that was
-    drained or removed, or has given up its host, is replaced only after `uncordon`, or a reboot that the command sees.
+    drained, or has given up its host, is replaced only after `uncordon` or a reboot. A removed one never is.
     Why: A reboot must not shrink the job for good, and a restart must not undo an operator's decision.
     Checked in tests/node/unit/ssh/test_course.py.
     """
@@ -49,7 +49,7 @@ def stays_out(host: Host, job_age_s: float | None) -> bool:
     if ended is None or ended.is_outcome or ended.is_shutdown:
         return False
     is_of_this_job = job_age_s is None or host.ended_ago_s <= job_age_s
-    return is_of_this_job and (ended.code == DRAINED or ended.is_bad_host)
+    return is_of_this_job and (ended.code in (DRAINED, DO_NOT_RUN_AGAIN) or ended.is_bad_host)
 
 
 def why_to_leave(daemon: Reply, silent_s: float, patience_s: float) -> str:

@@ -30,8 +30,8 @@ def test_hosts_return_after_a_signal_and_not_against_an_operator():
     assert again(93, is_shutdown=True) is Again.SOON
 
 
-def test_a_later_command_leaves_out_drained_and_bad_hosts_of_this_job():
-    assert all(course.stays_out(host, 60) for host in (ended(93), ended(91, is_bad_host=True)))
+def test_a_later_command_leaves_out_drained_removed_and_bad_hosts_of_this_job():
+    assert all(course.stays_out(host, 60) for host in (ended(93), ended(92), ended(91, is_bad_host=True)))
     assert not any(course.stays_out(host, 60) for host in (Host(), ended(91), ended(-9), ended(93, is_shutdown=True)))
     assert not course.stays_out(ended(93), 40)
 
