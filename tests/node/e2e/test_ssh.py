@@ -12,7 +12,8 @@ import psutil
 import pytest
 
 import rdzv
-from tests.support.e2e.harness import STAND_IN, JobHarness, LauncherProcess, until
+from tests.support.certificates import make_certificate, make_certificates
+from tests.support.e2e.harness import STAND_IN, WORKERS, JobHarness, LauncherProcess, until
 from tests.support.e2e.ssh_hosts import SshHosts, missing, ssh_hosts
 from tests.support.paths import ROOT
 
@@ -264,3 +265,41 @@ def test_only_ctrl_c_in_the_first_command_cancels_a_job_with_an_endpoint(jobs: J
     command.send(signal.SIGINT)
     assert command.ends() == 130
     ends_everywhere(jobs)
+
+
+@pytest.mark.slow
+def test_a_trainer_and_its_service_meet_at_a_daemon_with_tls(jobs: JobHarness, hosts: SshHosts) -> None:
+    folder = jobs.directory
+    make_certificates(folder)
+    make_certificate(folder, "server", names="DNS:n5")
+    token = {"RENDEZVOUSD_TOKEN": "the-secret-of-the-team"}
+    tls = (f"--tls-cert={folder}/server.crt", f"--tls-key={folder}/server.key")
+    daemon = hosts.run("rendezvousd", "--listen=0.0.0.0:29400", *tls, env=token, on="n5")
+    until(lambda: "29400" in daemon.text(), "the daemon listens")
+    for name in ("n1", "n2"):
+        hosts.boot(name)
+    env = {**token, "RENDEZVOUSD_CLIENT_CA": "ca.crt"}
+    words = ("rdzvrun", "--rdzv-endpoint=n5", "--rdzv-id=job")
+    service = hosts.run(*words, "--hosts=n2", "--service=judge", str(WORKERS / "service.py"), env=env)
+    trainer = hosts.run(*words, "--hosts=n1,n2", "--needs=judge", *STAND_IN, env=env)
+    jobs.world(2)
+    other = hosts.run(*words, "--hosts=head", *STAND_IN, "--lr=2", env=env)  # only the daemon knows the command
+    assert other.ends() == 2
+    assert other.printed("runs with another script or other arguments")
+    jobs.order("finish")
+    assert (trainer.ends(), service.ends()) == (0, 0)
+    daemon.send(signal.SIGTERM)
+    ends_everywhere(jobs)
+
+
+@pytest.mark.slow
+def test_a_host_with_an_old_module_is_named_and_sighup_stops_nothing(jobs: JobHarness, hosts: SshHosts) -> None:
+    for name, rate in (("work", 2), ("old", 1)):
+        (jobs.directory / name).mkdir()
+        (jobs.directory / name / "settings.py").write_text(f"RATE = {rate}")
+        (jobs.directory / name / "train.py").write_text("import os, settings\nos.kill(os.getpid(), 1)")
+    hosts.boot("n1")
+    hosts.boot("n2", before=f"mount --bind {jobs.directory}/old {jobs.directory}/work")
+    command = hosts.run("rdzvrun", "--hosts=n1,n2", "train.py", directory=jobs.directory / "work")
+    assert command.ends() == 0
+    assert command.printed("^warning: n2: settings.py differs from the copy of this command")

@@ -18,6 +18,7 @@ DEFAULT = "localhost:29400"
 MINE = Note(run_id="mine", endpoint="127.0.0.1:4001", is_own=True, token="made-up")
 HERE = Note(run_id="here", endpoint="127.0.0.1:4002", is_here=True)
 OTHER = Note(run_id="other", endpoint="head:29400")
+HOSTS = Note(run_id="hosts", endpoint="127.0.0.1:4003", is_own=True, token="made-up", hosts=("a", "b"))
 
 
 @pytest.fixture
@@ -53,6 +54,8 @@ def find(monkeypatch):
         ("status", [MINE, HERE], None, (HERE.endpoint, "here")),
         ("wait later", [MINE], None, (DEFAULT, "later")),
         ("cordon host", [OTHER], None, (DEFAULT, None)),
+        ("uncordon a", [MINE, HOSTS], None, (HOSTS.endpoint, None)),
+        ("uncordon a", [HOSTS], [], (DEFAULT, None)),
         ("status --endpoint=far:1", [MINE], None, ("far:1", None)),
     ],
 )
