@@ -281,7 +281,8 @@ def test_a_cordoned_host_is_kept_out_but_its_nodes_stay(tmp_path: Any) -> None:
             assert refused.removed.reason.startswith("host gpu-1 is cordoned: new disk, by an operator at ")
             await other.open()
             await other.until(lambda it: it.HasField("waiting"))
-            await ask.call("Cordon", pb.CordonRequest(host="gpu-1", lift=True), pb.CordonReply)
+            reply = await ask.call("Cordon", pb.CordonRequest(host="gpu-1", lift=True), pb.CordonReply)
+            assert list(reply.lifted_ms) == ["gpu-1"]
             again = make("job", "late", "1:2", host="gpu-1")
             await again.open()
             await again.until(lambda it: it.HasField("waiting"))

@@ -44,6 +44,7 @@ def test_two_nodes_get_ranks_and_agree(tmp_path: Path) -> None:
         desired_state = await a.until(lambda p: p.HasField("waiting"))
         assert desired_state.waiting.reason == pb.GATHERING
         assert "1 of 2" in desired_state.explain
+        assert desired_state.explain_kind == "alone"
         await b.open()
         await b.offer(after="")
         first, second = await asyncio.gather(a.assigned(), b.assigned())
