@@ -130,3 +130,4 @@ class Vitals(Struct, frozen=True, kw_only=True):
     is_at_risk: bool = False  # the alert AT_RISK of this node applies
     stall: Stall | None = None
     has_chaos: bool = False  # the node has caused a fault of --chaos in this round, or is about to
+    only_dumps: bool = False  # its workers have ended, except for those whose core dumps the kernel still writes

@@ -109,7 +109,7 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = notifier.settle(job)  # its loss may end a job that is being drained
     job = agreed_stop.advance(rescue.settle(job), limits, now)
     job = lost.release(lost.note_lost(job, now), now)  # the last node may just have left
-    job = node_loss.give_up_overdue(job, now)
+    job = node_loss.give_up_dumping(node_loss.give_up_overdue(job, now), now)
     job = agreed_stop.advance(rescue.settle(job), limits, now)  # drained nodes leave when the rescue is over
     job = health.distrust(job, now)
     job = timeouts.blame(job)

@@ -519,6 +519,7 @@ def _vitals(vitals: pb.Vitals) -> Vitals:
         is_at_risk=vitals.is_at_risk,
         stall=_bounded(Stall, vitals.stall) if vitals.HasField("stall") else None,
         has_chaos=vitals.has_chaos,
+        only_dumps=vitals.only_dumps,
     )
 
 

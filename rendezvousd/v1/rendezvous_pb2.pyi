@@ -1427,10 +1427,13 @@ class Vitals(google.protobuf.message.Message):
     IS_AT_RISK_FIELD_NUMBER: builtins.int
     STALL_FIELD_NUMBER: builtins.int
     HAS_CHAOS_FIELD_NUMBER: builtins.int
+    ONLY_DUMPS_FIELD_NUMBER: builtins.int
     is_at_risk: builtins.bool
     """the alert "at-risk" of this node applies"""
     has_chaos: builtins.bool
     """the node has caused a fault of --chaos in this round, or is about to"""
+    only_dumps: builtins.bool
+    """its workers have ended, except for those whose core dumps the kernel still writes"""
     @property
     def quiet(self) -> global___Quiet: ...
     @property
@@ -1455,9 +1458,10 @@ class Vitals(google.protobuf.message.Message):
         is_at_risk: builtins.bool = ...,
         stall: global___Stall | None = ...,
         has_chaos: builtins.bool = ...,
+        only_dumps: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["quiet", b"quiet", "stall", b"stall"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["has_chaos", b"has_chaos", "is_at_risk", b"is_at_risk", "quiet", b"quiet", "refused", b"refused", "speeds", b"speeds", "stall", b"stall", "sums", b"sums"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_chaos", b"has_chaos", "is_at_risk", b"is_at_risk", "only_dumps", b"only_dumps", "quiet", b"quiet", "refused", b"refused", "speeds", b"speeds", "stall", b"stall", "sums", b"sums"]) -> None: ...
 
 global___Vitals = Vitals
 

@@ -139,6 +139,7 @@ def vitals_pb(vitals: Vitals) -> pb.Vitals:
         is_at_risk=vitals.is_at_risk,
         stall=None if vitals.stall is None else pb.Stall(**asdict(vitals.stall)),
         has_chaos=vitals.has_chaos,
+        only_dumps=vitals.only_dumps,
     )
 
 

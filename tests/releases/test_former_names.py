@@ -57,7 +57,9 @@ def test_each_module_of_release_0_11_is_found():
     names = [path.removeprefix("client/").removesuffix(".py").removesuffix("/__init__") for path in moved]
     assert len(names) > 300
     lost = [name for name in names if not former_names.present_name(name.replace("/", "."))]
-    assert lost == ["rdzv/torchrun"]  # it is a package of the same name now
+    # Only the launcher has imported its former watchers. rdzv.torchrun is a package of the same name now.
+    watchers = ("agent/silence", "agent/stalls", *(f"launcher/watch/{it}" for it in ("joining", "stalls", "vitals")))
+    assert lost == [*(f"rdzv/node/{name}" for name in watchers), "rdzv/torchrun"]
 
 
 def test_a_pickle_finds_its_class():

@@ -374,7 +374,10 @@ class ReportRecords:
             self.record.causes.append(causes)
 
     def _overstayed(self, job: Job, uid: NodeUid, now: float) -> bool:
-        """Return whether a node used up its grace, or its time from stopped to the next offer."""
+        """Return whether a node used up its grace, or its time from stopped to the next offer. A node that only
+        waits for core dumps has no grace."""
+        if (work := self.words[uid].work) is not None and work.vitals.only_dumps:
+            return True
         since = self.busy_since.get(uid, now)
         if self.record is not None and self.record.broken_at is not None and uid in self.record.members:
             since = min(since, self.record.broken_at)

@@ -6,28 +6,17 @@ import sys
 from argparse import Namespace
 from collections import Counter
 
-from msgspec import Struct
-
 from rdzv.operator import bottlenecks
 from rdzv.operator.bottlenecks import RankTime
 from rdzv.operator.client import CALL_S, Client
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer
+from rdzv.operator.records import Profile
 from rdzv.operator.show import get_job
 from rendezvousd.common.text import first_few, listed, one_line
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 NO_REPLY = "the launcher did not reply in time, or is older than release 0.12"
-
-
-class Profile(Struct, kw_only=True):
-    """The output for programs."""
-
-    job: str
-    seconds: int
-    findings: list[str]
-    ranks: list[RankTime]
-    missing: list[str]  # why other ranks have no samples
 
 
 def profile(client: Client, options: Namespace, printer: Printer) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from rdzv.operator.bottlenecks import RankTime
 from rendezvousd.common import earlier_wording
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import OUTCOME_NAMES
@@ -237,6 +238,16 @@ class Diagnosis(Struct, kw_only=True):
     details: str = ""  # such as a traceback
 
 
+class Profile(Struct, kw_only=True):
+    """Where the time of a running job goes."""
+
+    job: str
+    seconds: int
+    findings: list[str]  # empty: there is none
+    ranks: list[RankTime]
+    missing: list[str]  # why other ranks have no samples
+
+
 DOCUMENTS: dict[str, Any] = {
     "jobs": list[Job],
     "status": Job,
@@ -247,6 +258,7 @@ DOCUMENTS: dict[str, Any] = {
     "startup": list[Startup],
     "describe": list[Description],
     "goodput": Job,
+    "profile": Profile,
     "store": list[StoreKey],
 }
 

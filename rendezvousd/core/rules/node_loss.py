@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from rendezvousd.core.counts import drop_node, offer_state, sooner, update_node
 from rendezvousd.core.events import NodeLost, StreamBroke
 from rendezvousd.core.model import LONG_AGO_S, Cause, CauseKind, Job, MembershipEnd, Node, NodeUid, OfferState
-from rendezvousd.core.rules import agreed_stop, notifier, report, work, worker_lease
+from rendezvousd.core.rules import agreed_stop, health, notifier, report, work, worker_lease
 from rendezvousd.core.rules.root_cause import add_cause, end_membership, give_up_seat, is_missed
 from rendezvousd.core.settings import Limits
 from rendezvousd.core.work import Reached
@@ -113,6 +113,25 @@ def give_up_overdue(job: Job, now: float) -> Job:
     for node in job.nodes.values():
         scan_at = sooner(scan_at, node)
     return replace(job, scan_at=scan_at)
+
+
+def give_up_dumping(job: Job, now: float) -> Job:
+    """Return the job that no longer waits for the core dump of its root cause, if a spare can take that seat.
+
+    Rule "Core dump": A node that only waits for the core dumps of its workers gives its seat to a ready spare.
+    Why: A dump can take minutes, and its process runs no more code.
+    Checked in tests/daemon/unit/core/rules/test_vitals.py.
+    """
+    round_ = job.round
+    if round_ is None or job.running is not None or job.ending is not None or job.counts.busy != 1:
+        return job
+    node = job.nodes.get(round_.causes[0].uid) if round_.causes and job.counts.newcomers_ready else None
+    if node is None or node.overdue or node.offer_state is not OfferState.BUSY or node.work is None:
+        return job
+    may_have_step = node.work.rescues or job.counts.armed or job.counts.rescuers
+    if not node.work.vitals.only_dumps or may_have_step or not health.has_spare_for(job, node):
+        return job
+    return _give_up(job, node, now)
 
 
 def _give_up(job: Job, node: Node, now: float) -> Job:

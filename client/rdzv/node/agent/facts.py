@@ -171,6 +171,12 @@ class ChaosFault(Struct, frozen=True):
     """This node is about to cause a fault of --chaos."""
 
 
+class OnlyDumps(Struct, frozen=True):
+    """The workers have ended, except for those whose core dumps the kernel still writes."""
+
+    round_uid: str
+
+
 class Measured(Struct, frozen=True):
     """A new part of the workers' Vitals. None: their silence is over."""
 
@@ -393,6 +399,7 @@ RoundFact: TypeAlias = (
     | CollectiveFailed
     | RescueNews
     | Measured
+    | OnlyDumps
 )
 
 Fact: TypeAlias = (

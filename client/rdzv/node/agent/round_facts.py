@@ -15,6 +15,7 @@ from rdzv.node.agent.facts import (
     MasterReached,
     MasterUnreachable,
     Measured,
+    OnlyDumps,
     RescueNews,
     RescueWord,
     RoundFact,
@@ -142,7 +143,7 @@ def _has_used_up_grace(agent: Agent, group: WorkerGroup, fact: WorkerEnded) -> b
     return fact.at >= group.stop_at + grace_s - before_s
 
 
-def _of_live_workers(
+def _of_live_workers(  # noqa: C901  one case for each fact
     agent: Agent,
     worker_group: WorkerGroup,
     fact: HangSuspected
@@ -155,6 +156,7 @@ def _of_live_workers(
     | WorkersBegan
     | SizesRequested
     | Measured
+    | OnlyDumps
     | CollectiveFailed,
     now: float,
 ) -> WorkerGroup:
@@ -176,6 +178,8 @@ def _of_live_workers(
             return replace(worker_group, world_sizes=fact.world_sizes)
         case Measured():
             return _measured(vitals.measured(worker_group, fact), fact, now)
+        case OnlyDumps():
+            return replace(worker_group, vitals=replace(worker_group.vitals, only_dumps=True))
         case CollectiveFailed():
             return _collective_failed(worker_group, fact, now)
         case _:

@@ -115,7 +115,12 @@ class WorkerWatcher:
     def _poll_alerts(self) -> None:
         agent = self._agent()
         group = agent.worker_group
-        if group is None or group.phase is not WorkerGroupPhase.RUNNING:
+        if group is None:
+            return
+        has_dumps = any((group.round_uid, rank) in self.dumping for rank in group.ended)
+        if has_dumps and len(group.ended) == group.assignment.slots and not group.vitals.only_dumps:
+            self._apply(facts.OnlyDumps(group.round_uid))
+        if group.phase is not WorkerGroupPhase.RUNNING:
             return
         if self._options.service or self._pages.round_uid == group.round_uid:
             self._alerts.poll(agent, group, self._now())

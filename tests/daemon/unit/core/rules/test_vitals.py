@@ -323,3 +323,17 @@ def test_slow_rank_none_is_blamed_if_all_wait_for_data(others):
             shares = {"own": 0.8, "data": 0.8} if rank == 0 else others
             measures(sim, node, speeds=(RankSpeed(rank=rank, window=number, **shares),))
     assert texts(sim) == ["all ranks wait for data, up to 80 % of the time; `rdzvctl profile` shows why"]
+
+
+@pytest.mark.parametrize(("spare", "only_dumps", "roster"), [(True, True, "asc"), (True, False, ""), (False, True, "")])
+def test_core_dump_is_not_waited_for_if_a_spare_is_ready(spare, only_dumps, roster):
+    sim = JobSim("3", max_restarts=1)
+    sim.run(*"abc")
+    if spare:
+        sim.join("s")
+    crashed = members(sim)[1]
+    crashed.fail(sim.now, failure(1, 0, signal=11), alive=1)
+    measures(sim, crashed, only_dumps=only_dumps)
+    for node in [node for node in sim.connected() if node is not crashed] * 6:
+        sim.act(node)
+    assert sim.roster() == list(roster)
