@@ -57,7 +57,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ or $labels.run_id "A job" }} has failed'
-          description: '`rdzvctl events` names the job and its root cause.'
+          description: '`rdzvctl jobs --state=failed --since=1h` names the job and its root cause.'
+
+      - alert: RendezvousdJobStalls
+        expr: >-
+          max by (run_id, token) (rendezvousd_job_alert{kind="stall"})
+          or on () sum(increase(rendezvousd_alerts_total{kind="stall"}[5m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ or $labels.run_id "A job" }} has stopped making steps'
+          description: '`rdzvctl events` names it, and `rdzvctl why JOB` shows where its workers stand.'
 
       - alert: RendezvousdBadHost
         expr: max(rendezvousd_bad_hosts) > 0

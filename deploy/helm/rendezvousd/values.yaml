@@ -12,12 +12,23 @@ extraArgs: []  # further flags, such as --join-timeout=1h
 resources:
   requests: {cpu: 250m, memory: 256Mi}
   limits: {memory: 1Gi}  # for about 10,000 nodes
+# These three are as in a pod. Use them to keep the daemons off spot nodes.
+nodeSelector: {}
+tolerations: []
+affinity: {}
+
+networkPolicy:
+  # Set it if the pods of jobs have hostNetwork. Any address may then reach the port 29400, which needs a token.
+  allowHostNetwork: false
 
 etcd:
   endpoints: []  # HOST:PORT of your own etcd. Without any, the chart runs three members
   image: registry.k8s.io/etcd:3.5.21-0
   storage: 4Gi
   storageClass: ""  # empty: the cluster's default
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
 
 tokens:
   # The chart makes the Secret rendezvousd-tokens, with a key for each of these. An upgrade keeps their secrets.

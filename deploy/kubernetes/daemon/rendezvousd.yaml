@@ -73,7 +73,7 @@ spec:
           command:
             - rendezvousd
             - --listen=[$(POD_IP)]:29400  # a standby sends this address of the leader to the nodes
-            - --http=[$(POD_IP)]:8080  # the brackets fit IPv4 and IPv6
+            - --http=[::]:8080  # kubectl port-forward connects to the pod's loopback
             - --backend=etcd
             - --etcd-endpoints=etcd-0.etcd:2379,etcd-1.etcd:2379,etcd-2.etcd:2379
           env:

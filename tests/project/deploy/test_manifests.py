@@ -110,6 +110,31 @@ def test_the_chart_makes_valid_objects(values: list[str], kinds: set[str]) -> No
 
 
 @pytest.mark.system(helm.MISSING)
+@pytest.mark.parametrize(
+    ("prefix", "placed", "other"), [("", "Deployment", "StatefulSet"), ("etcd.", "StatefulSet", "Deployment")]
+)
+def test_the_daemons_and_etcd_each_choose_their_nodes(prefix: str, placed: str, other: str) -> None:
+    term = "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[0]"
+    values = ["nodeSelector.pool=steady", "tolerations[0].key=system", "tolerations[0].operator=Exists"]
+    values += [f"{term}.matchExpressions[0].key=spot", f"{term}.matchExpressions[0].operator=DoesNotExist"]
+    made = helm.rendered(*(prefix + value for value in values))
+    pods = {kind: helm.of_kind(made, kind)["spec"]["template"]["spec"] for kind in (placed, other)}
+    assert pods[placed]["nodeSelector"] == {"pool": "steady"}
+    assert pods[placed]["tolerations"] == [{"key": "system", "operator": "Exists"}]
+    assert "nodeAffinity" in pods[placed]["affinity"]
+    assert not pods[other].keys() & {"nodeSelector", "tolerations", "affinity"}
+    assert problems(helm.of_kind(made, placed)) == []
+
+
+@pytest.mark.system(helm.MISSING)
+@pytest.mark.parametrize(("value", "ports"), [("false", []), ("true", [[{"port": 29400}]])])
+def test_a_value_opens_the_port_of_launchers_to_pods_with_the_hosts_network(value: str, ports: list[Any]) -> None:
+    made = helm.rendered("backend=memory", f"networkPolicy.allowHostNetwork={value}")
+    rules = helm.of_kind(made, "NetworkPolicy")["spec"]["ingress"]
+    assert [rule["ports"] for rule in rules if "from" not in rule] == ports
+
+
+@pytest.mark.system(helm.MISSING)
 def test_the_service_monitor_has_the_secret_of_a_reader() -> None:
     made = helm.rendered("backend=memory", "serviceMonitor.enabled=true")
     monitor, service = helm.of_kind(made, "ServiceMonitor")["spec"], helm.of_kind(made, "Service")

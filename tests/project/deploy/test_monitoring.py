@@ -29,6 +29,7 @@ RAISED_BY = {
     "RendezvousdJobNotServed": {'rendezvousd_jobs{state="unserved"}': "1x60"},
     "RendezvousdJobWaits": {"rendezvousd_longest_wait_seconds": "0+60x60"},
     "RendezvousdJobFailed": {'rendezvousd_jobs_ended_total{outcome="failed"}': "0x55 1x5"},
+    "RendezvousdJobStalls": {'rendezvousd_alerts_total{kind="stall"}': "0x57 1x3"},
     "RendezvousdBadHost": {"rendezvousd_bad_hosts": "1x60"},
     "RendezvousdJobAtRisk": {"rendezvousd_jobs_at_risk": "1x60"},
     "RendezvousdRoundsBreak": {'rendezvousd_round_breaks_total{cause="node lost"}': "0+1x60"},
@@ -44,6 +45,7 @@ OF_A_JOB = {
     "RendezvousdJobNotServed": {f'rendezvousd_job_state{{{JOB}, state="unserved"}}': "1x60"},
     "RendezvousdJobWaits": {f"rendezvousd_job_wait_seconds{{{JOB}}}": "0+60x60"},
     "RendezvousdJobFailed": {f'rendezvousd_job_state{{{JOB}, state="failed"}}': "_x55 1 stale"},
+    "RendezvousdJobStalls": {f'rendezvousd_job_alert{{{JOB}, kind="stall"}}': "1x60"},
     "RendezvousdJobAtRisk": {f'rendezvousd_job_alert{{{JOB}, kind="at-risk"}}': "1x60"},
 }
 HEALTHY = {"rendezvousd_leader": "1x60"}

@@ -33,6 +33,7 @@ spec:
         runAsGroup: 65532
         fsGroup: 65532  # to read the tokens
         seccompProfile: {type: RuntimeDefault}
+      {{- include "rendezvousd.placement" .Values }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -44,7 +45,7 @@ spec:
           command:
             - rendezvousd
             - --listen=[$(POD_IP)]:29400  # a standby sends this address of the leader to the nodes
-            - --http=[$(POD_IP)]:8080  # the brackets fit IPv4 and IPv6
+            - --http=[::]:8080  # kubectl port-forward connects to the pod's loopback
             - --backend={{ .Values.backend }}
             {{- if $hasEtcd }}
             - --etcd-endpoints={{ .Values.etcd.endpoints | default $members | join "," }}
@@ -140,3 +141,7 @@ spec:
       ports:
         - {port: 29400}
         - {port: 8080}
+    {{- if .Values.networkPolicy.allowHostNetwork }}
+    - ports:  # no selector matches a pod with hostNetwork
+        - {port: 29400}
+    {{- end }}
