@@ -45,10 +45,10 @@ def _run(options: Any) -> int:
     command: Callable[..., ExitCode | None] = getattr(import_module(f"{package}.{module}"), function)
     if options.command == "rescues":
         return command(options, Printer(options.format)) or ExitCode.DONE
-    from rdzv.operator import finding, show
+    from rdzv.operator import finding, job_list
 
     if options.command == "jobs" and (jobs := finding.jobs_of_notes(options)):
-        show.print_jobs(jobs, Printer(options.format))
+        job_list.print_jobs(jobs, options, Printer(options.format))
         return ExitCode.DONE
     found = finding.find(options)
     client = found.client(getattr(options, "job", None) or "", may_be_node=options.command == "why")

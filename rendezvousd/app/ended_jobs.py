@@ -8,6 +8,7 @@ import zlib
 from functools import partial
 from typing import Any
 
+from rendezvousd.common.text import cut, headline
 from rendezvousd.core import reports
 from rendezvousd.core.errors import NoSuchNode
 from rendezvousd.core.model import Job, NodeUid
@@ -21,6 +22,7 @@ from rendezvousd.rpc.views import last_view
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 log = logging.getLogger("rendezvousd.ended_jobs")
+EXCEPTION_BYTES = 300  # in a list of jobs
 
 
 class EndedJobs:
@@ -62,23 +64,23 @@ class EndedJobs:
 
 def _account(engine: Engine, job: Job) -> Account:
     view = last_view(engine, job)
-    ended_unix_s = engine.history.unix()
     if job.ending is None:
         _mark_replaced(view)
-    else:
-        ended_unix_s -= engine.now() - job.ending.at
+        view.ended_unix_ms = int(engine.history.unix() * 1000)
     events = map(event_pb, engine.history.of(job))
-    message = pb.Account(job=view, events=events, ended_unix_ms=int(ended_unix_s * 1000))
+    message = pb.Account(job=view, events=events, ended_unix_ms=view.ended_unix_ms)
     timeline = engine.history.timeline(job)
     causes = {number: rounds.details(timeline, str(number), with_stacks=True) for number in timeline.rounds}
     page = _page(engine, job, view)
     for field in ("nodes", "descriptions", "break_cause"):
         view.ClearField(field)
-    view.ended.ClearField("root_cause")
+    if view.ended.root_cause.HasField("failure"):
+        exception = cut(headline(view.ended.root_cause.failure.text), EXCEPTION_BYTES)
+        view.ended.root_cause.failure.CopyFrom(pb.Failure(text=exception))
     return Account(
         run_id=job.run_id,
         job_uid=job.uid,
-        ended_unix_s=ended_unix_s,
+        ended_unix_s=view.ended_unix_ms / 1000,
         summary=view.SerializeToString(),
         message=zlib.compress(message.SerializeToString()),
         page=zlib.compress(page),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import string
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -49,6 +50,7 @@ _TOKEN_OF_TEXT = re.compile(
 )
 _MAYBE = re.compile(r"token(?!i[sz])|key$|^use_wandb$")
 
+_OF_A_WORD = string.ascii_letters + string.digits + string.punctuation
 _NO_SECRET = re.compile(r"(?i:true|false|none|null)\W*|\S+\.py|<\S*>")
 _QUANTITY = re.compile(r"-?\d{1,5}(?:\.\d+)?[kKMBT]?")
 # Unlike `eval_loss` or `10000000000`, a key has a long run without a separator, or many digits among its letters.
@@ -104,6 +106,13 @@ def without_values(text: str, secrets: Sequence[str]) -> str:
     for secret in secrets:
         text = text.replace(secret, HIDDEN)
     return text
+
+
+def without_divided_secret(text: str, secrets: Sequence[str]) -> str:
+    """Return a text that has lost its end, without what may be the beginning of a secret."""
+    text = text[:-EXAMINED_MAX] + text[-EXAMINED_MAX:].rstrip(_OF_A_WORD)
+    begun = (count for secret in secrets for count in range(1, len(secret) + 1) if text.endswith(secret[:count]))
+    return text[: len(text) - max(begun, default=0)]
 
 
 def without_secrets(value: Any, secrets: Sequence[str] = (), keep: Sequence[str] = ()) -> Any:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import islice
 
 from rendezvousd.core.settings import ACCOUNT_S
 
@@ -16,7 +15,7 @@ BYTES_MAX = 32 << 20  # of all accounts
 COUNT_MAX = 10_000
 OVERHEAD_BYTES = 800  # of the objects of one account
 OF_ONE_ID_MAX = 20  # so that a job that is requeued all night does not displace the others
-LISTED_MAX = 100
+LISTED_MAX = 100  # in one reply
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -24,7 +23,7 @@ class Account:
     run_id: str
     job_uid: str
     ended_unix_s: float
-    summary: bytes  # a JobView without nodes and tracebacks
+    summary: bytes  # a JobView without nodes, and with one line of its traceback
     # These are compressed with zlib.
     message: bytes  # the protocol's Account
     page: bytes  # JSON: the state of its page
@@ -58,10 +57,9 @@ class Accounts:
         return [account for account in reversed(self._kept) if account.run_id == run_id]
 
     def latest(self, is_shown: Callable[[str], bool]) -> list[Account]:
-        """Return the last accounts whose run ids the caller may see, the newest first."""
+        """Return the accounts whose run ids the caller may see, the newest first."""
         self._expire()
-        shown = (account for account in reversed(self._kept) if is_shown(account.run_id))
-        return list(islice(shown, LISTED_MAX))
+        return [account for account in reversed(self._kept) if is_shown(account.run_id)]
 
     def _expire(self) -> None:
         oldest_s = self._unix() - self._keep_s

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
@@ -17,12 +18,13 @@ from rendezvousd.common import aio
 from rendezvousd.config.load import Address, CannotListen
 from rendezvousd.core.errors import NoSuchJob, NotLeader, Refusal
 from rendezvousd.core.model import Job
-from rendezvousd.engine.accounts import Account
+from rendezvousd.engine.accounts import LISTED_MAX, Account
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.http import rounds, shown
 from rendezvousd.http.login import IS_OPERATOR, JOBS, STILL_ALLOWED, protected, routes
 from rendezvousd.http.metrics import CONTENT_TYPE, Metrics
+from rendezvousd.rpc.shared_port import listen
 from rendezvousd.rpc.tokens import Tokens
 from rendezvousd.rpc.views import Views
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -49,6 +51,14 @@ HEADERS = {
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
+def _site(runner: web.AppRunner, address: Address, tls: ssl.SSLContext | None) -> web.BaseSite:
+    """Return where the pages are served. `[::]` stands for IPv4 too, as in `--listen`. Raises OSError."""
+    if address.host != "::":
+        return web.TCPSite(runner, address.host, address.port, ssl_context=tls)
+    host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
+    return web.SockSite(runner, listen(host, address.port), ssl_context=tls)
+
+
 @contextlib.asynccontextmanager
 async def serving(
     address: Address, leader_gate: LeaderGate, metrics: Metrics, tokens: Tokens | None, tls: ssl.SSLContext | None
@@ -58,9 +68,8 @@ async def serving(
     runner = web.AppRunner(pages.app(), access_log=None, handle_signals=False, shutdown_timeout=CLOSE_S)
     await runner.setup()
     try:
-        site = web.TCPSite(runner, address.host, address.port, ssl_context=tls)
         try:
-            await site.start()
+            await _site(runner, address, tls).start()
         except OSError as error:
             raise CannotListen(f"--http={address}: cannot listen there: {error.strerror or error}") from error
         closing = asyncio.create_task(pages.close_idle_connections(runner))
@@ -113,6 +122,7 @@ class Pages:
                 web.get("/static/{name}", self.static),
                 web.get(STREAM, self.stream),
                 web.get("/api/job", self.job),
+                web.get("/api/ended", self.ended),
                 web.get("/api/round", self.round),
                 web.get("/metrics", self.metrics),
                 web.get("/healthz", self.healthz),
@@ -169,6 +179,16 @@ class Pages:
     async def job(self, request: web.Request) -> web.StreamResponse:
         """Reply with the state of the job `id`, or of all jobs without one."""
         return web.Response(body=await self._state(request), content_type="application/json")
+
+    async def ended(self, request: web.Request) -> web.StreamResponse:
+        """Reply with all ended jobs of the token. The state of all jobs has only the latest ones."""
+        accounts = self._accounts_of(request.get(JOBS, "*"))
+        async with self._making:
+            body = await asyncio.to_thread(lambda: shown.encode(shown.summaries(accounts)))
+        return web.Response(body=body, content_type="application/json")
+
+    def _accounts_of(self, pattern: str) -> list[Account]:
+        return self._leader_gate.accounts.latest(lambda name: fnmatchcase(name, pattern))
 
     async def round(self, request: web.Request) -> web.StreamResponse:
         """Reply with the traceback or the stacks of round `number` of the job `id`."""
@@ -251,7 +271,7 @@ class Pages:
             self._views = Views(engine)
         if not run_id:
             jobs = pb.ListJobsReply.FromString(await self._views.jobs(lambda it: fnmatchcase(it, pattern))).jobs
-            ended = shown.summaries(self._leader_gate.accounts.latest(lambda name: fnmatchcase(name, pattern)))
+            ended = shown.summaries(self._accounts_of(pattern)[:LISTED_MAX])
             return shown.encode(
                 {"jobs": [shown.job(view) for view in jobs], "ended": ended, "daemon": self._leader_gate.explain()}
             )

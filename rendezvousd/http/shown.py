@@ -11,7 +11,7 @@ import msgspec
 from rendezvousd.common.redaction import without_secrets
 from rendezvousd.common.risk import interval_text, loss_text
 from rendezvousd.common.services import part_text
-from rendezvousd.common.text import listed, snapshots, upper_bound
+from rendezvousd.common.text import headline, listed, snapshots, upper_bound
 from rendezvousd.common.trainings import how_to_continue
 from rendezvousd.core.goodput import Spent
 from rendezvousd.core.model import Job
@@ -44,12 +44,18 @@ def job(view: pb.JobView) -> dict[str, Any]:
         "age": view.age_ms / 1000,
         "roundAge": view.round_age_ms / 1000,
         "cause": view.break_cause.text,
+        "exception": headline(view.ended.root_cause.failure.text) if _is_exception(view.ended.root_cause) else "",
         "alerts": _alerts(view),
         "stepsMeasured": view.steps_measured,
         "stepsCounted": has_steps and not view.steps_measured,
         "upperBound": "" if view.steps_measured else upper_bound(has_steps=has_steps),
         "advice": list(view.advice),
     }
+
+
+def _is_exception(cause: pb.BreakCause) -> bool:
+    """Return whether the text of this failure is an error. That of a hang is a stack, which only operators see."""
+    return cause.kind == pb.WORKER_FAILED
 
 
 def _alerts(view: pb.JobView) -> list[list[str]]:

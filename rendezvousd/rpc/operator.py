@@ -15,6 +15,7 @@ from rendezvousd.core.errors import BadRequest, LimitExceeded, NoSuchNode, NotLe
 from rendezvousd.core.events import CloseRequested, NodeRemoved, OptionsChanged, RestartRequested
 from rendezvousd.core.model import Job, NodeUid
 from rendezvousd.core.rules import decisions
+from rendezvousd.engine.accounts import LISTED_MAX
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import STOPPED, LeaderGate
 from rendezvousd.rpc.bounds import DURATION_MAX_S, cut
@@ -176,7 +177,7 @@ class OperatorService:
                 reply.accounts.add().ParseFromString(zlib.decompress(account.message))
                 await asyncio.sleep(0)
         else:
-            for account in accounts.latest(may_see):
+            for account in accounts.latest(may_see)[request.skip :][:LISTED_MAX]:
                 reply.accounts.add(ended_unix_ms=int(account.ended_unix_s * 1000)).job.ParseFromString(account.summary)
         return reply
 

@@ -221,6 +221,7 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         view.break_cause.CopyFrom(cause)
     if job.ending is not None:
         view.ended.CopyFrom(ended_pb(job.ending))
+        view.ended_unix_ms = int((engine.history.unix() - (now - job.ending.at)) * 1000)
     if (reason := waits_for(job)) is not None:
         view.waits_for = WAIT_NUMBERS[reason]
         view.left_ms = waiting_pb(next_decision(job, now)).left_ms

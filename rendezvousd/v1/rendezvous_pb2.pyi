@@ -4429,13 +4429,17 @@ class GetAccountsRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     RUN_ID_FIELD_NUMBER: builtins.int
+    SKIP_FIELD_NUMBER: builtins.int
     run_id: builtins.str
+    skip: builtins.int
+    """without a run id: leave out this many of the newest accounts"""
     def __init__(
         self,
         *,
         run_id: builtins.str = ...,
+        skip: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["run_id", b"run_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["run_id", b"run_id", "skip", b"skip"]) -> None: ...
 
 global___GetAccountsRequest = GetAccountsRequest
 
@@ -4610,6 +4614,7 @@ class JobView(google.protobuf.message.Message):
     EXPLAIN_KIND_FIELD_NUMBER: builtins.int
     GROWTH_NEEDS_FIELD_NUMBER: builtins.int
     COMMANDS_FIELD_NUMBER: builtins.int
+    ENDED_UNIX_MS_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     job_uid: builtins.str
     phase: global___JobPhase.ValueType
@@ -4653,6 +4658,8 @@ class JobView(google.protobuf.message.Message):
     """as in DesiredState, and "health-checks" """
     growth_needs: builtins.str
     """for people: what spares lack to join the round; empty: nothing"""
+    ended_unix_ms: builtins.int
+    """0: it has not ended"""
     @property
     def watermark(self) -> global___JobWatermark: ...
     @property
@@ -4745,9 +4752,10 @@ class JobView(google.protobuf.message.Message):
         explain_kind: builtins.str = ...,
         growth_needs: builtins.str = ...,
         commands: collections.abc.Iterable[global___Command] | None = ...,
+        ended_unix_ms: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["break_cause", b"break_cause", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["advice", b"advice", "age_ms", b"age_ms", "alerts", b"alerts", "break_cause", b"break_cause", "busy", b"busy", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "explain", b"explain", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["advice", b"advice", "age_ms", b"age_ms", "alerts", b"alerts", "break_cause", b"break_cause", "busy", b"busy", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "ended_unix_ms", b"ended_unix_ms", "explain", b"explain", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
 
 global___JobView = JobView
 

@@ -25,20 +25,40 @@ class Account(Struct, frozen=True):
 
     @property
     def outcome(self) -> str:
-        """Why the job has ended, with the exception of the failure that has ended it."""
-        cause = self.job.last_break
-        if cause is None or not cause.traceback or cause.text not in self.job.explain:
-            return self.job.explain
-        return f"{self.job.explain}: {headline(cause.traceback)}"
+        return outcome_of(self.job)
 
 
-def read_accounts(client: Client, run_id: str = "") -> list[Account]:
-    """Return the accounts with this run id, the newest first. Those of all jobs have no nodes and events."""
+def outcome_of(job: Job) -> str:
+    """Return the explanation of a job, with the exception of the failure that has ended it."""
+    cause = job.last_break
+    if cause is None or not cause.traceback or cause.text not in job.explain:
+        return job.explain
+    exception = headline(cause.traceback)
+    return job.explain if exception in job.explain else f"{job.explain}: {exception}"
+
+
+def all_accounts(client: Client) -> list[Account]:
+    """Return all accounts that the token may see, the newest first. A daemon before 0.12 has only the first page."""
+    found: dict[str, Account] = {}
+    skip = 0
+    while page := read_accounts(client, skip=skip):
+        if all(account.job.uid in found for account in page):
+            break
+        found |= {account.job.uid: account for account in page}
+        skip += len(page)
+    return list(found.values())
+
+
+def read_accounts(client: Client, run_id: str = "", skip: int = 0) -> list[Account]:
+    """Return the accounts with this run id, the newest first. Without one, return a page of summaries."""
     try:
-        reply = client.call("GetAccounts", pb.GetAccountsRequest(run_id=run_id), pb.GetAccountsReply)
+        reply = client.call("GetAccounts", pb.GetAccountsRequest(run_id=run_id, skip=skip), pb.GetAccountsReply)
     except (TooOld, Denied):  # a daemon before 0.9 may ask for the role operator before it finds no such call
         return []
-    return [
-        Account(records.job(account.job), list(map(records.event, account.events)), account.ended_unix_ms / 1000)
-        for account in reply.accounts
-    ]
+    return [_account(account) for account in reply.accounts]
+
+
+def _account(message: pb.Account) -> Account:
+    message.job.ended_unix_ms = message.ended_unix_ms
+    job = records.job(message.job, with_nodes=bool(message.events or message.job.nodes))
+    return Account(job, list(map(records.event, message.events)), message.ended_unix_ms / 1000)

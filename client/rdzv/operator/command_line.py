@@ -20,6 +20,7 @@ _Add = Callable[..., argparse.ArgumentParser]  # `_add` without its first argume
 VARIABLES = ("RENDEZVOUSD_ENDPOINT", "PET_RDZV_ENDPOINT")
 DEFAULT_ENDPOINT = "localhost"
 DRAIN_GRACE_S = 300.0
+JOB_STATES = ("waiting", "running", "succeeded", "failed", "closed", "drained", "not-served")
 FORMATS = ("table", "wide", "json", "yaml", "name")
 NO_NAMES = ("table", "json", "yaml")
 GOALS = ("running", "succeeded", "failed")
@@ -142,7 +143,12 @@ def _complete(argument: argparse.Action, names: Mapping[str, str]) -> None:
 
 
 def _add_views(add: _Add) -> None:
-    add("jobs", "show.jobs", "list the jobs")
+    jobs = add("jobs", "job_list.jobs", "list the jobs; with any filter, also those that have ended earlier")
+    jobs.add_argument("--all", "-a", action="store_true", help="also the ended jobs that the daemon remembers")
+    jobs.add_argument("--state", action="append", choices=JOB_STATES, help="only this state; may be repeated")
+    jobs.add_argument("--name", metavar="PATTERN", help="only the ids that match, such as 'sweep-*'")
+    text = "only jobs that go on, or have ended in the last 90s, 10min, 2h, ..."
+    jobs.add_argument("--since", metavar="TIME", type=_duration, help=text)
     _job(add("status", "show.status", "show a job with its nodes"))
     nodes = add("nodes", "show.nodes", "list the nodes of a job, or of all jobs")
     _complete(nodes.add_argument("job", metavar="JOB", nargs="?", help="id of the job (all)"), JOBS)

@@ -5,13 +5,15 @@ from __future__ import annotations
 import contextlib
 import os
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from rdzv.net import credentials, job_notes
 from rdzv.net.arbiters import Place, format_place, parse_place
 from rdzv.net.endpoints import is_loopback
 from rdzv.net.job_notes import Note
+from rdzv.operator import job_list
 from rdzv.operator.client import Client
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.records import Job
@@ -45,10 +47,10 @@ class Found:
         token = self.note.token or os.environ.get(credentials.TOKEN, "")
         return Client(self.place, self.run_id, environ={credentials.TOKEN: token})
 
-    def jobs(self) -> list[Job]:
+    def jobs(self, read: Callable[[Client], list[Job]] = list_jobs) -> list[Job]:
         """Return the job of the note, or else all jobs that the daemon shows."""
         with contextlib.closing(self.client()) as client, contextlib.suppress(Failure):
-            return [job for job in list_jobs(client) if self.run_id in ("", job.id)]
+            return [job for job in read(client) if self.run_id in ("", job.id)]
         return []
 
     def answers(self) -> bool:
@@ -133,5 +135,6 @@ def jobs_of_notes(options: Namespace) -> list[Job]:
     """Return the jobs at the default port and those of the notes. Empty: the notes add none for this command."""
     default = Found(options.endpoints)
     noted = [] if options.has_endpoint else [job for job in _of_notes() if not _is_same(job.place, default.place)]
-    jobs = [job for found in noted for job in found.jobs()]
-    return list({job.uid: job for job in (*default.jobs(), *jobs)}.values()) if jobs else []
+    read = partial(job_list.read, options=options)
+    jobs = [job for found in noted for job in found.jobs(read)]
+    return list({job.uid: job for job in (*default.jobs(read), *jobs)}.values()) if jobs else []

@@ -6,13 +6,14 @@ import math
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import chain
 from typing import Any
 
 from rdzv.operator import records
-from rdzv.operator.accounts import read_accounts
+from rdzv.operator.accounts import all_accounts, read_accounts
 from rdzv.operator.client import RETRY_S, Client, Disconnected
 from rdzv.operator.diagnosis import Facts, why_job
 from rdzv.operator.durations import duration
@@ -43,6 +44,8 @@ def events(client: Client, options: Namespace, printer: Printer) -> None:
     found = read(client, options.job, follow=True) if options.follow else _past(client, options.job or "", printer)
     if options.job and not options.follow and not found:
         last_job(client, options.job)
+    if options.since is not None and not options.job:
+        found = _with_ended_jobs(client, found, since)
     shown = 0
     for event in found:
         if event.unix_s < since:
@@ -64,6 +67,20 @@ def _past(client: Client, run_id: str, printer: Printer) -> list[Event]:
         return last
     earlier = [account for account in reversed(read_accounts(client, run_id)) if account.events != last]
     return [event for account in earlier for event in account.events] + last
+
+
+def _with_ended_jobs(client: Client, served: Iterable[Event], since: float) -> Iterable[Event]:
+    """Return these events, and those of the jobs that have ended since then and are served no more."""
+    run_ids = {account.job.id for account in all_accounts(client) if account.ended_unix_s >= since}
+    ended = {_key(event): event for run_id in run_ids for it in read_accounts(client, run_id) for event in it.events}
+    others = (event for event in served if _key(event) not in ended)
+    if isinstance(served, list):
+        return sorted((*ended.values(), *others), key=_key)
+    return chain(sorted(ended.values(), key=_key), others)  # a stream has no end
+
+
+def _key(event: Event) -> tuple[float, str, int]:
+    return event.unix_s, event.job, event.seq
 
 
 class Patience:

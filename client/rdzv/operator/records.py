@@ -186,6 +186,7 @@ class Job(Struct, kw_only=True):
     service_count: int = 0  # the part of `node_count` that runs a service
     explain_kind: str = "other"  # what `explain` is about, as in the protocol
     growth_needs: str = ""  # what spares lack to join the round
+    ended_unix_s: float | None = None  # null: it has not ended, or its daemon is older than 0.12
 
     @property
     def trainer_count(self) -> int:
@@ -305,6 +306,7 @@ def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
         time_spent=spent,
         nodes=[node(view.run_id, it, described.get(it.description)) for it in view.nodes] if with_nodes else None,
         straggler=_straggler(view.straggler) if view.HasField("straggler") else None,
+        ended_unix_s=view.ended_unix_ms / 1000 or None,
         busy=view.busy,
         went_back=view.went_back,
         outage=view.outage,

@@ -28,44 +28,6 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 NAMES_MAX = 10
 
 
-def jobs(client: Client, _: Namespace, printer: Printer) -> None:
-    found = list_jobs(client)
-    print_jobs(found, printer)
-    if printer.form in ("table", "wide"):
-        served = {job.id for job in found}
-        ended = dict.fromkeys(account.job.id for account in read_accounts(client) if account.job.id not in served)
-        if ended:
-            printer.text(f"Ended earlier: {_some(list(ended))}. `rdzvctl why JOB` explains each.")
-
-
-def print_jobs(found: Sequence[Job], printer: Printer) -> None:
-    if not found and printer.form in ("table", "wide"):
-        printer.text("The daemon serves no job.")
-        return
-    columns = [
-        "JOB",
-        "STATE",
-        "NODES",
-        "RESTARTS",
-        "AGE",
-        *(["ROUND", "RANKS", "MASTER"] * printer.wide),
-        "EXPLANATION",
-    ]
-    rows = [
-        [
-            job.id,
-            job.state,
-            f"{job.trainer_count}/{_span(job)}",
-            f"{job.restarts_used}/{job.max_restarts}",
-            duration(job.age_s),
-            *([str(job.round), str(job.ranks), job.master] if printer.wide else []),
-            job.explain,
-        ]
-        for job in found
-    ]
-    printer.records(found, columns=columns, rows=rows)
-
-
 def status(client: Client, options: Namespace, printer: Printer) -> None:
     job = last_job(client, options.job)
     if printer.for_programs:
@@ -89,10 +51,10 @@ def status(client: Client, options: Namespace, printer: Printer) -> None:
 
 def summary(job: Job) -> list[str]:
     """Return the state of a job in a few lines."""
-    where = f"{job.trainer_count} of {_span(job)} nodes"
+    where = f"{job.trainer_count} of {span(job)} nodes"
     if job.state == "running":
         lasted = duration(job.round_age_s or 0)
-        where = f"round {job.round}, {job.round_nodes} of {_span(job)} nodes, {job.ranks} ranks, for {lasted}"
+        where = f"round {job.round}, {job.round_nodes} of {span(job)} nodes, {job.ranks} ranks, for {lasted}"
     where += "".join(f", service {name}:{count}" for name, count in job.needs.items())
     goodput = f", goodput {_goodput(job)}" if job.goodput is not None else ""
     return [
@@ -377,6 +339,6 @@ def _some(names: Sequence[str]) -> str:
     return listed(names, NAMES_MAX)
 
 
-def _span(job: Job) -> str:
+def span(job: Job) -> str:
     span = str(job.min_nodes) if job.min_nodes == job.max_nodes else f"{job.min_nodes}-{job.max_nodes}"
     return f"{job.target_nodes} ({span})" if job.target_nodes else span

@@ -1,16 +1,13 @@
 // One page for all jobs (#) and one for each job (#JOB, or #JOB?uid=UID for an ended one). The daemon sends the whole
 // state after each change.
 
+import { alertItems, linkTo, showJobs, tone } from "./jobs.js";
 import { resetNodes, showDescriptions, showNodes } from "./nodes.js";
 import { $, duration, element, fillBar, isNew, moment, row, saved, showLegend } from "./parts.js";
 import { showPlot } from "./plot.js";
 import { resetRounds, showRounds } from "./rounds.js";
 
 const EVENTS_SHOWN = 200;
-const TONES = { running: "good", succeeded: "good", waiting: "wait", failed: "bad", "not served": "bad" };
-const tone = (phase) => TONES[phase] ?? "idle";
-// An open page may reach a daemon of an earlier release, which sends no alerts.
-const alertItems = (job) => (job.alerts ?? []).map(([kind, text]) => element("li", text, kind === "healed" ? "" : "bad"));
 
 // ---------------------------------------------------------------------------------------------------- connection
 
@@ -42,36 +39,6 @@ function connect() {
       });
     }
   };
-}
-
-// ------------------------------------------------------------------------------------------------------ all jobs
-
-function linkTo(job, text) {
-  const link = element("a", text);
-  link.href = `#${encodeURIComponent(job.id)}` + (job.endedAt ? `?uid=${encodeURIComponent(job.uid)}` : "");
-  return link;
-}
-
-function showJobs({ jobs: served, ended = [], daemon }) {
-  const order = { waiting: 0, running: 1 };
-  served.sort((a, b) => (order[a.phase] ?? 2) - (order[b.phase] ?? 2) || a.id.localeCompare(b.id));
-  const jobs = [...served, ...ended];
-  $("job").hidden = true;
-  $("jobs").hidden = false;
-  $("daemon").textContent = daemon;
-  document.title = "rendezvousd";
-  $("no-jobs").hidden = jobs.length > 0;
-  $("job-table").hidden = jobs.length === 0;
-  $("job-table").tBodies[0].replaceChildren(...jobs.map((job) => {
-    const made = row(linkTo(job, job.id), element("span", job.phase, `state ${tone(job.phase)}`), job.explain, job.ranks || "",
-      job.round || "", `${job.restarts[0]} of ${job.restarts[1]}`, duration(job.age));
-    made.cells[2].className = "why";
-    if (job.endedAt) made.cells[1].append(element("div", moment(job.endedAt), "resume"));
-    const alerts = element("ul", "", "alerts");
-    alerts.append(...alertItems(job));
-    if (alerts.children.length) made.cells[2].append(alerts);
-    return made;
-  }));
 }
 
 // ------------------------------------------------------------------------------------------------------- one job

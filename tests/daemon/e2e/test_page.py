@@ -177,6 +177,31 @@ def test_the_table_of_ten_thousand_nodes_is_searched_and_shows_trouble_first(bro
         page.screenshot(path=tmp_path / "large.png", full_page=True)
 
 
+def test_two_thousand_jobs_are_filtered_and_come_in_pages(browser, tmp_path):
+    port = free_port()
+    job = {"phase": "succeeded", "explain": "the job succeeded", "restarts": [0, 3], "age": 60}
+    ended = [job | {"id": f"sweep-{n}", "uid": str(n), "endedAt": 10_000 - n} for n in range(2000)]
+    ended[1500] |= {"phase": "failed", "explain": "the job failed", "exception": "ValueError: <b>row 17</b>"}
+    state = {"jobs": [job | {"id": "live", "uid": "u", "phase": "running"}], "ended": ended[:100], "daemon": ""}
+    with daemon(tmp_path, f"--http=127.0.0.1:{port}"):
+        page = browser.new_page(bypass_csp=True)
+        body = f"data: {json.dumps(state)}\n\n"
+        page.route("**/api/stream*", lambda route: route.fulfill(body=body, content_type="text/event-stream"))
+        page.route("**/api/ended", lambda route: route.fulfill(json=ended))
+        page.goto(f"http://127.0.0.1:{port}/")
+        page.get_by_text("1 to 50 of 2001").wait_for()
+        rows = page.locator("#job-table tbody tr")
+        assert (rows.count(), rows.first.inner_text().split()[0]) == (50, "live")
+        assert violations(page) == []
+        page.get_by_role("button", name="Next").click()
+        page.get_by_text("51 to 100 of 2001").wait_for()
+        page.get_by_label("State").select_option("failed")
+        assert re.fullmatch(r"sweep-1500\s+failed.*ValueError: <b>row 17</b>.*", rows.inner_text(), re.DOTALL)
+        page.get_by_label("State").select_option("")
+        page.get_by_label("Search jobs").fill("SWEEP-199")
+        page.get_by_text("1 to 11 of 11").wait_for()
+
+
 # A launcher that was started ten minutes ago.
 OLD_LAUNCHER = """from rdzv import run
 run_node = run.run_node

@@ -62,6 +62,16 @@ def test_a_job_is_explained_after_a_requeue_and_after_it_has_made_room(tmp_path,
         assert "row 18" in (await rdzvctl("why")).out
         await started(make("next", "c", "1"))
 
+        failed = json.loads((await rdzvctl("jobs", "--state=failed", "-o", "json")).out)
+        assert [job["last_break"]["traceback"] for job in failed] == ["ValueError: row 18", "ValueError: row 17"]
+        assert failed[0]["ended_unix_s"] >= failed[1]["ended_unix_s"]
+        await rdzvctl.shows(" ago ", "jobs", "--all")
+        await rdzvctl.shows("ValueError: row 17", "jobs", "--name=ni*", "--since=1h")
+        assert (await rdzvctl("jobs", "--all", "-o", "name")).out.split() == ["next", "night", "night"]
+        for only_next in ((), ("--since=0s",), ("--name=next",), ("--state=running", "--state=waiting")):
+            assert (await rdzvctl("jobs", *only_next, "-o", "name")).out.split() == ["next"]
+        assert (await rdzvctl("events", "--since=1h")).out.count("night: the job failed") == 2
+        assert "night" not in (await rdzvctl("events", "-o", "json")).out
         assert "night is failed" in (await rdzvctl("status", "night")).out
         assert "night trained for" in (await rdzvctl("goodput", "night")).out
         assert (await rdzvctl("events", "night")).out.count("the job failed") == 2
@@ -74,6 +84,8 @@ def test_a_job_is_explained_after_a_requeue_and_after_it_has_made_room(tmp_path,
         (earlier,) = page("/api/job?id=night")["earlier"]
         assert page(f"/api/round?id=night&uid={earlier['uid']}&number=1")["output"] == "ValueError: row 17"
         assert (len(page("/api/job")["ended"]), page("/api/job", TEAM)["ended"]) == (2, [])
+        assert (len(page("/api/ended")), page("/api/ended", TEAM)) == (2, [])
+        assert len(call(served.endpoint, "Operator/GetAccounts", secret=OWNER, skip=1).accounts) == 1
         assert not call(served.endpoint, "Operator/GetAccounts", secret=TEAM).accounts
         for secret in (NODE, TEAM):
             assert status(served.endpoint, "Operator/GetAccounts", secret=secret, run_id="night") == "PERMISSION_DENIED"

@@ -113,6 +113,12 @@ def test_a_job_is_shown_and_counted(tmp_path: Path) -> None:
     ]
 
 
+def test_the_address_of_all_interfaces_is_reached_by_ipv4(tmp_path: Path) -> None:
+    port = free_port()
+    with daemon(tmp_path, f"--http=[::]:{port}", "--insecure"):
+        assert get(port, "/healthz") == (200, "ok\n")
+
+
 def test_few_connections_without_a_request_stay_open(tmp_path: Path) -> None:
     port, more = free_port(), 20
     with daemon(tmp_path, f"--http=127.0.0.1:{port}"), contextlib.ExitStack() as stack:

@@ -113,7 +113,6 @@ def test_a_nan_that_does_not_return_changes_no_bit(jobs, kind):
     assert jobs.launchers[-1].printed("step 7 is finite in attempt 2, so the fault from rank 1")
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("words", ["loop", slow("loop fsdp"), slow("loop fsdp1"), slow("trainer")])
 def test_a_nan_that_returns_ends_the_job_and_keeps_its_state(jobs, expect_alert, words):
     node = launch(jobs, "a", f"{words} nan=7 always")

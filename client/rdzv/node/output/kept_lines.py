@@ -17,12 +17,18 @@ LINES_MAX = 500  # of one worker in one round
 LINE_BYTES = 2000  # a longer line keeps its beginning
 ERROR_LINES = 200  # of the deepest stack
 LAST_WORDS_BYTES = 16 << 10
+CUT = "... [cut]"
 _MARK = TRACEBACK.encode()
 
 
 def plain(line: bytes) -> str:
     """Return a line as a terminal leaves it, without colours."""
     return ESCAPE.sub("", line.rstrip(b"\r").rpartition(b"\r")[2].decode(errors="backslashreplace"))
+
+
+def _marked(line: bytes) -> str:
+    """Return a kept line as `plain` does, with a mark if it has lost its end."""
+    return plain(line) + CUT * (len(line) >= LINE_BYTES)
 
 
 def _bounded(line: bytes) -> bytes:
@@ -65,7 +71,7 @@ class KeptLines:
         """Return the lines that have no end yet."""
         with self._lock:
             lines = list(self._unfinished.values())
-        return [text for text in map(plain, lines) if text]
+        return [text for text in map(_marked, lines) if text]
 
     def read(self, after: int, bytes_max: int) -> tuple[list[str], int]:
         """Return the last lines from this number on that fit, and the number of the next line.
@@ -79,7 +85,7 @@ class KeptLines:
         head = _up_to_exception(error) if error_number >= after else []
         head = _last_that_fit(head, bytes_max // 2)
         new = lines[max(0, len(lines) - (count - after)) :]
-        tail = _last_that_fit(list(map(plain, new)), bytes_max - _size(head))
+        tail = _last_that_fit(list(map(_marked, new)), bytes_max - _size(head))
         first = count - len(tail)
         head_end = error_number + len(_up_to_exception(error))
         if head and head_end <= first:
@@ -88,7 +94,7 @@ class KeptLines:
 
 
 def _up_to_exception(error: list[bytes]) -> list[str]:
-    lines = list(map(plain, error))
+    lines = list(map(_marked, error))
     ends = (number for number, line in enumerate(lines) if number and RANK_PREFIX.sub("", line, 1)[:1].strip())
     return lines[: next(ends, len(lines)) + 1]
 

@@ -8,7 +8,7 @@ import pytest
 
 from rdzv.node.launcher.watch.logs import LogReplies
 from rdzv.node.output.failure_report import last_words
-from rdzv.node.output.kept_lines import LINES_MAX, OutputMemory
+from rdzv.node.output.kept_lines import CUT, LINE_BYTES, LINES_MAX, OutputMemory
 from rdzv.node.output.tail import Tail
 from rendezvousd.common.text import headline
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -82,3 +82,16 @@ def test_a_huge_error_keeps_its_first_line_in_bounded_memory(memory, piece):
     assert log.ByteSize() < BYTES_MAX
     assert any(line.startswith("ValueError: first ") for line in log.lines)
     assert headline(last_words(tail.with_traceback())).startswith("ValueError: first ")
+
+
+@pytest.mark.parametrize("kept_bytes", [3, 11, 24, 300])
+@pytest.mark.parametrize(
+    ("secret", "is_known"),
+    [("q7 Zx-9 with spaces " * 20, True), ("Jw" * 400, True), ("hf_" + "aB3" * 120, False), ("ä" * 200, True)],
+)
+def test_no_part_of_a_secret_is_shown_that_the_cut_of_a_line_divides(memory, secret, is_known, kept_bytes):
+    wide = "字" * 500
+    padding = " " * (LINE_BYTES - len(wide.encode()) - kept_bytes)
+    memory.feed(0, OUT, f"{wide}{padding}{secret} and more\n".encode())
+    [line] = read(memory, {"MY_API_KEY": secret} if is_known else {}, rank=4)[0].lines
+    assert line.removesuffix(CUT).rstrip().removesuffix("[removed]").rstrip() == wide

@@ -11,14 +11,13 @@ import grpc
 from rdzv.compat.swallowed import suppress
 from rdzv.net import credentials
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.output.kept_lines import KeptLines, OutputMemory
+from rdzv.node.output.kept_lines import CUT, KeptLines, OutputMemory
 from rendezvousd.common.calls import SEND_LOGS, serialize
-from rendezvousd.common.redaction import SECRET_MIN, secret_values, without_secrets
+from rendezvousd.common.redaction import SECRET_MIN, secret_values, without_divided_secret, without_secrets
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 SEND_S = 3.0  # the daemon waits no longer
 REPLIES_MAX = 4  # at one time; further requests get none
-# Less than is kept of a line, so that a secret at the cut is still whole when it is removed.
 LINE_CHARS = 1000
 LAST_BYTES = 8 << 10
 
@@ -74,5 +73,8 @@ class LogReplies:
         )
 
     def _shown(self, line: str) -> str:
-        text: str = without_secrets(line, self._secrets)
-        return text if len(text) <= LINE_CHARS else f"{text[:LINE_CHARS]}... [cut]"
+        is_cut = line.endswith(CUT)
+        text: str = without_secrets(line.removesuffix(CUT), self._secrets)
+        if is_cut:
+            text = without_divided_secret(text, self._secrets)
+        return text[:LINE_CHARS] + CUT * (is_cut or len(text) > LINE_CHARS)
