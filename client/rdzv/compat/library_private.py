@@ -33,6 +33,11 @@ def new_fork_server() -> Any:
     return server
 
 
+def selected_rows(data: Any) -> list[int] | None:
+    """Return the rows of its table that a data set of Hugging Face has. None: it has all, in their order."""
+    return None if data._indices is None else list(data._indices.column(0).to_pylist())
+
+
 def megatron_states() -> dict[str, Any]:
     """Return the random states that Megatron swaps in for its tensor-parallel regions."""
     tracker = getattr(sys.modules.get("megatron.core.tensor_parallel.random"), "_CUDA_RNG_STATE_TRACKER", None)

@@ -99,6 +99,7 @@ class ActiveRescues:
         self._is_on_volume = False
         self._has_ended = False
         self._is_job_over = True  # once this node has left
+        self._is_refused = False  # it exits with 2, as when it cannot continue the rescue that it names
         self._trains_since: float | None = None
         self._group_rank = RECORDERS
         self._has_new_training = asyncio.Event()
@@ -253,6 +254,7 @@ class ActiveRescues:
         self._has_aside = agent.verdict.has_aside or (
             agent.verdict != self.verdict and agent.verdict.resume is Resume.TAKE_BACK
         )
+        self._is_refused = agent.leaving is not None and agent.leaving.refused
         self._is_job_over = isinstance(agent.final_status, Ended) or self._options.max_nodes == 1
         self._moving.follow(agent)
         self._follow_stop(agent)
@@ -527,7 +529,9 @@ class ActiveRescues:
                 folder.remove_unfinished(self._node_uid)
                 if not has_succeeded:
                     self._checks.leave_beside(folder)
-        if self._is_job_over:
+        if self._is_refused and not self._usage.has_trained:  # the next job of the rescue's own chain must find it
+            self._trainings.give_back(has_trained=False)
+        elif self._is_job_over:
             self._trainings.give_back(has_trained=True)
         if has_succeeded or self._group_rank < RECORDERS:
             self._trainings.sweep(has_succeeded=has_succeeded, say=say, has_trained=self._usage.has_trained)

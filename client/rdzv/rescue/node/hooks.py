@@ -15,6 +15,7 @@ RESCUE_HOOKS = (
     "step=rdzv.rescue.launcher_link:note_optimizer_step",
     "end=rdzv.rescue.launcher_link:script_ends",
     "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers=rdzv.page.evidence:prepare_loader",
+    "torch.utils.data.dataset:randperm=rdzv.rescue.worker.identity.splits:permute",
     "torch.multiprocessing.spawn:start_processes=rdzv.rescue.launcher_link:start_processes",
     "torch.distributed.algorithms.join:Join.__enter__=rdzv.rescue.launcher_link:enter_join",
     "torch.distributed.distributed_c10d:_new_process_group_helper=rdzv.rescue.guards.nccl_watchdog:make_group",

@@ -68,7 +68,14 @@ from rdzv.rescue.observer.reach import Members, Positioned, added_to, is_iterato
 from rdzv.rescue.observer.results import EpochTop
 from rdzv.rescue.observer.rows import digest_of, has_digest
 from rdzv.rescue.observer.stored_members import Elsewhere, StoredMembers
-from rdzv.rescue.observer.variables import Arguments, Variables, outer_counters, place_in_script
+from rdzv.rescue.observer.variables import (
+    Arguments,
+    Variables,
+    outer_counters,
+    outer_items,
+    place_in_script,
+    script_values,
+)
 from rdzv.rescue.observer.visits import GraphPart
 from rdzv.rescue.observer.watch import LeftOut, Watch
 from rdzv.state import policy
@@ -76,6 +83,7 @@ from rdzv.state import policy
 __all__ = [  # noqa: RUF022  by subject
     "Watch", "GraphPart", "Restoring", "LeftOut", "Members", "Positioned", "Uncarried", "spelled", "policy",
     "DataState", "EpochTop", "beginning", "SanityChanges", "attached", "detached", "unpacked", "digest_of",
+    "outer_items", "script_values",
     "Variables", "Arguments", "outer_counters", "allowance", "has_digest", "OwnLoad", "OwnReading", "is_iterator",
     "OVER_SEQUENCES", "is_count", "may_name_count", "added_to", "place_in_script",
     "StoredMembers", "Elsewhere",

@@ -8,13 +8,17 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from types import FrameType, GeneratorType
+from itertools import islice
+from types import FrameType, GeneratorType, ModuleType
 from typing import Any
 
 from rdzv.compat import bytecode, frames, heap, liveness
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.observer.codec import OVER_SEQUENCES, PROCESS_LOCAL
 from rdzv.state.policy import TEXT_MAX, WRAPPERS, is_foreign, is_library
 from rdzv.state.tensors import CONSTANT
+
+MEMBERS_MAX = 256  # of one variable, in `script_values`
 
 
 class Variables:
@@ -145,6 +149,35 @@ def outer_counters(caller: FrameType) -> dict[str, str]:
     for _, items in _outer_items(caller):
         found = {name: str(item) for name, item in items.items() if type(item) is int} | found
     return found
+
+
+def outer_items() -> list[tuple[str, object]]:
+    """Return the variables of the script's `for` statements around this call, with their values, outermost first."""
+    return [item for _, items in reversed(list(_outer_items(frames.caller()))) for item in items.items()]
+
+
+def script_values() -> dict[str, object]:
+    """Return the variables of the script's running functions and of its main module, with their plain attributes."""
+    found: dict[str, object] = {}
+    for frame, _ in _outer_items(frames.caller()):
+        known = frames.locals_of(frame)
+        found = {f"{frames.function_of(frame)}.{name}": value for name, value in known.items()} | found
+        if frames.is_function(frame):
+            frames.release_locals(known)
+    for name, value in list(found.items()):
+        if "__" not in name.rpartition(".")[2]:
+            found |= {f"{name}.{key}": member for key, member in islice(_members_of(value).items(), MEMBERS_MAX)}
+    return found
+
+
+def _members_of(value: object) -> dict[Any, object]:
+    """Return the items of a dictionary, or the attributes of an object. It runs no code of the script."""
+    if type(value) is dict:
+        return {key: member for key, member in islice(value.items(), MEMBERS_MAX) if type(key) is str}
+    if not issubclass(type(value), ModuleType | type):
+        with suppress(AttributeError):
+            return dict(object.__getattribute__(value, "__dict__"))
+    return {}
 
 
 def place_in_script(line_of: Callable[[FrameType], int]) -> list[object] | None:

@@ -9,6 +9,7 @@ run.py            leads the steps of a trainer or a loop into a store; step_cont
 resume_check.py   reacts to a resume that differs
 resumption.py     the saved state that a training continues
 file_check.py     collects the facts about its files; script_files.py records them
+folder_change.py  brings them to a new output folder
 stepping_aside.py ends a worker that must not resume
 contract.py       decides that; pure
 new_settings.py   gives restored optimizers the settings of the script
@@ -35,6 +36,7 @@ data/             lets the data go on where it was
 identity/         the fingerprints and the record of a training
 files/            the hidden folder, and reading and writing there
 budget/           the CPU time that all this may take
+start_errors.py   turns the rescue off after a bug at a training's start
 saved_step.py     the record of a saved step. No other module knows its keys
 adapter.py        what a framework or a loop reports about its training
 stored_record.py  the base of their typed positions

@@ -134,7 +134,7 @@ def _branch(ranks: Exchange, chosen: Chosen, named: _Named, step: ResumedStep) -
     if not job.present().export:
         if step.has_old_format or "identity" not in named.record:
             launcher_link.refuse(OLD_FORMAT)
-        old = Identity(**named.record["identity"])
+        old = Identity.of(named.record)
         if why := settings.obstacle(old, named.identity, step.step):
             launcher_link.refuse(why)
         changes = settings.changes_between(old, named.identity)

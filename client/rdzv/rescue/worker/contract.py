@@ -17,6 +17,9 @@ AT_THE_END = "Save at the end of the epoch"
 OWN_FOLDER = "Give each training its own folder, and change no file of an earlier one"
 SAME_ITEMS = "Give rdzv.epochs() the same items in each start"
 SAME_DATA = "Pass each training its settings as arguments, and seed its data"
+SEED_SPLIT = "Give the split a seed. --rescue-inexact would resume"
+OWN_VERSION = "Give each version of that file its own name, or keep its content in a variable"
+SAME_NAME = "Give the file a fixed name, and put the time into the name of its folder"
 OWN_CHECKPOINTS = "Rely on the trainer's own checkpoints, and report this as a bug of rendezvousd"
 
 
@@ -48,6 +51,9 @@ class Facts:
     changed_before: str = ""  # the same for the set-up of an earlier start, whose change is still there
     changed_at_top: str = ""  # the same for the lines of an epoch that a resume runs again
     changed_later: str = ""  # the same for a later training of the script, or the lines before that one
+    read_too_new: str = ""  # a file that a repeated step reads, and that an earlier round has written after that step
+    renamed: Compared = field(default_factory=Compared)  # a file of the training, and the name that the set-up gives it
+    other_subset: str = ""  # the variable of one with other members, in a script that has loaded no checkpoint
     has_ended: bool = False  # the training had finished, and only repeats its last steps
     has_other_batch: bool = False  # in such a step
     is_seeded: bool = False
@@ -64,6 +70,10 @@ def decide(facts: Facts) -> Reason | None:
     Why: Scripts that look the same need opposite repairs, and a start from the first line is what torchrun does.
     Checked in tests/rescue/unit/worker/test_contract.py.
     """
+    return _about_files(facts) or _about_data(facts)
+
+
+def _about_files(facts: Facts) -> Reason | None:
     if facts.changed_by_set_up:
         cause = f"the script changes {facts.changed_by_set_up} before a training that has written this file"
         return Reason(cause, OWN_PATH)
@@ -74,6 +84,18 @@ def decide(facts: Facts) -> Reason | None:
         return Reason(cause, AT_THE_END)
     if facts.changed_later and facts.has_ended:
         return Reason(f"the script has changed {facts.changed_later} after the training that wrote it", OWN_FOLDER)
+    if facts.read_too_new:
+        cause = f"a repeated step reads {facts.read_too_new}, which an earlier round has written after the saved step"
+        return Reason(cause, OWN_VERSION)
+    if facts.renamed.differs:
+        cause = f"the training has written {facts.renamed.saved}, which the script now calls {facts.renamed.present}"
+        return Reason(cause, SAME_NAME)
+    return None
+
+
+def _about_data(facts: Facts) -> Reason | None:
+    if facts.other_subset:
+        return Reason(f"the script has split its data again, and `{facts.other_subset}` has other rows", SEED_SPLIT)
     if facts.epoch_item.differs:
         cause = f"the epoch to resume was {facts.epoch_item.saved}, and is now {facts.epoch_item.present}"
         return Reason(cause, SAME_ITEMS)

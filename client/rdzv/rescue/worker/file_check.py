@@ -1,27 +1,29 @@
-"""Collect the facts about a resumed training's files for rdzv.rescue.worker.contract, and bring them to its new
-folder."""
+"""Collect the facts about a resumed training's files for rdzv.rescue.worker.contract."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
+from itertools import filterfalse
 from typing import Any, NamedTuple
 
 from rdzv.rescue.storage.places import moves
-from rdzv.rescue.storage.places.folder import Folder
-from rdzv.rescue.worker import contract, launcher_link
-from rdzv.rescue.worker.contract import Facts
-from rdzv.rescue.worker.formats import v010_later
-from rdzv.rescue.worker.process import file_events, new_folder, set_up, watch
+from rdzv.rescue.worker import contract, folder_change, launcher_link
+from rdzv.rescue.worker.contract import Compared, Facts
+from rdzv.rescue.worker.formats import v010_folders, v010_later
+from rdzv.rescue.worker.identity import loop_items
+from rdzv.rescue.worker.process import file_events, file_names, new_folder, set_up, watch
 from rdzv.rescue.worker.process.file_events import Event, real_path
+from rdzv.rescue.worker.process.later_files import Suspects
 from rdzv.rescue.worker.process.new_folder import Move
 from rdzv.rescue.worker.process.written_files import Head, Written, stamp_of
+from rdzv.rescue.worker.resumption import Resumption
 from rdzv.rescue.worker.script_files import ScriptFiles, write_later
+from rdzv.rescue.worker.setups import Setup
 from rdzv.rescue.worker.stepping_aside import shown
-from rdzv.state import exchange, meanwhile
+from rdzv.state import exchange, meanwhile, values
 from rdzv.state.exchange import Exchange
-from rendezvousd.common.vitals import NEW_FOLDER
 
 SENT_MAX = 256  # of the newest paths of each kind, which rank 0 gets from each other rank
 UNCHECKED = "an earlier release has saved this step, so the script's files are not checked"
@@ -32,32 +34,40 @@ class _OfRank(NamedTuple):
     files: list[str]
     changed: list[str]  # by its set-up
     moves: list[Move]
+    made: list[Move]  # those to a folder that its set-up has made
+    replaced: dict[str, int]  # see `Suspects` for these three
+    added: dict[str, int]
+    emptied: list[str]
 
 
 class FileCheck:
     """The files of one rank's saved step."""
 
-    def __init__(
-        self, folder: Folder, files: ScriptFiles, former_folders: Sequence[str], require: Callable[[Facts], None]
-    ) -> None:
-        """`former_folders`: see rdzv.rescue.storage.places.moves. `require`: see `stepping_aside.require`."""
-        self._folder = folder
+    def __init__(self, resumption: Resumption, files: ScriptFiles) -> None:
+        chosen = resumption.chosen
+        self._resumption = resumption
+        self._folder = resumption.folder
         self._files = files
-        self._require = require
+        self._require = resumption.require
+        self._spans = (chosen.record or {}).get("spans", [])[:-1]  # those of the earlier rounds
         self._has_record = True
         self._moves: list[Move] = []
-        relocated = partial(moves.relocated, former=former_folders, new=moves.place_of(folder.stem))
+        relocated = partial(moves.relocated, former=chosen.former_folders, new=moves.place_of(self._folder.stem))
+        self._relocated = relocated
         head, saved = files.written.saved()
         self._head = Head(*relocated(list(head)))
         self._saved = {relocated(path): written for path, written in saved.items()}
         files.written.head = files.written.head._replace(taken=self._head.taken)
         files.written.begin(self._saved)
 
-    def check_set_up(self, *, has_record: bool, has_ended: bool) -> None:
+    def check_set_up(self, setup: Setup, *, has_checkpoint: bool) -> None:
         """Return only if the script has left the files alone so far. All ranks call this. Raises Refused.
 
-        `has_record` is False if a release before 0.11 has saved the step.
+        `has_checkpoint`: the script has loaded one of its own.
         """
+        saved = self._resumption.step
+        assert saved is not None
+        has_ended = self._resumption.chosen.has_ended
         record = self._folder.read(".later")
         later = record if has_ended else {}
         changed_later = later.get("changed") or v010_later.shared_path(later) or self._taken_from_repeated()
@@ -65,16 +75,27 @@ class FileCheck:
         stamps = record.get("stamps", {})
         before = next((path for path in stamps if path in self._saved and stamp_of(path) == stamps[path]), "")
         self._require(Facts(changed_later=changed_later, has_ended=True, changed_before=shown(before)))
-        self._has_record = has_record
-        if not has_record:
+        self._has_record = setup.has_files
+        if not setup.has_files:
             launcher_link.say_once(UNCHECKED)
             v010_later.guard_loads(later, self._require)
-        self._moves = self._agree()
+        own = self._files.later.resume(saved.step, self._saved, self._relocated)
+        if saved.is_final:  # a trainer repeats nothing then
+            own = Suspects({}, {}, own.emptied)
+        if self._spans:
+            emptied = filterfalse(self._files.is_ours, set_up.of_process.emptied_since(self._spans[0][0]))
+            own = own._replace(emptied=_newest([*own.emptied, *emptied]))
+        self._require_same_names(has_checkpoint=has_checkpoint)
+        self._moves, suspects = self._agree(setup, own)
         targets = new_folder.targets_of(self._saved, self._moves)
         if lost := contract.first_changed(self._saved.keys() - targets.keys(), set_up.of_process.new_folders):
             watch.print_once(self._folder, LOST.format(shown(lost)))
         self._saved = {targets.get(path, path): written for path, written in self._saved.items()}
         self._files.written.begin(self._saved)
+        later_files = self._files.later
+        for target in targets.values():
+            later_files.names |= file_names.used_in(target, self._files.texts)
+        later_files.guard(suspects, targets, self._require)
 
     def first_path(self, path: str) -> str:
         """Return the path that a file has had in the output folder of the saved step."""
@@ -114,8 +135,19 @@ class FileCheck:
         taken = self._head.taken
         return shown(taken) if any(taken in training.unchanged for training in set_up.of_process.finished) else ""
 
-    def _agree(self) -> list[Move]:
-        """Let rank 0 compare the paths of all ranks. Return the folders whose files it has copied."""
+    def _moves_of_rank(self, setup: Setup) -> tuple[list[Move], list[Move]]:
+        """Return the folders that have other names now, and those of them that this set-up has made for a loop."""
+        made = set_up.of_process.new_folders
+        if not self._files.is_loop:
+            return sorted(new_folder.moves_between(self._head, self._files.written.head)), []
+        if not setup.has_files:
+            found = sorted(v010_folders.moves(setup.folders, made))
+            return found, found
+        found = sorted(new_folder.moves_between(self._head, self._files.written.head))
+        return found, [move for move in found if move.new in made]
+
+    def _agree(self, setup: Setup, suspects: Suspects) -> tuple[list[Move], Suspects]:
+        """Let rank 0 compare the paths of all ranks, and copy. Return the folders with copies, and all suspects."""
         rows: list[_OfRank] = []
 
         def collect(of_ranks: list[Any]) -> list[None]:
@@ -123,23 +155,59 @@ class FileCheck:
             return [None] * len(of_ranks)
 
         ranks = Exchange()
-        own_moves = sorted(new_folder.moves_between(self._head, self._files.written.head))
-        ranks.judged(_OfRank(_newest(self._saved), _newest(self._files.of_set_up), own_moves), collect)
+        own_moves, made = self._moves_of_rank(setup)
+        own = _OfRank(_newest(self._saved), _newest(self._files.of_set_up), own_moves, made, *suspects[:])
+        ranks.judged(own, collect)
         files = sorted({file for row in rows for file in row.files}.union(self._saved if exchange.rank() == 0 else ()))
         found = sorted({Move(*move) for row in rows for move in row.moves})
         targets = new_folder.targets_of(files, found)
         changed = {path for row in rows for path in row.changed}
         self._require_unchanged([*files, *targets.values()], changed)
+        whole = {Move(*move) for row in rows for move in row.made}
+        if self._files.is_loop:
+            whole.update(move for file in targets for move in new_folder.move_of(file, found))
+        spans = self._spans if setup.has_files else [[0]]
         with meanwhile.voting(ranks.any):
-            problem = new_folder.copy(targets) if targets else "its new folder is in doubt"
-        if moved := next((move for file in files for move in new_folder.move_of(file, found)), None):
-            name_folders(*moved, f", without all its files: {problem}" if problem else ", with copies of its files")
-        return [Move(*move) for move in ranks.of_rank_0([] if problem else found)]
+            brought = folder_change.bring(files, found, sorted(whole), spans, self._is_in_state)
+        if not setup.has_files and self._files.is_loop and exchange.rank() == 0:
+            self._name_old_folder(setup, found)
 
+        def present(path: str) -> str:
+            return new_folder.targets_of([path], brought.moves).get(path, path)
 
-def name_folders(old: str, new: str, more: str = "") -> None:
-    """Raise the alert that the job's last line repeats."""
-    launcher_link.alert(NEW_FOLDER, f"the training was in {shown(old)} and continued in {shown(new)}{more}")
+        of_all = Suspects(
+            replaced={present(path): step for row in rows for path, step in row.replaced.items()},
+            added={present(path): step for row in rows for path, step in row.added.items()},
+            emptied=_newest({*brought.shortened, *(present(path) for row in rows for path in row.emptied)}),
+        )
+        moved, shared = ranks.of_rank_0((brought.moves, of_all[:]))
+        return [Move(*move) for move in moved], Suspects(*shared)
+
+    def _name_old_folder(self, setup: Setup, found: Sequence[Move]) -> None:
+        """Name an output folder of release 0.10 from which nothing could be copied."""
+        named = (os.path.abspath(text) for text in self._files.texts.values() if "/" in text)
+        for move in found or v010_folders.moves(setup.folders, named):
+            if not (found and os.path.isdir(move.old)):
+                why = "the old folder is gone" if found else "the set-up has not made the new folder"
+                folder_change.name_folders(*move, f", without its files: {why}")
+
+    def _require_same_names(self, *, has_checkpoint: bool) -> None:
+        """Step aside if a file has another name now. Name a folder that has one, unless its files have been copied."""
+        files = self._files
+        for old, new in file_names.renamed(self._saved, files.later.names, files.texts, has_checkpoint=has_checkpoint):
+            if os.path.basename(old) != os.path.basename(new):
+                self._require(Facts(renamed=Compared(shown(old), shown(new))))
+            elif files.is_loop and not new_folder.moves_between(self._head, files.written.head):
+                why = ", without its files: the set-up has not made the new folder"
+                folder_change.name_folders(os.path.dirname(old), os.path.dirname(new), why)
+
+    def _is_in_state(self, folder: str) -> bool:
+        """Return whether a value that the resume restores has the path of this folder, as a text or in parts."""
+        saved = self._resumption.step
+        assert saved is not None
+        name = os.path.basename(folder)
+        text = name if loop_items.without_stamps(name) != name else os.path.join(*shown(folder).split("/")[-2:])
+        return not saved.has_old_format and os.fsencode(text) in values.encode(saved.row.small()["parts"])
 
 
 def _newest(paths: Iterable[str]) -> list[str]:

@@ -32,8 +32,13 @@ class OwnStop:
         """Return the names that the handler has set since the training began."""
         return [] if self._handler is None else self._handler.set_flags()
 
-    def clear_flags(self, signalled: Container[str] | None) -> None:
-        """Call this after a restore, which has brought those that a signal had set in the last round.
+    def own_events(self) -> list[str]:
+        """Return the names of the handler's events that the script has set by itself, as for an early stop."""
+        flags = () if self._handler is None else self._handler.flags
+        return [flag.name for flag in flags if flag.set and flag.read() and flag.name not in self.set_flags()]
+
+    def restore_flags(self, signalled: Container[str] | None, events: Container[str]) -> None:
+        """Call this after a restore, which has brought those that a signal had set in the last round, and no event.
 
         `signalled` is None for a step of an earlier release, which has not recorded them.
         """
@@ -41,6 +46,8 @@ class OwnStop:
             is_of_last_round = flag.name not in self.set_flags() and not stopping.is_prepared()
             if flag.read() and is_of_last_round and (signalled is None or flag.name in signalled):
                 flag.clear()
+            elif flag.set is not None and flag.name in events:
+                flag.set()
 
     def may_be_why_it_leaves(self) -> bool:
         """Call this when the script leaves its training. It also notifies the launcher of a signal.

@@ -66,7 +66,7 @@ class Records:
         has_file = os.path.exists(folder.file(".pt"))
         return Known(
             name=str(stem),
-            identity=Identity(**record["identity"]),
+            identity=Identity.of(record),
             is_of_this_job=kin.goes_on,
             is_of_this_submission=not set(launchers).isdisjoint(record["launchers"]),
             is_named=kin is Kin.NAMED,

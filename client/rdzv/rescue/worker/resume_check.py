@@ -7,8 +7,8 @@ from typing import Any
 
 from torch.nn import Module
 
-from rdzv.rescue.observer import LeftOut
-from rdzv.rescue.worker import launcher_link, messages, rehearsal, resuming
+from rdzv.rescue.observer import LeftOut, script_values
+from rdzv.rescue.worker import job, launcher_link, messages, rehearsal, resuming
 from rdzv.rescue.worker.capture.training_state import TrainingState
 from rdzv.rescue.worker.check import inputs, left_out, records
 from rdzv.rescue.worker.check.differences import Difference, Part
@@ -16,15 +16,16 @@ from rdzv.rescue.worker.check.steps import StepCheck
 from rdzv.rescue.worker.contract import Facts
 from rdzv.rescue.worker.data.processes import ProcessStates
 from rdzv.rescue.worker.guards.non_finite import is_retry
-from rdzv.rescue.worker.identity import fingerprints
+from rdzv.rescue.worker.identity import fingerprints, splits
 from rdzv.rescue.worker.identity.record import Record
-from rdzv.rescue.worker.process import parameters
+from rdzv.rescue.worker.process import parameters, watch
 from rdzv.rescue.worker.resumption import Resumption, go_back
 from rdzv.state import exchange, generators
 from rdzv.state.exchange import Exchange
 from rendezvousd.common.text import listed
 
 CHECKED_STEPS = 2  # after a saved one, which keep their records for the check of a resume
+NEW_SPLIT = "a restart has other rows, and --rescue will step aside unless the script loads a checkpoint. Seed it"
 
 
 class ResumeCheck:
@@ -70,6 +71,24 @@ class ResumeCheck:
             self.changed = inputs.Changed(*ranks.of_rank_0(tuple(changed)))
         if any(changed):
             launcher_link.say_once(f"since the last round, {', and '.join(filter(None, changed))}")
+
+    def compare_splits(self, ranks: Exchange, record: Record, data: object, *, continues_unasked: bool) -> None:
+        """Step aside if the set-up has made other subsets than the last round's. All ranks call this.
+
+        `continues_unasked`: the training gets earlier weights, and the script has loaded no checkpoint. With its own
+        checkpoint, it has those weights under torchrun too.
+        """
+        old = record.fields.get("subsets", {})
+        found = splits.read(script_values() | _members_of(data)) if record.is_kept else {}
+        is_compared = continues_unasked and old.get("size") == exchange.size() and not job.present().is_inexact
+        other = splits.first_other(old["members"], found) if is_compared else ""
+        if continues_unasked:
+            self._resumption.require(Facts(other_subset=ranks.of_rank_0(other)))
+        elif splits.unseeded and found and not job.present().is_inexact:
+            watch.print_once(self._resumption.folder, f"{splits.UNSEEDED}, so {NEW_SPLIT}")
+        splits.unseeded.clear()
+        if found or old:
+            record.update(subsets={"size": exchange.size(), "members": found})
 
     def name_unread_generators(self, model: Module) -> None:
         kinds = {weight.device.type for weight in model.parameters()}
@@ -121,6 +140,11 @@ class ResumeCheck:
         if (is_explained or is_misplaced) and self._resumption.may_go_back():
             go_back(text)
         launcher_link.send(messages.Differs(text))
+
+
+def _members_of(data: object) -> dict[str, object]:
+    """Return the data of a trainer and its attributes, with names like those of `script_values`."""
+    return {"trainer.data": data} | {f"trainer.data.{name}": it for name, it in getattr(data, "__dict__", {}).items()}
 
 
 def _pass_on(

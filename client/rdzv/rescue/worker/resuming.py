@@ -48,6 +48,8 @@ from rdzv.state.exchange import Exchange
 from rendezvousd.common.text import listed
 
 NEW_SETTINGS = "--rescue-settings=new continues a named rescue with another rate, schedule or length"
+SPANS_MAX = 64
+FILE_CLOCK_NS = 10_000_000  # the times of files come from a coarse clock, which is behind by up to this much
 
 
 @dataclass
@@ -168,6 +170,13 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
     return chosen
 
 
+def may_have_step() -> bool:
+    """Return on rank 0 whether a training that this process has yet to reach may have a saved step."""
+    present = job.present()
+    is_unreached = any(stem not in _earlier.stems for stem in present.trainings)
+    return is_unreached or bool(present.adopted or present.unread_index)
+
+
 def has_begun(stems: Sequence[Path]) -> bool:
     """Return on rank 0 whether this process has run one of these trainings."""
     return any(stem in _earlier.stems for stem in stems)
@@ -239,6 +248,7 @@ class _Attempt:
                 were_dropped=told.fields.get("is_refused", False) or is_in_doubt,
                 patience=self._patience if told.is_own else None,
                 away=self._records.away,
+                may_be_dropped=True,
             )
         snapshot = None if search is None else search.newest
         if home.folder is None or (is_in_doubt and snapshot is None):
@@ -477,6 +487,8 @@ def _first_record(
     new = Index(
         revision=[rounds + 1, 0],
         identity=found.identity.to_json(),
+        items=[list(item) for item in found.identity.items or ()],
+        spans=_with_new_span(fields.get("spans", [])),
         owner=states.owner,
         run_id=present.run_id,
         command_line=present.command,
@@ -500,6 +512,13 @@ def _first_record(
             if chosen is not None and chosen.is_rescue and states.snapshot is None:
                 folder.note_rescue(Path(chosen.path), step=chosen.step)  # so that it can be dropped, also from a copy
     return write_now(folder, fields, **new)
+
+
+def _with_new_span(spans: list[list[int]]) -> list[list[int]]:
+    """The two oldest ones of a long list become one."""
+    if len(spans) >= SPANS_MAX:
+        spans = [[spans[0][0], *spans[1][1:]], *spans[2:]]
+    return [*spans, [time.time_ns() - FILE_CLOCK_NS]]
 
 
 def unfit(stem: Path, why: str, *, is_own: bool) -> RuntimeError:

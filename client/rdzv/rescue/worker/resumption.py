@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from rdzv.rescue.observer import place_in_script
@@ -20,7 +19,7 @@ from rdzv.rescue.worker.check.stale_steps import stale_value_in
 from rdzv.rescue.worker.contract import Facts
 from rdzv.rescue.worker.files.attachments import Attachments
 from rdzv.rescue.worker.formats import v09_side_files
-from rdzv.rescue.worker.identity import fingerprints
+from rdzv.rescue.worker.identity import fingerprints, loop_items
 from rdzv.rescue.worker.process import sources
 from rdzv.rescue.worker.restore import ResumedStep
 from rdzv.rescue.worker.stores.slots import bringing
@@ -40,7 +39,7 @@ def go_back(why: str) -> None:
 
 
 class Resumption:
-    """All ranks call `choose`, and then `end` after the restore, or `forget` in its place."""
+    """All ranks call `name` and `choose`, and then `end` after the restore, or `forget` in its place."""
 
     def __init__(self) -> None:
         self.chosen = resuming.Chosen(folder=None)
@@ -52,21 +51,27 @@ class Resumption:
         self._may_be_set_aside = False
         self._number = 0  # of the step
 
-    def choose(self, ranks: Exchange, description: Description, request: resuming.Request) -> None:
-        """Let all ranks agree on a state, and report that. This adds the training's names to the request."""
+    def name(self, description: Description, request: resuming.Request) -> None:
+        """Take the fingerprints of the training, and add its names to the request. It makes no collective."""
         output = Path(os.path.abspath(description.output))
         shapes = fingerprints.shapes_of(description.model)
         kind = fingerprints.digest(shapes)
         old_name = fingerprints.digest((shapes, description.samples))
         _calls.update((kind, (output, old_name)))
-        request = replace(
+        self._request = replace(
             request,
             output=output,
             home=Path(os.path.abspath(description.home or output)),
             old_name=f"{old_name}-{_calls[output, old_name]}",
             loaded_weights=description.loaded_weights,
         )
-        self.chosen, self.source = branching.agree(ranks, request, partial(_identity_of, description, kind))
+        if exchange.rank() == 0 and not launcher_link.is_probe():
+            self._identity = _identity_of(description, kind)
+
+    def choose(self, ranks: Exchange) -> None:
+        """Let all ranks agree on a state, and report that."""
+        request = self._request
+        self.chosen, self.source = branching.agree(ranks, request, lambda: self._identity)
         self.folder = self.chosen.folder or self.folder
         self.is_seeded = bool(fingerprints.of_seed())
         self.step = self._step_of_choice()
@@ -108,6 +113,11 @@ class Resumption:
             if not own_errors.is_own(error):
                 raise
             raise resuming.unfit(path, OWN_ERROR.format(reason(error)), is_own=self._may_be_set_aside) from error
+
+    def confirm(self) -> None:
+        """The training takes the chosen state. The job keeps only the first cause of a round's lost steps."""
+        if self.chosen.search is not None and self.chosen.search.shortfall:
+            launcher_link.send(messages.NotResumed(self.chosen.search.shortfall))
 
     def end(self) -> None:
         """Let go of the saved step, whose memory the next ones need."""
@@ -161,4 +171,5 @@ def _identity_of(description: Description, shapes: str) -> Identity:
         layers=fingerprints.of_layers(model),
         script=fingerprints.of_script(),
         call="" if call is None else fingerprints.digest(call),
+        items=loop_items.read(),
     )

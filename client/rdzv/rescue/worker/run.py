@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 from torch import Tensor
+from torch.nn import Module
 
 from rdzv.api import reporting, stopping, worker
 from rdzv.compat.swallowed import suppress
@@ -27,8 +28,18 @@ from rdzv.rescue.storage.core.settings import ACCUMULATION, Change
 from rdzv.rescue.storage.places import slots
 from rdzv.rescue.storage.places.files import Files
 from rdzv.rescue.storage.places.folder import NO_PLACE
-from rdzv.rescue.worker import file_check, job, launcher_link, new_settings, rehearsal, resuming, sharing
-from rdzv.rescue.worker.adapter import Adapter
+from rdzv.rescue.worker import (
+    file_check,
+    folder_change,
+    job,
+    launcher_link,
+    new_settings,
+    rehearsal,
+    resuming,
+    sharing,
+    start_errors,
+)
+from rdzv.rescue.worker.adapter import Adapter, Objects
 from rdzv.rescue.worker.budget import meter
 from rdzv.rescue.worker.budget.step_budget import StepBudget
 from rdzv.rescue.worker.capture.training_state import TrainingState
@@ -99,6 +110,10 @@ class Run:
         self.length: int | None = None  # the end of a loop's range
         self.data_lengths: dict[str, int] = {}  # the samples of each data set, on rank 0
         self.problem = ""  # an obstacle of this rank, which the next exchange reports to all
+        self.model = Module()  # until `resume`
+        self._data: object = None  # of its `Description`, from `resume` until `begin`
+        self._has_checkpoint = False  # the script has chosen or loaded one
+        self._bugs = start_errors.Start()
         self._adapter = adapter
         self._job = job.present()
         self._ranks = Exchange()
@@ -165,10 +180,19 @@ class Run:
         v010_later.until_next.close()
         while before_next:
             before_next.pop()()
-        description = self._adapter.identity()
-        self.model = description.model
         request = resuming.Request(path=asked, asks_newest=asks_newest, advice=advice, place=self.contents.place)
-        self.resumption.choose(self._ranks, description, request)
+        with self._bugs.guarded():
+            description = self._adapter.identity()
+            self.model = description.model
+            self.resumption.name(description, request)
+        if problem := self._bugs.agree(may_have_step=resuming.may_have_step()):
+            self.problem = problem
+            return asked
+        self._data = description.data
+        self._has_checkpoint = asked is not None
+        self.resumption.choose(self._ranks)
+        if not self._is_loop:  # the checkpoint of a loop's script may yet win
+            self.resumption.confirm()
         chosen = self.resumption.chosen
         self.folder = self.resumption.folder
         self.is_shared = chosen.folder is not None and not chosen.is_local
@@ -190,7 +214,7 @@ class Run:
         if chosen.estimates and description.put_estimates is not None:
             description.put_estimates(chosen.estimates)
         if chosen.former_output and not self._is_loop:  # the folder of a loop is made up
-            file_check.name_folders(chosen.former_output, os.path.realpath(description.output))
+            folder_change.name_folders(chosen.former_output, os.path.realpath(description.output))
         self._reductions.has_local_updates = self._setup.replication is Replication.LOCAL
         return chosen.checkpoint
 
@@ -204,31 +228,31 @@ class Run:
         return None if self.resumption.source is None else self.resumption.source.changes
 
     def follow_files(
-        self, stack: ExitStack, hooks: type[TorchHooks], moment: Callable[[], int], loop: Loop | None = None
+        self, stack: ExitStack, hooks: type[TorchHooks], step: Callable[[], int], loop: Loop | None = None
     ) -> None:
         """Check the script's files, and follow them until `stack` closes. All ranks call this, which may step aside.
 
-        `moment`: see `RepeatedFiles`.
+        `step` returns the number of the present step, or of the last one that has made its update.
         """
-        chosen = self.resumption.chosen
-        files = self.script_files = ScriptFiles(self.folder, loop)
-        check = self.file_check = file_check.FileCheck(
-            self.folder, files, chosen.former_folders, self.resumption.require
-        )
+        files = self.script_files = ScriptFiles(self.folder, loop, step)
+        check = self.file_check = file_check.FileCheck(self.resumption, files)
         if self.resumed is not None and not self._job.export:
             with self.restoring():
-                check.check_set_up(has_record=self._setup.has_files, has_ended=chosen.has_ended)
+                check.check_set_up(self._setup, has_checkpoint=self._has_checkpoint)
         files.follow(hooks, stack)
+        stack.callback(lambda: self.record.end_span())
+        moment = step if loop is None else loop.moment
         RepeatedFiles(self.folder, moment, check.first_path, stack, resumes=self.resumed is not None)
 
     def begin(self) -> None:
         """Call this after all hooks for the beginning. Raises RuntimeError if a resumed training cannot be followed."""
         self.iterators, self._gpu = Iterators(self.folder, resumes=self.resumed is not None), Gpu()
         self.contents.size = exchange.size()
+        data, self._data = self._data, None
         with self.disabling_on_error():
             objects = self._adapter.objects()
             if self.resumption.chosen.folder is None:
-                raise Refused(NO_PLACE)
+                raise Refused(self.problem or NO_PLACE)
             is_old_loop = objects.declared is not None and self.resumed is not None and self.resumed.has_names_of_0_7
             self.state = TrainingState(objects, self.iterators.follow, has_names_of_0_7=is_old_loop)
             self._reductions.find(self.model)
@@ -254,6 +278,31 @@ class Run:
             launcher_link.name_obstacle(str(why))
             self._processes.close()
             return
+        continues_unasked = self._has_earlier_state() and not self._has_checkpoint
+        with self.starting():
+            self.resume_check.compare_splits(Exchange(), self.record, data, continues_unasked=continues_unasked)
+            self._compare_with_last_round(objects)
+
+    def starting(self) -> AbstractContextManager[None]:
+        """Guard a part of the start, which makes collectives only for a saved step. `end_start` follows the last."""
+        return self._bugs.guarded(is_restoring=self._has_earlier_state())
+
+    def _has_earlier_state(self) -> bool:
+        """Return whether it gets a saved step, or a checkpoint that only the rescue has chosen."""
+        return self.resumed is not None or (self.resumption.chosen.checkpoint is not None and not self._has_checkpoint)
+
+    def end_start(self) -> bool:
+        """Turn the rescue off if `starting` has caught an error on any rank. Return whether it is on. All ranks call
+        this."""
+        if self.resumed is None and self.is_armed and (problem := self._bugs.agree()):
+            self._give_up(problem)
+        return self.is_armed
+
+    def _give_up(self, why: str) -> None:
+        assert self.store is not None
+        self.store.give_up(why)
+
+    def _compare_with_last_round(self, objects: Objects) -> None:
         if self.resumed is None or self.is_branching:
             new_settings.record_given(self.record, objects.optimizers, self.length)
         self._new_settings.read(objects.optimizers, self.resumption.source, self.length)
@@ -469,8 +518,7 @@ class Run:
         self.left_out.note({name: it for name, it in found.items() if name not in remade})
         self._first_read_at = self._first_read_at or time.monotonic()
         trained_s = time.monotonic() - self._first_read_at
-        signalled = self.own_stop.set_flags()
-        setup = self._setup.stored(self._replication(), trained_s, signalled, batch, is_stop=stopping.is_prepared())
+        setup = self._setup.stored(self._replication(), trained_s, self.own_stop, batch, is_stop=stopping.is_prepared())
         return small | {"setup": setup}
 
     def _unread(self) -> dict[str, float]:

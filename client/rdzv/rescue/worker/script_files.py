@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Protocol
@@ -18,9 +18,10 @@ from rdzv.rescue.storage.errands import Put
 from rdzv.rescue.storage.places.folder import Folder, of_this_round
 from rdzv.rescue.worker import contract, stepping_aside
 from rdzv.rescue.worker.contract import Facts
-from rdzv.rescue.worker.process import file_calls, file_events, set_up, watch
+from rdzv.rescue.worker.process import file_calls, file_events, file_names, set_up, watch
 from rdzv.rescue.worker.process.file_calls import TORCH_SAVE, Effect, FileCall
-from rdzv.rescue.worker.process.file_events import real_path
+from rdzv.rescue.worker.process.file_events import Event, real_path
+from rdzv.rescue.worker.process.later_files import LaterFiles
 from rdzv.rescue.worker.process.written_files import FILES_MAX, Head, WrittenFiles
 from rdzv.rescue.worker.stepping_aside import shown
 from rdzv.rescue.worker.torch_hooks import TorchHooks
@@ -33,6 +34,9 @@ _changed_later: list[str] = []  # without a line so far. A script that only clea
 
 class Loop(Protocol):
     """What the record needs of a hand-written loop."""
+
+    def moment(self) -> int:
+        """See `RepeatedFiles`."""
 
     def epoch_outside_pass(self) -> int | None:
         """Return the number of the present epoch, unless the script is in one of its passes."""
@@ -47,8 +51,11 @@ class Loop(Protocol):
 class ScriptFiles:
     """Follows the files of one rank in one training."""
 
-    def __init__(self, folder: Folder, loop: Loop | None) -> None:
-        self.written = WrittenFiles(folder, Head(os.getcwd(), dict(set_up.of_process.folders)))
+    def __init__(self, folder: Folder, loop: Loop | None, step: Callable[[], int]) -> None:
+        self.is_loop = loop is not None
+        self.written = WrittenFiles(folder, Head(os.getcwd(), dict(set_up.of_process.folders)), is_loop=self.is_loop)
+        self.later = LaterFiles(folder, step)
+        self.texts = file_names.texts_of_set_up()
         self.of_set_up = dict(set_up.of_process.changed)
         self._loop = loop
         self._folder = folder
@@ -60,6 +67,8 @@ class ScriptFiles:
         """Record the files until `stack` closes. What the script does then is the set-up of its next training."""
         file_events.stop()
         file_calls.follow(hooks(stack), Effect.SAVES | Effect.COPIES | Effect.MOVES | Effect.REMOVES, self._change)
+        if self.later.is_guarding:
+            file_calls.follow(hooks(stack), Effect.LOADS, self._load)
         stack.callback(self._end)
         if not set_up.of_process.is_complete:
             watch.print_once(self._folder, TOO_MANY_CHANGES)
@@ -72,6 +81,10 @@ class ScriptFiles:
             yield
         finally:
             self._is_paused = False
+
+    def is_ours(self, path: str) -> bool:
+        """Return whether a real path is no file of the script."""
+        return bool(contract.first_changed([path], {self._hidden, os.devnull}))
 
     def before_saving(self) -> None:
         """Name a file that would keep this step from resuming. A temporary one has been renamed by now."""
@@ -93,7 +106,7 @@ class ScriptFiles:
         is_write = bool(call.effect & (Effect.SAVES | Effect.COPIES))
         path = real_path(call.path, follows_link=is_write)
         source = call.source and real_path(call.source, follows_link=is_write)
-        if contract.first_changed([path], {self._hidden, os.devnull}):
+        if self.is_ours(path):
             return call.run()
         self._note_for_others(path)
         if call.effect is Effect.MOVES:
@@ -104,6 +117,11 @@ class ScriptFiles:
         result = call.run()
         self._add(call, {path: ""} if call.effect is Effect.SAVES else sources)
         return result
+
+    def _load(self, call: FileCall) -> Any:
+        """Stands for each function that loads a file. No event shows the native reader of safetensors."""
+        self.later.before_event(Event.READS, call.path)
+        return call.run()
 
     def _note_for_others(self, path: str) -> None:
         """Call this before the change, because a kill may follow it at once."""
@@ -126,15 +144,19 @@ class ScriptFiles:
         for file, source in sources.items():
             self.written.add(file, epoch)
             self._new.add(file)
+            self.later.names |= file_names.used_in(file, self.texts)
             if loop is not None:
                 loop.note_file(file, source, is_gone=False)
             if call.effect is Effect.MOVES and source != file:
                 self._forget(source)
+        if sources:
+            self.later.note_writes(sources)
         if sources and epoch is None and loop is not None and loop.is_at_top():
             self._forecast(Facts(changed_at_top=shown(next(iter(sources)))))
 
     def _forget(self, file: str) -> None:
         self.written.remove(file)
+        self.later.note_removal(file)
         if self._loop is not None:
             self._loop.note_file(file, "", is_gone=True)
 
@@ -144,6 +166,7 @@ class ScriptFiles:
 
     def _end(self) -> None:
         self._loop = None  # it has the model
+        self.later.end()
         set_up.of_process.add_training(self.written.all(), partial(_record_later_change, self._folder))
         set_up.watch()
 

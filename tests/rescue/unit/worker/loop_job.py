@@ -120,8 +120,6 @@ class Job:
         monkeypatch.setattr(slots, "of_this_worker", lambda: self.slots)
         self.records, self.verdicts = memory_file("records"), []
         monkeypatch.setattr(records, "of_this_worker", lambda: self.records)
-        places = defaultdict(count().__next__)  # by the hashes of temporary paths, two trainings could share one
-        monkeypatch.setattr(records, "_place", places.__getitem__)
         self._hooks, make_hooks = weakref.WeakSet(), TorchHooks.__init__
 
         def note_hooks(hooks, stack):
@@ -150,6 +148,7 @@ class Job:
             (resuming, "_earlier", resuming._Earlier()),
         ):
             self._monkeypatch.setattr(module, name, value)
+        file_events._guards.clear()
         set_up.watch()
 
     def said(self, *words):

@@ -278,10 +278,13 @@ def test_a_loop_cannot_be_exported(job, name_rescue):
 
 
 def test_a_loop_without_epochs_has_not_ended_its_training(job, name_rescue):
-    job.fail(Training.loop, Training(breaks_at=SAVED))
+    def twice(make):
+        for _ in range(2):
+            make().loop()
+
+    job.fail(twice, lambda: Training(breaks_at=SAVED))
     source = name_rescue()
-    for _ in range(2):
-        Training(epochs=0).loop()
+    twice(lambda: Training(epochs=0))
     assert job.said("continues")
     assert not source.read()["has_ended"]
     assert "advanced" not in [word for word, *_ in job.verdicts]

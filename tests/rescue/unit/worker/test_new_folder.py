@@ -9,6 +9,7 @@ import torch
 
 from rdzv.rescue.worker import launcher_link
 from rdzv.rescue.worker.files import copies
+from rdzv.rescue.worker.formats import v010_folders
 from rdzv.rescue.worker.process.new_folder import Move, moves_between, targets_of
 from rdzv.rescue.worker.process.written_files import Head
 from rdzv.state.errors import Refused
@@ -110,3 +111,34 @@ def test_nothing_is_copied_without_room(job, alerts, monkeypatch):
     as_script(run)
     assert os.listdir("runs/2") == ["40.pt"]
     assert alerts[0].endswith("without all its files: the disk is full")
+
+
+@pytest.mark.parametrize("keeps_path", [False, True])
+def test_a_loop_gets_all_files_that_its_training_has_written(job, alerts, keeps_path):
+    numbers = count(1)
+
+    def run(script):
+        folder = Path(f"runs/{next(numbers)}")
+        exec("folder.mkdir(parents=True)", {"__name__": "__main__", "folder": folder})
+
+        def write(script):
+            if script.state.step == 3:
+                (folder / "best").mkdir()
+                (folder / "best/config.json").write_text("{}")
+                (folder / "link").symlink_to("best")
+                (folder / "older.txt").touch()
+                os.utime(folder / "older.txt", (0, 0))
+                script.model.best = str(folder / "best") if keeps_path else "best"
+
+        loop(script, write)
+
+    job.fail(run, Script(("begin", 7)))
+    as_script(run)
+    assert sorted(map(str, Path("runs/2").rglob("*"))) == ["runs/2/best", "runs/2/best/config.json"]
+    assert alerts[0].endswith("still name the old folder" if keeps_path else "with copies of its files")
+
+
+def test_the_folder_of_release_0_10_is_the_sibling_of_one_that_the_set_up_has_made():
+    saved = ["runs/20270104-160137", "data/shards-2019-05-01"]
+    found = v010_folders.moves(saved, ["/home/runs", "/home/runs/20270104-170000"])
+    assert list(found) == [Move("/home/runs/20270104-160137", "/home/runs/20270104-170000")]

@@ -175,4 +175,4 @@ def test_a_later_job_keeps_its_options_when_it_loads_the_checkpoint_of_the_saved
     job.fail(train, Script(("backward", 3)))
     monkeypatch.setattr(ResumedStep, "is_of_this_job", False)
     train(last := Script())
-    assert last.state.step == 0, "it has not trained"
+    assert last.state.step == 3, "it has the snapshot, which wins the tie, and has not trained"

@@ -27,7 +27,7 @@ from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.batch import skip_trained
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
 from rdzv.rescue.frameworks.deepspeed import rescue as deepspeed
-from rdzv.rescue.frameworks.lightning import datamodule
+from rdzv.rescue.frameworks.lightning import datamodule, live_modules
 from rdzv.rescue.frameworks.lightning.fetcher import CheckedFetcher, PeekingFetcher, can_read_again, is_state_ahead
 from rdzv.rescue.frameworks.lightning.pauses import Pauses
 from rdzv.rescue.frameworks.lightning.position import BeforeStep, LightningPosition
@@ -326,6 +326,7 @@ class LightningAdapter:
                 for hook in hooks:
                     hook(checkpoint)
             added = {name: it for name, it in checkpoint.items() if name not in stock}
+            added = live_modules.by_name(added, self._trainer.lightning_module)
         extra = {"added": added, "savers": self._read_savers()}
         if is_copied and not all(map(tensors.is_small, tensors.leaves(added))):
             raise Refused("on_save_checkpoint adds large tensors, which a snapshot does not have")
@@ -333,7 +334,7 @@ class LightningAdapter:
 
     def _restore_shared(self, extra: dict[str, Any]) -> None:
         for hook in self._hooks("on_load_checkpoint") if extra["added"] else ():
-            hook(self._skeleton() | extra["added"])
+            hook(self._skeleton() | live_modules.resolved(extra["added"], self._trainer.lightning_module))
 
     def identity(self) -> Description:
         return _describe(self._trainer)

@@ -13,7 +13,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from rdzv.rescue.storage.core import lengths
 from rendezvousd.common.text import listed
@@ -23,10 +23,18 @@ EDITED = "its script was edited"
 COUNTER = "counts of "  # begins the name of a detail that is the integer of a `for` around the training
 _OF_SIZE = re.compile("batch|accumul")  # settings that scripts compute from the world size
 _OF_SEED = re.compile("seed|random_state")
-# A part of a path with a time, a long id or a version of a logger.
-_STAMPED = re.compile(r"[^/]*(\d{6}|\d\d[-_:.]\d\d[-_:.]\d\d|[0-9a-f-]{16}|version_\d)[^/]*")
+# A time, a long id or a version of a logger.
+STAMP = re.compile(r"\d{6}|\d\d[-_:.]\d\d[-_:.]\d\d|[0-9a-f-]{16}|version_\d")
+_STAMPED = re.compile(f"[^/]*({STAMP.pattern})[^/]*")  # a part of a path that has one
 _RUN_ID = re.compile(r"/[0-9a-f]{12}(?=/loop-\d+$)")  # its digest, in the made-up folder of a loop
 _LOOP_NUMBER = re.compile(r"(?<=/loop-)\d+$")  # a script that skips a loop gives this to the next one
+
+
+class Item(NamedTuple):
+    """The value of one variable of a `for` statement around a training."""
+
+    variable: str
+    text: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +53,13 @@ class Identity:
     layers: str = ""  # their classes and numbers, which an earlier training may have changed
     script: str = ""  # its text
     call: str = ""  # the lines and `for` items that have led to it. Empty: unknown, or its length cannot be set back
+    items: Sequence[Item] | None = None  # the outermost first. None: a release before 0.12 has not recorded them
+
+    @staticmethod
+    def of(record: Mapping[str, Any]) -> Identity:
+        """Return that of an `Index`."""
+        items = record.get("items")
+        return Identity(**record["identity"], items=None if items is None else [Item(*item) for item in items])
 
     def with_estimates(self, estimates: Mapping[str, int]) -> Identity:
         """Return the identity of a training that has got these `Match.estimates`."""
@@ -56,7 +71,8 @@ class Identity:
         return lengths.earlier_estimates({**self.settings, **self.details}, {**old.settings, **old.details})
 
     def to_json(self) -> dict[str, Any]:
-        return asdict(self)
+        """The `items` are beside it in a record, because earlier releases fail on a further field."""
+        return {name: value for name, value in asdict(self).items() if name != "items"}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -208,6 +224,8 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
     That of another job or an edited script counts only if the script asks for the newest state of the same folder.
     """
     old = known.identity
+    if other_item := _other_item(new, known):
+        return Match(known=known, difference=other_item)
     is_edited = not known.is_of_this_submission and old.script != new.script
     edited = EDITED * is_edited
     if is_edited and known.is_named:  # the user has mended the script, and asks to continue
@@ -232,6 +250,31 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
     may_scale = is_resized and is_in_order and not (known.has_ended and old.output != new.output)
     is_same = not other and (not settings or may_scale)
     return Match(known=known, is_same=is_same, is_own=is_same, difference=settings or other)
+
+
+def _other_item(new: Identity, known: Known) -> str:
+    """Return the item by which the new training is another turn of the script's loops. Empty: there is none.
+
+    Rule "Same call": A saved step serves only a training whose enclosing `for` statements are at equal items.
+    Why: A sweep that skips its finished runs gives their order and their folder to the next one, which may differ only
+    in a function or a name.
+    Checked in tests/rescue/unit/worker/identity/test_items.py.
+    """
+    old = known.identity
+    if new.items is None or old.items is None:
+        return ""
+    if len(new.items) != len(old.items):
+        is_edited = old.script != new.script  # a person may have added or removed a loop
+        return "" if is_edited else f"its loops are at {_listed_items(new.items)} and not at {_listed_items(old.items)}"
+    may_draw_seed = not known.has_ended and old.order == new.order and _is_same_folder(new, old)
+    for present, saved in zip(new.items, old.items, strict=True):
+        if present.text != saved.text and not (may_draw_seed and _OF_SEED.search(present.variable)):
+            return f"its loop has `{present.variable}` at {present.text} and not at {saved.text}"
+    return ""
+
+
+def _listed_items(items: Sequence[Item]) -> str:
+    return listed([item.text for item in items]) if items else "no item"
 
 
 def _earlier_estimates(new: Identity, known: Known) -> dict[str, int]:

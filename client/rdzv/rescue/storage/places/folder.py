@@ -20,6 +20,7 @@ NAME.generation-*  see rdzv.rescue.storage.places.generations
 NAME.draws-*  see rdzv.rescue.worker.formats.v09_side_files
 NAME.steps-*  the records of the steps after NAME.pt, with which a later job checks its resume
 NAME.saving-* the file that a rank is saving; see rdzv.rescue.worker.files.torn_saves
+NAME.written-* see rdzv.rescue.worker.process.later_files
 NAME.done-*   see rdzv.rescue.worker.process.repeated_files
 NAME.later    see rdzv.rescue.worker.script_files. Release 0.10 has also made NAME.later-*
 NAME.named-*  a line that the job has printed; see rdzv.rescue.worker.process.watch
@@ -309,7 +310,7 @@ class Folder:
     def remove(self) -> None:
         """Remove all files of this training, and the folder if no other one has files there."""
         self.remove_placeholder()
-        kinds = "done", "draws", "generation", "job", "later", "named", "saving", "steps"
+        kinds = "done", "draws", "generation", "job", "later", "named", "saving", "steps", "written"
         numbered = (self.stem.parent.glob(f"{glob.escape(self.stem.name)}.{it}-*") for it in kinds)
         unfinished = self.stem.parent.glob(f"{glob.escape(self.stem.name)}.*.new")
         with suppress(FileNotFoundError):  # another node has removed the whole folder meanwhile

@@ -17,7 +17,7 @@ class Part(Enum):
 
 CAUSES = {
     Part.POSITION: "a loader or sampler whose state lacks its position, or a script that skips batches by itself",
-    Part.BATCH: "a shuffle or an augmentation without a fixed seed, or data that has changed",
+    Part.BATCH: "a shuffle or an augmentation without a fixed seed, a new split, or data that has changed",
     Part.COMPUTATION: "a set-up that each process repeats, a thread, a file, the clock, or unseeded random numbers",
     Part.STATE: "an update that depends on a value outside the training's objects, or on the clock",
 }

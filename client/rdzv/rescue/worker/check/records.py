@@ -55,12 +55,12 @@ def write(fd: int, record: StepRecord, skipped: int = 0) -> None:
     `skipped`: the earlier steps of its round that have no record. So the file always has the newest records.
     """
     if len(text := json.dumps(vars(record) | {"changes": {}}).encode()) < RECORD_BYTES:
-        os.pwrite(fd, text + b"\0", _offset(record.training, record.step - skipped))
+        os.pwrite(fd, text + b"\0", _offset(_place(fd, record.training), record.step - skipped))
 
 
 def write_changes(fd: int, record: StepRecord, skipped: int = 0) -> None:
     if len(text := json.dumps([_identity(record), record.changes]).encode()) < CHANGES_BYTES:
-        os.pwrite(fd, text + b"\0", _offset_of_changes(record.training, record.step - skipped))
+        os.pwrite(fd, text + b"\0", _offset_of_changes(_place(fd, record.training), record.step - skipped))
 
 
 def read(training: str) -> list[StepRecord]:
@@ -85,10 +85,11 @@ def read_from(fd: int, training: str) -> list[StepRecord]:
 
 
 def texts_in(fd: int, training: str) -> list[Texts]:
-    """Return what the places of this training have. Another training may have the same places."""
+    """Return what the places of this training have. In a full file, they may be those of another one."""
     with suppress(OSError):
-        steps = _texts_at(fd, _offset(training, 0), RECORD_BYTES)
-        changes = _texts_at(fd, _offset_of_changes(training, 0), CHANGES_BYTES)
+        place = _place(fd, training)
+        steps = _texts_at(fd, _offset(place, 0), RECORD_BYTES)
+        changes = _texts_at(fd, _offset_of_changes(place, 0), CHANGES_BYTES)
         return list(map(Texts, steps, changes))
     return []
 
@@ -113,14 +114,24 @@ def _identity(record: StepRecord) -> list[object]:
     return [record.training, record.rounds, record.step]
 
 
-def _offset_of_changes(training: str, step: int) -> int:
-    return TRAININGS * STEPS * RECORD_BYTES + _offset(training, step) // RECORD_BYTES * CHANGES_BYTES
+def _offset_of_changes(place: int, step: int) -> int:
+    return TRAININGS * STEPS * RECORD_BYTES + _offset(place, step) // RECORD_BYTES * CHANGES_BYTES
 
 
-def _offset(training: str, step: int) -> int:
-    return (_place(training) * STEPS + step % STEPS) * RECORD_BYTES
+def _offset(place: int, step: int) -> int:
+    return (place * STEPS + step % STEPS) * RECORD_BYTES
 
 
-def _place(training: str) -> int:
-    """Two trainings may get the same one. A resume may then repeat one more step, or say that it is not checked."""
-    return zlib.crc32(os.fsencode(training)) % TRAININGS
+def _place(fd: int, training: str) -> int:
+    """Return the first place from that of its checksum on that has its records, or none.
+
+    In a full file, a new training replaces the records of an earlier one.
+    """
+    first = zlib.crc32(os.fsencode(training)) % TRAININGS
+    head = json.dumps({"training": training}).removesuffix("}").encode()  # each of its records begins with this
+    for distance in range(TRAININGS):
+        place = (first + distance) % TRAININGS
+        heads = [os.pread(fd, len(head), _offset(place, step)) for step in range(STEPS)]
+        if head in heads or not any(found.startswith(b"{") for found in heads):
+            return place
+    return first

@@ -14,6 +14,7 @@ samplers.py            saves the epoch and the generator of a DataLoader's sampl
 draws.py               the random numbers of an IterableDataset that is read again
 trainer_data.py        reads what a data set and its collator have changed, at the moments that a trainer needs
 processes.py           the same with `num_workers`, and their random state. loader_process.py runs in these processes
+first_shuffle.py       counts a shuffle in the first load of such a process as a change
 forks.py               the data set that those were forked with
 batch_marks.py         the fingerprint of a step's input
 

@@ -18,7 +18,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -26,11 +26,13 @@ from rdzv.compat.loader_private import Load, around_ends, around_loads
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue.observer import DataState, Uncarried, allowance, attached, detached, unpacked
 from rdzv.rescue.worker.budget import meter
+from rdzv.rescue.worker.data.first_shuffle import FirstShuffle
 from rdzv.state import generators, policy, tensors, values
 from rdzv.state.generators import States
 
 # Among the states of generators: the indexes of the set-up, a result of `DataState.read`, and what that lacks.
 SETUP, CHANGES, LEFT_OUT = "setup", "changes", "left out"
+_SHUFFLES = "shuffles"  # the key of the indexes of a set-up whose shuffle counts as a change
 
 
 @dataclass
@@ -95,11 +97,11 @@ class _Process:
         if self.order is None:  # the training has ended, or the data set has a loader inside
             return load(indexes)
         (token, given), self.order = self.order, None
-        if self._data is None and SETUP in given:
-            with suppress(Exception):  # these samples may be gone
-                load(attached(unpacked(given[SETUP])))
-        if self._data is None and (load.is_stream or SETUP in given):  # a stream goes on only where it begins again
-            self._watch(load, given.get(SETUP))
+        shuffle = FirstShuffle(load.data, load.collator) if self._data is None else None
+        if shuffle is not None and SETUP in given:
+            self._repeat_setup(load, given[SETUP], shuffle)
+        elif shuffle is not None and load.is_stream:  # it goes on only where it begins again
+            self._watch(load, None)
         self._put(load, given)
         try:
             batch = load(indexes) if self._data is None else self._data.load(load, indexes)
@@ -107,9 +109,19 @@ class _Process:
             self._ends.append((token, self._read()))
             raise
         _share(batch)
-        if self._data is None:
-            self._watch(load, _packed(indexes))
+        if self._data is None and shuffle is not None:
+            with shuffle.undone() as has_shuffled:
+                self._watch(load, _packed({_SHUFFLES: indexes} if has_shuffled else indexes))
         return _OnArrival(_note, token, self._read(), batch, self._spent)
+
+    def _repeat_setup(self, load: Load, setup: bytes, shuffle: FirstShuffle) -> None:
+        has_shuffled = False
+        with suppress(Exception):  # these samples may be gone
+            indexes = attached(unpacked(setup))
+            has_shuffled = type(indexes) is dict and _SHUFFLES in indexes
+            load(indexes[_SHUFFLES] if has_shuffled else indexes)
+        with shuffle.undone() if has_shuffled else nullcontext():
+            self._watch(load, setup)
 
     def _watch(self, load: Load, setup: bytes | None) -> None:
         self._setup = {} if setup is None else {SETUP: setup}

@@ -47,7 +47,7 @@ class Copier:
 
     def run(self, work: Callable[[], None]) -> None:
         """Raises the errors of `work`. Raises Unreachable if it hangs, and from then on at once."""
-        self._note_progress()
+        self.note_progress()
         result = Future[None]()
         thread = threading.Thread(target=place.settle, args=(result, work), name="rdzv-copy", daemon=True)
         thread.start()
@@ -65,11 +65,11 @@ class Copier:
         with source.open("rb") as old, target.open("wb") as new:
             while chunk := old.read(CHUNK_BYTES):
                 new.write(chunk)
-                self._note_progress()
+                self.note_progress()
         shutil.copystat(source, target)
-        self._note_progress()
+        self.note_progress()
 
-    def _note_progress(self) -> None:
+    def note_progress(self) -> None:
         """The script goes on after a hang, and may change both files. So a copy that wakes up must not finish."""
         if self._is_given_up:
             raise Unreachable(place.HANGS)

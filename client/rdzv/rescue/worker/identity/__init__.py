@@ -1,6 +1,8 @@
 """The facts by which rdzv.rescue.storage.core decides which earlier training a new one continues.
 
 fingerprints.py  which settings, data, weights and script text count, as short texts. Each adapter adds its options
+loop_items.py    the items of the `for` statements around it
+splits.py        the subsets of its data
 record.py        NAME.json, with what the next round must know of a training
 proofs.py        notices that a checkpoint was replaced
 deletion.py      notices that its output folder was deleted

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -77,6 +78,11 @@ class Record:
         best = Best(path, step, proof_of(path))
         if best != best_in(self.fields):
             self.update(best=list(best))
+
+    def end_span(self) -> None:
+        """The script has left the training, so its further files are not those of the training."""
+        if spans := self.fields.get("spans"):
+            self.update(spans=[*spans[:-1], [spans[-1][0], time.time_ns()]])
 
     def end(self, weights: str) -> None:
         """A trainer that resumes from its last checkpoint makes more steps, so that is no longer offered."""

@@ -5,7 +5,9 @@ set_up.py          collects that, from the start of the process
 file_calls.py      the functions with which it changes a file in a training
 os_functions.py    replaces those of `os`, which other code compares
 written_files.py   the files that a training has written
-new_folder.py      copies those into the output folder of a restart
+later_files.py     guards the reads of those that have moved on since the saved step
+file_names.py      finds those to which a restart gives another name
+new_folder.py      copies a training's files into the output folder of a restart
 repeated_files.py  lets a repeated step remove or create a file again
 signal_flags.py    the flags that the script's handler of SIGTERM sets, which a resume clears
 watch.py           when to look at the following, and the lines, each once in a job

@@ -1,7 +1,8 @@
 """Observe what a script does with files outside of its steps. It needs no torch.
 
 Python's audit events show all calls, except the writes of torch and safetensors, which come through `save`. Other
-programs and other native libraries are not seen. The hook is idle during the steps, where it would cost time.
+programs and other native libraries are not seen. The hook would cost time in the steps, so it is idle there
+unless a resume has left a file to guard.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ Listener = Callable[[Event, str], None]  # gets the path as the script has given
 
 _AUDITED = frozenset(("open", "os.remove", "os.rename", "os.truncate", "os.mkdir", "shutil.rmtree"))
 _listeners: list[Listener] = []  # at most one
+_guards: list[Listener] = []  # these get all events too, also during the steps
+os.register_at_fork(after_in_child=_guards.clear)
 
 
 def listen(listener: Listener) -> None:
@@ -39,6 +42,24 @@ def listen(listener: Listener) -> None:
 def stop() -> None:
     if _listeners:
         _listeners.clear()
+        _rest_if_unused()
+
+
+def add_guard(guard: Listener) -> None:
+    """Give all events to this function until `remove_guard`, beside any listener."""
+    _guards.append(guard)
+    loaded_torch.never_compile(_audit)
+    audit.audit_with(_audit)
+
+
+def remove_guard(guard: Listener) -> None:
+    if guard in _guards:
+        _guards.remove(guard)
+        _rest_if_unused()
+
+
+def _rest_if_unused() -> None:
+    if not (_listeners or _guards):
         audit.audit_with()
 
 
@@ -63,7 +84,7 @@ def _audit(name: str, args: tuple[Any, ...]) -> None:
         path, _, flags = args
         if flags & os.O_TRUNC:
             _report(Event.OVERWRITES, path)
-        elif not flags & os.O_WRONLY:
+        elif not flags & (os.O_WRONLY | os.O_APPEND):
             _report(Event.READS, path)
     elif name == "os.truncate":
         _report(Event.OVERWRITES, args[0])
@@ -81,6 +102,6 @@ def _report(event: Event, path: object, folder: int | None = None) -> None:
     is_path = isinstance(path, str | bytes | os.PathLike) and folder in (None, -1)
     if not is_path or threading.current_thread().name.startswith("rdzv-"):
         return
-    for listener in _listeners.copy():
+    for listener in (*_guards, *_listeners):
         with suppress(OSError, ValueError):  # the script's own call reports a bad path
             listener(event, os.fsdecode(path))  # type: ignore[arg-type]

@@ -7,14 +7,17 @@ another one. No variable of the script is changed.
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from rdzv.rescue.storage.places.folder import HIDDEN
 from rdzv.rescue.worker.files import copies
 from rdzv.rescue.worker.process.written_files import Head, stamp_of
 from rdzv.state.errors import Refused, reason
+
+_OF_TOOLS = (HIDDEN, "__pycache__", "wandb", "mlruns")  # the ends of folders that belong to one process or run
 
 
 class Move(NamedTuple):
@@ -48,8 +51,31 @@ def targets_of(files: Collection[str], moves: Collection[Move]) -> dict[str, str
     return targets
 
 
+def written_in(folder: str, spans: Sequence[Sequence[int]]) -> list[str]:
+    """Return the regular files below a folder that were last written in one of these spans of time. It follows no link.
+
+    A span without an end has not ended. Call this inside `meanwhile.voting`. Raises OSError and Refused.
+    """
+    found: list[str] = []
+
+    def look(top: str) -> None:
+        for entry in list(os.scandir(top)):
+            copier.note_progress()
+            if entry.is_dir(follow_symlinks=False) and not entry.name.endswith(_OF_TOOLS):
+                look(entry.path)
+            elif entry.is_file(follow_symlinks=False):
+                written = entry.stat().st_mtime_ns
+                if any(start <= written <= min(end, default=written) for start, *end in spans):
+                    found.append(entry.path)
+
+    copier = copies.Copier()
+    if os.path.isdir(folder):
+        copier.run(partial(look, folder))
+    return sorted(found)
+
+
 def copy(targets: Mapping[str, str]) -> str:
-    """Copy the files that still exist, and replace none. Return why it has not copied all. Empty: it has.
+    """Copy the files that still exist, and replace none. Return why it has failed. Empty: it has not.
 
     Call this inside `meanwhile.voting`. A link would let the next `torch.save` change the earlier start's file.
     """
@@ -58,8 +84,12 @@ def copy(targets: Mapping[str, str]) -> str:
         copier.run(partial(_copy, copier, targets))
     except (OSError, Refused) as error:
         return reason(error)
-    others = (target for source, target in targets.items() if stamp_of(source) not in (None, stamp_of(target)))
-    return next((f"{target} exists already, and is kept" for target in others), "")
+    return ""
+
+
+def kept(targets: Mapping[str, str]) -> list[str]:
+    """Return the new paths that `copy` has found taken."""
+    return [target for source, target in targets.items() if stamp_of(source) not in (None, stamp_of(target))]
 
 
 def _copy(copier: copies.Copier, targets: Mapping[str, str]) -> None:

@@ -10,8 +10,10 @@ import hashlib
 import linecache
 import os
 import sys
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from rdzv.compat import frames
 from rdzv.rescue.worker import contract
@@ -20,6 +22,11 @@ from rdzv.rescue.worker.process.file_events import Event
 
 CHANGES_MAX = 100_000
 FOLDERS_MAX = 64
+
+
+class Stamp(NamedTuple):
+    written_ns: int
+    size: int
 
 
 @dataclass
@@ -37,6 +44,8 @@ class SetUp:
     folders: dict[str, str] = field(default_factory=dict)  # the last one that each line of the script has made
     new_folders: set[str] = field(default_factory=set)  # those that did not exist
     finished: list[Finished] = field(default_factory=list)
+    replaced: dict[str, Stamp] = field(default_factory=dict)  # what each changed file was before its first change
+    began_ns: int = 0  # of the first `watch`
 
     @property
     def is_complete(self) -> bool:
@@ -71,12 +80,21 @@ class SetUp:
             self._note_folder(path)
         elif event is not Event.READS:
             is_removal = event is Event.REMOVES
-            self.note_change(file_events.real_path(path, follows_link=not is_removal), is_final=is_removal)
+            real = file_events.real_path(path, follows_link=not is_removal)
+            if real not in self.changed and self.is_complete and os.path.isfile(real):
+                status = os.stat(real)
+                self.replaced[real] = Stamp(status.st_mtime_ns, status.st_size)
+            self.note_change(real, is_final=is_removal)
         elif self.finished:
             real = os.path.realpath(path)
             for training in self.finished:
                 if real in training.unchanged:
                     training.read.add(real)
+
+    def emptied_since(self, time_ns: int) -> list[str]:
+        """Return the files that an earlier process has written after this time, and that this one has made shorter."""
+        newer = ((path, it.size) for path, it in self.replaced.items() if time_ns < it.written_ns < self.began_ns)
+        return [path for path, size in newer if size > (os.path.getsize(path) if os.path.isfile(path) else 0)]
 
     def _note_folder(self, path: str) -> None:
         if os.path.basename(path) == "__pycache__":
@@ -96,6 +114,7 @@ of_process = SetUp()
 
 def watch() -> None:
     """Observe the script from its start, and again after each training. rdzv.bare.hooks calls this."""
+    of_process.began_ns = of_process.began_ns or time.time_ns()
     file_events.listen(of_process.note)
 
 

@@ -17,6 +17,7 @@ class Flag(NamedTuple):
     name: str
     read: Callable[[], object]
     clear: Callable[[], object]
+    set: Callable[[], object] | None = None  # of an event, which no capture has
 
 
 class Handler:
@@ -71,7 +72,7 @@ def find() -> list[Flag]:
 def _flags_in(name: str, value: Any, code: Any) -> Iterator[Flag]:
     names = bytecode.names_in(code)
     if isinstance(value, threading.Event) and "set" in names and not value.is_set():
-        yield Flag(name, value.is_set, value.clear)
+        yield Flag(name, value.is_set, value.clear, value.set)
     elif type(value) is list and not value and names - {name} == {"append"}:
         yield Flag(name, value.copy, value.clear)
     elif type(value) is dict and (bytecode.arguments_of(code, "STORE_SUBSCR") or "update" in names):

@@ -36,8 +36,9 @@ class Written(NamedTuple):
 class WrittenFiles:
     """Those of one rank, by their real paths. Any thread may call."""
 
-    def __init__(self, folder: Folder, head: Head) -> None:
+    def __init__(self, folder: Folder, head: Head, *, is_loop: bool = False) -> None:
         self.head = head
+        self._is_loop = is_loop
         self.has_forgotten = False
         self._files: dict[str, Written] = {}
         self._journal = Attachment(folder, FILES)
@@ -71,11 +72,11 @@ class WrittenFiles:
         return [file for file in self.all() if file.startswith(folder)]
 
     def begin(self, files: Mapping[str, Written]) -> None:
-        """Begin the journal again with these files. Without any, a saved step needs no attachment."""
+        """Begin the journal again with these files. A loop also needs its head for those that are not recorded."""
         with self._lock:
             self._files = dict(files)
             self._lines = len(files)
-            if files or self.head.taken:
+            if files or self.head.taken or (self._is_loop and self.head.folders):
                 entries = ([path, *written] for path, written in files.items())
                 self._journal.write_bytes(b"".join(map(_line, (self.head, *entries))))
             else:

@@ -424,3 +424,39 @@ def test_a_loader_that_keeps_its_iterator_for_all_epochs_is_named(job, caplog):
     loader.batches = DataLoader.__iter__(loader)
     by_epochs(Script(), loader)
     assert ["its Infinite keeps one iterator for all epochs" in it for it in caplog.messages] == [True]
+
+
+class Row:
+    def __init__(self, number):
+        self.number = number
+
+
+class Reshuffled:
+    """Its process shuffles it once for each epoch that has begun."""
+
+    def __init__(self):
+        self.rows = list(map(Row, range(12)))
+        self.epoch = 0
+        self.wanted = multiprocessing.Value("i", 0)
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        while self.epoch < self.wanted.value:
+            self.epoch += 1
+            random.Random(self.epoch).shuffle(self.rows)
+        return torch.arange(4.0) * self.rows[index].number
+
+
+@pytest.mark.parametrize("step", [7, 9])
+def test_a_persistent_process_that_reshuffles_its_objects_resumes(job, step):
+    def run(script):
+        data = Reshuffled()
+        loader = DataLoader(data, 2, num_workers=1, persistent_workers=True)
+        for epoch in rdzv.epochs(script.state, range(3)):
+            data.wanted.value = epoch + 1
+            for _, batch in rdzv.batches(script.state, loader):
+                script.learn(batch)
+
+    job.resume(run, ("backward", step))

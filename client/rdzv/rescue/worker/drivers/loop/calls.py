@@ -6,7 +6,7 @@ import os
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain, count, islice
 from types import FrameType
 from typing import Any
@@ -14,9 +14,10 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from rdzv.compat import frames, heap
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.observer import outer_counters
 from rdzv.rescue.storage.core.recognition import COUNTER
-from rdzv.rescue.worker import launcher_link
+from rdzv.rescue.worker import launcher_link, resuming, start_errors
 from rdzv.rescue.worker.adapter import Description
 from rdzv.rescue.worker.drivers.loop.declared import DeclaredTraining
 from rdzv.rescue.worker.drivers.loop.loop import ResumableLoop
@@ -126,14 +127,19 @@ def _training(
         return
     _inside.append(loop)
     has_run_out = False
+    cleaning: AbstractContextManager[object] = nullcontext()
     try:
         with loop.declared.on_device():
             loop.begin(iterable, has_epochs=has_epochs)
         yield loop
         has_run_out = True
+    except Exception:
+        cleaning = suppress(Exception)  # its error would hide this one
+        raise
     finally:
         if loop in _inside:
-            _inside.pop().leave(has_run_out=has_run_out)
+            with cleaning:
+                _inside.pop().leave(has_run_out=has_run_out)
 
 
 def _from_epoch(loop: ResumableLoop, iterable: Iterable[Any]) -> Iterator[tuple[int, Any]]:
@@ -168,11 +174,19 @@ def _choose(state: DeclaredValues, iterable: object, caller: FrameType) -> Resum
     if not all_ranks_come():
         launcher_link.name_obstacle("not all ranks call rdzv.epochs() or rdzv.batches()")
         return None
-    declared = DeclaredTraining(state)
-    if why := launcher_link.UNEVEN if launcher_link.has_joined() else declared.obstacle():
+    loop = None
+    bugs = start_errors.Start()
+    with bugs.guarded():
+        declared = DeclaredTraining(state)
+        if not (why := launcher_link.UNEVEN if launcher_link.has_joined() else declared.obstacle()):
+            with declared.on_device():
+                loop = ResumableLoop(declared, _describe(declared, iterable, caller), caller)
+    with nullcontext() if loop is None else loop.declared.on_device():
+        why = bugs.agree(may_have_step=resuming.may_have_step()) or why
+    if why:
         launcher_link.name_obstacle(why)
         return None
-    return ResumableLoop(declared, _describe(declared, iterable, caller), caller)
+    return loop
 
 
 def _describe(declared: DeclaredTraining, iterable: object, caller: FrameType) -> Description:

@@ -14,6 +14,8 @@ from dataclasses import replace
 from types import FrameType
 from typing import Any
 
+import torch
+
 from rdzv.api import reporting, stopping
 from rdzv.compat import bytecode, frames
 from rdzv.rescue.observer import Variables, detached
@@ -36,7 +38,7 @@ from rdzv.rescue.worker.drivers.loop.position import LoopPosition
 from rdzv.rescue.worker.drivers.loop.resumer import LoopResumer, keep_beginning
 from rdzv.rescue.worker.drivers.loop.run import LoopRun
 from rdzv.rescue.worker.drivers.loop.scopes import Scopes
-from rdzv.rescue.worker.drivers.loop.script_saves import ScriptSaves
+from rdzv.rescue.worker.drivers.loop.script_saves import ScriptSaves, save_in_probe
 from rdzv.rescue.worker.drivers.loop.steps import StepWatch
 from rdzv.rescue.worker.drivers.loop.v05_resumer import V05LoopResumer
 from rdzv.rescue.worker.files import torn_saves
@@ -135,7 +137,6 @@ class ResumableLoop:
         collectives. Raises RuntimeError if a resumed training cannot be followed.
         """
         run = self.run
-        steps = self.steps
         reading_time.restart_s()
         run.resume(None, asks_newest=False, advice="")
         if run.is_branching and job.present().export:
@@ -149,13 +150,22 @@ class ResumableLoop:
         if run.resumed is not None and run.resumed.size == exchange.size():
             run.iterators.resume.has_checkpoint = self._checkpoint.loaded.is_checkpoint
             run.iterators.at_checkpoint = self._checkpoint.loaded.taken
-        if not run.is_armed:
-            return
+        if launcher_link.is_probe():
+            TorchHooks(self._stack).replace(torch, "save", save_in_probe)
+        if run.is_armed:
+            with run.starting():
+                self._follow(has_epochs=has_epochs)
+            if not run.end_start():
+                self.unfollow()
+
+    def _follow(self, *, has_epochs: bool) -> None:
+        run = self.run
+        steps = self.steps
         self._stack.enter_context(outermost())
         self._scopes.begin(has_epochs=has_epochs)
         self._saves = ScriptSaves(run, self.declared, steps, self)
         self._stack.callback(delattr, self, "_saves")  # a cycle would keep the model until a collection
-        run.follow_files(self._stack, AllThreadHooks, self._moment, self._saves)
+        run.follow_files(self._stack, AllThreadHooks, lambda: steps.count, self._saves)
         self._stack.callback(file_events.stop)
         self._iterations = Iterations(self, self._stack)
         self._saves.follow(TorchHooks(self._stack))
@@ -179,6 +189,7 @@ class ResumableLoop:
         run = self.run
         checkpoint = self._checkpoint = OwnCheckpoint(run, self.declared, self.caller, iterable, has_epochs=has_epochs)
         run.data_lengths = {name: samples for name, (samples, _) in checkpoint.loaders.items() if samples is not None}
+        run.note_checkpoint(is_loaded=checkpoint.loaded.is_checkpoint)
         resumer = None
         if (saved := run.resumed) is not None:
             resumer = (V05LoopResumer if saved.has_old_format else LoopResumer)(run, saved, self.declared)
@@ -190,7 +201,7 @@ class ResumableLoop:
             resumer.place.reads_model = ranks.any(resumer.place.reads_model)
             self.steps.numbers_steps = not ranks.any(run.record.fields.get("has_ended"))
 
-    def _moment(self) -> int:
+    def moment(self) -> int:
         return -1 - self.place.epoch if self.present is None else self.steps.count
 
     def epoch_outside_pass(self) -> int | None:

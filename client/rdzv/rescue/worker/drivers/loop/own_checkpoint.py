@@ -34,18 +34,17 @@ class OwnCheckpoint:
     def __init__(
         self, run: LoopRun, declared: DeclaredTraining, caller: FrameType, iterable: object, *, has_epochs: bool
     ) -> None:
-        self.loaders = loaders.outlines(caller, iterable)
+        self.loaders: loaders.Outlines = {}
         self._run = run
         self._declared = declared
         self._has_epochs = has_epochs
         numbers = range_in(iterable)
-        step = saved_step_of(declared, run.record)
-        loaded = Loaded(
-            step=step,
-            updates=declared.counted_updates(),
-            start=None if numbers is None else numbers.start,
-            taken=run.record.fields.get("taken", {}).get(str(step), {}),
-        )
+        loaded = Loaded(step=None, updates=0, start=None if numbers is None else numbers.start)
+        with run.starting():
+            self.loaders = loaders.outlines(caller, iterable)
+            step = saved_step_of(declared, run.record)
+            taken = run.record.fields.get("taken", {}).get(str(step), {})
+            loaded = replace(loaded, step=step, updates=declared.counted_updates(), taken=taken)
         self.loaded = Exchange().of_rank_0(loaded)
 
     @property
@@ -85,7 +84,13 @@ class OwnCheckpoint:
         def choose(loaded: Loaded) -> Winner:
             is_new = self.is_new(resumer)
             found = winner(
-                loaded, resumer.place, resumer.step, has_epochs=self._has_epochs, is_new=is_new, is_cut=bool(cut)
+                loaded,
+                resumer.place,
+                resumer.step,
+                has_epochs=self._has_epochs,
+                is_new=is_new,
+                is_cut=bool(cut),
+                is_exact=resumer.is_exact,
             )
             return Winner(ranks.of_rank_0(found.value))
 
@@ -96,7 +101,7 @@ class OwnCheckpoint:
             self._end_job(resumer)
         if found is Winner.CHECKPOINT:
             torn_saves.require_whole(self._run.folder)
-            self._run.forget_rescue(cut if cut and self.step < resumer.step else AS_FAR)
+            self._run.forget_rescue(cut if cut and self.step <= resumer.step else AS_FAR)
             self._run.allow_end()
         return found is Winner.CHECKPOINT
 

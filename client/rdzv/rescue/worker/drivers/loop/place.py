@@ -106,13 +106,17 @@ class Winner(Enum):
     NEITHER = auto()  # the job ends
 
 
-def winner(loaded: Loaded, place: LoopPlace, step: int, *, has_epochs: bool, is_new: bool, is_cut: bool) -> Winner:
+def winner(
+    loaded: Loaded, place: LoopPlace, step: int, *, has_epochs: bool, is_new: bool, is_cut: bool, is_exact: bool
+) -> Winner:
     """Return whether the loop goes on from the state that the script has loaded, or from the boundary of this step.
 
-    `is_cut`: the script has other data than at the boundary, or adds another number to the loop's index.
+    `is_cut`: the script has other data than at the boundary, or adds another number to the loop's index. `is_exact`:
+    the snapshot has all state, and is of this script and size.
 
-    Rule "One step": Weights and data come from the same step. A checkpoint that the script has loaded wins if it is as
-    far as the snapshot, or if the script has moved its position by it. One that is not finite never wins.
+    Rule "One step": Weights and data come from the same step. A checkpoint that the script has loaded wins if it is
+    further than the snapshot, or if the script has moved its position by it. It wins a tie only at the start of its
+    epoch, or against a snapshot that is not exact. One that is not finite never wins.
     Why: A resume restores only what the training has changed, and takes back nothing that the script has loaded.
     Checked in tests/rescue/unit/worker/drivers/loop/test_own_checkpoints.py.
     """
@@ -122,8 +126,8 @@ def winner(loaded: Loaded, place: LoopPlace, step: int, *, has_epochs: bool, is_
     has_moved = starts_later or (is_new and is_cut)
     if not loaded.is_finite:
         return Winner.NEITHER if has_moved else Winner.SNAPSHOT
-    if loaded.step is None:
-        is_as_far = loaded.updates >= max(1, place.updates) or (starts_there and not any(place.earlier))
-    else:
-        is_as_far = loaded.step >= step
+    is_at_start = starts_there and not any(place.earlier)
+    lead = loaded.updates - max(1, place.updates) if loaded.step is None else loaded.step - step
+    wins_tie = not is_exact or (has_epochs and is_at_start)
+    is_as_far = lead > 0 or (lead == 0 and wins_tie) or (lead < 0 and loaded.step is None and is_at_start)
     return Winner.CHECKPOINT if is_as_far or has_moved else Winner.SNAPSHOT

@@ -53,6 +53,9 @@ class LoopResumer:
         self.way_back: WayBack | None = None  # of the saved pass
         self.position, self.began = self._read()
         self.place = self.position.place
+        chosen = run.resumption.chosen
+        is_whole = not (saved.has_old_format or saved.row.left_out or chosen.stale_value)
+        self.is_exact = is_whole and chosen.is_exact and not chosen.is_changed and saved.size == exchange.size()
 
     def shifting(self, variables: Variables, iterable: object, loaded_step: int) -> list[str]:
         """Return the names of integers such as `start` in `start + index`, by which the script may have moved a loop

@@ -314,13 +314,14 @@ class LoopRun(run.Run):
 
     def end_restore(self) -> None:
         assert self.resumed is not None
+        self.resumption.confirm()
         self._new_settings.apply()
         self._was_own = self.resumed.is_of_this_job
         self._stored = self.resumed.step
         self.resumption.end()
         self.iterators.resumes = False
         self.stops.announce()
-        self.own_stop.clear_flags(self._setup.signalled)
+        self.own_stop.restore_flags(self._setup.signalled, self._setup.events)
         self._check_restored(self._stored)
         if self.store is not None:
             self.store.release_resumed()
@@ -355,10 +356,15 @@ class LoopRun(run.Run):
             launcher_link.refuse(f"{why}, so it would not continue the rescue")
         launcher_link.not_resumed(f"{why}, so the rescue is not used after all")
         self.resumption.forget()
+        if self.script_files is not None:
+            self.script_files.later.forget()
         reporting.note_unsaved_steps(0)
         self.check.forget()
         self._processes.begin(None)
         self.record.update(has_ended=False, last_point=sys.maxsize)
+
+    def note_checkpoint(self, *, is_loaded: bool) -> None:
+        self._has_checkpoint = is_loaded
 
     def allow_end(self) -> None:
         """The loop may end without a new step, because the script's own state or stop may have been its last one."""

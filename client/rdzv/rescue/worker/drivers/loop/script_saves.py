@@ -39,8 +39,17 @@ def saved_step_of(declared: DeclaredTraining, record: Record) -> int | None:
     return next((saves[key] for key in weight_keys(declared) if key in saves), None)
 
 
+def save_in_probe(stock: Callable[..., None], /, obj: Any, f: Any, *more: Any, **named: Any) -> None:
+    """Stands for `torch.save` in the loop of a probe, which must leave the files of the saved step as they are."""
+    if not (isinstance(f, str | os.PathLike) and os.path.isfile(f) and os.path.getsize(f)):
+        stock(obj, f, *more, **named)
+
+
 class Moment(Protocol):
     """Where the script is in its loop."""
+
+    def moment(self) -> int:
+        """See `RepeatedFiles`."""
 
     def epoch_outside_pass(self) -> int | None:
         """Return the number of the present epoch, unless the script is in one of its passes."""
@@ -62,6 +71,7 @@ class ScriptSaves:
         self.counts = SavedCounts(run.record, run.iterators)
         self.epoch_outside_pass = moment.epoch_outside_pass
         self.is_at_top = moment.is_at_top
+        self.moment = moment.moment
         self._is_early = moment.is_before_resumed_pass
         self._run = run
         self._declared = declared

@@ -140,9 +140,11 @@ class TrainerRun(Run):
         self._reloads = reloads
         super().begin()
         if self.is_armed:
-            self._carried = CarriedTensors(self.state.graph, only_averages=True)
-            self.follow_files(self._guards, TorchHooks, lambda: self._step.number)
-            self.gap.reserve_hook(self._guards)
+            with self.starting():
+                self._carried = CarriedTensors(self.state.graph, only_averages=True)
+                self.follow_files(self._guards, TorchHooks, lambda: self._step.number)
+                self.gap.reserve_hook(self._guards)
+            self.end_start()
         guard = self.guard_updates(
             step=lambda: None if self.is_replaying else self._step.number,
             batch=lambda: self._step.batch,
@@ -260,7 +262,7 @@ class TrainerRun(Run):
             with self.restoring():
                 self._adapter.seek(self.resumed.position)
                 self._restore.restore_rank_state()
-            self.own_stop.clear_flags(self._setup.signalled)
+            self.own_stop.restore_flags(self._setup.signalled, self._setup.events)
             if self._reloads is not None:
                 self._reloads.rebind()
         store = self.store
@@ -435,11 +437,13 @@ class TrainerRun(Run):
             if self.store is not None and isinstance(error, Exception):
                 self.store.close_with(error)
                 self.store = None
-        self._guards.close()
+        with nullcontext() if error is None else suppress(Exception):  # that error must reach the script
+            self._guards.close()
         self._require_replay()
-        self.loaders.close()
-        self._carried = None
-        super().close()
+        with nullcontext() if error is None else suppress(Exception):
+            self.loaders.close()
+            self._carried = None
+            super().close()
         self._step = Step(number=self._step.number)
         self._update = Step(number=self._update.number)
         self._restore = None

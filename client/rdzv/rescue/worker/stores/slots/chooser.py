@@ -57,6 +57,7 @@ class Chooser:
         """`say` prints why something is not used."""
         self.doubts: list[Doubt] = []
         self.sources: Sources | None = None  # of the last offer
+        self.shortfall = ""  # why a resume from that offer repeats steps, from `conclude` on
         self._files = files
         self._away = away
         self._say = say
@@ -124,9 +125,8 @@ class Chooser:
             return
         for doubt in self.doubts:
             self._say(doubt.line)
-        if self.sources is not None and len(self._offered) == 1:  # the launcher prints this if steps are lost
-            step = self.sources.name.step
-            launcher_link.send(messages.NotResumed(f"no snapshot after that of step {step} has all its shards"))
+        if self.sources is not None and len(self._offered) == 1:
+            self.shortfall = f"no snapshot after that of step {self.sources.name.step} has all its shards"
         if self._offered:
             return
         other = choice.newest_complete(self._found.all())

@@ -24,7 +24,7 @@ from rdzv.rescue.storage.places.files import Files, label_at
 from rdzv.rescue.storage.places.folder import stamp_of
 from rdzv.rescue.storage.places.place import may_pass
 from rdzv.rescue.storage.places.slots import Memory, Slot
-from rdzv.rescue.worker import job, launcher_link
+from rdzv.rescue.worker import job, launcher_link, messages
 from rdzv.rescue.worker.check import records
 from rdzv.rescue.worker.files.patience import Patience
 from rdzv.rescue.worker.files.places import Away
@@ -113,6 +113,7 @@ class Search:
         *,
         is_local: bool = False,
         were_dropped: bool = False,
+        may_be_dropped: bool = False,
         patience: Patience | None = None,
         away: Away | None = None,
         uses_slots: bool = True,
@@ -135,6 +136,7 @@ class Search:
         self._task = Task(seen=0)
         self._offers: list[Offered] = []  # of the snapshot that is being tried, as far as this rank needs them
         self._failed: Offered | None = None
+        self.shortfall = ""  # see `Chooser`. If the snapshot `may_be_dropped`, the caller reports this when it uses it
         pressure.stop()
         try:
             self._search()
@@ -143,6 +145,9 @@ class Search:
             return
         if exchange.rank() == 0:
             self._chooser.conclude(were_dropped=were_dropped)
+            self.shortfall = self._chooser.shortfall
+        if self.shortfall and not may_be_dropped:
+            launcher_link.send(messages.NotResumed(self.shortfall))
 
     def start(self, *, resumes: bool) -> Start:
         """A blind round has not seen all generations, so it takes one that is greater than any count of rounds."""

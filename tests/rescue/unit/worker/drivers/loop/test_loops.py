@@ -286,8 +286,8 @@ def test_a_training_that_has_ended_repeats_one_step(job, leaves):
     assert job.resume(partial(train_twice, leaves=leaves), ("after", 8)).trained == [3, 3]
 
 
-def test_trainings_whose_records_share_a_place_repeat_one_more_step(job, monkeypatch):
-    monkeypatch.setattr(records, "_place", lambda _: 0)
+def test_a_training_whose_records_a_full_file_has_lost_repeats_one_more_step(job, monkeypatch):
+    monkeypatch.setattr(records, "_place", lambda *_: 0)
     assert job.resume(train_twice, ("after", 8)).trained == [3, 2, 3]
 
 

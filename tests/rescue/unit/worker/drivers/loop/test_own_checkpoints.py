@@ -38,7 +38,23 @@ from tests.rescue.unit.worker.loop_job import BATCHES, Notes, Script
 )
 def test_a_checkpoint_wins_if_it_is_as_far_or_has_moved_the_script(loaded, is_cut, found):
     place = LoopPlace(epoch_item=1, index=4, updates=10)
-    assert winner(loaded, place, 10, has_epochs=True, is_new=True, is_cut=is_cut) is found
+    assert winner(loaded, place, 10, has_epochs=True, is_new=True, is_cut=is_cut, is_exact=False) is found
+
+
+@pytest.mark.parametrize(
+    ("start", "index", "is_cut", "found"),
+    [
+        (1, 4, False, Winner.SNAPSHOT),
+        (1, 4, True, Winner.CHECKPOINT),
+        (2, 4, False, Winner.CHECKPOINT),
+        (1, 0, False, Winner.CHECKPOINT),
+    ],
+)
+@pytest.mark.parametrize("step", [10, None])
+def test_an_exact_snapshot_wins_a_tie_inside_an_epoch(step, start, index, is_cut, found):
+    loaded = Loaded(step=step, updates=10, start=start)
+    place = LoopPlace(epoch_item=1, index=index, updates=10)
+    assert winner(loaded, place, 10, has_epochs=True, is_new=True, is_cut=is_cut, is_exact=True) is found
 
 
 @pytest.mark.parametrize(
@@ -109,6 +125,12 @@ def test_a_later_checkpoint_wins_if_the_script_passes_over_epochs(job, is_known)
     job.fail(run, second := Script(("begin", 6)))
     assert second.trained == [(1, 0)]
     torch.testing.assert_close(second.model.state_dict(), saved[2], rtol=0, atol=0)
+
+
+def test_a_dropped_snapshot_is_not_blamed_on_its_shards(job):
+    job.fail(with_checkpoints, Script(("begin", 6)))
+    with_checkpoints(Script())
+    assert job.said("not resumed")[0].startswith(own_checkpoint.AS_FAR)
 
 
 def test_a_checkpoint_is_recognised_in_shards_of_another_size(job, monkeypatch):

@@ -1,0 +1,153 @@
+"""Keep a resumed script from reading a file in silence that is no longer as it was at the saved step.
+
+NAME.written-RANK has the newest writes of a training. They may come after the saved step, so no snapshot can have them.
+Unlike the times of files, this record stays true in a copy of the run.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
+
+from rdzv.rescue.storage import posting
+from rdzv.rescue.storage.errands import Put
+from rdzv.rescue.storage.places.folder import Folder, Stamp, of_this_round
+from rdzv.rescue.worker import launcher_link
+from rdzv.rescue.worker.contract import Facts
+from rdzv.rescue.worker.process import file_events
+from rdzv.rescue.worker.process.file_events import Event, real_path
+from rdzv.rescue.worker.process.written_files import Written, stamp_of
+from rdzv.rescue.worker.stepping_aside import shown
+from rdzv.state import exchange
+from rendezvousd.common.vitals import STALE_FILE
+
+WRITES_MAX = 64
+MAY_DIFFER = "the result may differ: the script has read {}, which {}"
+TOO_NEW = "an earlier round has written after the saved step"
+EMPTIED = "has lost its earlier rows in a restart"
+
+
+class Write(NamedTuple):
+    step: int
+    stamp: Stamp | None
+
+
+class Suspects(NamedTuple):
+    """The files that are not as they were at the saved step, by their real paths."""
+
+    replaced: dict[str, int]  # the step of the later write, of each file that the saved step has recorded
+    added: dict[str, int]  # the same for new files
+    emptied: list[str]  # logs
+
+
+class LaterFiles:
+    """Records the writes of one rank in one training. After a resume, it guards the reads until the process ends."""
+
+    def __init__(self, folder: Folder, step: Callable[[], int]) -> None:
+        self.names: dict[str, str] = {}  # the texts of the set-up that are in the path of a written file, by variable
+        self._folder = folder
+        self._ending = f".written-{exchange.rank()}"
+        self._step: Callable[[], int] | None = step  # None: the training has ended
+        self._writes: dict[str, Write] = {}
+        self._suspects = Suspects({}, {}, [])
+        self._stamps: dict[str, Stamp | None] = {}  # of the suspects, at the resume
+        self._read: set[str] = set()  # the added files that repeated steps have read
+        self._last_repeated = -1  # the step of the last known write
+        self._require: Callable[[Facts], None] | None = None
+        self._lock = threading.RLock()  # any thread may save, and so may a signal handler
+
+    @property
+    def is_guarding(self) -> bool:
+        return bool(self._stamps)
+
+    def resume(self, step: int, saved: Mapping[str, Written], relocated: Callable[[Any], Any]) -> Suspects:
+        """Take over the record of the earlier rounds, and return the files that it shows beyond this saved step."""
+        record = self._folder.read(self._ending)
+        self.names = record.get("names", {})
+        self._writes = {relocated(path): Write(*write) for path, write in record.get("writes", {}).items()}
+        found = Suspects({}, {}, relocated(record.get("emptied", [])))
+        for path, write in self._writes.items():
+            if write.step >= step and (path not in saved or saved[path].stamp != write.stamp):
+                (found.replaced if path in saved else found.added)[path] = write.step
+        return found
+
+    def guard(self, suspects: Suspects, targets: Mapping[str, str], require: Callable[[Facts], None]) -> None:
+        """Follow the reads of these files. `targets` has the present paths of those in a new folder."""
+        self._suspects = suspects
+        self._require = require
+        self._writes = {targets.get(path, path): write for path, write in self._writes.items()}
+        self._stamps = {path: stamp_of(path) for path in (*suspects.replaced, *suspects.added, *suspects.emptied)}
+        self._last_repeated = max([*suspects.replaced.values(), *suspects.added.values()], default=-1)
+        if self._stamps:
+            file_events.add_guard(self.before_event)
+        if suspects.emptied or targets:
+            self._post()
+
+    def forget(self) -> None:
+        """The script goes on from its own checkpoint, and reads what it would read under torchrun."""
+        self._stamps = {}
+        self._suspects = Suspects({}, {}, [])
+        file_events.remove_guard(self.before_event)
+
+    def end(self) -> None:
+        self._step = None  # it has the model
+
+    def note_writes(self, paths: Iterable[str]) -> None:
+        with self._lock:
+            for path in paths:
+                self._writes.pop(path, None)
+                self._writes[path] = Write(0 if self._step is None else self._step(), stamp_of(path))
+            self._writes = dict(list(self._writes.items())[-WRITES_MAX:])
+            self._post()
+
+    def note_removal(self, path: str) -> None:
+        with self._lock:
+            self._writes.pop(path, None)
+
+    def before_event(self, event: Event, given: str) -> None:
+        """Step aside before a repeated step reads a file that has moved on. Name a later read in the job's last line.
+
+        A new file may be a cache, which a repeated step would fill in the same way. It counts only if the script reads
+        it and then replaces it.
+        """
+        if event is Event.MAKES_FOLDER or not self._stamps:
+            return
+        path = real_path(given, follows_link=event is not Event.REMOVES)
+        if path not in self._stamps:
+            return
+        is_repeated = self._step is not None and self._step() <= self._last_repeated
+        if event is not Event.READS:
+            if path in self._read and event is Event.OVERWRITES:
+                self._react(path, is_repeated=is_repeated)
+            if event is Event.OVERWRITES:
+                self._settle(path)
+        elif path in self._suspects.emptied:
+            self._name(path, EMPTIED)
+        elif self._stamps[path] is None or stamp_of(path) != self._stamps[path]:  # another rank has written it again
+            self._settle(path)
+        elif path in self._suspects.replaced:
+            self._react(path, is_repeated=is_repeated)
+        elif is_repeated:
+            self._read.add(path)
+
+    def _react(self, path: str, *, is_repeated: bool) -> None:
+        if is_repeated and self._require is not None:
+            self._require(Facts(read_too_new=shown(path)))
+        self._name(path, TOO_NEW)
+
+    def _name(self, path: str, why: str) -> None:
+        launcher_link.alert(STALE_FILE, MAY_DIFFER.format(shown(path), why))
+        self._settle(path)
+
+    def _settle(self, path: str) -> None:
+        self._stamps.pop(path, None)
+        if not self._stamps:
+            file_events.remove_guard(self.before_event)
+
+    def _post(self) -> None:
+        fields = {"writes": self._writes, "emptied": self._suspects.emptied, "names": self.names}
+        content = json.dumps(of_this_round(fields)).encode()
+        posting.post(Put(os.fsencode(self._folder.stem), self._ending, content))
