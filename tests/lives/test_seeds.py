@@ -7,7 +7,7 @@ import pytest
 
 from tests.lives import printing
 from tests.lives.forking.interpreters import Interpreters
-from tests.lives.life import LONG_INTERVAL, Life, after_own_checkpoint, draw
+from tests.lives.life import LONG_INTERVAL, Event, Life, after_own_checkpoint, draw
 from tests.lives.programs.habits.habit import DRIVERS
 from tests.lives.programs.program import Program
 from tests.lives.trial import try_life
@@ -28,6 +28,20 @@ OWN_CHECKPOINTS = {
     for habit in ("checkpoints", "checkpoints_at_last_batch", "checkpoints_by_epoch")
 }
 
+# The shrunk lives of faults that a search has found.
+SHRUNK = {
+    "event of an early stop": Life(
+        Program("loop").plus("own_resume").plus("one_flag_for_two_stops"),
+        (Event("replace_warned_host", 0, 26, "gradients"),),
+        nodes=2,
+    ),
+    "refused evaluation": Life(
+        Program("loop").plus("only_evaluates").plus("baseline_is_first_best"),
+        (Event("sigterm_all", 0, 17, "gradients"), Event("evaluate")),
+        way="lineage",
+    ),
+}
+
 
 class KnownFault(Exception):
     pass
@@ -36,7 +50,7 @@ class KnownFault(Exception):
 def life_of(seed):
     if seed in OWN_CHECKPOINTS:
         return after_own_checkpoint(Life(OWN_CHECKPOINTS[seed], interval=LONG_INTERVAL), random.Random(seed))
-    return draw(seed)
+    return SHRUNK.get(seed) or draw(seed)
 
 
 @pytest.fixture(scope="module")
@@ -57,7 +71,13 @@ def expected_failure(seed):
 
 
 @pytest.mark.parametrize(
-    "seed", [*map(expected_failure, WRONG), *(slow(seed) if seed in SLOW else seed for seed in RIGHT), *OWN_CHECKPOINTS]
+    "seed",
+    [
+        *map(expected_failure, WRONG),
+        *(slow(seed) if seed in SLOW else seed for seed in RIGHT),
+        *OWN_CHECKPOINTS,
+        *SHRUNK,
+    ],
 )
 def test_a_life_ends_as_its_program_does_without_us(trials, seed):
     trial = trials[seed].result()

@@ -31,7 +31,8 @@ TOOLS = (
 _WORKER = (
     *("torch._dynamo", "torch.distributed.fsdp", "torch.distributed.checkpoint.state_dict", "safetensors.torch"),
     *("torch.distributed.algorithms.ddp_comm_hooks", "torchdata.stateful_dataloader", "tabulate"),
-    *("rdzv.rescue.*", "rdzv.rescue.observer.*", "rdzv.state.*", "rdzv.api.rescuing", "tests.lives.worker.probe"),
+    *("rdzv.rescue.worker.*", "rdzv.rescue.observer.*", "rdzv.state.*", "rdzv.api.rescuing"),
+    "tests.lives.worker.probe",
 )
 SCRIPTS = {
     "loop": _WORKER,

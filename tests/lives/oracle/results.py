@@ -114,7 +114,10 @@ def _of_files(references, jobs, has_leftovers):
 
     got = _files(jobs)
     wanted = _files(next(references))
-    wrong = differing(wanted)
+    # A Trainer makes its saved step again with the later weights, and logs the norm of those gradients.
+    resumes = [stretch for job in jobs for stretch in stretches_of(job)][1:]
+    repeated = tuple(f", grad_norm of step {stretch.first}" for stretch in resumes)
+    wrong = {name for name in differing(wanted) if not name.endswith(repeated)}
     while wrong and (resumed := next(references, None)):
         if resumed[-1].has_succeeded:
             wrong &= differing(_files(resumed))

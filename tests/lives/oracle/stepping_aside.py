@@ -7,7 +7,6 @@ from tests.lives.oracle.stretches import stretches_of
 
 _LINE = re.compile(r"warning: --rescue steps aside: (.*?)\. [A-Z]")
 _REFUSAL = re.compile("cannot continue the rescue of --rescue-from: (.*)")
-PROBE = "probing one step without the rescue"
 WRITERS = ("checkpoints", "exports_weights")
 
 
@@ -28,20 +27,24 @@ def rounds_after(job):
 
 def problems_of_stepping_aside(job, program):
     for cause in sorted(causes_of(job)):
-        if not _explains(program, cause, has_probed=PROBE in job.console):
+        if not _explains(program, cause):
             yield Problem("steps aside", f"no habit explains that {cause}")
     for stretch in stretches_of(job):
         if stretch.start.round in rounds_after(job) and stretch.first is not None and stretch.own_start() is None:
             yield Problem("resumes aside", f"round {stretch.start.round} begins with step {stretch.first}")
 
 
-def _explains(program, cause, *, has_probed):
+def _explains(program, cause):
     writes_alike = any(map(program.has, WRITERS)) if program.driver == "loop" else program.has("exports_weights")
     shares_paths = program.trainings > 1 and not program.has("own_folders") and writes_alike
     if cause.startswith("the top of an epoch"):
-        # A probe goes on from the script's checkpoint, and writes the files of that epoch's top again.
-        saves_at_top = program.has("saves_at_the_top") or program.has("other_last_epoch")
-        return program.has("renames_at_the_top") or (has_probed and saves_at_top)
+        return program.has("renames_at_the_top")
+    if cause.startswith("a repeated step reads"):
+        return program.has("average_in_a_file") and "average" in cause
+    if cause.startswith("the training has written"):
+        return program.has("time_in_a_file_name") and "kept-" in cause
+    if cause.startswith("the script has split"):
+        return program.has("unseeded_split")
     if cause.startswith("the epoch to resume"):
         return program.has("queue_of_shards")
     if cause.startswith("the script changes"):

@@ -16,7 +16,7 @@ import torch
 from safetensors.torch import load_file
 from torch.distributed.tensor import DTensor
 
-# In the state of a Trainer: our record, the norm that its repeated step logs, and the flags of its loop.
+# In the state of a Trainer: our record, the flags of its loop, and the norms, which `files` reports step by step.
 NOT_COMPARED = ("rdzv", "grad_norm", "TrainerControl")
 TIMES = ("_runtime", "_per_second", "_time")
 
@@ -63,6 +63,12 @@ def files(pattern):
                 content = _content(path)
                 if content is not None:
                     found.setdefault(str(name), []).extend(content)
+                if path.name == "trainer_state.json":
+                    for entry in json.loads(path.read_text())["log_history"]:
+                        if "grad_norm" in entry:
+                            found.setdefault(f"{name}, grad_norm of step {entry['step']}", []).append(
+                                repr(entry["grad_norm"])
+                            )
     at("exit", 0, 0, files=found)
 
 

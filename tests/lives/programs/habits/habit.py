@@ -3,6 +3,7 @@
 DRIVERS = "loop trainer lightning"
 SECOND_SET = 1500  # tests name lower seeds for the faults that their lives have shown
 THIRD_SET = 3500
+FOURTH_SET = 5000
 
 
 class Habit:

@@ -10,7 +10,7 @@ from tests.lives.life import KINDS, LONG_INTERVAL, SHORT_INTERVAL, SUBMITTING, U
 from tests.lives.oracle.problem import Problem
 from tests.lives.oracle.verdict import Verdict
 from tests.lives.programs.habits import HABITS
-from tests.lives.programs.habits.habit import THIRD_SET
+from tests.lives.programs.habits.habit import FOURTH_SET
 from tests.lives.programs.program import Program
 from tests.lives.shrinking import shrink
 from tests.lives.trial import Trial
@@ -19,11 +19,11 @@ from tests.support.paths import ROOT
 
 @functools.cache
 def lives():
-    return [draw(seed) for seed in range(THIRD_SET, THIRD_SET + 400)]
+    return [draw(seed) for seed in range(FOURTH_SET, FOURTH_SET + 400)]
 
 
 def test_a_seed_repeats_and_its_life_can_be_printed():
-    for seed, life in enumerate(lives()[:20], THIRD_SET):
+    for seed, life in enumerate(lives()[:20], FOURTH_SET):
         assert draw(seed) == life == msgspec.json.decode(msgspec.json.encode(life), type=Life)
 
 
