@@ -1,10 +1,4 @@
-"""Decide which of the command's variables the hosts get. Pure.
-
-Rule "Variables travel": A host gets all variables of the command, except those of a host, a login or a scheduler's job,
-and those that look secret. Its login's values stay, except for the variables of NCCL, gloo and torch, and for --env.
-Why: A list of names misses some, and the job would then train with other settings.
-Checked in tests/node/unit/ssh/test_variables.py.
-"""
+"""Decide which of the command's variables the hosts get. Pure."""
 
 from __future__ import annotations
 
@@ -60,7 +54,13 @@ def is_ours(name: str) -> bool:
 
 
 def select(environ: Mapping[str, str], patterns: Sequence[str]) -> Variables:
-    """Return what travels. `patterns`: of --env. Raises UsageError."""
+    """Return what travels. `patterns`: of --env. Raises UsageError.
+
+    Rule "Variables travel": A host gets all variables of the command, except those of a host, a login or a scheduler's
+    job, and those that look secret. Its login's values stay, except for those of NCCL, gloo, torch and --env.
+    Why: A list of names misses some, and the job would then train with other settings.
+    Checked in tests/node/unit/ssh/test_variables.py.
+    """
     named = _named(environ, patterns)
     imposed, offered, left, of_own_login = {}, {}, [], {}
     for name, value in environ.items():
