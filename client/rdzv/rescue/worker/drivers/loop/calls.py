@@ -175,13 +175,14 @@ def _choose(state: DeclaredValues, iterable: object, caller: FrameType) -> Resum
         launcher_link.name_obstacle("not all ranks call rdzv.epochs() or rdzv.batches()")
         return None
     loop = None
+    on_device: AbstractContextManager[object] = nullcontext()
     bugs = start_errors.Start()
     with bugs.guarded():
         declared = DeclaredTraining(state)
+        on_device = declared.on_device()
         if not (why := launcher_link.UNEVEN if launcher_link.has_joined() else declared.obstacle()):
-            with declared.on_device():
-                loop = ResumableLoop(declared, _describe(declared, iterable, caller), caller)
-    with nullcontext() if loop is None else loop.declared.on_device():
+            loop = ResumableLoop(declared, _describe(declared, iterable, caller), caller)
+    with on_device:
         why = bugs.agree(may_have_step=resuming.may_have_step()) or why
     if why:
         launcher_link.name_obstacle(why)
