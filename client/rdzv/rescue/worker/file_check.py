@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from itertools import filterfalse
@@ -202,12 +203,13 @@ class FileCheck:
                 folder_change.name_folders(os.path.dirname(old), os.path.dirname(new), why)
 
     def _is_in_state(self, folder: str) -> bool:
-        """Return whether a value that the resume restores has the path of this folder, as a text or in parts."""
+        """Return whether a restored value names this folder, or that of a still earlier start, with other digits."""
         saved = self._resumption.step
         assert saved is not None
         name = os.path.basename(folder)
         text = name if loop_items.without_stamps(name) != name else os.path.join(*shown(folder).split("/")[-2:])
-        return not saved.has_old_format and os.fsencode(text) in values.encode(saved.row.small()["parts"])
+        pattern = re.sub(rb"\d", rb"\\d", re.escape(os.fsencode(text)))
+        return not saved.has_old_format and bool(re.search(pattern, values.encode(saved.row.small()["parts"])))
 
 
 def _newest(paths: Iterable[str]) -> list[str]:

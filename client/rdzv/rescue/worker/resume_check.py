@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from typing import Any
 
 from torch.nn import Module
 
+from rdzv.api import worker
 from rdzv.rescue.observer import LeftOut, script_values
 from rdzv.rescue.worker import job, launcher_link, messages, rehearsal, resuming
 from rdzv.rescue.worker.capture.training_state import TrainingState
@@ -80,11 +82,12 @@ class ResumeCheck:
         """
         old = record.fields.get("subsets", {})
         found = splits.read(script_values() | _members_of(data)) if record.is_kept else {}
-        is_compared = continues_unasked and old.get("size") == exchange.size() and not job.present().is_inexact
+        is_accepted = job.present().is_inexact and worker.REHEARSAL not in os.environ  # each rehearsal is inexact
+        is_compared = continues_unasked and old.get("size") == exchange.size() and not is_accepted
         other = splits.first_other(old["members"], found) if is_compared else ""
         if continues_unasked:
             self._resumption.require(Facts(other_subset=ranks.of_rank_0(other)))
-        elif splits.unseeded and found and not job.present().is_inexact:
+        elif splits.unseeded and found and not is_accepted:
             watch.print_once(self._resumption.folder, f"{splits.UNSEEDED}, so {NEW_SPLIT}")
         splits.unseeded.clear()
         if found or old:
