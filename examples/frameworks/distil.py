@@ -3,8 +3,8 @@
 
     rdzvrun --rdzv-endpoint=head --rdzv-id=distil --needs=teacher --nproc-per-node=2 --max-restarts=3 \\
         examples/frameworks/distil.py --server='http://${hosts.teacher.0}:8000'
-    rdzvrun --rdzv-endpoint=head --rdzv-id=distil --service=teacher --no-python \\
-        transformers serve distilbert/distilgpt2 --host=0.0.0.0
+    rdzvrun --rdzv-endpoint=head --rdzv-id=distil --service=teacher --ready-command='curl -fs localhost:8000/health' \\
+        --no-python transformers serve distilbert/distilgpt2 --host=0.0.0.0
 
 The student predicts the next byte. After a restart it resumes from its checkpoint.
 """
@@ -13,8 +13,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import time
-import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -22,28 +20,14 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-START_S = 600  # for the server to load its model
-
-
-def wait_for(server: str) -> None:
-    """Wait until the server answers. It starts at the same time as this process."""
-    until = time.monotonic() + START_S
-    while True:
-        try:
-            urllib.request.urlopen(f"{server}/health", timeout=START_S).close()
-        except urllib.error.URLError:
-            if time.monotonic() > until:
-                raise
-            time.sleep(0.5)
-        else:
-            return
+REPLY_S = 600  # a service never counts as hung, so each request needs a limit
 
 
 def sample(server: str, model: str, prompt: str) -> torch.Tensor:
     """Return the bytes of a prompt and of the server's continuation."""
     body = json.dumps({"model": model, "prompt": prompt, "max_tokens": 4}).encode()
     request = urllib.request.Request(f"{server}/v1/completions", body, {"Content-Type": "application/json"})
-    with urllib.request.urlopen(request, timeout=START_S) as reply:
+    with urllib.request.urlopen(request, timeout=REPLY_S) as reply:
         return torch.tensor(list((prompt + json.load(reply)["choices"][0]["text"]).encode()))
 
 
@@ -63,7 +47,6 @@ def main() -> None:
         done, weights = torch.load(options.checkpoint)
         student.load_state_dict(weights)
 
-    wait_for(options.server)
     for step in range(done + 1, options.steps + 1):
         text = sample(options.server, options.model, f"Story {step}.{dist.get_rank()}: once upon a time")
         loss = torch.nn.functional.cross_entropy(student(text[:-1]), text[1:])

@@ -27,6 +27,17 @@ class ServiceHosts(Struct, frozen=True):
     hosts: tuple[str, ...]
 
 
+class ServiceState(Struct, frozen=True, kw_only=True):
+    """What a launcher knows of its service. As in the protocol."""
+
+    has_check: bool = False
+    round: int = 0
+    is_ready: bool = False
+    age_s: int = 0
+    last_line: str = ""
+    errors: str = ""
+
+
 def as_service(name: str) -> str:
     """Return the name of a service. Raises ValueError if it cannot be part of the name of a variable."""
     if not _NAME.fullmatch(name):

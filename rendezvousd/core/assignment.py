@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from rendezvousd.common.exit_codes import USAGE
 from rendezvousd.common.model import NO_ROUND, Grow, RoundUid, WaitReason
+from rendezvousd.core import readiness
 from rendezvousd.core.command import NOT_RUN, was_run
 from rendezvousd.core.model import Departure, Ending, Job, Node, NodeUid, Round, Seat
 from rendezvousd.core.rules import ending, growth, peers, recover, rescue, sealing, silence, worker_lease
@@ -104,6 +105,7 @@ def urgent(job: Job, *, is_large: bool = False) -> object:
         job.watermark.round_uid,
         hang_check(job),
         peers.wanted(job),
+        readiness.is_awaited(job),
         job.work.change is not None,
         plan,
         job.work.retry_at,

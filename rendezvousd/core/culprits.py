@@ -6,7 +6,7 @@ from rendezvousd.common.model import ALONE, NOT_FINITE, PRELOAD, PROBED, SPAWN
 from rendezvousd.common.resumes import may_follow_from_resume
 from rendezvousd.common.verdicts import HANG, Recap, error_of
 from rendezvousd.core.exit_text import OPTIONS, timeout_in
-from rendezvousd.core.model import Cause, CauseKind, Job, MembershipEnd, NodeUid, Round
+from rendezvousd.core.model import Cause, CauseKind, Job, MembershipEnd, NodeUid, Round, Seat
 
 # The most likely causes that are kept of one round. More cannot change the root cause, and 10,000 nodes may report
 # failures at once.
@@ -39,7 +39,7 @@ def is_fault(job: Job, round_: Round) -> bool:
 def to_blame(job: Job, round_: Round) -> dict[NodeUid, Cause]:
     """Return the nodes that have failed by themselves, each with its first failure, if they are few.
 
-    One node is always few, and several are if they are less than half of the round. An exception also counts if its
+    One node is always few, and several are if they are less than half of their kind. An exception also counts if its
     worker ends after the order to stop, because the first node that meets a bug of the script is merely the quickest.
     A worker that could not be started is always the node's problem, and so is a fault of its hardware.
     """
@@ -54,9 +54,25 @@ def to_blame(job: Job, round_: Round) -> dict[NodeUid, Cause]:
         return {root.uid: root}
     own = {cause.uid: cause for cause in reversed(round_.causes) if _is_own(cause)}
     count = len(failing(job, round_))
-    if count == 1 or 2 * count < len(round_.index):
+    if count == 1 or 2 * count < len(of_its_kind(round_, root.uid)):
         return own
     return {cause.uid: cause for cause in round_.causes if is_spawn(cause)}
+
+
+def of_its_kind(round_: Round, uid: NodeUid) -> list[Seat]:
+    """Return the members that run the command of this one: those of its service, or else all that train."""
+    if not round_.is_service(uid):
+        return list(round_.seats)
+    return [seat for seat in round_.services if seat.role == round_.seat_of(uid).role]
+
+
+def has_no_peer(job: Job, round_: Round, uid: NodeUid) -> bool:
+    """Return whether no other member and no spare runs the command of this member. Nothing then shows whether a fault
+    belongs to its host."""
+    if len(of_its_kind(round_, uid)) > 1:
+        return False
+    service = round_.seat_of(uid).role if round_.is_service(uid) else ""
+    return sum((node.spec.role if node.spec.is_service else "") == service for node in job.nodes.values()) <= 1
 
 
 def _has_lost_network_alone(job: Job, round_: Round) -> bool:

@@ -10,6 +10,7 @@ from rendezvousd.common.model import (
     ALONE,
     COLLECTIVE,
     DIVERGED,
+    MISTAKE,
     NO_PROGRESS,
     NO_RETRY,
     NOT_FINITE,
@@ -46,6 +47,7 @@ OPTIONS = {
     NO_PROGRESS: ", again without progress (--no-progress-restarts)",
     WENT_BACK: " (--on-step-loss=fail)",
     DIVERGED: " (--bad-numbers)",
+    MISTAKE: "",
 }
 OF_LIVE_WORKERS = {
     NOT_FINITE: "has refused an update whose gradients are not finite",
@@ -70,9 +72,10 @@ def timeout_in(text: str) -> str:
 
 def describe_end(failure: Failure) -> str:
     """Return how a worker ended, as the end of a sentence about it: "exited with code 3"."""
-    if failure.kind == SPAWN:
+    if failure.kind in (SPAWN, MISTAKE):
         why = failure.text.strip().partition("\n")[0]
-        return "could not be started" + (f": {why[:TEXT_MAX]}" if why else "")
+        what = "could not be started" if failure.kind == SPAWN else "has a mistake in its command line"
+        return what + (f": {why[:TEXT_MAX]}" if why else "")
     why = OPTIONS.get(failure.kind, "")
     if failure.kind == WENT_BACK:
         return f"began at an earlier step than the job had reached{why}"

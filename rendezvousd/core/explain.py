@@ -10,7 +10,7 @@ from rendezvousd.common.explanations import About
 from rendezvousd.common.model import Outcome
 from rendezvousd.common.text import NAMES_MAX, first_few, listed
 from rendezvousd.common.verdicts import OUTAGE
-from rendezvousd.core import shape
+from rendezvousd.core import readiness, shape
 from rendezvousd.core.differences import duration, is_stranger
 from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Recovery, Round
 from rendezvousd.core.rules import (
@@ -252,7 +252,12 @@ def _running(job: Job, round_: Round, now: float) -> str:
             count = growth.joining(job)
             joins = "node joins" if count == 1 else "nodes join"
             text += f"; {count} more {joins} in {_left(due_at, now)} or later{lately}"
-    return "; ".join(filter(None, (text, getting_ready(job)))) + _sitting_out(job, now)
+    return "; ".join(filter(None, (text, _awaited_services(job), getting_ready(job)))) + _sitting_out(job, now)
+
+
+def _awaited_services(job: Job) -> str:
+    services = readiness.awaited(job)
+    return services and f"the workers wait for {services}"
 
 
 def getting_ready(job: Job) -> str:

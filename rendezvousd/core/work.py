@@ -8,6 +8,7 @@ from msgspec import Struct
 from rendezvousd.common.decisions import Decisions
 from rendezvousd.common.model import LateSeat, Rescue, Rescued, RescuePlan, RescueState
 from rendezvousd.common.pauses import NO_PAUSES, Pauses
+from rendezvousd.common.services import ServiceState
 from rendezvousd.common.verdicts import Recap
 from rendezvousd.common.vitals import Alert, Vitals
 from rendezvousd.core.memo import Memo
@@ -53,6 +54,7 @@ class Work(Struct, frozen=True, kw_only=True):
     alerts: tuple[Alert, ...] = ()
     vitals: Vitals = Vitals()
     late_seat: LateSeat | None = None
+    service: ServiceState | None = None
     recap: Recap | None = None  # None: its workers run, or it reports none
     memo: Memo | None = None  # as an earlier daemon has sent it
     begun_round: int = 0  # in which its workers have come to their steps; reported only while a host may be bad

@@ -32,6 +32,7 @@ from rendezvousd.common.model import (
 )
 from rendezvousd.common.paths import PATHS_BYTES
 from rendezvousd.common.risk import Loss, Risk
+from rendezvousd.common.services import ServiceState
 from rendezvousd.common.verdicts import Recap
 from rendezvousd.common.vitals import (
     ALERT_BYTES,
@@ -468,6 +469,7 @@ def _common_work(it: pb.Work) -> Work:
             is_local=it.rescue.is_local,
         ),
         has_shards=it.has_shards,
+        service=_bounded(ServiceState, it.service) if it.HasField("service") else None,
         late_seat=_late_seat(it.late_seat) if it.HasField("late_seat") else None,
         trainings=trainings.remember((), it.trainings[-trainings.COUNT_MAX :]) if it.trainings else (),
         rescue_from=cut(it.rescue_from, trainings.PATH_BYTES_MAX, one_line=True),

@@ -42,9 +42,10 @@ class LogCalls:
         return pb.SendLogsReply()
 
     async def _ask(self, engine: Engine, node: Node, request: pb.GetLogsRequest) -> pb.NodeLogs:
+        found = pb.NodeLogs(node_name=node.name, service=node.spec.role if node.spec.is_service else "")
         lease = engine.leases.get(request.run_id, node.uid)
         if lease is None or not isinstance(lease.stream, JoinStream):
-            return pb.NodeLogs(node_name=node.name)
+            return found
         bytes_max = min(REPLY_BYTES, engine.limits.message_bytes // 2)
         asked = pb.LogsWanted(request_id=secrets.token_hex(16), request=request, bytes_max=bytes_max)
         key = request.run_id, asked.request_id
@@ -54,14 +55,16 @@ class LogCalls:
                 await asyncio.wait([reply], timeout=REPLY_S)
         finally:
             del self._waiting[key]
-        workers = reply.result().workers if reply.done() else ()
-        return pb.NodeLogs(node_name=node.name, has_replied=reply.done(), workers=workers)
+        if reply.done():
+            found.has_replied = True
+            found.workers.extend(reply.result().workers)
+        return found
 
 
 def _to_ask(job: Job, rank: int | None) -> list[Node]:
     """Return the nodes that may have lines of this rank. Any node may have had it in an earlier round."""
     if len(job.nodes) <= NODES_MAX:
-        return list(job.nodes.values())
+        return [node for node in job.nodes.values() if rank is None or not node.spec.is_service]
     if rank is None:
         raise BadRequest(f"job {job.run_id!r} has more than {NODES_MAX} nodes: name a rank")
     seats = () if job.round is None else job.round.seats

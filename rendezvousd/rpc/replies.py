@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 from rendezvousd.common.hosts import Hosts
 from rendezvousd.common.model import JobWatermark
 from rendezvousd.common.pauses import NO_PAUSES
-from rendezvousd.core import model
+from rendezvousd.core import model, readiness
 from rendezvousd.core.assignment import Assigned, DesiredState, Waiting
 from rendezvousd.core.explain import getting_ready
 from rendezvousd.core.model import CauseKind, Departure, Ending, Failure
@@ -170,6 +170,8 @@ def add_alerts(message: pb.DesiredState, job: model.Job) -> None:
         message.work.has_finished_node = True
     if text := getting_ready(job):
         message.work.getting_ready = text
+    if text := readiness.awaited(job):
+        message.work.awaited_services = text
 
 
 def add_check(message: pb.DesiredState, job: model.Job) -> None:

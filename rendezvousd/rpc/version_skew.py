@@ -15,6 +15,7 @@ KNOWN_OPTIONS = frozenset(
     {
         "--drain-grace",
         "--hang-timeout",
+        "--ready-command",
         "--on-daemon-loss=stop",
         "--rdzv-conf=grow=polite",
         "--health-command",

@@ -1174,6 +1174,7 @@ class Work(google.protobuf.message.Message):
     ALERTS_FIELD_NUMBER: builtins.int
     VITALS_FIELD_NUMBER: builtins.int
     LATE_SEAT_FIELD_NUMBER: builtins.int
+    SERVICE_FIELD_NUMBER: builtins.int
     answers: builtins.bool
     """`busy` and `saves` answer `JobWork.asks`, for the round of `worker_group`"""
     busy: builtins.str
@@ -1258,6 +1259,10 @@ class Work(google.protobuf.message.Message):
     def late_seat(self) -> global___LateSeat:
         """unset: the node starts its workers inside of a round, or needs no new ones"""
 
+    @property
+    def service(self) -> global___ServiceState:
+        """absent: the node trains, or is older than 0.12"""
+
     def __init__(
         self,
         *,
@@ -1289,9 +1294,10 @@ class Work(google.protobuf.message.Message):
         alerts: collections.abc.Iterable[global___Alert] | None = ...,
         vitals: global___Vitals | None = ...,
         late_seat: global___LateSeat | None = ...,
+        service: global___ServiceState | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "late_seat", b"late_seat", "pauses", b"pauses", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "has_resumed", b"has_resumed", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "pauses", b"pauses", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescue_from", b"rescue_from", "rescued", b"rescued", "saves", b"saves", "snapshot_nodes", b"snapshot_nodes", "started_nodes", b"started_nodes", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "late_seat", b"late_seat", "pauses", b"pauses", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "service", b"service", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "has_resumed", b"has_resumed", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "pauses", b"pauses", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescue_from", b"rescue_from", "rescued", b"rescued", "saves", b"saves", "service", b"service", "snapshot_nodes", b"snapshot_nodes", "started_nodes", b"started_nodes", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
 
@@ -1356,6 +1362,43 @@ class Recap(google.protobuf.message.Message):
     def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
 
 global___Recap = Recap
+
+@typing.final
+class ServiceState(google.protobuf.message.Message):
+    """What a launcher knows of its service."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HAS_CHECK_FIELD_NUMBER: builtins.int
+    ROUND_FIELD_NUMBER: builtins.int
+    IS_READY_FIELD_NUMBER: builtins.int
+    AGE_S_FIELD_NUMBER: builtins.int
+    LAST_LINE_FIELD_NUMBER: builtins.int
+    ERRORS_FIELD_NUMBER: builtins.int
+    has_check: builtins.bool
+    """--ready-command"""
+    round: builtins.int
+    """that the following fields are about"""
+    is_ready: builtins.bool
+    age_s: builtins.int
+    """since its start, until it is ready"""
+    last_line: builtins.str
+    """of its output, until it is ready"""
+    errors: builtins.str
+    """its last lines with an error before it was stopped"""
+    def __init__(
+        self,
+        *,
+        has_check: builtins.bool = ...,
+        round: builtins.int = ...,
+        is_ready: builtins.bool = ...,
+        age_s: builtins.int = ...,
+        last_line: builtins.str = ...,
+        errors: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["age_s", b"age_s", "errors", b"errors", "has_check", b"has_check", "is_ready", b"is_ready", "last_line", b"last_line", "round", b"round"]) -> None: ...
+
+global___ServiceState = ServiceState
 
 @typing.final
 class LateSeat(google.protobuf.message.Message):
@@ -2559,6 +2602,8 @@ class Failure(google.protobuf.message.Message):
     "preload": learned imports may be the reason. As a root cause it uses no restart, and all nodes stop learning.
     "not-finite": it lives, and has refused an update. The daemon makes that "diverged" if it tries the step no more.
     "probed": it lives, and has made the one update of a probe; see Verdict.
+    "mistake": the command line of a service is wrong, so the job ends with 2.
+    "unready": the workers were not started, because a service was not ready within --start-timeout.
     """
     pid: builtins.int
     """of the worker, on its node; for people"""
@@ -2912,6 +2957,7 @@ class JobWork(google.protobuf.message.Message):
     HOSTS_FIELD_NUMBER: builtins.int
     DECISIONS_FIELD_NUMBER: builtins.int
     LACKS_NODES_FIELD_NUMBER: builtins.int
+    AWAITED_SERVICES_FIELD_NUMBER: builtins.int
     asks: builtins.bool
     """the active round is about to change its size: keep `Work.busy` up to date, and set `Work.answers`"""
     state_is_held: builtins.bool
@@ -2930,6 +2976,8 @@ class JobWork(google.protobuf.message.Message):
     """for people: the nodes whose workers set up beside the active round; empty: none"""
     lacks_nodes: builtins.bool
     """too few nodes stay for a round that could resume, so write the snapshots to storage"""
+    awaited_services: builtins.str
+    """For people: the services of the active round that are not ready. Start no worker that trains until it is empty."""
     @property
     def reached(self) -> global___Reached:
         """in the last round that has made steps"""
@@ -2976,9 +3024,10 @@ class JobWork(google.protobuf.message.Message):
         hosts: global___Hosts | None = ...,
         decisions: global___Decisions | None = ...,
         lacks_nodes: builtins.bool = ...,
+        awaited_services: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["decisions", b"decisions", "hosts", b"hosts", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "can_rescue", b"can_rescue", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "hangs", b"hangs", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "awaited_services", b"awaited_services", "can_rescue", b"can_rescue", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "hangs", b"hangs", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
 
@@ -3973,7 +4022,10 @@ class WorkerStack(google.protobuf.message.Message):
 
     NODE_NAME_FIELD_NUMBER: builtins.int
     EVIDENCE_FIELD_NUMBER: builtins.int
+    SERVICE_FIELD_NUMBER: builtins.int
     node_name: builtins.str
+    service: builtins.str
+    """empty: the worker trains"""
     @property
     def evidence(self) -> global___WorkerEvidence:
         """only with `rank` if the node did not reply"""
@@ -3983,9 +4035,10 @@ class WorkerStack(google.protobuf.message.Message):
         *,
         node_name: builtins.str = ...,
         evidence: global___WorkerEvidence | None = ...,
+        service: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["evidence", b"evidence"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["evidence", b"evidence", "node_name", b"node_name"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["evidence", b"evidence", "node_name", b"node_name", "service", b"service"]) -> None: ...
 
 global___WorkerStack = WorkerStack
 
@@ -4059,8 +4112,11 @@ class NodeLogs(google.protobuf.message.Message):
     NODE_NAME_FIELD_NUMBER: builtins.int
     HAS_REPLIED_FIELD_NUMBER: builtins.int
     WORKERS_FIELD_NUMBER: builtins.int
+    SERVICE_FIELD_NUMBER: builtins.int
     node_name: builtins.str
     has_replied: builtins.bool
+    service: builtins.str
+    """empty: the node trains"""
     @property
     def workers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___WorkerLog]: ...
     def __init__(
@@ -4069,8 +4125,9 @@ class NodeLogs(google.protobuf.message.Message):
         node_name: builtins.str = ...,
         has_replied: builtins.bool = ...,
         workers: collections.abc.Iterable[global___WorkerLog] | None = ...,
+        service: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["has_replied", b"has_replied", "node_name", b"node_name", "workers", b"workers"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_replied", b"has_replied", "node_name", b"node_name", "service", b"service", "workers", b"workers"]) -> None: ...
 
 global___NodeLogs = NodeLogs
 

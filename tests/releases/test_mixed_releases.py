@@ -193,7 +193,7 @@ def test_an_earlier_daemon_serves_all_options_that_it_has_served_to_any_release(
 def test_each_option_that_a_daemon_may_refuse_is_tried_with_the_earlier_ones():
     tried = [it for some in SERVED_SINCE.values() for it in some]
     untried = {name for name in KNOWN_OPTIONS if not any(it.startswith(name) for it in tried)}
-    assert untried == {"--service", "--needs"}, "the next test has these"
+    assert untried == {"--service", "--needs", "--ready-command"}, "the next tests have these"
 
 
 @pytest.mark.parametrize("option", ["--service=server", "--needs=server"])
@@ -202,6 +202,24 @@ def test_an_earlier_daemon_runs_no_process_of_a_job_with_services(jobs, old, opt
     node = launch(jobs, "a", serve(jobs, *DAEMON, env=old), option, *STAND_IN, nnodes="1")
     assert node.ends() == USAGE
     assert node.printed("upgrade the daemon first")
+    assert not jobs.progress()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", ["0.11"])
+@pytest.mark.parametrize("is_first", [True, False])
+def test_a_launcher_that_would_not_wait_for_a_service_is_refused(jobs, old, is_first):
+    endpoint = serve(jobs, *DAEMON)
+    starts = [
+        lambda: launch(jobs, "a", endpoint, "--needs=server", *STAND_IN, nnodes="1", env=old),
+        lambda: launch(jobs, "s", endpoint, "--service=server", "--ready-command=true", *STAND_IN, nnodes="1"),
+    ]
+    first = starts[not is_first]()
+    first.prints("waiting")
+    second = starts[is_first]()
+    trainer = first if is_first else second
+    assert trainer.ends() == USAGE
+    assert trainer.printed("service server on s has --ready-command, which release 0.11.0 on a does not know")
     assert not jobs.progress()
 
 

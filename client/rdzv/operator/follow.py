@@ -41,6 +41,7 @@ OVER = ("succeeded", "failed", "closed", "drained")
 
 def events(client: Client, options: Namespace, printer: Printer) -> None:
     since = 0.0 if options.since is None else time.time() - options.since
+    found: Iterable[Event]
     found = read(client, options.job, follow=True) if options.follow else _past(client, options.job or "", printer)
     if options.job and not options.follow and not found:
         last_job(client, options.job)

@@ -26,15 +26,15 @@ def logs(client: Client, options: Namespace, _: Printer) -> None:
     if not workers and not (options.follow and job.state in ("waiting", "running")):
         raise _nothing(job.id, options.rank, nodes)
     is_several = len({worker.rank for _, worker in workers}) > 1
-    for name, worker in workers:
+    for node, worker in workers:
         lines = [*worker.lines, *(() if options.follow else worker.unfinished)]
-        if is_several and len(lines) > LINES_OF_SEVERAL:
+        if is_several and not node.service and len(lines) > LINES_OF_SEVERAL:
             lines = [f"... [--rank={worker.rank} shows more] ...", *_with_error(lines)]
-        reader.show(name, worker, lines)
+        reader.show(node, worker, lines)
     while options.follow and reader.has_job:
         time.sleep(FOLLOW_S)
-        for name, worker in _in_order(reader.read_on()):
-            reader.show(name, worker, list(worker.lines))
+        for node, worker in _in_order(reader.read_on()):
+            reader.show(node, worker, list(worker.lines))
 
 
 def _with_error(lines: list[str]) -> list[str]:
@@ -84,10 +84,10 @@ class _Reader:
             return []
         return nodes
 
-    def show(self, node: str, worker: pb.WorkerLog, lines: list[str]) -> None:
+    def show(self, node: pb.NodeLogs, worker: pb.WorkerLog, lines: list[str]) -> None:
         if worker.lacks_stdout:
             self._note("the only worker of a job writes its stdout straight to that of rdzvrun, so it is missing here")
-        prefix = f"[{node}:{worker.rank} round {worker.round}] "
+        prefix = f"[{node.node_name}:{node.service or worker.rank} round {worker.round}] "
         sys.stdout.writelines(f"{one_line(prefix + line.expandtabs(TAB_COLUMNS))}\n" for line in lines)
         sys.stdout.flush()
 
@@ -97,8 +97,8 @@ class _Reader:
             sys.stderr.write(f"rdzvctl: {one_line(text)}\n")
 
 
-def _in_order(nodes: list[pb.NodeLogs]) -> list[tuple[str, pb.WorkerLog]]:
-    workers = [(node.node_name, worker) for node in nodes for worker in node.workers]
+def _in_order(nodes: list[pb.NodeLogs]) -> list[tuple[pb.NodeLogs, pb.WorkerLog]]:
+    workers = [(node, worker) for node in nodes for worker in node.workers]
     return sorted(workers, key=lambda pair: (pair[1].round, pair[1].rank))
 
 

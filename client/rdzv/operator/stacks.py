@@ -19,21 +19,25 @@ RANKS_MAX = 8  # that a headline names
 def stacks(client: Client, options: Namespace, printer: Printer) -> None:
     options.job = options.job or get_job(client, None).id
     reply = client.call("GetStacks", pb.GetStacksRequest(run_id=options.job), pb.GetStacksReply)
-    workers = [it for it in reply.workers if options.rank in (None, it.evidence.rank)]
+    workers = [it for it in reply.workers if options.rank is None or _who(it) == f"rank {options.rank}"]
     if not workers:
         raise Failure(ExitCode.NOT_FOUND, f"{options.job} has no worker with rank {options.rank}")
     if not any(it.evidence.stack for it in workers):
         first = workers[0]
         why = first.evidence.no_stack or "its node did not reply in time"
-        text = f"no stack of rank {first.evidence.rank} on {first.node_name}: {why}"
+        text = f"no stack of {_who(first)} on {first.node_name}: {why}"
         raise Failure(ExitCode.FAILED, f"{text}; see {page_path('reference/rdzvctl.md')}")
-    alike: dict[tuple[str, ...], list[pb.WorkerStack]] = {}
+    alike: dict[tuple[str, tuple[str, ...]], list[pb.WorkerStack]] = {}
     for it in workers:
-        alike.setdefault(tuple(it.evidence.stack) or (_unknown(it),), []).append(it)
-    for frames, group in sorted(alike.items(), key=lambda item: len(item[1])):
+        alike.setdefault((it.service, tuple(it.evidence.stack) or (_unknown(it),)), []).append(it)
+    for (_, frames), group in sorted(alike.items(), key=lambda item: len(item[1])):
         printer.text(_headline(group), style="bold")
         for frame in frames:
             printer.text(f"  {frame}")
+
+
+def _who(it: pb.WorkerStack) -> str:
+    return f"service {it.service}" if it.service else f"rank {it.evidence.rank}"
 
 
 def _unknown(it: pb.WorkerStack) -> str:
@@ -42,7 +46,8 @@ def _unknown(it: pb.WorkerStack) -> str:
 
 def _headline(group: Sequence[pb.WorkerStack]) -> str:
     """Return which workers have the same stack, and what else is known of a single one."""
+    if len(group) > 1 and group[0].service:
+        return f"{_who(group[0])} on {listed([it.node_name for it in group], RANKS_MAX)}"
     if len(group) > 1:
         return f"ranks {listed([str(it.evidence.rank) for it in group], RANKS_MAX)}"
-    it = group[0].evidence
-    return f"rank {it.rank} on {group[0].node_name}, pid {it.pid}"
+    return f"{_who(group[0])} on {group[0].node_name}, pid {group[0].evidence.pid}"

@@ -66,7 +66,7 @@ def enter_passing_nan(job: Job, host: Host, round_number: int, step: int, now: f
     GPUs do not repeat their steps bit for bit, so the model may be the reason. The fault counts as a crash does.
     """
     round_ = job.round
-    if round_ is None or (len(round_.index) == 1 and len(job.nodes) <= 1):
+    if round_ is None or culprits.has_no_peer(job, round_, round_.master.uid):
         return job
     seats = {_host_of(job, round_, seat.uid): seat for seat in round_.seats}
     seat = seats.get(host, round_.master)
@@ -117,7 +117,7 @@ def _fault(job: Job, round_: Round, end: RoundEnd, cause: Cause, now: float, *, 
     before = [] if _has_returned(job.hosts, fault) else _with_same_ranks(job.hosts, fault)
     followed = sum(count > 1 for count in Counter(old.host for old in before if old.kind is Kind.UNCLEAR).values())
     is_repair = cause.kind is CauseKind.HARDWARE and alerts.of_round(job).repair is not None
-    is_alone = len(round_.index) == 1 and len(job.nodes) <= 1
+    is_alone = culprits.has_no_peer(job, round_, cause.uid)
     may_be_full_disk = culprits.is_stranded(job, round_, cause.uid)
     if was_try or is_repair or is_alone or may_be_full_disk or followed >= FOLLOWED_MAX or not end.has_recaps:
         return replace(fault, kind=Kind.UNCLEAR)
@@ -166,7 +166,7 @@ def _cannot_start(
     for uid, cause in blamed.items():
         if cause.failure is None or not cause.failure.at_start or not cause.kind.is_failure or uid not in job.nodes:
             return False
-        if faults[uid].is_of_network:
+        if faults[uid].is_of_network or culprits.has_no_peer(job, round_, uid):
             return False
         if was_try and culprits.is_stranded(job, round_, uid):
             return False  # a spare could not get its step

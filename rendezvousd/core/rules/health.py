@@ -13,7 +13,7 @@ from heapq import nsmallest
 from immutables import Map
 from msgspec.structs import replace
 
-from rendezvousd.common.model import NO_RETRY
+from rendezvousd.common.model import MISTAKE, NO_RETRY
 from rendezvousd.common.text import NAMES_MAX, first_few
 from rendezvousd.core import shape
 from rendezvousd.core.counts import update_node
@@ -147,7 +147,7 @@ def blame(job: Job) -> Job:
     if (
         not cause.kind.is_failure
         or job.peer_check.round_uid == round_.uid
-        or (cause.failure and cause.failure.kind == NO_RETRY)
+        or (cause.failure and cause.failure.kind in (NO_RETRY, MISTAKE))
     ):
         return job
     # A worker that has failed by itself is not explained by the hardware of another node.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rendezvousd.common.model import ALONE, RoundUid, StopPromise, WorkerGroupPhase
+from rendezvousd.common.model import ALONE, UNREADY, RoundUid, StopPromise, WorkerGroupPhase
 from rendezvousd.common.paths import HOST_NETWORK, may_be_docker
 from rendezvousd.core.counts import update_node
 from rendezvousd.core.differences import cure_for_shared
@@ -101,6 +101,7 @@ def _admitted(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple
     """Return the job and the reporting node, which may be new. None: it is refused."""
     before, job = job, services.take_options(job, report, now)
     refusals = releases.refusals(job, report) | services.refusals(job, report, has_new_options=job is not before)
+    refusals = services.too_old(job, report) | refusals
     for uid, refusal in refusals.items():
         job = leave(job, uid, refusal, limits, now) if uid in job.nodes else block(job, uid, refusal, limits)
     if report.uid in job.nodes or report.uid in refusals:
@@ -225,6 +226,9 @@ def _failures(
     reported = {f.rank for f in before.failures} if before is not None else set()
     for failure in worker_group.failures:
         if failure.rank not in reported:
+            if failure.kind == UNREADY and job.round is not None and job.round.services:
+                job = add_cause(job, services.too_late(job, failure, now - failure.age_s), now)
+                continue
             if node.spec.is_service:  # a broken collective is then one of its own
                 failure = replace(failure, likely_secondary=False)
             if failure.likely_secondary and not failure.kind and job.round is not None and job.round.done:

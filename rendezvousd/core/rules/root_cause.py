@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rendezvousd.common.exit_codes import BAD_NUMBERS, DO_NOT_RUN_AGAIN, RUN_AGAIN
-from rendezvousd.common.model import DIVERGED, HOPELESS, SPAWN, Outcome, WorkerGroupPhase
+from rendezvousd.common.exit_codes import BAD_NUMBERS, DO_NOT_RUN_AGAIN, RUN_AGAIN, USAGE
+from rendezvousd.common.model import DIVERGED, HOPELESS, MISTAKE, SPAWN, Outcome, WorkerGroupPhase
 from rendezvousd.common.vitals import BY_CHAOS
 from rendezvousd.core.counts import recompute, update_node
 from rendezvousd.core.culprits import CAUSES_MAX, hopeless
@@ -192,6 +192,8 @@ def exit_code_of(cause: Cause) -> int:
     failure = cause.failure
     if failure is None or failure.kind == SPAWN:
         return RUN_AGAIN
+    if failure.kind == MISTAKE:
+        return USAGE
     if failure.kind in HOPELESS:
         return BAD_NUMBERS if failure.kind == DIVERGED else DO_NOT_RUN_AGAIN
     return 128 + failure.signal if failure.signal else failure.exit_code or 1

@@ -5,15 +5,35 @@ core.shape counts them, and rules.sealing gives them seats.
 
 from __future__ import annotations
 
+from itertools import islice
+
 from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import USAGE
+from rendezvousd.common.releases import is_before
 from rendezvousd.common.text import listed
 from rendezvousd.common.vitals import SERVICE_ENDED
+from rendezvousd.core import readiness
 from rendezvousd.core.counts import recompute
-from rendezvousd.core.model import Departure, Job, MembershipEnd, Node, NodeReport, NodeUid, Seat
+from rendezvousd.core.model import (
+    Cause,
+    CauseKind,
+    Departure,
+    Failure,
+    Job,
+    MembershipEnd,
+    Node,
+    NodeReport,
+    NodeUid,
+    Round,
+    Seat,
+)
+from rendezvousd.core.readiness import named
 from rendezvousd.core.rules import alerts
 from rendezvousd.core.rules.admit import DAEMON
+
+SIDES_MAX = 3  # services that one cause describes
+WAITS_SINCE = (0, 12)  # earlier launchers know no --ready-command
 
 
 def take_options(job: Job, report: NodeReport, now: float) -> Job:
@@ -53,25 +73,83 @@ def _refusal(job: Job, service: str, needed: list[str]) -> Departure:
     return Departure(by=DAEMON, reason=f"job {job.run_id!r} does not need service {service}; {others}", exit_code=USAGE)
 
 
+def too_old(job: Job, report: NodeReport) -> dict[NodeUid, Departure]:
+    """Return the launchers of earlier releases in a job with a --ready-command. A running round keeps its members, so
+    a service that comes later leaves instead."""
+    node = job.nodes.get(report.uid)
+    if job.ending is not None or (node is not None and not node.inherited):
+        return {}
+    if _has_check(report):
+        old = [other for other in job.nodes.values() if _is_old(other) and other.leaving is None]
+        if members := [other for other in old if other.member and job.running is not None]:
+            return {report.uid: _needs_upgrade(members[0], report)}
+        return {other.uid: _needs_upgrade(other, report) for other in old}
+    if not _is_old(report) or not (report.needs or report.spec.is_service):
+        return {}
+    checked = next(filter(_has_check, job.nodes.values()), None)
+    return {} if checked is None else {report.uid: _needs_upgrade(report, checked)}
+
+
+def _has_check(node: Node | NodeReport) -> bool:
+    return node.work is not None and node.work.service is not None and node.work.service.has_check
+
+
+def _is_old(node: Node | NodeReport) -> bool:
+    return bool(node.release) and is_before(node.release, WAITS_SINCE)
+
+
+def _needs_upgrade(old: Node | NodeReport, checked: Node | NodeReport) -> Departure:
+    has_check = f"service {checked.spec.role} on {checked.name} has --ready-command"
+    reason = f"{has_check}, which release {old.release} on {old.name} does not know: upgrade that launcher"
+    return Departure(by=DAEMON, reason=reason, exit_code=USAGE)
+
+
 def note_exit(job: Job, uid: NodeUid) -> Job:
     """Return the job with a line for all nodes, after this service has exited with 0."""
     if job.running is None or uid in job.running.ends:
         return job
-    return alerts.add(job, SERVICE_ENDED, f"{_named(job.running.seat_of(uid))} exited with code 0; the round goes on")
+    return alerts.add(job, SERVICE_ENDED, f"{named(job.running.seat_of(uid))} exited with code 0; the round goes on")
+
+
+def too_late(job: Job, failure: Failure, at: float) -> Cause:
+    """Return the cause for a trainer that has waited for longer than its --start-timeout.
+
+    Rule "Ready": The workers that train start when each service of their round has passed its --ready-command. Such a
+    service is a server, so its end breaks the round whatever its exit code.
+    Why: A model server loads for minutes, and may exit with 0 after an error.
+    Checked in tests/node/e2e/test_services.py.
+    """
+    assert job.round is not None
+    seat = next(readiness.unready(job, job.round), job.round.services[0])
+    text = f"{named(seat)} was not ready within --start-timeout"
+    return Cause(kind=CauseKind.WORKER_FAILED, at=at, text=text, uid=seat.uid, name=seat.name, failure=failure)
 
 
 def blame(job: Job) -> Job:
-    """Return the job in which the failure of a trainer names the services that had exited with 0."""
+    """Return the job in which a failure has the side of the services. They report it before their end."""
     round_ = job.round
     if round_ is None or not round_.services or job.ending is not None or not job.cause_open or not round_.has_ended:
         return job
     cause = round_.causes[0]
-    exited = [_named(seat) for seat in round_.services if round_.ends[seat.uid] is MembershipEnd.SUCCEEDED]
-    text = f"; {listed(exited)} had exited with code 0"
-    if not exited or not cause.kind.is_failure or round_.is_service(cause.uid) or text in cause.text:
+    with_errors_first = sorted(round_.services, key=lambda seat: not readiness.state_of(job, round_, seat).errors)
+    sides = filter(None, (_side(job, round_, seat) for seat in with_errors_first))
+    text = "".join(f"; {side}" for side in islice(sides, SIDES_MAX))
+    if not cause.kind.is_failure or text in cause.text:
         return job
     return replace(job, round=replace(round_, causes=(replace(cause, text=cause.text + text), *round_.causes[1:])))
 
 
-def _named(seat: Seat) -> str:
-    return f"service {seat.role} on {seat.name}"
+def _side(job: Job, round_: Round, seat: Seat) -> str:
+    """Return what a service adds to the cause of the round. Empty: nothing."""
+    cause, state = round_.causes[0], readiness.state_of(job, round_, seat)
+    printed = state.errors or ("" if state.is_ready else state.last_line)
+    if cause.uid == seat.uid:
+        is_known = cause.failure is not None and printed.rpartition(" | ")[2] in cause.failure.text
+        return "" if is_known or not printed else f'it had printed "{printed}"'
+    said = [f'had printed "{printed}"'] if printed else []
+    if not round_.is_service(cause.uid):
+        if round_.ends[seat.uid] is MembershipEnd.SUCCEEDED:
+            said.insert(0, "had exited with code 0")
+        elif state.has_check:
+            said.insert(0, "was ready" if state.is_ready else "was not ready")
+    return f"{named(seat)} {' and '.join(said)}" if said else ""

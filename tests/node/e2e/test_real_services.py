@@ -101,7 +101,7 @@ def survives(jobs: JobHarness, commands: Mapping[str, Sequence[str]], env: Mappi
             cluster.start(f"{name}-spare", commands[f"{name}0"])
         jobs.until(cluster.steps, "the first step")
 
-        cluster.kill_process("s0", commands["s0"][3])
+        cluster.kill_process("s0", commands["s0"][commands["s0"].index("--no-python") + 2])
         cluster.trains_after(r"service \w+ on s0 (was killed|exited with code 1)")  # `ray start` reports a dead child
         cluster.kill_process("t0", str(EXAMPLES))
         cluster.trains_after("rank 0 on t0 was killed")
@@ -139,6 +139,7 @@ def test_a_ddp_trainer_that_samples_from_a_model_server(jobs: JobHarness) -> Non
     script = (str(EXAMPLES / "distil.py"), "--server=http://${hosts.teacher.0}:8000", f"--model={model}")
     script += (f"--steps={steps}", f"--checkpoint={jobs.directory / 'student.pt'}")
     trainer = ("--nnodes=2", "--needs=teacher", "--max-restarts=6", *script)
-    server = ("--service=teacher", "--no-python", "transformers", "serve", model, "--host=0.0.0.0")
+    server = ("--service=teacher", "--ready-command=curl -fs --noproxy '*' localhost:8000/health", "--no-python")
+    server += ("transformers", "serve", model, "--host=0.0.0.0")
     env = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
     survives(jobs, {"t0": trainer, "t1": trainer, "s0": server}, env, steps)

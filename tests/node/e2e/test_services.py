@@ -18,8 +18,11 @@ pytestmark = pytest.mark.torch(False)
 NEEDS = ("--needs=gen:2",)
 
 
-def serve(jobs: JobHarness, name: str, *args: str, service: str = "gen", endpoint: str = "") -> LauncherProcess:
+def serve(
+    jobs: JobHarness, name: str, *args: str, service: str = "gen", endpoint: str = "", check: str = ""
+) -> LauncherProcess:
     where = (f"--rdzv-endpoint={endpoint or jobs.daemons[-1].endpoint}", "--rdzv-id=job", f"--node-name={name}")
+    where += (f"--ready-command={check}",) if check else ()
     inherited = {"RANK": "5", "MASTER_ADDR": "pod-0", "PET_START_METHOD": ""}
     return jobs.run(name, f"--service={service}", *where, str(WORKERS / "service.py"), *args, env=inherited)
 
@@ -30,8 +33,8 @@ def started(jobs: JobHarness, name: str, number: int) -> dict:
     return json.loads(path.read_text())
 
 
-def status(jobs: JobHarness, *options: str) -> str:
-    command = [RDZVRUN.with_name("rdzvctl"), "status", f"--endpoint={jobs.daemons[-1].endpoint}", *options, "job"]
+def status(jobs: JobHarness, *options: str, verb: str = "status") -> str:
+    command = [RDZVRUN.with_name("rdzvctl"), verb, f"--endpoint={jobs.daemons[-1].endpoint}", *options, "job"]
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
@@ -60,6 +63,70 @@ def test_services_start_restart_and_end_with_their_trainer(jobs: JobHarness) -> 
     assert [node.ends() for node in (trainer, first, second)] == [0, 0, 0]
     assert not jobs.alive()
     assert not any(node.printed("warning") for node in (trainer, first, second))
+
+
+def test_the_trainer_starts_in_each_round_when_its_server_is_ready(jobs: JobHarness) -> None:
+    jobs.daemon()
+    trainer = jobs.launch("a", restarts=2, options=("--needs=gen", "--hang-timeout=1"))
+    serve(jobs, "x", check='rm "$HARNESS_DIR/ready-${service_index}"')
+    trainer.prints(r"waiting for service gen on x, which has started \d+ s ago; its last line: engine: loading")
+    assert "the workers wait for service gen on x" in status(jobs, verb="why")
+    assert "[x:gen round 1] engine: loading the weights" in status(jobs, verb="logs")
+    assert not jobs.progress()
+    (jobs.directory / "ready-0").touch()
+    world = jobs.world(1)
+    assert re.search(r"service gen on x, pid \d+\n.*service.py", status(jobs, verb="stacks"))
+
+    jobs.order("service-x", "0")
+    trainer.prints("round 1 is over: service gen on x exited with code 0\n  engine: last words")
+    started(jobs, "x", 2)
+    assert len(jobs.progress(event="start")) == 1
+    (jobs.directory / "ready-0").touch()
+    assert jobs.world(1, after=world).restart == 1
+    jobs.order("finish")
+    assert trainer.ends() == 0
+
+
+def test_a_service_that_is_never_ready_is_the_cause_after_the_start_timeout(jobs: JobHarness) -> None:
+    jobs.daemon()
+    trainer = jobs.launch("a", options=("--needs=gen", "--start-timeout=3"))
+    service = serve(jobs, "x", check="false")
+    assert (trainer.ends(), service.ends()) == (1, 1)
+    assert trainer.summary()[0].startswith("job failed: service gen on x was not ready within --start-timeout")
+    assert not jobs.progress()
+
+
+@pytest.mark.parametrize(
+    ("check", "args", "error"),
+    [
+        ("no-such-program", (), "--ready-command exited with code 127: .*no-such-program"),
+        ("curl 'localhost", (), "--ready-command exited with code 2: .*[Uu]n(terminated|expected)"),
+        ("test ${hosts.gne}", (), r"\$\{hosts.gne\} has no value"),
+        ("", ("${hosts.gen.1}",), r"\$\{hosts.gen.1\} has no value"),
+    ],
+)
+def test_a_mistake_in_the_command_line_of_a_service_ends_the_job_at_once(jobs, check, args, error) -> None:
+    jobs.daemon()
+    trainer = jobs.launch("a", restarts=3, options=("--needs=gen",))
+    service = serve(jobs, "x", *args, check=check)
+    assert (trainer.ends(), service.ends()) == (USAGE, USAGE)
+    assert trainer.printed(f"job failed: service gen on x has a mistake in its command line: {error}")
+    assert not trainer.printed("round 2|may be bad")
+
+
+def test_the_cause_has_the_errors_of_a_service_and_the_only_trainer_is_no_suspect(jobs: JobHarness) -> None:
+    where = (f"--rdzv-endpoint={jobs.daemon().endpoint}", "--rdzv-id=job", "--no-python")
+    server = "echo 'ERROR the engine is dead, token=hf_0123456789abcdefghij'; echo serving; touch $0; exec sleep 600"
+    ready = jobs.directory / "ready"
+    jobs.run(
+        "x", "--node-name=x", "--service=gen", f"--ready-command=rm {ready}", *where, "sh", "-c", server, str(ready)
+    )
+    trainer = jobs.run("a", "--node-name=a", "--needs=gen", "--max-restarts=3", *where, "sh", "-c", "exit 5")
+    assert trainer.ends() == 5
+    side = 'service gen on x was ready and had printed "ERROR the engine is dead, token=[removed]"'
+    assert trainer.summary()[0] == f"job failed: rank 0 on a exited with code 5; {side}"
+    assert side in status(jobs, verb="why")
+    assert not trainer.printed("may be bad")
 
 
 @pytest.mark.slow

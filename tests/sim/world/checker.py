@@ -494,7 +494,8 @@ class HistoryChecker:
         record = self.books.get(worker.round_uid)
         self.failed_set_ups += not worker.round_uid and not worker.told_to_stop
         if record is not None and not worker.told_to_stop:
-            if worker.exit_code or worker.signal:
+            is_server = worker.is_service and self.job.plan.wide.load_s is not None
+            if worker.exit_code or worker.signal or is_server:
                 record.failures.append(worker)
             else:
                 record.successes += 1

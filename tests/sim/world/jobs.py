@@ -13,7 +13,7 @@ from tests.sim.world.machines import Process, World
 from tests.sim.world.network import Network
 from tests.sim.world.nodes import NodeMachine
 from tests.sim.world.plan import Plan
-from tests.sim.world.services import PREFIX, SERVICE, is_service
+from tests.sim.world.services import PREFIX, SERVICE, is_service, options_of
 from tests.sim.world.training import Training, Worker
 
 if TYPE_CHECKING:
@@ -86,8 +86,8 @@ class JobRun:
         return (
             *([f"SLURM_JOB_ID={token}"] if token and scheduled else []),
             f"--nnodes={plan.size}",
-            f"--service={SERVICE}" if is_service(name) else f"--nproc-per-node={plan.slots}",
-            *((f"--needs={SERVICE}:{plan.wide.services}",) if plan.wide.services and not is_service(name) else ()),
+            *(() if is_service(name) else (f"--nproc-per-node={plan.slots}",)),
+            *options_of(name, plan),
             f"--max-restarts={plan.max_restarts + (kind == 'options')}",
             f"--rdzv-endpoint={self.cluster.endpoints}",
             f"--rdzv-id={plan.run_id}",

@@ -241,6 +241,24 @@ class SimFreePorts(SimStoreServer):
         return self._node.open_store(offer_id)
 
 
+class SimReadyCommand:
+    """Simulates the ShellCommand of `--ready-command`."""
+
+    def __init__(self, _option: str, command: str, *_: object) -> None:
+        self._node = current_node()
+        self._is_syntax_check = command != "check"
+        self.exit_code = 0
+
+    def ended(self, _fact: object) -> None:
+        pass
+
+    async def run(self) -> str:
+        await asyncio.sleep(0.05)
+        passes = self._is_syntax_check or any(map(self._node.checker.services.passes_check, self._node.living()))
+        self.exit_code = 0 if passes else 1
+        return "" if passes else "no answer"
+
+
 class _NoAnswer(Exception):
     pass
 
@@ -292,13 +310,14 @@ def patches() -> list[tuple[Any, str, Any]]:
     from rdzv.net import channels, probe
     from rdzv.net import run_blocking as blocking
     from rdzv.node.connection import driver, session, split_brain
-    from rdzv.node.launcher import launcher, own_address, survey
+    from rdzv.node.launcher import launcher, own_address, service_watch, survey
     from rdzv.node.launcher.watch import core_dumps, sampler
 
     return [
         (blocking, "threading", SimpleNamespace(Thread=_inline_thread)),
         (launcher, "StoreServer", SimStoreServer),
         (launcher, "FreePorts", SimFreePorts),
+        (service_watch, "ShellCommand", SimReadyCommand),
         (launcher, "remove_stale", lambda _=None: 0),
         (launcher, "run_blocking", run_blocking),
         (survey, "run_blocking", run_blocking),

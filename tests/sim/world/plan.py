@@ -69,6 +69,8 @@ class Wide:
     shape: Shape | None = None
     services: int = 0  # the nodes of a service that each round needs
     service_arrivals_s: tuple[float, ...] = ()  # of these and of spares
+    load_s: float | None = None  # until a service passes its check; None: it has none
+    is_stuck_at_first: bool = False  # no service of the first round ever does
     is_calm: bool = False  # see calm.py
     join_s: float = 60.0
     lease_s: float = 0.0  # that the user has set; 0: none

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 SERVICE = "generator"
 PREFIX = "ns"  # of the names of its nodes
+START_TIMEOUT_S = 25
 
 
 def served(plan: Plan, chance: random.Random) -> Plan:
@@ -30,7 +31,18 @@ def served(plan: Plan, chance: random.Random) -> Plan:
     what = chance.choice(("fail", "kill", "power", "leave", "early"))
     faults.append(Fault(chance.uniform(3.0, 20.0), what, f"{PREFIX}0", "", chance.choice((0.2, 8.0)), 1))
     wide = replace(plan.wide, services=count, service_arrivals_s=arrivals_s, stop=False)
+    checks = random.Random(f"checks {plan.seed}")
+    if checks.random() < 0.6:
+        wide = replace(wide, load_s=checks.choice((0.0, 3.0, 12.0)), is_stuck_at_first=checks.random() < 0.3)
     return replace(plan, wide=wide, faults=tuple(sorted(faults, key=lambda fault: fault.at)))
+
+
+def options_of(name: str, plan: Plan) -> tuple[str, ...]:
+    """Return the options of this node for a job with services."""
+    if is_service(name):
+        return f"--service={SERVICE}", *["--ready-command=check"] * (plan.wide.load_s is not None)
+    limit = [f"--start-timeout={START_TIMEOUT_S}"] * plan.wide.is_stuck_at_first
+    return (f"--needs={SERVICE}:{plan.wide.services}", *limit) if plan.wide.services else ()
 
 
 def is_service(name: str) -> bool:
@@ -41,6 +53,8 @@ class Services:
     def __init__(self, checker: HistoryChecker) -> None:
         self._checker, self._world = checker, checker.world
         self._hosts: dict[str, list[str]] = {}  # by round
+        self._started_at: dict[Worker, float] = {}  # of services
+        self._ready: dict[str, set[Worker]] = {}  # by round
         self._seated: set[tuple[str, str]] = set()  # rounds and nodes
 
     def assigned(self, record: ObservedRound, node: Any, seat: Any) -> None:
@@ -67,3 +81,19 @@ class Services:
             self._world.fail("Services", f"{worker} does not get the hosts {hosts}")
         if worker.is_service and not worker.env.keys().isdisjoint({"RANK", "WORLD_SIZE", "MASTER_ADDR"}):
             self._world.fail("Services", f"{worker} gets the variables of a rank")
+        wide = self._checker.job.plan.wide
+        if worker.is_service:
+            self._started_at[worker] = self._world.now
+        elif wide.load_s is not None and len(self._ready.get(worker.round_uid, ())) < wide.services:
+            self._world.fail("Ready", f"{worker} starts before all services of its round have passed their check")
+
+    def passes_check(self, worker: Worker) -> bool:
+        wide = self._checker.job.plan.wide
+        is_stuck = wide.is_stuck_at_first and worker.env["RENDEZVOUSD_ROUND"] == "1"
+        if is_stuck and not worker.own_fault:
+            worker.own_fault = True
+            self._checker.worker_hangs(worker)
+        if is_stuck or self._world.now < self._started_at[worker] + (wide.load_s or 0.0):
+            return False
+        self._ready.setdefault(worker.round_uid, set()).add(worker)
+        return True

@@ -14,9 +14,10 @@ from msgspec import Struct
 from rdzv.node.agent.hardware import Reading
 from rdzv.node.agent.model import DesiredState, LoopPhase, Watch
 from rdzv.node.processes.facts import ForkedLife
-from rendezvousd.common.model import COLLECTIVE, WorkerEvidence
+from rendezvousd.common.model import COLLECTIVE, SPAWN, WorkerEvidence
 from rendezvousd.common.paths import Paths
 from rendezvousd.common.pauses import Pauses
+from rendezvousd.common.services import ServiceState
 from rendezvousd.common.vitals import Description, Quiet, RankSpeed, RefusedUpdate, ReplicaSum, Stall
 
 
@@ -90,6 +91,7 @@ class SpawnFailed(Struct, frozen=True, kw_only=True):
     round_uid: str
     local_rank: int
     text: str
+    kind: str = SPAWN
 
 
 class WorkerEnded(Struct, frozen=True, kw_only=True):
@@ -254,6 +256,13 @@ class WorkersStopped(Struct, frozen=True, kw_only=True):
     round_uid: str
 
 
+class ServiceSeen(Struct, frozen=True, kw_only=True):
+    """The launcher has looked at the service of this node."""
+
+    round_uid: str
+    state: ServiceState
+
+
 class HangSuspected(Struct, frozen=True, kw_only=True):
     """A worker has made no progress for longer than its limit, or (`suspected` is False) all make progress again."""
 
@@ -387,6 +396,7 @@ RoundFact: TypeAlias = (
     | WorkerEnded
     | WorkersGone
     | WorkersStopped
+    | ServiceSeen
     | HangSuspected
     | EvidenceCollected
     | StopPromised

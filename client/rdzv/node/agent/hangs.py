@@ -32,7 +32,7 @@ def collect_evidence(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
     if worker_group is None or desired_state is None or not agent.is_current or worker_group.stop_at is not None:
         return agent, []
     check = worker_group.round_uid, desired_state.hang_check
-    if agent.config.service or not desired_state.hang_check or check == agent.hang_checked:
+    if not desired_state.hang_check or check == agent.hang_checked:
         return agent, []
     return replace(agent, hang_checked=check), [CollectEvidence(round_uid=check[0], check=check[1])]
 

@@ -32,7 +32,7 @@ from rendezvousd.common.model import (
 from rendezvousd.common.partners import Partners
 from rendezvousd.common.paths import Paths
 from rendezvousd.common.pauses import NO_PAUSES, Pauses
-from rendezvousd.common.services import ServiceHosts
+from rendezvousd.common.services import ServiceHosts, ServiceState
 from rendezvousd.common.verdicts import Recap, Resume, Verdict
 from rendezvousd.common.vitals import Alert, Description, ReplicaSum, Vitals
 
@@ -176,6 +176,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     alerts: tuple[Alert, ...] = ()  # to print
     has_finished_node: bool = False  # in the active round
     getting_ready: str = ""  # to print
+    awaited_services: str = ""  # no worker that trains starts until it is empty
     verdict: Verdict = Verdict()
     hosts: Hosts = Hosts()
     decisions: Decisions = Decisions()
@@ -258,6 +259,7 @@ class Work(Struct, frozen=True, kw_only=True):
     alerts: tuple[Alert, ...] = ()
     vitals: Vitals = Vitals()
     late_seat: LateSeat | None = None
+    service: ServiceState | None = None
     recap: Recap | None = None
     pauses: Pauses = NO_PAUSES
     memo: bytes = b""
@@ -274,6 +276,8 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
     assignment: Assignment
     phase: WorkerGroupPhase = WorkerGroupPhase.STARTING
     spawned: bool = False  # processes were ordered
+    held_since: float | None = None  # only a service that is not ready keeps them from that
+    service: ServiceState = ServiceState()  # what the launcher has seen of this node's own
     terminated: bool = False  # no process is left, descendants included, and none will be started
     ended: frozenset[int] = frozenset()  # local ranks whose process has ended
     finished: bool = False  # a worker has succeeded

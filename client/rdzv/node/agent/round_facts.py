@@ -6,7 +6,18 @@ import signal
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import agreed_stop, bad_host, first_failure, messages, rescue, survivors, verdicts, vitals, work
+from rdzv.node.agent import (
+    agreed_stop,
+    bad_host,
+    first_failure,
+    messages,
+    rescue,
+    services,
+    survivors,
+    verdicts,
+    vitals,
+    work,
+)
 from rdzv.node.agent.facts import (
     CollectiveFailed,
     EvidenceCollected,
@@ -19,6 +30,7 @@ from rdzv.node.agent.facts import (
     RescueNews,
     RescueWord,
     RoundFact,
+    ServiceSeen,
     SizesRequested,
     SpawnFailed,
     StopMissed,
@@ -79,8 +91,7 @@ def apply(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, now: float) 
                 or agent.leaving_for_good
             ):
                 return agent, []
-            agent, spawn = survivors.spawn(agent, worker_group.assignment)
-            return replace(agent, worker_group=replace(worker_group, spawned=True)), [spawn]
+            return services.spawn_when_ready(agent, worker_group, now)
         case MasterUnreachable():
             if worker_group.phase is not WorkerGroupPhase.STARTING or worker_group.spawned:
                 return agent, []
@@ -154,6 +165,7 @@ def _of_live_workers(  # noqa: C901  one case for each fact
     | StopSaved
     | WorkersSeen
     | WorkersBegan
+    | ServiceSeen
     | SizesRequested
     | Measured
     | OnlyDumps
@@ -174,6 +186,8 @@ def _of_live_workers(  # noqa: C901  one case for each fact
             return work.seen(worker_group, fact)
         case WorkersBegan():
             return work.began(agent, worker_group, fact, now)
+        case ServiceSeen():
+            return replace(worker_group, service=fact.state)
         case SizesRequested():
             return replace(worker_group, world_sizes=fact.world_sizes)
         case Measured():
@@ -257,7 +271,7 @@ def _failed_at_once(worker_group: WorkerGroup, failure: Failure) -> bool:
 def _spawn_failed(agent: Agent, worker_group: WorkerGroup, fact: SpawnFailed, now: float) -> WorkerGroup:
     if worker_group.stop_at is not None:
         return worker_group  # the stop was ordered before
-    failure = worker_group.failure(fact.local_rank, cut(fact.text, TEXT_MAX), now, SPAWN)
+    failure = worker_group.failure(fact.local_rank, cut(fact.text, TEXT_MAX), now, fact.kind)
     return _failed(worker_group, replace(failure, at_start=_is_at_start(agent, worker_group, failure)))
 
 
@@ -266,7 +280,7 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
         return worker_group
     step = later(worker_group.step, fact.step)
     worker_group = replace(worker_group, ended=worker_group.ended | {fact.local_rank}, step=step)
-    if fact.exit_code == 0 and fact.signal == 0:
+    if fact.exit_code == 0 and fact.signal == 0 and not agent.config.has_ready_check:
         worker_group = replace(worker_group, finished=True, stopped=worker_group.stopped or fact.stopped)
         if len(worker_group.ended) < worker_group.assignment.slots:
             return worker_group

@@ -20,6 +20,7 @@ from rdzv.node.agent import (
     old_resumes,
     peers,
     rescue,
+    services,
     survivors,
     verdicts,
     vitals,
@@ -58,6 +59,7 @@ def settle(agent: Agent, now: float) -> Step:
         agreed_stop.open_gate,
         agreed_stop.give_up,
         agreed_stop.check_stop,
+        services.follow,
         first_failure.note,
         _name_failure,
         work.follow,
@@ -250,9 +252,8 @@ def _take_seat(agent: Agent, now: float) -> Step:
     agent, warnings = _warn_of_seat(agent, seat)
     noticed += warnings
     if offer is not None and offer.port is not None and offer.offer_id == seat.master_offer_id:
-        agent = replace(agent, worker_group=replace(worker_group, spawned=True), offer=None, hosted=offer.offer_id)
-        agent, spawn = survivors.spawn(agent, seat)
-        return agent, [*noticed, logged, spawn]
+        agent, spawn = services.spawn_when_ready(replace(agent, offer=None, hosted=offer.offer_id), worker_group, now)
+        return agent, [*noticed, logged, *spawn]
     # Each offer is assigned at most once, so an offer that is not this round's store is of no use.
     drops: list[Order] = [] if offer is None else [DropStore(offer.offer_id)]
     agent = replace(agent, offer=None)
@@ -261,8 +262,8 @@ def _take_seat(agent: Agent, now: float) -> Step:
         logged = LogLine(Topic.WARN, messages.own_store_lost(seat))
         return replace(agent, worker_group=worker_group, worker_lease=None, idle_at=now), [*drops, *noticed, logged]
     if not seat.store_served or seat.service:
-        agent, spawn = survivors.spawn(replace(agent, worker_group=replace(worker_group, spawned=True)), seat)
-        return agent, [*drops, *noticed, logged, spawn]
+        agent, spawn = services.spawn_when_ready(agent, worker_group, now)
+        return agent, [*drops, *noticed, logged, *spawn]
     own_port = (offer.port or 0) if offer is not None else 0
     reach = ReachMaster(round_uid=seat.round_uid, addr=seat.master_addr, port=seat.master_port, own_port=own_port)
     return replace(agent, worker_group=worker_group), [*drops, *noticed, logged, reach]

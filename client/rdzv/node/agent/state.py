@@ -23,6 +23,7 @@ from rendezvousd.common.decisions import Decisions
 from rendezvousd.common.hosts import REPORTS_END, RUNS_COMMAND, WRITES_FILE, Hosts
 from rendezvousd.common.model import Health, JobWatermark, LateSeat, WorkerGroupPhase
 from rendezvousd.common.pauses import NO_PAUSES, Pauses
+from rendezvousd.common.services import ServiceState
 from rendezvousd.common.verdicts import Recap, Verdict
 from rendezvousd.common.vitals import Alert
 
@@ -70,6 +71,8 @@ class Config(Struct, frozen=True, kw_only=True):
     on_step_loss: str = "warn"  # "fail": the job ends
     service: str = ""  # that this node runs; empty: it trains
     has_services: bool = False  # it runs or needs one
+    has_ready_check: bool = False  # its service is a server, which must not end
+    start_timeout_s: float | None = None
     rescue: bool = False
     rescue_from: str = ""  # a path
     rescue_from_bucket: str = ""
@@ -278,6 +281,9 @@ def _work(agent: Agent) -> Work:
     of_job = Work(
         duties=duties, trainings=trainings, lineage=config.lineage, continues=config.continues, alerts=agent.alerts
     )
+    if config.service:
+        seen = ServiceState() if group is None else replace(group.service, round=group.assignment.round)
+        of_job = replace(of_job, service=replace(seen, has_check=config.has_ready_check))
     if agent.away is not None or desired is None or desired.work.verdict.round < agent.verdict.round:
         of_job = replace(of_job, memo=agent.verdict.memo)
     if agent.away is not None or desired is None or desired.work.decisions.number < agent.decisions.number:

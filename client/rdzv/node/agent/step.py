@@ -33,6 +33,7 @@ from rdzv.node.agent import (
     peers,
     rescue,
     round_facts,
+    services,
     survivors,
     trainings,
     urgency,
@@ -251,7 +252,7 @@ def _desired_state_received(agent: Agent, desired_state: DesiredState, now: floa
         logged += [*causes, waits.for_seat(agent, desired_state.status, desired_state, now)]
     else:
         agent, causes = _report_missed_cause(agent, desired_state)
-        logged += causes
+        logged += [*causes, *services.wait_line(agent)]
     return agent, logged
 
 

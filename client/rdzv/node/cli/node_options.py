@@ -64,6 +64,7 @@ class NodeOptions:
     outage_timeout_s: float | None = None  # None: auto
     rescue: bool = False  # a survivor of a broken round saves the last finished step
     service: str = ""  # that this node runs; empty: it trains
+    ready_command: str = ""  # the check of that service
     needs: tuple[Need, ...] = ()
 
     # `complete` sets these.

@@ -123,6 +123,13 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             variable=False,
             ours=True,
         ),
+        Argument(
+            "ready-command",
+            "COMMAND",
+            "the trainers start when this shell command has exited with 0; the end of the service breaks the round",
+            variable=False,
+            ours=True,
+        ),
     ),
     "hosts with ssh": (
         Argument(

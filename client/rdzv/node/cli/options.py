@@ -159,7 +159,7 @@ def interpret(line: CommandLine, environ: Mapping[str, str]) -> Options:
     options = Options(
         **_plain_fields(line, environ), training_script=line.script, training_script_args=line.script_args
     )
-    options = replace(options, service=service, needs=needs)
+    options = replace(options, service=service, needs=needs, ready_command=line.text("ready_command"))
     options = _with_rendezvous(options, line, environ, notes)
     options = _with_workers(options, line, environ, notes)
     if options.has_services and options.standalone:

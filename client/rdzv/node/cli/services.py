@@ -19,8 +19,16 @@ _OF_TRAINERS = (
 )
 
 
+class MacroError(ValueError):
+    """A macro has no value."""
+
+
 def check(line: CommandLine) -> None:
     """Raises UsageError for an option that a job with services does not support."""
+    if "ready_command" in line.given and "service" not in line.given:
+        line.given["ready_command"].refuse("only a service has a check; give it to the launcher with --service")
+    if "ready_command" in line.given and not line.text("ready_command").strip():
+        line.given["ready_command"].refuse("expected a shell command, such as 'curl -fs localhost:8000/health'")
     own = line.given.get("service") or line.given.get("needs")
     if own is None:
         return
@@ -76,11 +84,11 @@ def macros(rank0_host: str, hosts: Mapping[str, Sequence[str]], index: int | Non
 
 
 def expand(args: Sequence[str], values: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the arguments with these values of their macros. Raises ValueError for a macro without a value."""
+    """Return the arguments with these values of their macros. Raises MacroError."""
 
     def value(found: re.Match[str]) -> str:
         if not found[1] and found[2] not in values:
-            raise ValueError(f"{found[0]} has no value on this node; see --needs, and count the hosts from 0")
+            raise MacroError(f"{found[0]} has no value on this node; see --needs, and count the hosts from 0")
         return found[0][1:] if found[1] else values[found[2]]
 
     return tuple(_MACRO.sub(value, arg) for arg in args)

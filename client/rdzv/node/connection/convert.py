@@ -178,6 +178,7 @@ def _needs_daemon(options: NodeOptions) -> list[str]:
         "--segment-size": options.segment_size > 0,
         "--service": bool(options.service),
         "--needs": bool(options.needs),
+        "--ready-command": bool(options.ready_command),
         "--on-daemon-loss=stop": options.on_daemon_loss == "stop",
         "--rdzv-conf=grow=polite": options.rdzv_conf.grow == "polite",
     }
@@ -295,6 +296,7 @@ def _work_pb(work: Work) -> pb.Work:
         if rescue.state
         else None,
         has_shards=work.has_shards,
+        service=None if work.service is None else pb.ServiceState(**msgspec.structs.asdict(work.service)),
         late_seat=None if work.late_seat is None else pb.LateSeat(**msgspec.structs.asdict(work.late_seat)),
         trainings=work.trainings,
         lineage=work.lineage,
@@ -358,6 +360,7 @@ def _job_work(work: pb.JobWork) -> JobWork:
         alerts=tuple(Alert(alert.kind, alert.text, alert.round) for alert in work.alerts),
         has_finished_node=work.has_finished_node,
         getting_ready=work.getting_ready,
+        awaited_services=work.awaited_services,
         ended_round=work.ended_round,
         trainings=remember((), work.trainings),
     )

@@ -36,6 +36,7 @@ from rdzv.node.cli.chaos import run_chaos
 from rdzv.node.cli.job_size import size_warning
 from rdzv.node.cli.options import Options
 from rdzv.node.cli.scheduler import started_nodes
+from rdzv.node.cli.services import MacroError
 from rdzv.node.connection.agent_config import agent_config
 from rdzv.node.connection.driver import CallbackFailed, NodeDriver, WorkerOrder
 from rdzv.node.hosting.daemon_log import DaemonLog
@@ -54,6 +55,7 @@ from rdzv.node.launcher.notices import NOTICE_S
 from rdzv.node.launcher.own_address import given_address, take_master_port
 from rdzv.node.launcher.report.reporter import Reporter
 from rdzv.node.launcher.rescues import make_rescues
+from rdzv.node.launcher.service_watch import ServiceWatch
 from rdzv.node.launcher.start_checks import StartChecks
 from rdzv.node.launcher.startup import StartupWatch
 from rdzv.node.launcher.surroundings import Surroundings
@@ -76,11 +78,12 @@ from rdzv.node.processes.stores import StoreServer, StoresUnavailable
 from rdzv.page.layout import Sigterm
 from rendezvousd.common import aio
 from rendezvousd.common.clock import boottime
-from rendezvousd.common.model import WaitReason
+from rendezvousd.common.model import MISTAKE, WaitReason
 from rendezvousd.common.vitals import JOB_SIZE
 
 if TYPE_CHECKING:
     from rdzv.node.connection.session import Session
+    from rdzv.node.launcher.watch.logs import LogReplies
     from rdzv.node.launcher.workers import Workers
 
 TIDY_S = 2.0  # to remove temporary directories of killed launchers; the file system may hang
@@ -104,6 +107,7 @@ class Launcher(NodeDriver):
     _watcher: WorkerWatcher
     _evidence: EvidenceCollector
     _session: Session
+    _logs: LogReplies
     _claiming: asyncio.Task[None] | None = None
     _supervisor: processes.Supervisor
     _never_replaced = False  # see the agent's Config
@@ -154,6 +158,7 @@ class Launcher(NodeDriver):
         self._log_dir_printed = ""
         self._signalled_at: dict[int, float] = {}
         self._workers: Workers | None = None
+        self._service = ServiceWatch(options, self._environ, self._apply)
 
     async def run(self) -> orders.Exit:
         """Return the end of this node."""
@@ -254,7 +259,7 @@ class Launcher(NodeDriver):
         local_addr = await take_master_port(options, self._stores, self._warn)
         local_addr = local_addr or await given_address(options, self._endpoints, self._warn)
         local_addr = local_addr if self._meeting is None else self._meeting.address
-        logs = LogReplies(self._workers.output, self._environ)
+        logs = self._logs = LogReplies(self._workers.output, self._environ)
         connect = partial(
             Session,
             self._endpoints,
@@ -513,6 +518,7 @@ class Launcher(NodeDriver):
     def _process_fact(self, fact: process_facts.ProcessFact) -> None:
         if isinstance(fact, process_facts.HelperEnded):
             self._notifier.helper_ended(fact)
+            self._service.helper_ended(fact)
         if self._exit.done():
             return  # the launcher is shutting down
         match fact:
@@ -672,6 +678,9 @@ class Launcher(NodeDriver):
                 self._workers.continue_round(seat.round_uid)
                 await self._supervisor.spawn(seat.round_uid, commands, order.survivors)
                 self._workers.torch_events.started(seat)
+                self._service.begin_round(seat, self._supervisor, self._logs.last_lines)
+            except MacroError as error:
+                self._apply(facts.SpawnFailed(round_uid=seat.round_uid, local_rank=0, text=str(error), kind=MISTAKE))
             except process_facts.SpawnFailed as failed:
                 fact = facts.SpawnFailed(round_uid=seat.round_uid, local_rank=failed.local_rank, text=failed.text)
                 self._apply(fact)
@@ -726,6 +735,8 @@ class Launcher(NodeDriver):
         async with self._processing:
             if order.after_s:
                 await asyncio.sleep(order.after_s)
+            if self._options.service:
+                await self._service.end_round(order.round_uid, self._logs.last_lines())
             if not self._is_urgent and order.round_uid != self._agent.set_up.uid:
                 await self._evidence.after_timeout(self._agent.desired_state, order.survivors)
             if order.given_up:  # only now, because the evidence must show where these workers are

@@ -34,6 +34,7 @@ class ShellCommand:
         self._environ = environ
         self._supervisor = supervisor
         self._end: asyncio.Future[HelperEnded] | None = None
+        self.exit_code: int | None = None  # of the last run that has ended by itself
 
     def ended(self, fact: HelperEnded) -> None:
         if fact.name == self._option and self._end is not None and not self._end.done():
@@ -48,6 +49,7 @@ class ShellCommand:
             return f"{self._option} takes longer than {self._limit_s:g} s"
         except (OSError, SpawnError) as error:
             return f"{self._option} cannot be started: {error}"
+        self.exit_code = end.exit_code
         if not end.exit_code and not end.signal:
             return ""
         how = f"was killed by signal {end.signal}" if end.signal else f"exited with code {end.exit_code}"

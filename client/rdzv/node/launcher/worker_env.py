@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import random
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from rdzv.api.worker import OF_ROUND, OLDEST_NODE, RESCUE_JOB
@@ -79,7 +79,7 @@ def worker_environment(
         "RENDEZVOUSD_STORE_GENERATION": assignment.store_generation,
         OLDEST_NODE: assignment.oldest_node,
         PATH: page,  # also if it is empty: this launcher may itself be a worker's child
-        **_service_variables(assignment),
+        **service_variables(assignment),
     }
     if assignment.service:
         for name in (*torchruns_variables(assignment, local_rank, role=role), *_NOT_FOR_SERVICES):
@@ -87,12 +87,19 @@ def worker_environment(
     return marked(found if assignment.is_seat else {name: it for name, it in found.items() if name not in OF_ROUND})
 
 
-def _service_variables(seat: Assignment) -> dict[str, str]:
+def service_variables(seat: Assignment) -> dict[str, str]:
     """Return the variables with which a trainer and its services find each other."""
     found = {hosts_variable(each.service): ",".join(each.hosts) for each in seat.services}
     if seat.service:
         found |= {"RENDEZVOUSD_SERVICE": seat.service, "RENDEZVOUSD_SERVICE_INDEX": str(seat.role_first_rank)}
     return found | {_RANK0_HOST: seat.master_addr} if found else found
+
+
+def with_service_macros(args: Sequence[str], seat: Assignment) -> tuple[str, ...]:
+    """Return the arguments with the values of this round for their macros. Raises MacroError."""
+    hosts = {each.service: each.hosts for each in seat.services}
+    index = seat.role_first_rank if seat.service else None
+    return services.expand(args, services.macros(seat.master_addr, hosts, index))
 
 
 def worker_argv(
@@ -102,9 +109,7 @@ def worker_argv(
     and so are the macros for the services of `seat`. Raises ValueError for a macro without a value."""
     args = tuple(_with_local_rank(arg, local_rank) for arg in options.training_script_args)
     if seat is not None and seat.services:
-        hosts = {each.service: each.hosts for each in seat.services}
-        index = seat.role_first_rank if seat.service else None
-        args = services.expand(args, services.macros(seat.master_addr, hosts, index))
+        args = with_service_macros(args, seat)
     if options.no_python:
         return (options.training_script, *args)
     python = workers_python(environ)

@@ -282,7 +282,7 @@ class Workers:
         self.survivors.ended(fact.round_uid, fact.local_rank)
         self.rescues.ended(fact.local_rank)
         self.pages.ended(fact.local_rank)
-        if not fact.exit_code and not fact.signal:
+        if not fact.exit_code and not fact.signal and not self._options.ready_command:
             self._succeeded.add(fact.local_rank)
         else:
             await self._stdio.caught_up(fact.local_rank)  # print the worker's own output before any line about it

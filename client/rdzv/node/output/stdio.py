@@ -179,7 +179,7 @@ class Stdio:
         speakers = {local_rank for (local_rank, _), routing in plan.items() if routing.shown}
         alone = len(speakers) <= 1 and self._template is None
         # A program may pipe data to another one, which must get all of it. The relay drops lines for a slow reader.
-        may_be_direct = seat.world_size == 1 and not self._options.step_pattern
+        may_be_direct = seat.world_size == 1 and not self._options.step_pattern and not seat.service
         if seat.is_seat:
             self.memory.begin_round(seat.round, seat.first_rank, seat.slots)
         handed = {}

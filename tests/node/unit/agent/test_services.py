@@ -30,9 +30,10 @@ def serving(host_seat=0, **more):
     return node
 
 
-def test_a_service_takes_no_part_in_hang_checks_stops_and_steps():
+def test_a_service_shows_its_stack_and_takes_no_part_in_stops_and_steps():
     node = serving(hang_check=1, agreed_stop=AgreedStop(call=0), work=JobWork(reached=(1, 50)))
-    assert none(node.orders, CollectEvidence, PrepareStop)
+    assert none(node.orders, PrepareStop)
+    assert not none(node.orders, CollectEvidence), "for rdzvctl stacks"
     assert (node.worker_group.promise, node.worker_group.after_step) == (None, None)
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 directory, node = Path(os.environ["HARNESS_DIR"]), os.environ["HARNESS_NODE"]
 subprocess.Popen(["sleep", "3600"], start_new_session=True)
+print("engine: loading the weights", flush=True)
 hidden = directory / f".{node}"
 hidden.write_text(json.dumps({"args": sys.argv[1:], "env": dict(os.environ)}))
 hidden.rename(directory / f"{node}-{os.environ['RENDEZVOUSD_ROUND']}.json")

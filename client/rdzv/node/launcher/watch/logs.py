@@ -58,7 +58,8 @@ class LogReplies:
 
     def last_lines(self) -> list[str]:
         """Return the last lines of the newest worker, without secrets."""
-        return [self._shown(line) for kept in self._output.of_rounds()[-1:] for line in kept.read(0, LAST_BYTES)[0]]
+        newest = self._output.of_rounds()[-1:]
+        return [self._shown(line) for kept in newest for line in (*kept.read(0, LAST_BYTES)[0], *kept.unfinished())]
 
     def _log(self, kept: KeptLines, after: int, bytes_max: int) -> pb.WorkerLog:
         lines, end = kept.read(after, bytes_max)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import re
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -14,7 +15,9 @@ from rendezvousd.common.text_files import read_or_empty
 
 LINES = 3
 LINE_CHARS = 200
+ERROR_LINES = 2
 _LISTEN = "0A"
+_ERROR = re.compile(r"Error\b|Exception\b|\b(?:ERROR|FATAL|CRITICAL)\b|(?i:\b(?:error|fatal|panic):|out of memory)")
 
 
 def describe(name: str, pids: Iterable[int], lines: Sequence[str]) -> str:
@@ -23,6 +26,16 @@ def describe(name: str, pids: Iterable[int], lines: Sequence[str]) -> str:
     where = f"listens on {listed(addresses)}" if addresses else "listens on no TCP port"
     last = [line.strip()[:LINE_CHARS] for line in lines if line.strip()][-LINES:]
     return f"{name} {where}; " + (f"its last lines: {' | '.join(last)}" if last else "it has printed nothing")
+
+
+def last_line_in(lines: Sequence[str]) -> str:
+    return next((line.strip()[:LINE_CHARS] for line in reversed(lines) if line.strip()), "")
+
+
+def errors_in(lines: Sequence[str]) -> str:
+    """Return the last different lines that look like an error, as one line."""
+    newest_first = dict.fromkeys(line.strip()[:LINE_CHARS] for line in reversed(lines) if _ERROR.search(line))
+    return " | ".join(reversed(list(newest_first)[:ERROR_LINES]))
 
 
 def _listening(pid: int) -> Iterator[str]:

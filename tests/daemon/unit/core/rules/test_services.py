@@ -175,7 +175,8 @@ def test_a_service_that_exits_with_0_gets_a_line_and_is_named_if_the_trainer_the
     a.fail(sim.now, failure(0))
     sim.exchange()
     assert sim.ending.cause.text == (
-        "rank 0 on a exited with code 1; service gen on x, service gen on y had exited with code 0"
+        "rank 0 on a exited with code 1; service gen on x had exited with code 0; "
+        "service gen on y had exited with code 0"
     )
 
 
