@@ -363,6 +363,12 @@ class ZygoteLearns(Struct, frozen=True):
     is_learning: bool
 
 
+class FilesTaken(Struct, frozen=True, kw_only=True):
+    """The node has taken files from the compile cache, or its workers have finished a step with them."""
+
+    are_unproven: bool
+
+
 class HardwareRead(Struct, frozen=True, kw_only=True):
     """The reply to the ReadHardware with this number."""
 
@@ -429,6 +435,7 @@ Fact: TypeAlias = (
     | LinkClosed
     | LeaseEnds
     | ZygoteLearns
+    | FilesTaken
     | TrainingUsed
     | Continuable
     | Alerted

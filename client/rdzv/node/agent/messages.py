@@ -109,7 +109,7 @@ def fell_back(failure: Failure) -> str:
     error = headline(failure.text)[:200]
     return (
         f"rank {failure.rank} failed early{f' with {error}' if error else ''}; "
-        "the workers had learned imports; they now start without them; this uses no restart"
+        "if the workers had learned imports, they now start without them; this uses no restart"
     )
 
 

@@ -33,6 +33,7 @@ from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.agent.model import RESTART_REQUESTED, UNSERVED, Assignment, Ended, Offer, Removed, Waiting, WorkerGroup
 from rdzv.node.agent.orders import DropStore, Exit, LogLine, OpenStore, Order, ReachMaster, Stop, Topic
 from rdzv.node.agent.state import Agent
+from rdzv.node.agent.taken_files import WITHOUT_FILES
 from rendezvousd.common.exit_codes import DRAINED, RUN_AGAIN, USAGE
 from rendezvousd.common.model import Outcome, WaitReason, WorkerGroupPhase
 from rendezvousd.common.vitals import OF_COMMANDS, OF_SUBMISSIONS
@@ -70,6 +71,7 @@ def settle(agent: Agent, now: float) -> Step:
         survivors.release_stop,
         _drop_hosted,
         _fall_back,
+        _drop_taken_files,
         late_seats.follow,
         _take_seat,
         collect_evidence,
@@ -287,6 +289,15 @@ def _fall_back(agent: Agent, _: float) -> Step:
     text = messages.fell_back(new.last) if new.has_fallen_back else messages.learns_again()
     has_changed = new.has_fallen_back != old.has_fallen_back
     return replace(agent, learned_imports=new), [LogLine(Topic.WARN, text)] if has_changed else []
+
+
+def _drop_taken_files(agent: Agent, _: float) -> Step:
+    if agent.desired_state is None or agent.worker_group is None or agent.is_current:
+        return agent, []  # the cause belongs to a round before this node's workers
+    files = agent.taken_files.after_cause(agent.desired_state.cause)
+    if files == agent.taken_files:
+        return agent, []
+    return replace(agent, taken_files=files), [LogLine(Topic.WARN, WITHOUT_FILES)]
 
 
 def _warm_up(agent: Agent, now: float) -> Step:

@@ -19,6 +19,7 @@ from rdzv.node.agent.orders import Stop
 from rdzv.node.agent.rescue_state import Resumes, RoundRescue, Trials
 from rdzv.node.agent.set_up_state import SetUp
 from rdzv.node.agent.starts import Starts
+from rdzv.node.agent.taken_files import TakenFiles
 from rendezvousd.common.decisions import Decisions
 from rendezvousd.common.hosts import REPORTS_END, RUNS_COMMAND, WRITES_FILE, Hosts
 from rendezvousd.common.model import Health, JobWatermark, LateSeat, WorkerGroupPhase
@@ -158,6 +159,7 @@ class Agent(Struct, frozen=True, kw_only=True):
     gate: Gate = field(default_factory=Gate)
     instant_failures: int = 0  # rounds in a row whose workers failed within AT_ONCE_S on this node
     learned_imports: LearnedImports = field(default_factory=LearnedImports)
+    taken_files: TakenFiles = TakenFiles()
     learns_since: float | None = None  # None: the zygote is not learning
     warms_up: bool = False  # a running round must not be broken for this node yet
     pause_until: float = 0.0  # no offer is made before

@@ -51,6 +51,7 @@ from rdzv.node.agent.facts import (
     DesiredStateReceived,
     DrainRequested,
     Fact,
+    FilesTaken,
     HardwareRead,
     LeaseEnds,
     LeaveRequested,
@@ -163,6 +164,8 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one cas
             return _lease_ends(agent, fact, now)
         case PeerTried():
             return peers.tried(agent, fact), []
+        case FilesTaken():
+            return replace(agent, taken_files=replace(agent.taken_files, are_unproven=fact.are_unproven)), []
         case ZygoteLearns():
             return replace(agent, learns_since=now if fact.is_learning else None), []
         case HardwareRead() | CommandChecked() | Unreaped():

@@ -13,6 +13,7 @@ from rdzv.node.cli.values import (
     as_drain_notices,
     as_exit_codes,
     as_filters,
+    as_folder,
     as_logs_specs,
     as_modules,
     as_name,
@@ -382,6 +383,13 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "MODULE,...",
             "modules that are imported during the first round, for later rounds (torch._dynamo)",
             as_modules,
+            ours=True,
+        ),
+        Argument(
+            "compile-cache",
+            "DIR",
+            "carry the caches of torch.compile and Triton between hosts and jobs through this shared folder",
+            as_folder,
             ours=True,
         ),
         Argument(

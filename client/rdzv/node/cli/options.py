@@ -84,6 +84,7 @@ class Options(NodeOptions):
     # ... and those that are imported from the second round on. DistributedDataParallel and torch.optim import the
     # default at their first use. It takes about as long as torch itself.
     preload_later: tuple[str, ...] = ("torch._dynamo",)
+    compile_cache: str = ""  # absolute; empty: none
     isolate: Literal["", "pid"] = ""
     inprocess_timeout_s: float = 10.0  # how long a worker may take to leave a broken round
     on_step_loss: str = "warn"

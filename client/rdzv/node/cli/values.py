@@ -75,6 +75,13 @@ def as_text(text: str) -> str:
     return text
 
 
+def as_folder(text: str) -> str:
+    """Return an absolute path, without any disk access."""
+    if "://" in text:
+        raise ValueError("expected a folder, not a URL")
+    return os.path.abspath(as_text(text))
+
+
 def as_name(text: str) -> str:
     """Return a text that is sent to the daemon. An empty one counts as not given."""
     try:

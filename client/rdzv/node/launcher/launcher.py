@@ -47,6 +47,7 @@ from rdzv.node.hosting.loopback import hosts_alone
 from rdzv.node.hosting.moving import Meeting, watch_leader
 from rdzv.node.hosting.own_daemon import Command, NotServing, OwnDaemon, alone
 from rdzv.node.launcher import draining, file_timer
+from rdzv.node.launcher.compile_cache.carrier import Carrier, make_carrier, warn_of_network
 from rdzv.node.launcher.cpu_wait import CpuWait
 from rdzv.node.launcher.events.notifier import Notifier
 from rdzv.node.launcher.health.checks import HealthChecks
@@ -158,11 +159,14 @@ class Launcher(NodeDriver):
         self._log_dir_printed = ""
         self._signalled_at: dict[int, float] = {}
         self._workers: Workers | None = None
+        self._cache: Carrier | None = None
         self._service = ServiceWatch(options, self._environ, self._apply)
 
     async def run(self) -> orders.Exit:
         """Return the end of this node."""
         self._handle_signals()
+        self._cache = make_carrier(self._options.compile_cache, self._environ, self._apply, self._warn)
+        self._environ.update({} if self._cache is None else self._cache.variables)
         # The spawner starts first, before this process has threads whose locks a child could inherit. The zygote starts
         # with it, because its imports take the longest.
         self._supervisor = await processes.Supervisor.start(
@@ -183,6 +187,8 @@ class Launcher(NodeDriver):
                 if self._exit.result().code:  # otherwise the last line has it
                     notes += lost_steps(self._agent)
                 self._console.end_wait()
+                if self._cache is not None:
+                    await self._cache.end(has_succeeded=self._exit.result().is_outcome and not self._exit.result().code)
                 await self._notifier.end(self._agent, self._last_line(), notes)
                 if self._claiming is not None:
                     await self._claiming
@@ -205,6 +211,8 @@ class Launcher(NodeDriver):
             if self._workers is not None:
                 self._workers.torch_events.has_outcome = self._end is not None and self._end.is_outcome
                 await self._workers.close()
+            if self._cache is not None:
+                await self._cache.close()
             self._daemon_log.close()
         self._print_end(end, notes)
         return end
@@ -251,7 +259,14 @@ class Launcher(NodeDriver):
         survivors = Survivors(self._survivor_fact)
         rescues = make_rescues(options, self._node_uid, self._apply_soon, self._warn, self._inform)
         self._workers = Workers(
-            options, self._environ, self._console.writer, self._warn, survivors, rescues, self._survey.variables
+            options,
+            self._environ,
+            self._console.writer,
+            self._warn,
+            survivors,
+            rescues,
+            self._survey.variables,
+            self._take_cache,
         )
         if own is not None:
             self._endpoints = (await own,)
@@ -300,6 +315,10 @@ class Launcher(NodeDriver):
         for fact in early:
             self._apply(fact)
 
+    async def _take_cache(self) -> None:
+        if self._cache is not None:
+            await self._cache.before_round(self._agent)
+
     def _is_ready(self) -> bool:
         return self._early is not None or bad_host.is_ready(self._agent)
 
@@ -326,6 +345,9 @@ class Launcher(NodeDriver):
         """Start the tasks that run beside the agent."""
         options = self._options
         self._tasks.create_task(self._clear_up())
+        self._tasks.create_task(warn_of_network(self._environ, self._warn))
+        if self._cache is not None:
+            self._tasks.create_task(self._cache.run(lambda: self._agent, workers.pages))
         self._tasks.create_task(self._cpu_wait.watch())
         self._tasks.create_task(self._checks.run())
         self._tasks.create_task(self._watch_for_drain())
@@ -557,6 +579,8 @@ class Launcher(NodeDriver):
         if worker_group is None or worker_group.round_uid != fact.round_uid:
             return  # it waited for the present round, and was replaced
         self._watcher.read_start()
+        if self._cache is not None:
+            self._cache.look(self._agent, self._workers.pages)
         ended = await self._workers.ended(fact)
         if ended.text and self._workers.has_shown(fact.local_rank, ended.text):
             self._console.quoted(worker_group.assignment.first_rank + fact.local_rank, fact.pid)

@@ -17,6 +17,7 @@ from rdzv.net.run_blocking import SLOW_S, run_blocking
 from rdzv.node.agent import facts, messages, model, orders, symptoms
 from rdzv.node.cli.options import Options
 from rdzv.node.connection.worker_token import WorkerTokenFile
+from rdzv.node.launcher.compile_cache.host import cache_hooks
 from rdzv.node.launcher.oom import limit_bytes, moved, oom_kills
 from rdzv.node.launcher.rescues import Rescues
 from rdzv.node.launcher.survivors import Survivors
@@ -78,9 +79,11 @@ class Workers:
         survivors: Survivors,
         rescues: Rescues,
         interfaces: Callable[[str], Awaitable[dict[str, str]]],
+        before_round: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """`environ`: the base environment of workers. `stderr`: the writer for descriptor 2. `interfaces`: returns
-        the variables that name the workers' interfaces, for the address of this host."""
+        the variables that name the workers' interfaces, for the address of this host. `before_round`: is awaited
+        before workers start, until `withdraw`."""
         self._options = options
         self._environ = environ
         self._warn = warn
@@ -107,6 +110,7 @@ class Workers:
         self._preparing: asyncio.Future[Files] | None = None
         self._master: model.Assignment | None = None  # the store address of this round; None: the warning was printed
         self._interfaces = interfaces
+        self._before_round = before_round
         self._interface_variables: dict[str, str] = {}  # of this round
 
     @property
@@ -214,6 +218,8 @@ class Workers:
     async def _make_files(self, seat: model.Assignment, address: str) -> Files:
         self._interface_variables = await self._interfaces(address) if seat.has_peers else {}
         await self.rescues.prepare_round()
+        if self._before_round is not None:
+            await self._before_round()
         scratch = await self._scratch_dir()
         envs = {
             local_rank: {
@@ -246,7 +252,8 @@ class Workers:
     def hooks(self) -> tuple[str, ...]:
         """Return the hooks that the options add to each worker; see rdzv.bare.hooks."""
         of_rescues = self.rescues.hooks() if can_rescue(self._options, self._environ) else ()
-        return worker_hooks(self._options, self._environ) + of_rescues
+        of_cache = cache_hooks(self._options, self._environ)
+        return worker_hooks(self._options, self._environ) + of_rescues + of_cache
 
     async def _write_token(self, run_id: str) -> str:
         """Return the path of the file with the workers' token. Empty: they get it as a variable. Raises OSError."""

@@ -169,6 +169,11 @@ class WorkerPage:
         return self._timed[Word.FIRST_STEP_AT]
 
     @property
+    def has_finished_step(self) -> bool:
+        """Return whether it has made a step in this round. A resume alone does not count."""
+        return bool(self.first_step_at or self.count or self.words[Word.UPDATES])
+
+    @property
     def _beats(self) -> bool:
         """Return whether the worker has reported progress several times, perhaps without a step."""
         return self.reports and self.words[Word.STAGE] == Stage.STEPS
