@@ -65,8 +65,8 @@ def main(fault: str) -> None:
     if rank == 0:
         weights = repr([weight.tolist() for weight in model.parameters()])
         print(f"weights {hashlib.sha256(weights.encode()).hexdigest()[:12]}", flush=True)
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     main(sys.argv[1])
+    dist.destroy_process_group()  # only after DDP is gone, whose destructor may deadlock if it ends the group
