@@ -5,6 +5,7 @@ The launcher names each hook as PLACE=MODULE:FUNCTION, in its worker_env.py and 
     start             before the script
     before, step      before and after each step of a torch optimizer, with the optimizer
     count             the same as `step`, but left out of what torch.compile traces, so that it changes no graph
+    traced            once when torch.compile traces a step, which `count` will then miss
     made              when an optimizer is constructed, with the optimizer
     end               with the exception that ends the script or None, if the script has used the function's module
     own_end           the same as `end`, but not in a child that the script has forked
@@ -80,7 +81,7 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
         elif place in ("end", "own_end"):
             pid = os.getpid() if place == "own_end" else None
             command.before_end = functools.partial(_call_if_imported, target, pid, command.before_end)
-        elif place in ("before", "step", "count", "made"):
+        elif place in ("before", "step", "count", "traced", "made"):
             hooks.append((OPTIMIZER, functools.partial(_call_at_steps, target, place)))
         elif place not in ("start", "crashes"):
             name, _, path = place.partition(":")
@@ -131,10 +132,14 @@ def _call_if_imported(
 
 def _call_at_steps(target: str, place: str, module: ModuleType) -> None:
     """Call a function at each step of any optimizer. `module`: torch.optim.optimizer."""
+    hook = _step_hook(target)
     if place == "made":
-        _call_when_made(_outside_graphs(_step_hook(target), module.torch), module)
+        _call_when_made(_outside_graphs(hook, module.torch), module)
         return
-    hook = _outside_graphs(_step_hook(target), module.torch) if place == "count" else _step_hook(target)
+    if place == "count":
+        hook = _outside_graphs(hook, module.torch)
+    elif place == "traced":
+        hook = _while_traced(hook, module.torch)
     handle = getattr(module, f"register_optimizer_step_{'pre' if place == 'before' else 'post'}_hook")(hook)
     vars(module).setdefault("rdzv_handles", {})[target.partition(":")[2]] = handle  # see rdzv.rescue.worker.gap
 
@@ -158,6 +163,22 @@ def _outside_graphs(hook: Callable[..., None], torch: ModuleType) -> Callable[..
     def at_step(optimizer: object, *_: object) -> None:
         if not torch.compiler.is_compiling():
             hook(optimizer)
+
+    return at_step
+
+
+def _while_traced(hook: Callable[..., None], torch: ModuleType) -> Callable[..., None]:
+    """torch.compile calls a function with a constant result while it traces, and leaves it out of the graph."""
+
+    def rdzv_traced() -> bool:
+        hook(None)
+        return True
+
+    vars(rdzv_traced)["_dynamo_marked_constant"] = True  # `assume_constant_result` would import the compiler
+
+    def at_step(*_: object) -> None:
+        if torch.compiler.is_compiling():
+            rdzv_traced()
 
     return at_step
 

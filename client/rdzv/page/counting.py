@@ -43,6 +43,7 @@ class _Counter:
 
     def __init__(self, page: mine.Page) -> None:
         self.page = page
+        self.misses_updates = False  # torch.compile has traced one
         self._words = page.words[COUNTED:]
         self._updated: set[int] = set()  # the optimizers of this step
         self._engine_update = (0, 0)  # the id of the last engine, and its count of steps
@@ -113,8 +114,15 @@ def count_step(optimizer: object = None) -> bool:
 
 def note_optimizer(_optimizer: object = None) -> None:
     """Note that the script has made an optimizer. From now on, a first step is expected."""
-    if (counter := _counter()) is not None:
+    if (counter := _counter()) is not None and not counter.misses_updates:
         counter.page.words[Word.HAS_OPTIMIZER] = 1
+
+
+def note_traced_update(_optimizer: object = None) -> None:
+    """Note that torch.compile has traced an update. The script may now train without a counted step, so none is due."""
+    if (counter := _counter()) is not None:
+        counter.misses_updates = True
+        counter.page.words[Word.HAS_OPTIMIZER] = 0
 
 
 def note_end(error: BaseException | None) -> None:

@@ -105,6 +105,8 @@ for step in range(4):
     update()
     optimizer.step()
 assert len(graphs) == 1
+from rdzv.page import layout, mine
+assert not mine.open_page().words[layout.Word.HAS_OPTIMIZER], "an alert would wait for a step that is never counted"
 """
 
 

@@ -119,7 +119,11 @@ def worker_argv(
 
 # See rdzv.bare.hooks. Hooks keep their released names, which rdzv.compat.former_names translates.
 STEP_HOOKS = ("step=rdzv.reporting:report_optimizer_step",)
-COUNT_HOOKS = ("count=rdzv.page.counting:count_step", "made=rdzv.page.counting:note_optimizer")
+COUNT_HOOKS = (
+    "count=rdzv.page.counting:count_step",
+    "traced=rdzv.page.counting:note_traced_update",
+    "made=rdzv.page.counting:note_optimizer",
+)
 END_HOOKS = ("own_end=rdzv.page.counting:note_end",)
 DRAIN_HOOKS = ("multiprocessing.process:BaseProcess.start=rdzv.page.loaders:start_process",)
 

@@ -60,6 +60,14 @@ def test_a_script_does_not_finish_with_its_forked_child(pages, tmp_path, end, ha
     assert (pages.of_workers[0].count, pages.of_workers[0].has_finished) == (1, has_finished)
 
 
+def test_no_first_step_is_due_once_an_update_is_compiled(pages):
+    counting.note_optimizer()
+    assert pages.of_workers[0].has_optimizer
+    counting.note_traced_update()
+    counting.note_optimizer()  # as load_state_dict does
+    assert not pages.of_workers[0].has_optimizer
+
+
 def test_a_count_is_shown_and_decides_nothing(pages):
     page, threads = pages.of_workers[0], threading.active_count()
     before = page.reading()
