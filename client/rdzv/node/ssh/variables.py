@@ -17,7 +17,7 @@ _IMPOSED = re.compile(r"NCCL_.*|GLOO_.*|TORCH.*|PYTHONPATH|PYTHON_EXEC")
 _OF_LOGIN = re.compile(
     r"HOME|USER|USERNAME|LOGNAME|SHELL|SHLVL|PWD|OLDPWD|_|MAIL|HOST|HOSTNAME|HOSTTYPE|MACHTYPE|OSTYPE|DISPLAY|XAUTHORITY"
     r"|TERM|TERMCAP|TERM_.*|COLORTERM|COLUMNS|LINES|LS_COLORS|PS[0-4]|PROMPT_COMMAND|HIST(?:FILE|SIZE|FILESIZE|CONTROL)"
-    r"|TMUX.*|STY|WINDOW|WINDOWID|(?:SSH|DBUS|SUDO|GPG|WAYLAND|VSCODE|SYSTEMD|WSL|BASH_FUNC)_.*|KRB5CCNAME|MOTD_SHOWN"
+    r"|TMUX.*|STY|WINDOWID|(?:SSH|DBUS|SUDO|GPG|WAYLAND|VSCODE|SYSTEMD|WSL|BASH_FUNC)_.*|KRB5CCNAME|MOTD_SHOWN"
     r"|XDG_(?:RUNTIME_DIR|SESSION_.*|SEAT.*|VTNR)|INVOCATION_ID|JOURNAL_STREAM|NOTIFY_SOCKET|LISTEN_(?:FDS|PID|FDNAMES)"
     r"|NVIDIA_VISIBLE_DEVICES|NODE_NAME|POD_(?:NAME|NAMESPACE|IP)|KUBERNETES_.*"
 )
@@ -72,7 +72,7 @@ def select(environ: Mapping[str, str], patterns: Sequence[str]) -> Variables:
             continue
         elif _OF_HOST.fullmatch(name):
             left.append(name)
-        elif _OF_LOGIN.fullmatch(name):
+        elif _OF_LOGIN.fullmatch(name) or (name == "WINDOW" and "STY" in environ):  # outside of screen, a setting
             of_own_login[name] = value
         elif _looks_secret(name, value):
             of_own_login[name] = value

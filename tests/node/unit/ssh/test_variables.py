@@ -50,3 +50,8 @@ def test_a_login_keeps_its_values_and_search_paths_are_joined():
     assert summary(["HF_TOKEN"], kept).startswith(
         "the hosts do not get HF_TOKEN; hosts keep their own HF_HOME, TMPDIR;"
     )
+
+
+def test_a_window_belongs_to_the_login_only_inside_screen():
+    assert select({"WINDOW": "512"}, []).offered == {"WINDOW": "512"}
+    assert select({"WINDOW": "0", "STY": "1.pts-0"}, []).offered == {}
