@@ -27,6 +27,7 @@ MOVED = {
     "rdzv.layer_attributes": "rdzv.state.layer_attributes",
     "rdzv.mover": "rdzv.rescue.storage.mover",
     "rdzv.node.launcher.rescue": "rdzv.rescue.node",
+    "rdzv.node.launcher.script_source": "rdzv.node.cli.script_source",
     "rdzv.node.launcher.self_test": "rdzv.node.self_test",
     "rdzv.node.launcher.self_test.copying": "rdzv.rescue.self_test.copying",
     "rdzv.observer": "rdzv.rescue.observer",
