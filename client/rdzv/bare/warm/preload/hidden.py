@@ -39,6 +39,9 @@ if TYPE_CHECKING:
             """These learned modules do not fit. `is_fatal`: this process cannot import them again."""
 
 
+_BARE = unlisted.__package__
+
+
 class Batch:
     """All that one import of the script loads, checks and does.
 
@@ -56,9 +59,14 @@ class Batch:
         self.conditions = [(it.name, what, holds) for it in records for what, holds in it.conditions.items()]
         changed = {effect.attribute for effect in self.effects}
         found: dict[tuple[int, str], tuple[Any, str, list[Any], str, list[str]]] = {}
+        # Functions of other packages in this batch. The script cannot have replaced them, but a hook can.
+        self.borrowed: list[tuple[Any, str, object, str]] = []
         for record in records:
             for source, holder, attribute, value in record.attributes:
-                if source not in self.names:
+                if source in self.names:
+                    if type(value) is types.FunctionType and package_of(source) != package_of(record.name):
+                        self.borrowed.append((namespace(holder), attribute, value, record.name))
+                else:
                     attributes = namespace(holder) or vars(holder)
                     *_, values, _, users = found.setdefault(
                         (id(holder), attribute), (attributes, attribute, [], source, [])
@@ -177,6 +185,9 @@ class HiddenModules:
     def _give_back(self, wanted: str, batch: Batch) -> None:
         """Put modules into sys.modules, except where the script has put another object."""
         self._returned.add(batch)
+        for attributes, attribute, function, user in batch.borrowed:
+            if (now := attributes.get(attribute)) is not function and _is_hook_of(now, function):
+                self._pass_hook_on(now, function, (user,))
         others = self._replaced(batch)
         returned = {name: it for name, it in batch.modules.items() if name not in others} if others else batch.modules
         sys.modules.update(returned)
@@ -252,13 +263,17 @@ class HiddenModules:
         for attributes, attribute, values, source, users in batch.attributes:
             now = unlisted.stock_of(attributes.get(attribute, values[0]))
             if now is not values[0] and not any(now is it or (type(now) in PLAIN and now == it) for it in values):
-                outdated = self._holders(values[0], users) if _is_hook_of(now, values) else users
-                yield from ((name, f"reads {source}.{attribute}, which the script changes") for name in outdated)
+                if all(_is_hook_of(now, it) for it in values):
+                    self._pass_hook_on(now, values[0], users)
+                else:
+                    yield from ((name, f"reads {source}.{attribute}, which the script changes") for name in users)
         yield from self._other_copies(batch)
 
-    def _holders(self, function: object, names: Iterable[str]) -> list[str]:
-        """Return the modules that have their own name for a function, so their calls would miss a hook."""
-        return [name for name in names if id(function) in map(id, namespace(self.modules.get(name)).values())]
+    def _pass_hook_on(self, hook: object, function: object, users: Iterable[str]) -> None:
+        """Give our hook to the modules that have their own name for its function, as a new import would."""
+        for attributes in (namespace(self.modules.get(name)) for name in users):
+            for key in [key for key, value in attributes.items() if value is function]:
+                attributes[key] = hook
 
     def _other_copies(self, batch: Batch) -> Iterator[tuple[str, str]]:
         for name in self._replaced(batch):
@@ -311,10 +326,11 @@ class _LaterLoader:
         return getattr(vars(self).get("_real"), name)
 
 
-def _is_hook_of(now: object, values: Sequence[object]) -> bool:
-    """Return whether rdzv.bare.hooks has wrapped a function that neither an import nor the script has replaced."""
-    marks = vars(now) if type(now) is types.FunctionType else {}
-    return "rdzv_hook" in marks and all(it is marks.get("__wrapped__") for it in values)
+def _is_hook_of(now: object, function: object) -> bool:
+    """Return whether only hooks of rdzv.bare have wrapped this function. A script's wrapper would copy a mark."""
+    while type(now) is types.FunctionType and now is not function and now.__globals__.get("__package__") == _BARE:
+        now = vars(now).get("__wrapped__")
+    return now is function
 
 
 def _is_import(caller: types.FrameType) -> bool:
