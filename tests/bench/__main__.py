@@ -14,6 +14,7 @@ import rdzv
 import rendezvousd
 from tests.bench import (
     ask,
+    compiled,
     durable,
     failure,
     gpu,
@@ -49,7 +50,7 @@ OTHERS = {
     **gpu.BENCHES,
     **rescue.BENCHES,
 }
-ALL = [*scenarios.BENCHES, "scale", "watch", "late_seats", "peers", *OTHERS]
+ALL = [*scenarios.BENCHES, "scale", "watch", "late_seats", "peers", "compiled", *OTHERS]
 PUBLIC = public_programs.BENCHES
 HELP = """\
 benchmarks:
@@ -62,6 +63,7 @@ benchmarks:
   deepspeed   the same for TRL's DPO script with DeepSpeed
   real        worker SIGKILL -> first step of Trainer, DDP with scikit-learn, Lightning; time and memory of learning
   peers       worker SIGKILL -> first step of a bare script and of Trainer; with torchrun and NVRx's ft_launcher
+  compiled    a killed worker, and a killed host with a cold spare -> first step of a compiled model; the same peers
   cold        the first start of Trainer, and a kill before anything is learned, with and without learning
   steps       the steps of Trainer while the zygote learns
   spare       a node dies -> first step of Trainer with a spare in its place
@@ -154,7 +156,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--small", action="store_true", help="shards: use a tiny model, to test the benchmark")
     parser.add_argument("--set-up", type=float, default=15.0, metavar="S", help="late_seats: seconds of set-up (15)")
     parser.add_argument("--torchft", type=Path, metavar="DIR", help="late_seats: also measure the torchft in DIR")
-    parser.add_argument("--nvrx", type=Path, metavar="DIR", help="peers: also measure the ft_launcher in DIR")
+    parser.add_argument("--nvrx", type=Path, metavar="DIR", help="peers, compiled: also measure the ft_launcher in DIR")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all other measurements to FILE")
     month.add_options(parser)
     cell_options.add_to(parser)
@@ -191,6 +193,7 @@ def _run(name: str, options: argparse.Namespace, cases: list[Case], tables: dict
         sides = [it for it in failure.SIDES if it in (options.side or failure.SIDES)]
         return failure.run(options.program or public_programs.PROGRAMS, sides, options.period, options.results)
     others = {**OTHERS, **PUBLIC, "peers": partial(peers.run, nvrx=options.nvrx)}
+    others["compiled"] = partial(compiled.run, nvrx=options.nvrx)
     if name == "scale":
         tables[name] = scale.run(options.nodes or [1_000, 10_000], options.repeat, options.idle, options.side)
     elif name == "watch":
