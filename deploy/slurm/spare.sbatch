@@ -20,8 +20,6 @@
 export FIRST_JOB=${1:-$SLURM_JOB_ID}
 export NODES=${2:-$SLURM_NNODES}
 export RENDEZVOUSD_LINEAGE=slurm-$FIRST_JOB
-# A spare finds the compiled kernels in this shared folder.
-export TORCHINDUCTOR_CACHE_DIR=${TORCHINDUCTOR_CACHE_DIR:-$PWD/.inductor}
 outcome=slurm-$FIRST_JOB.outcome
 [ "$1" ] || cp "$0" "slurm-$FIRST_JOB.sbatch"
 [ ! -s "$outcome" ] || exit 0 # the training is over
@@ -43,7 +41,7 @@ srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TA
   env PET_RDZV_CONF="submission=$FIRST_JOB,join_timeout=3600" \
   rdzvrun --rescue --nnodes="$NODES" --nproc-per-node=auto --max-restarts=3 \
   --rdzv-endpoint="file://$PWD/.rendezvous" --rdzv-id="$FIRST_JOB" --outcome-file="$outcome" \
-  --bad-hosts-file=bad-hosts --on-event="$ask_for_spare" \
+  --compile-cache="$PWD/.compiled" --bad-hosts-file=bad-hosts --on-event="$ask_for_spare" \
   train.py
 code=$?
 

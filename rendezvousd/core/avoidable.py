@@ -12,7 +12,7 @@ SHARE_MIN = 0.005  # of a job's time
 HOUR_S = 3600.0
 ASYNCHRONOUS = "Write them in the background, as torch.distributed.checkpoint.async_save does"
 RARER = "Its snapshots reach shared storage, so one checkpoint an hour is enough"
-SHARED_CACHE = "Set TORCHINDUCTOR_CACHE_DIR to a folder that all hosts share"
+SHARED_CACHE = "Give rdzvrun --compile-cache=DIR, with a folder that all hosts share"
 
 
 class Costs(Struct, frozen=True, kw_only=True):

@@ -1059,6 +1059,8 @@ class Startup(google.protobuf.message.Message):
     CHECK_FIELD_NUMBER: builtins.int
     DIFFERS_FIELD_NUMBER: builtins.int
     COMPARED_FIELD_NUMBER: builtins.int
+    COMPILED_US_FIELD_NUMBER: builtins.int
+    HAS_COMPILE_CACHE_FIELD_NUMBER: builtins.int
     round: builtins.int
     """0: the node has had no workers"""
     stop_ms: builtins.int
@@ -1081,6 +1083,10 @@ class Startup(google.protobuf.message.Message):
     """that check has found a difference"""
     compared: builtins.int
     """grows with what it has found equal; 0 on a node without records"""
+    compiled_us: builtins.int
+    """the part of first_step_ms in torch.compile; 0: none, or unknown"""
+    has_compile_cache: builtins.bool
+    """the launcher has --compile-cache"""
     @property
     def not_preloaded(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NotPreloaded]:
         """the slowest first"""
@@ -1100,9 +1106,11 @@ class Startup(google.protobuf.message.Message):
         check: builtins.str = ...,
         differs: builtins.bool = ...,
         compared: builtins.int = ...,
+        compiled_us: builtins.int = ...,
+        has_compile_cache: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_first_step_ms", b"_first_step_ms", "_imports_ms", b"_imports_ms", "_rendezvous_ms", b"_rendezvous_ms", "_start_ms", b"_start_ms", "_stop_ms", b"_stop_ms", "first_step_ms", b"first_step_ms", "imports_ms", b"imports_ms", "rendezvous_ms", b"rendezvous_ms", "start_ms", b"start_ms", "stop_ms", b"stop_ms"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_first_step_ms", b"_first_step_ms", "_imports_ms", b"_imports_ms", "_rendezvous_ms", b"_rendezvous_ms", "_start_ms", b"_start_ms", "_stop_ms", b"_stop_ms", "check", b"check", "compared", b"compared", "differs", b"differs", "first_step_ms", b"first_step_ms", "imports_ms", b"imports_ms", "learning", b"learning", "not_preloaded", b"not_preloaded", "rendezvous_ms", b"rendezvous_ms", "resumed_step", b"resumed_step", "round", b"round", "start_ms", b"start_ms", "stop_ms", b"stop_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_first_step_ms", b"_first_step_ms", "_imports_ms", b"_imports_ms", "_rendezvous_ms", b"_rendezvous_ms", "_start_ms", b"_start_ms", "_stop_ms", b"_stop_ms", "check", b"check", "compared", b"compared", "compiled_us", b"compiled_us", "differs", b"differs", "first_step_ms", b"first_step_ms", "has_compile_cache", b"has_compile_cache", "imports_ms", b"imports_ms", "learning", b"learning", "not_preloaded", b"not_preloaded", "rendezvous_ms", b"rendezvous_ms", "resumed_step", b"resumed_step", "round", b"round", "start_ms", b"start_ms", "stop_ms", b"stop_ms"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_first_step_ms", b"_first_step_ms"]) -> typing.Literal["first_step_ms"] | None: ...
     @typing.overload

@@ -115,6 +115,7 @@ class Startup(Struct, kw_only=True):
     start_s: float | None
     imports_s: float | None
     first_step_s: float | None
+    compile_s: float | None  # the part of first_step_s in torch.compile
     learning: str  # waiting, learning, learned, off, or "ended, because ..."
     not_preloaded: list[NotPreloaded]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from collections.abc import Iterator
 
 from rdzv.operator.client import Client
 from rdzv.operator.printer import Printer
@@ -24,7 +25,7 @@ def startup(client: Client, options: Namespace, printer: Printer) -> None:
     if not found:
         printer.text(f"No node of {job.id} has reported a start.")
         return
-    columns = ["NODE", "ROUND", "STOP", "RENDEZVOUS", "START", "IMPORTS", "FIRST STEP", "ZYGOTE"]
+    columns = ["NODE", "ROUND", "STOP", "RENDEZVOUS", "START", "IMPORTS", "FIRST STEP", "COMPILING", "ZYGOTE"]
     printer.table(columns, [_row(it) for it in found])
     if reply.node_count > len(found):
         printer.text(f"These are the slowest {len(found)} of {reply.node_count} nodes.")
@@ -35,13 +36,25 @@ def startup(client: Client, options: Namespace, printer: Printer) -> None:
         printer.table(
             ["NOT PRELOADED", "COST", "REASON"], [[it.package, _time(it.cost_s), it.reason] for it in slowest]
         )
-    costly = [it for it in slowest if _OPTION in it.reason and (it.cost_s or 0.0) >= PAYS_S]
-    if costly:
+    for line in (*_compile_advice([it.startup for it in reply.nodes]), *_package_advice(slowest, by_cost)):
         printer.text("")
-        printer.text(
+        printer.text(line)
+
+
+def _compile_advice(startups: list[pb.Startup]) -> Iterator[str]:
+    """A node that has stopped the workers of the last round has their cache, so the option would not help it."""
+    cold = (it for it in startups if it.round > 1 and not it.HasField("stop_ms") and not it.has_compile_cache)
+    if (seconds := max((it.compiled_us for it in cold), default=0) / 1e6) >= PAYS_S:
+        yield f"A new node has compiled for {seconds:.2f} s. rdzvrun --compile-cache=DIR would shorten that."
+
+
+def _package_advice(slowest: list[NotPreloaded], of_all_nodes: list[NotPreloaded]) -> Iterator[str]:
+    refused = {it.package for it in of_all_nodes if _OPTION not in it.reason}
+    if costly := [it for it in slowest if it.package not in refused and (it.cost_s or 0.0) >= PAYS_S]:
+        yield (
             f"rdzvrun {_OPTION}={','.join(it.package for it in costly)} would save up to "
-            f"{sum(it.cost_s or 0.0 for it in costly):.2f} s in each restart. Name only packages whose import does the "
-            "same in each worker and round."
+            f"{sum(it.cost_s or 0.0 for it in costly):.2f} s in each restart, unless the zygote refuses them. "
+            "Name only packages whose import does the same in each worker and round."
         )
 
 
@@ -55,6 +68,7 @@ def _record(node: str, it: pb.Startup) -> Startup:
         start_s=seconds.get("start_ms"),
         imports_s=seconds.get("imports_ms"),
         first_step_s=seconds.get("first_step_ms"),
+        compile_s=it.compiled_us / 1e6 or None,
         learning=it.learning,
         not_preloaded=[
             NotPreloaded(package=each.package, reason=each.reason, cost_s=each.cost_ms / 1000 or None)
@@ -64,7 +78,7 @@ def _record(node: str, it: pb.Startup) -> Startup:
 
 
 def _row(it: Startup) -> list[str]:
-    phases = (it.stop_s, it.rendezvous_s, it.start_s, it.imports_s, it.first_step_s)
+    phases = (it.stop_s, it.rendezvous_s, it.start_s, it.imports_s, it.first_step_s, it.compile_s)
     return [it.node, str(it.round or "-"), *map(_time, phases), it.learning]
 
 

@@ -130,6 +130,8 @@ class Startup(Struct, frozen=True, kw_only=True):
     learning: str
     not_preloaded: tuple[tuple[str, str, float], ...]  # package, reason, seconds
     resumed: Resumed = Resumed()
+    compiled_s: float = 0.0  # a part of the first step
+    has_compile_cache: bool = False
 
 
 class Waiting(Struct, frozen=True, kw_only=True):

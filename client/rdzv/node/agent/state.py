@@ -74,6 +74,7 @@ class Config(Struct, frozen=True, kw_only=True):
     has_services: bool = False  # it runs or needs one
     has_ready_check: bool = False  # its service is a server, which must not end
     start_timeout_s: float | None = None
+    compile_cache: str = ""
     rescue: bool = False
     rescue_from: str = ""  # a path
     rescue_from_bucket: str = ""

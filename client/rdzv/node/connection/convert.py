@@ -473,6 +473,8 @@ def startup_pb(startup: Startup) -> pb.Startup:
     message.check = cut(startup.resumed.check, CHECK_BYTES)
     message.compared = startup.resumed.compared
     message.differs = startup.resumed.differs
+    message.compiled_us = round(startup.compiled_s * 1e6)
+    message.has_compile_cache = startup.has_compile_cache
     for name, seconds in startup.phases.items():
         setattr(message, f"{name}_ms", round(seconds * 1000))
     for package, reason, seconds in startup.not_preloaded:

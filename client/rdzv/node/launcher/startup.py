@@ -48,7 +48,7 @@ class StartupWatch:
         self._learning = Learning(state="off")
         self._round: _Round | None = None
         self._waits_since: float | None = None
-        self._reads_source = self._has_fallen_back = False
+        self._reads_source = self._has_fallen_back = self._has_compile_cache = False
 
     def add(self, fact: Learning | WorkerImports | ZygoteEnded | NotPreloaded | SlowImport) -> None:
         if isinstance(fact, ZygoteEnded):
@@ -70,6 +70,7 @@ class StartupWatch:
         if agent.learned_imports.has_fallen_back != self._has_fallen_back:
             self._has_fallen_back = not self._has_fallen_back
             supervisor.fall_back(is_on=self._has_fallen_back)
+        self._has_compile_cache = bool(agent.config.compile_cache)
         desired = agent.desired_state
         if agent.worker_group is not None:
             self._time(agent.worker_group)
@@ -106,7 +107,10 @@ class StartupWatch:
                 script_s = first_step_at - it.started_at
                 phases["imports"] = None if it.imports_s is None else min(it.imports_s, script_s)
                 phases["first_step"] = script_s - (phases["imports"] or 0.0)
+        tally = pages.tally() if "first_step" in phases else None
         return Startup(
+            compiled_s=0.0 if tally is None else tally.compiled_s,
+            has_compile_cache=self._has_compile_cache,
             round=it.number if it is not None else 0,
             phases={name: round(max(0.0, seconds), 3) for name, seconds in phases.items() if seconds is not None},
             learning=self._learning.state,

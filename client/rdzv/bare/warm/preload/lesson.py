@@ -129,12 +129,14 @@ class Lesson:
 
     def not_preloaded(self) -> list[tuple[str, str, float]]:
         """Return each package that workers import themselves, the reason, and the seconds. The slowest comes first."""
-        reasons = {package_of(name): f"it {UNTESTED}" for name in self._untested}
+        reasons: dict[str, str] = {}
         for name, (cause, does) in self.left_out.items():
             if name == cause:
                 reasons[package_of(name)] = f"it {does}" if "." not in name else f"{name} {does}"
             else:
                 reasons.setdefault(package_of(name), f"it imports {cause}, which {does}")
+        for name in self._untested:  # a refusal comes first, because no option overrides it
+            reasons.setdefault(package_of(name), f"it {UNTESTED}")
         seconds = dict.fromkeys(reasons, 0.0)
         for name, took_s in self._seconds.items():
             if name in self._untested or any(part in self.left_out for part in lineage(name)):
