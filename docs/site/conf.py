@@ -31,7 +31,7 @@ NAVIGATION = {
     "clusters": ("ssh slurm kubernetes spot-instances endpoints daemon tokens-and-tls daemon-loss gpu bad-hosts"),
     "concepts": (
         "elastic-jobs services rescue rescue-overhead rescue-interval dead-hosts failure-detection outages"
-        " in-process-recovery fast-restarts inside-a-worker"
+        " in-process-recovery fast-restarts compile-cache inside-a-worker"
     ),
     "troubleshooting": ("job-does-not-start crashes job-does-not-train hangs-and-alerts rescue-messages debugging"),
     "reference": (
