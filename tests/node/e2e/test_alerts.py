@@ -126,14 +126,20 @@ def test_a_nan_that_returns_ends_the_job_and_keeps_its_state(jobs, expect_alert,
 
 
 @SLOW
-@pytest.mark.parametrize(("words", "spoiled"), [("loop nan=7,20", 0), ("loop fsdp nan=7,7", 64)])
-def test_a_node_that_computes_a_nan_again_gives_its_seat_to_a_spare(jobs, expect_alert, words, spoiled):
+@pytest.mark.parametrize(
+    ("words", "spoiled", "verdict"),
+    [
+        ("loop nan=7,20", 0, "may be bad: it alone has broken 2 rounds"),  # among two nodes, that may be chance
+        ("loop fsdp nan=7,7", 64, "is bad: it has computed bad numbers again"),
+    ],
+)
+def test_a_node_that_computes_a_nan_again_gives_its_seat_to_a_spare(jobs, expect_alert, words, spoiled, verdict):
     """A script gets the NaN of a second try. This one goes on with it, so its steps 7 to 70 are `spoiled`."""
     a, _ = (launch(jobs, it, f"{words} steps=70 slow=none", "2", 1) for it in "ab")
     a.prints("round 1")
     spare = launch(jobs, "c", f"{words} steps=70 slow=none", "2", 1)
     assert a.ends() == 0
-    assert a.printed("is bad: it has computed bad numbers again")
+    assert a.printed(verdict)
     expect_alert("bad-node", "bad numbers again")
     expect_alert("healed", "has left no trace")
     assert spare.printed(r"round [34]: ")
