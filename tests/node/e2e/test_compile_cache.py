@@ -2,10 +2,12 @@
 
 import re
 import zipfile
+from functools import partial
 
 import pytest
 
-from tests.support.e2e.harness import WORKERS
+from rendezvousd.v1 import rendezvous_pb2 as pb
+from tests.support.e2e.harness import WORKERS, ask
 from tests.support.slow import slow
 
 # It stands for a compiler that trusts the files of its cache.
@@ -104,6 +106,21 @@ def test_a_folder_that_cannot_be_used_costs_one_line(jobs):
 
 
 @pytest.mark.torch(False)
+def test_a_survivor_keeps_its_cache_if_the_files_of_a_spare_fail(jobs):
+    jobs.daemon()
+    worker = stand_in(jobs, after_step="time.sleep(3600)")
+    survivor, lost = (launch(jobs, name, worker, "2", run_id="job", restarts=1) for name in "ab")
+    jobs.until(lambda: archives(jobs) and lookups(survivor) and lookups(lost), "they have published")
+    with zipfile.ZipFile(archives(jobs)[0], "w") as archive:
+        archive.writestr("kernel.py", "os.abort()")
+    spare = launch(jobs, "c", worker, "2", run_id="job", restarts=1)
+    spare.prints("spare")
+    lost.kill()
+    jobs.until(lambda: "miss in round 3" in lookups(spare) and "hit in round 3" in lookups(survivor), "both run")
+    assert not about_cache(survivor)
+
+
+@pytest.mark.torch(False)
 def test_the_users_own_folder_is_used_as_it_is(jobs):
     jobs.daemon()
     node = launch(jobs, "a", stand_in(jobs), env={"TORCHINDUCTOR_CACHE_DIR": str(jobs.directory)})
@@ -129,6 +146,13 @@ def test_a_spare_compiles_no_graph_and_trains_with_a_warm_survivor(jobs, model):
 
     survivor, lost = node("a", "faulty", 2), node("b", "faulty", 2)
     jobs.until(lambda: "holds" in survivor.text() and "holds" in lost.text() and archives(jobs), "they have published")
+    startups = partial(
+        ask, jobs.daemons[0].endpoint, "GetStartups", pb.GetJobRequest(run_id="faulty"), pb.GetStartupsReply
+    )
+    jobs.until(
+        lambda: [it.startup.has_compile_cache for it in startups().nodes if it.startup.compiled_us] == [True] * 2,
+        "both report their compiling",
+    )
     spare = node("c", "faulty", 2)
     spare.prints("spare")
     lost.kill()

@@ -34,5 +34,8 @@ class TakenFiles(Struct, frozen=True, kw_only=True):
         """Return the state after the root cause of this node's last round."""
         if not self.are_unproven or cause is None or not cause.final:
             return self
-        is_suspected = cause.kind == WORKER_HUNG or (cause.failure is not None and cause.failure.kind == PRELOAD)
+        failure = cause.failure
+        # A rank that has waited in vain may be on a node that could take no files.
+        has_hung = cause.kind == WORKER_HUNG or (failure is not None and failure.victim)
+        is_suspected = has_hung or (failure is not None and failure.kind == PRELOAD)
         return TakenFiles(is_off=True) if is_suspected else self

@@ -46,6 +46,7 @@ def test_without_taken_files_only_after_an_early_failure(are_unproven, end, kind
     [
         (True, SUSPECTED, True),
         (True, Cause(kind=WORKER_HUNG, final=True), True),
+        (True, replace(SUSPECTED, failure=replace(FAILED, victim=True)), True),
         (True, replace(SUSPECTED, final=False), False),
         (True, replace(SUSPECTED, failure=FAILED), False),
         (False, SUSPECTED, False),

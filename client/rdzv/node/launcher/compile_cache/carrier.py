@@ -78,7 +78,7 @@ class Carrier:
                 pause_s, publish_at = LOOK_S, 0.0
                 if now >= take_at and not agent.taken_files.is_off and not agent.leaving_for_good:
                     take_at = now + TAKE_S
-                    self._start_taking()
+                    _ = self._start_taking()
             if now >= publish_at and self._start_publishing():
                 pause_s = min(2 * pause_s, PUBLISH_MAX_S)
                 publish_at = now + pause_s
@@ -141,8 +141,8 @@ class Carrier:
 
     def _take(self) -> None:
         if self._archives is None:
-            warn = partial(self._loop.call_soon_threadsafe, self._complain)
-            self._archives = Archives(self._shared, host.kind_of_host(self._environ), self._local.path, warn)
+            kind = host.kind_of_host(self._environ)
+            self._archives = Archives(self._shared, kind, self._local.path, self._complain_from_thread)
         self._archives.take(lambda: not self._is_late)
 
     def _publish(self, before: float) -> None:
@@ -156,6 +156,9 @@ class Carrier:
             await run_blocking(call, within_s=None)
         except Exception as error:  # noqa: BLE001  # no fault of the cache may end the job
             self._complain(error)
+
+    def _complain_from_thread(self, error: Exception) -> None:
+        self._loop.call_soon_threadsafe(self._complain, error)
 
     def _complain(self, error: Exception) -> None:
         if not self._has_warned:
