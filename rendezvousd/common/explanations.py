@@ -11,6 +11,7 @@ class About(enum.Enum):
     OTHER = "other"
     ROUTINE = "routine"  # workers stop, or nodes get ready
     HEALTH_CHECKS = "health-checks"  # only in the view of a job; for a node it is routine
+    AWAITS_SERVICE = "awaits-service"  # only in the view of a job: a round runs, and a service is not ready
     ALL_LOST = "all-lost"  # all nodes were lost, and may return
     OUTAGE = "outage"
     ALONE = "alone"  # one node waits for others

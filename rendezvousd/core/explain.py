@@ -106,6 +106,8 @@ def about(job: Job) -> About:
 
 def about_for_operator(job: Job) -> About:
     """Return what `about` does, in more detail. It may look at every node."""
+    if waits_for(job) is None and readiness.is_awaited(job):
+        return About.AWAITS_SERVICE
     is_checking = waits_for(job) is WaitsFor.STOPPING and not busy_worker(job) and _only_checks(_stopping(job))
     return About.HEALTH_CHECKS if is_checking else about(job)
 

@@ -37,7 +37,7 @@ def awaited(job: Job) -> str:
         return ""
     state = state_of(job, round_, seats[0])
     others = f" (and {len(seats) - 1} more)" if len(seats) > 1 else ""
-    age = f", which has started {age_text(state.age_s)} ago" if state.round else ""
+    age = f", which started {age_text(state.age_s)} ago" if state.round else ""
     last_line = f"; its last line: {state.last_line}" if state.last_line else ""
     return f"{named(seats[0])}{others}{age}{last_line}"
 

@@ -4720,7 +4720,7 @@ class JobView(google.protobuf.message.Message):
     service_count: builtins.int
     """the part of `node_count` that runs a service"""
     explain_kind: builtins.str
-    """as in DesiredState, and "health-checks" """
+    """as in DesiredState, "health-checks" and "awaits-service" """
     growth_needs: builtins.str
     """for people: what spares lack to join the round; empty: nothing"""
     ended_unix_ms: builtins.int

@@ -377,6 +377,8 @@ def _running(facts: Facts) -> Diagnosis:
 
 
 def _while_running(job: Job) -> str:
+    if job.explain_kind == About.AWAITS_SERVICE.value:  # a restart would make the service load again
+        return f"Wait until the service passes its --ready-command. To see its output: rdzvctl logs {argument(job.id)}"
     if job.alerts.keys() & {WAIT, SERVICE_STATE}:  # a restart would not help
         return f"To see the last lines: rdzvctl logs {argument(job.id)}"
     return remedy(Topic.RUNNING, job=job.id)

@@ -69,8 +69,11 @@ def test_the_trainer_starts_in_each_round_when_its_server_is_ready(jobs: JobHarn
     jobs.daemon()
     trainer = jobs.launch("a", restarts=2, options=("--needs=gen", "--hang-timeout=1"))
     serve(jobs, "x", check='rm "$HARNESS_DIR/ready-${service_index}"')
-    trainer.prints(r"waiting for service gen on x, which has started \d+ s ago; its last line: engine: loading")
-    assert "the workers wait for service gen on x" in status(jobs, verb="why")
+    trainer.prints(r"waiting for service gen on x, which started \d+ s ago; its last line: engine: loading")
+    why = status(jobs, verb="why")
+    assert "the workers wait for service gen on x" in why
+    assert "passes its --ready-command" in why
+    assert "rdzvctl restart" not in why
     assert "[x:gen round 1] engine: loading the weights" in status(jobs, verb="logs")
     assert not jobs.progress()
     (jobs.directory / "ready-0").touch()
