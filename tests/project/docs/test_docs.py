@@ -53,6 +53,7 @@ OTHERS |= {"torchft", "min-replicas", "join-timeout-ms"}  # the last two are of 
 OTHERS |= {"resume", "config-path"}  # of detectron2 and lerobot
 OTHERS |= {"block", "address", "head", "node-ip-address"}  # of Ray
 OTHERS |= {"model", "use-vllm", "vllm-mode", "vllm-server-host", "server"}  # of TRL and examples/frameworks/distil.py
+OTHERS |= {"port", "enable-scale-out", "weight-transfer-config", "logprobs-mode", "max-logprobs"}  # of vLLM
 OTHERS |= {"shm-size"}  # of Docker
 OTHERS |= {"namespace", "create-namespace", "set", "from-file", "go-opt"}  # of Helm, kubectl and protoc
 OTHERS |= {"container-image", "container-mounts", "container-workdir", "bind", "nv"}  # of pyxis and Apptainer

@@ -19,7 +19,7 @@ from tests.releases import check_out
 from tests.support.programs import ARGUMENTS, FORMS, write_programs
 
 # These choose the form, run no program, or cannot be wrapped.
-LEFT_OUT = {"module", "no_python", "run_path", "wrap", "self_test", "print_completion", "service"}
+LEFT_OUT = {"module", "no_python", "run_path", "wrap", "self_test", "print_completion", "service", "ready_command"}
 # An option gets each word of its placeholder in the help, and "2" for a word in capitals. These need other values.
 VALUES = {
     "nnodes": ["1:2"],
