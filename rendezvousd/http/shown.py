@@ -42,6 +42,7 @@ def job(view: pb.JobView) -> dict[str, Any]:
         "ranks": view.world_size,
         "restarts": [view.watermark.restarts_used, view.max_restarts],
         "age": view.age_ms / 1000,
+        "endedAt": view.ended_unix_ms / 1000,
         "roundAge": view.round_age_ms / 1000,
         "cause": view.break_cause.text,
         "exception": headline(view.ended.root_cause.failure.text) if _is_exception(view.ended.root_cause) else "",
@@ -103,7 +104,7 @@ def _partners(shown_job: Job) -> list[tuple[str, str]]:
 
 def summaries(accounts: Iterable[Account]) -> list[dict[str, Any]]:
     """Return the jobs of these accounts without their nodes, each with the Unix time of its end."""
-    return [job(pb.JobView.FromString(account.summary)) | {"endedAt": account.ended_unix_s} for account in accounts]
+    return [job(pb.JobView.FromString(account.summary)) for account in accounts]
 
 
 def kept_job(account: Account, same_id: Iterable[Account]) -> bytes:

@@ -15,12 +15,13 @@ let page = 0;
 
 export function linkTo(job, text) {
   const link = element("a", text);
-  link.href = `#${encodeURIComponent(job.id)}` + (job.endedAt ? `?uid=${encodeURIComponent(job.uid)}` : "");
+  const isAccount = job.endedAt && !served.includes(job);
+  link.href = `#${encodeURIComponent(job.id)}` + (isAccount ? `?uid=${encodeURIComponent(job.uid)}` : "");
   return link;
 }
 
 export function showJobs({ jobs, ended: latest = [], daemon }) {
-  served = jobs.sort((a, b) => (ORDER[a.phase] ?? 2) - (ORDER[b.phase] ?? 2) || a.id.localeCompare(b.id));
+  served = jobs.sort((a, b) => (ORDER[a.phase] ?? 2) - (ORDER[b.phase] ?? 2) || b.endedAt - a.endedAt || a.id.localeCompare(b.id));
   // The stream has only the latest ended jobs. If the oldest of them is new here, earlier ones may be missing.
   if (latest.length && !ended.has(latest.at(-1).uid)) readEnded();
   if (!latest.length) ended.clear();

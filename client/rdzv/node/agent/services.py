@@ -34,7 +34,8 @@ def follow(agent: Agent, now: float) -> Step:
         return spawn_when_ready(agent, replace(group, held_since=None), now)
     limit_s = agent.config.start_timeout_s
     if limit_s is not None and now >= group.held_since + limit_s and agent.away is None and _awaited(agent):
-        failure = group.failure(0, f"the limit of {limit_s:g} s has passed", now, UNREADY)
+        text = f"its --ready-command has not passed in {limit_s:g} s; try it on that host, or raise --start-timeout"
+        failure = group.failure(0, text, now, UNREADY)
         return replace(agent, worker_group=replace(group, phase=WorkerGroupPhase.FAILED, failures=(failure,))), []
     return agent, []
 

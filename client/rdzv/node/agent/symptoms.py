@@ -67,6 +67,12 @@ def of_failure(
     return None
 
 
+def lacks_rdzv(text: str) -> bool:
+    """Return whether a worker has failed for want of rdzv, or of a package that the launcher's lent copy needs."""
+    in_lent_copy = r"/rdzv/__init__\.py(?s:.*)No module named '(grpc|google|msgspec)"
+    return "No module named 'rdzv'" in text or bool(re.search(in_lent_copy, text))
+
+
 def is_import_error(text: str) -> bool:
     return bool(_IMPORT_ERROR.search(headline(text)))
 

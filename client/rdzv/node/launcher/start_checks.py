@@ -56,7 +56,7 @@ class StartChecks:
     def worker_failed(self, ended: facts.WorkerEnded) -> None:
         if self._has_named_environment or self._options.no_python or not symptoms.is_import_error(ended.text):
             return
-        if "No module named 'rdzv'" in ended.text:
+        if symptoms.lacks_rdzv(ended.text):
             self._has_named_environment = True
             self._warn(f"`import rdzv` needs rendezvousd in the workers' Python: {how_to_install(self._environ)}")
         elif text := other_environment(self._environ):

@@ -80,3 +80,12 @@ def test_another_active_environment_is_named_with_the_fix(tmp_path, variable):
     assert other_environment({variable: str(tmp_path)}).endswith(f"or set PYTHON_EXEC={tmp_path}/bin/python")
     assert not other_environment({variable: str(tmp_path), "PYTHON_EXEC": "python"})
     assert not other_environment({variable: sys.prefix})
+
+
+@pytest.mark.parametrize(
+    ("frame", "module", "is_ours"),
+    [("train.py", "rdzv", True), ("/tool/rdzv/__init__.py", "grpc", True), ("train.py", "grpc", False)],
+)
+def test_a_missing_package_is_ours_only_if_rdzv_has_imported_it(frame, module, is_ours):
+    text = f'  File "{frame}", line 1, in <module>\nModuleNotFoundError: No module named {module!r}'
+    assert symptoms.lacks_rdzv(text) is is_ours
