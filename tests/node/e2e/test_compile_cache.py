@@ -130,6 +130,18 @@ def test_the_users_own_folder_is_used_as_it_is(jobs):
     assert "has no effect" in about_cache(node)[0]
 
 
+@pytest.mark.torch(False)
+def test_an_event_command_does_not_pass_the_private_folder_on_to_a_spare(jobs):
+    """sbatch exports its environment, and the spare would take the folder for the user's own."""
+    jobs.daemon()
+    seen = jobs.directory / "seen"
+    command = f'echo "[$TORCHINDUCTOR_CACHE_DIR$TRITON_CACHE_DIR]" >>{seen}'
+    worker = stand_in(jobs, after_step="sys.exit(3)")
+    node = launch(jobs, "a", worker, options=[f"--on-event={command}"], env={"TRITON_CACHE_DIR": ""})
+    assert node.ends() != 0
+    assert set(seen.read_text().split()) == {"[]"}
+
+
 def result(node):
     assert node.ends() == 0
     weights, *counts = re.search(r"weights (\w+) hits (\d+) misses (\d+) built (\d+)", node.text()).groups()

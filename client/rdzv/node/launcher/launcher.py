@@ -166,6 +166,8 @@ class Launcher(NodeDriver):
         """Return the end of this node."""
         self._handle_signals()
         self._cache = make_carrier(self._options.compile_cache, self._environ, self._apply, self._warn)
+        # A spare that a command submits with sbatch would inherit the private folder, and take it for the user's own.
+        of_commands = dict(self._environ)
         self._environ.update({} if self._cache is None else self._cache.variables)
         # The spawner starts first, before this process has threads whose locks a child could inherit. The zygote starts
         # with it, because its imports take the longest.
@@ -175,8 +177,8 @@ class Launcher(NodeDriver):
             isolate=self._options.isolate == "pid",
             has_worker_lease=self._options.on_daemon_loss == "stop",
         )
-        self._health = HealthChecks(self._options, self._environ, self._supervisor, self._tasks, self._apply)
-        self._notifier = Notifier(self._options, self._environ, self._supervisor, self._tasks, self._warn)
+        self._health = HealthChecks(self._options, of_commands, self._supervisor, self._tasks, self._apply)
+        self._notifier = Notifier(self._options, of_commands, self._supervisor, self._tasks, self._warn)
         try:
             async with self._tasks:
                 await self._prepare()
