@@ -103,6 +103,25 @@ def test_a_torn_archive_gives_no_file_and_is_replaced(tmp_path, archive, damage)
     assert Host(tmp_path, "c").take() == {"k/a.py": b"again"}
 
 
+@pytest.mark.parametrize(
+    ("record", "offset", "value"),
+    [(b"PK\3\4", 30, 0), (b"PK\1\2", 10, zipfile.ZIP_BZIP2), (b"PK\5\6", 17, 255)],
+    ids=["last file", "method", "offset"],
+)
+def test_all_files_of_a_damaged_archive_are_published_again(tmp_path, record, offset, value):
+    files = {"k/a.py": b"kernel" * 9, "k/b.py": b"other" * 9}
+    Host(tmp_path, "a").compiles(files).publish()
+    [archive] = published(tmp_path)
+    data = bytearray(archive.read_bytes())
+    data[data.rindex(record) + offset] = value
+    archive.write_bytes(data)
+    other = Host(tmp_path, "b")
+    assert other.take().items() < files.items()
+    assert list(map(str, other.warnings)) == [f"{archive} is damaged"]
+    other.compiles(files).publish()
+    assert Host(tmp_path, "c").take() == files
+
+
 @pytest.mark.parametrize("fault", ["mode", "link", "../outside", "k/../../outside", "absolute"])
 def test_an_unsafe_archive_is_left_alone(tmp_path, archive, fault):
     if fault == "mode":

@@ -26,6 +26,7 @@ CAP_BYTES = 2 << 30  # of one user's archives
 STALE_S = 120.0  # a lock that has not changed for this long belongs to a dead launcher
 LOCK = "writing"
 _ARCHIVE = re.compile(r"\d{20}-[0-9a-f]{8}\.zip")
+_METHODS = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
 _TEMPORARY = re.compile(r"^locks/|(^|/)(\.|tmp|__pycache__/)|\.(lock|tmp)$")
 _GRAPHS = ("fxgraph/", "aotautograd/")  # a folder is one key, and the names of its entries differ between hosts
 _OWN_FOLDER = b"<rdzv-compile-cache>"  # Triton lists the files of a kernel by absolute paths
@@ -126,6 +127,8 @@ class Archives:
             with zipfile.ZipFile(file) as archive:
                 if any({"", ".", ".."}.intersection(name.split("/")) for name in archive.namelist()):
                     raise Refused(f"{path} names a file outside the cache")
+                if any(it.header_offset < 0 or it.compress_type not in _METHODS for it in archive.infolist()):
+                    raise zipfile.BadZipFile  # reading would raise an OSError, as for a fault of the disk
                 self._indexes[path.name] = archive.namelist()
                 yield archive
 
@@ -140,6 +143,7 @@ class Archives:
         except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, ValueError):
             self._warn(Refused(f"{path} is damaged"))
             self._rejected.add(path.name)
+            self._settled.difference_update(self._indexes.get(path.name, ()))  # some may have been taken
             path.unlink(missing_ok=True)
 
     def _unpack(self, archive: zipfile.ZipFile, name: str) -> None:
