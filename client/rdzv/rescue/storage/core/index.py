@@ -18,7 +18,7 @@ class Index(TypedDict, total=False):
 
     revision: list[int]  # counts the rounds of the training, and the changes in the last one
     identity: dict[str, Any]  # see `Identity`
-    items: list[list[str]]  # those of its `Identity`
+    items: list[list[Any]]  # those of its `Identity`
     subsets: dict[str, Any]  # that the set-up of its last round has made; see rdzv.rescue.worker.identity.splits
     spans: list[list[int]]  # when each round has begun it, and left it if that is known, in nanoseconds
     owner: str  # changes when another job takes the training over. A saved step has that of its writer

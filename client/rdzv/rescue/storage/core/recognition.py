@@ -34,7 +34,13 @@ class Item(NamedTuple):
     """The value of one variable of a `for` statement around a training."""
 
     variable: str
-    text: str
+    text: str  # with a `*` for each part that this start may have taken from the clock
+    digest: str = ""  # of the value with those parts
+    is_given: bool = False  # it is an integer that the script has not drawn
+
+    def equals(self, other: Item) -> bool:
+        """A fixed date counts as a stamp only near its day, so the texts of one value may differ."""
+        return self.text == other.text or (bool(self.digest) and self.digest == other.digest)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -268,7 +274,8 @@ def _other_item(new: Identity, known: Known) -> str:
         return "" if is_edited else f"its loops are at {_listed_items(new.items)} and not at {_listed_items(old.items)}"
     may_draw_seed = not known.has_ended and old.order == new.order and _is_same_folder(new, old)
     for present, saved in zip(new.items, old.items, strict=True):
-        if present.text != saved.text and not (may_draw_seed and _OF_SEED.search(present.variable)):
+        is_drawn = may_draw_seed and _OF_SEED.search(present.variable) and not (present.is_given and saved.is_given)
+        if not (present.equals(saved) or is_drawn):
             return f"its loop has `{present.variable}` at {present.text} and not at {saved.text}"
     return ""
 

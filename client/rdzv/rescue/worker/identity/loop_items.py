@@ -5,11 +5,14 @@ from __future__ import annotations
 import numbers
 import os
 import re
+import sys
 import time
-from pathlib import PurePath
+from collections.abc import Callable
+from pathlib import Path, PurePath
 from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any
 
+from rdzv.compat.swallowed import suppress
 from rdzv.rescue.observer import outer_items
 from rdzv.rescue.storage.core.recognition import STAMP, Item
 from rdzv.rescue.worker.identity import fingerprints
@@ -17,20 +20,31 @@ from rdzv.rescue.worker.identity import fingerprints
 TEXT_MAX = 120  # characters. A longer text ends with its digest
 DEPTH = 4  # of tuples in tuples
 ROUND = 10_000  # a large multiple of this is a setting, such as a number of tokens
+COUNTED = 100  # a seed below this comes from a list or a range
 DAY_S = 24 * 3600
 _CANDIDATE = re.compile(r"[0-9a-f][0-9a-f-]{15,}|version_\d+|\d[\d_:.T-]{4,}\d")
 _OF_DATA = re.compile(r"0000\d*|000\d\d\d|\d{1,7}\.\d+")  # the number of a shard, or a decimal
-_DATE = re.compile(r"((?:19|20)\d\d)[-_.]?([01]\d)[-_.]?([0-3]\d)")
+# A round size, a month, or the widths of layers.
+_OF_SWEEP = re.compile(r"[1-9]\d{2,3}000|(199|20[0-3])\d(0[1-9]|1[0-2])|(\d{3}|[4-9]\d)([-_]\d{2,3})+")
+_DATE = re.compile(r"((?:19|20)\d\d)[-_.]?(0[1-9]|1[0-2])[-_.]?([0-3]\d)(?:[-_T][\d_:.T-]+)?")  # and its time
+
+_began_at = time.time()  # no later than the first training of this process
 
 
 def read() -> list[Item]:
     """Return the items around the present call, the outermost first."""
-    return [Item(name, describe(value)) for name, value in outer_items()]
+    return [item_of(name, value) for name, value in outer_items()]
+
+
+def item_of(variable: str, value: object) -> Item:
+    """Return what a record keeps of the value of a loop's variable."""
+    digest = fingerprints.digest(_describe(value, DEPTH, mask=str))
+    return Item(variable, describe(value), digest, _is_given(value))
 
 
 def describe(item: object) -> str:
     """Return the text for people. Times, long ids and drawn seeds are a `*` in it."""
-    text = _describe(item, DEPTH)
+    text = _describe(item, DEPTH, mask=_without_new_stamps)
     return text if len(text) <= TEXT_MAX else f"{text[:TEXT_MAX]}… ({fingerprints.digest(text)})"
 
 
@@ -39,24 +53,44 @@ def without_stamps(text: str) -> str:
     return _CANDIDATE.sub(lambda found: "*" if _is_stamp(found[0]) else found[0], text)
 
 
+def _without_new_stamps(text: str) -> str:
+    """The same, but the numbers and dates by which a sweep may name its runs stay."""
+    return _CANDIDATE.sub(lambda found: "*" if _is_new_stamp(found[0]) else found[0], text)
+
+
 def _is_stamp(text: str) -> bool:
-    """A date without a time names data, unless it is that of this start."""
-    if date := _DATE.fullmatch(text):
-        days = (time.localtime(time.time() + shift) for shift in (-DAY_S, 0, DAY_S))
-        return any(time.strftime("%Y%m%d", day) == "".join(date.groups()) for day in days)
     return bool(STAMP.search(text)) and not _OF_DATA.fullmatch(text)
 
 
-def _describe(item: Any, depth: int) -> str:
+def _is_new_stamp(text: str) -> bool:
+    """A date names data, unless it is of this process's life. A day more on each side covers the time zones."""
+    if date := _DATE.fullmatch(text):
+        life = (_began_at - DAY_S, time.time() + DAY_S)
+        first, last = (time.strftime("%Y%m%d", time.localtime(moment)) for moment in life)
+        return first <= "".join(date.groups()) <= last
+    return _is_stamp(text) and not _OF_SWEEP.fullmatch(text)
+
+
+def _is_given(value: object) -> bool:
+    """Return whether this is an integer that is small, or that the script's text or its command line has."""
+    if not issubclass(type(value), numbers.Integral):
+        return False
+    source = " ".join(sys.argv)
+    with suppress(OSError, AttributeError):
+        source += " " + Path(sys.modules["__main__"].__file__ or "").read_text(errors="replace")
+    return str(value) in {*map(str, range(COUNTED)), *re.findall(r"\d+", source)}
+
+
+def _describe(item: Any, depth: int, mask: Callable[[str], str]) -> str:
     kind = type(item)
     if issubclass(kind, str | bytes | PurePath | os.DirEntry):
-        return repr(without_stamps(os.fsdecode(item).removeprefix(os.path.join(os.getcwd(), ""))))
+        return repr(mask(os.fsdecode(item).removeprefix(os.path.join(os.getcwd(), ""))))
     if issubclass(kind, numbers.Real) and fingerprints.TIME_STAMP <= abs(item) < float("inf") and item % ROUND:
         return "*"
     if item is None or issubclass(kind, numbers.Number):
         return str(item)
     if issubclass(kind, tuple) and depth:
-        return f"({', '.join(_describe(part, depth - 1) for part in item)})"
+        return f"({', '.join(_describe(part, depth - 1, mask) for part in item)})"
     if issubclass(kind, type | FunctionType | BuiltinFunctionType | MethodType):
         return str(getattr(item, "__name__", "a method"))
     return f"a {kind.__name__}"

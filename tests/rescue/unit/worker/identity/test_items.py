@@ -1,5 +1,6 @@
 """A saved step serves only a training whose enclosing `for` statements are at equal items (Same call)."""
 
+import sys
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -8,11 +9,14 @@ import pytest
 import torch
 
 from rdzv.rescue.storage.core.recognition import Identity, Item, Known, recognise
-from rdzv.rescue.worker.identity.loop_items import describe
+from rdzv.rescue.worker.identity import loop_items
+from rdzv.rescue.worker.identity.loop_items import describe, item_of
 from tests.rescue.unit.worker.gaps import each_driver, resumed_steps
 from tests.rescue.unit.worker.loop_job import Script
 
 pytestmark = [pytest.mark.xdist_group("optimizers"), pytest.mark.filterwarnings("ignore")]
+
+TODAY = time.strftime("%Y%m%d")
 
 
 @pytest.mark.parametrize(
@@ -27,7 +31,12 @@ pytestmark = [pytest.mark.xdist_group("optimizers"), pytest.mark.filterwarnings(
         ("2019-05-01", "2019-05-02"),
         ("shard-000001", "shard-000002"),
         ("rate0.000001", "rate0.000002"),
-        ("cosine-20270104-160137", "step-20270104-160137"),
+        (f"cosine-{TODAY}-160137", f"step-{TODAY}-160137"),
+        ("202401", "202402"),
+        ("rows100000", "rows200000"),
+        ("mlp-64-32-16", "mlp-128-64-32"),
+        ("session_20190501_120000.h5", "session_20190502_093000.h5"),
+        ("2019-01-01_2019-06-30", "2019-07-01_2019-12-31"),
         (1e9, 2e9),
         ("x" * 200 + "a", "x" * 200 + "b"),
     ],
@@ -39,7 +48,9 @@ def test_these_items_differ(one, other):
 @pytest.mark.parametrize(
     ("one", "other"),
     [
-        ("runs/20270104-160137", "runs/20270104-160201"),
+        (f"runs/{TODAY}-160137", f"runs/{TODAY}-160201"),
+        ("runs/160137", "runs/160201"),
+        ("runs/16-01-37", "runs/16-02-01"),
         (Path("logs/version_1"), "logs/version_12"),
         ("run-0123456789abcdef", "run-fedcba9876543210"),
         (time.strftime("run-%Y-%m-%d"), time.strftime("run-%Y-%m-%d", time.localtime(time.time() - 86400))),
@@ -50,6 +61,26 @@ def test_these_items_differ(one, other):
 )
 def test_these_items_are_equal(one, other):
     assert describe(one) == describe(other)
+
+
+def test_a_fixed_date_stays_the_same_item_after_its_day(monkeypatch):
+    saved = item_of("out", f"runs/{TODAY}-160137")
+    later = time.time() + 7 * 86400
+    monkeypatch.setattr(loop_items, "_began_at", later)
+    monkeypatch.setattr(time, "time", lambda: later)
+    present = item_of("out", f"runs/{TODAY}-160137")
+    assert present.text != saved.text
+    assert present.equals(saved)
+
+
+@pytest.mark.parametrize(
+    ("saved", "present", "is_same"), [(0, 1, False), (3407, 1337, False), (7, 81_537, True), (52_811, 81_537, True)]
+)
+def test_only_a_drawn_seed_may_differ(monkeypatch, saved, present, is_same):
+    monkeypatch.setattr(sys, "argv", ["train.py", "--seeds=3407,1337"])
+    old = Identity(output="out", shapes="s", items=[item_of("seed", saved)])
+    known = Known(name="old", identity=old, is_of_this_job=True, is_of_this_submission=True)
+    assert recognise(replace(old, items=[item_of("seed", present)]), [known], asks_newest=False).is_same == is_same
 
 
 NORTH = [Item("site", "'north'")]
