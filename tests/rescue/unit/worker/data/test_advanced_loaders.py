@@ -110,6 +110,10 @@ def test_the_script_may_skip_in_several_ways(resumes, source, loop):
     resumes([9, 11, 14, 19], source=source, loop=loop)
 
 
+def test_an_exact_snapshot_wins_a_tie_with_the_checkpoint(resumes):
+    resumes([8], loop="steps")
+
+
 def test_a_wrapper_may_read_a_batch_ahead(resumes):
     resumes([9, 11, 14, 19], source="ahead")
 
@@ -118,7 +122,6 @@ def test_a_wrapper_may_read_a_batch_ahead(resumes):
     ("loop", "breaks_at", "why"),
     [
         ("steps", ("saved", 8), "at least as far"),
-        ("steps", ("backward", 8), "at least as far"),
         ("epochs", ("backward", 8), "at least as far"),
         ("iterable", ("backward", 10), "may move its loop by `start`"),
     ],
