@@ -37,8 +37,10 @@ def test_a_resume_is_exact_and_checked_and_has_what_only_unsaved_steps_have_chan
     assert job.said("checked") == ["steps 15 and 16 are the same as before the failure"]
 
 
-@pytest.mark.parametrize(("place", "step"), [("saved", 14), ("begin", 19)])
-def test_a_loop_goes_on_as_under_torchrun_after_its_later_weights(job, caplog, tmp_path, place, step):
+@pytest.fixture
+def loads_weights(tmp_path):
+    """Return a loop that saves its weights after step 19, and loads them in a restart."""
+
     def save(script):
         if script.state.step == 19 and launcher_link.is_open():
             torch.save(script.model.state_dict(), tmp_path / "weights.pt")
@@ -49,10 +51,19 @@ def test_a_loop_goes_on_as_under_torchrun_after_its_later_weights(job, caplog, t
             script.model.load_state_dict(torch.load(tmp_path / "weights.pt"))
         loop(script, save)
 
-    job.fail(train, Script((place, 19 if place == "saved" else 22)))
+    return train
+
+
+def test_an_exact_snapshot_wins_a_tie_with_the_weights_of_its_step(job, caplog, loads_weights):
+    job.resume(loads_weights, ("begin", 22))
+    assert resumed_steps(caplog) == [19]
+
+
+def test_a_loop_goes_on_as_under_torchrun_after_its_later_weights(job, caplog, tmp_path, loads_weights):
+    job.fail(loads_weights, Script(("saved", 19)))
     loaded = torch.load(tmp_path / "weights.pt")
-    job.fail(train, second := Script(("begin", 0)))
-    assert resumed_steps(caplog) == [step]
+    job.fail(loads_weights, second := Script(("begin", 0)))
+    assert resumed_steps(caplog) == [14]
     assert "at least as far, so the rescue is not used after all" in caplog.text
     torch.testing.assert_close(second.model.state_dict(), loaded, rtol=0, atol=0)
 
