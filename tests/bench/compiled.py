@@ -34,7 +34,8 @@ def run(repeat, nvrx):
                 Torchrun(name="torchrun, shared", worker=WORKER, env={"TORCHINDUCTOR_CACHE_DIR": str(shared)}),
             ]
             if nvrx is not None:
-                sides.append(FtLauncher(worker=WORKER, env={"PYTHONPATH": str(nvrx.resolve())}))
+                env = {"PYTHONPATH": str(nvrx.resolve()), "NVRX_ENABLE_MULTI_LAUNCHERS_PER_NODE": "1"}
+                sides.append(FtLauncher(worker=WORKER, env=env))
             for side in sides:
                 for case, seconds in zip((of_worker, of_host), _measure(side, Path(folder, "seed")), strict=True):
                     case.add(side.name, seconds)
