@@ -21,7 +21,8 @@ def state_of(job: Job, round_: Round, seat: Seat) -> ServiceState:
 def unready(job: Job, round_: Round) -> Iterator[Seat]:
     """Yield the services that the trainers wait for. One that this daemon has not heard yet may have a check."""
     for seat in round_.services:
-        state, node = state_of(job, round_, seat), job.nodes.get(seat.uid)
+        state = state_of(job, round_, seat)
+        node = job.nodes.get(seat.uid)
         if (state.has_check and not state.is_ready) or (node is not None and node.inherited):
             yield seat
 

@@ -83,7 +83,8 @@ class _Reporter:
         return self.page
 
     def call(self) -> Page | None:
-        self.called, self.step_at = True, 0  # steps that were reported for the script end here
+        self.called = True
+        self.step_at = 0  # steps that were reported for the script end here
         return self.open()
 
     def set_done(self, words: memoryview[int], done: bool) -> None:

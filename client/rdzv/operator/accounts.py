@@ -23,10 +23,6 @@ class Account(Struct, frozen=True):
     def ago(self) -> str:
         return f"{age_text(time.time() - self.ended_unix_s)} ago"
 
-    @property
-    def outcome(self) -> str:
-        return outcome_of(self.job)
-
 
 def outcome_of(job: Job) -> str:
     """Return the explanation of a job, with the exception of the failure that has ended it."""

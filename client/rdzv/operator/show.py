@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from rdzv.operator import records
-from rdzv.operator.accounts import read_accounts
+from rdzv.operator.accounts import outcome_of, read_accounts
 from rdzv.operator.client import FAILOVER_S, RETRY_S, Answer, Client, Disconnected, no_leader
 from rdzv.operator.diagnosis import Facts, sentence, why_job, why_node
 from rdzv.operator.durations import duration
@@ -136,7 +136,7 @@ def _why_with_past(client: Client, job: Job) -> Diagnosis:
     if accounts and accounts[0].job.uid == job.uid:
         texts.append(f"It ended {accounts.pop(0).ago}.")
     if accounts and accounts[0].job.state != "succeeded":
-        texts.append(sentence(f"the previous job with this id ended {accounts[0].ago}: {accounts[0].outcome}"))
+        texts.append(sentence(f"the previous job with this id ended {accounts[0].ago}: {outcome_of(accounts[0].job)}"))
     return replace(found, text=" ".join(texts))
 
 

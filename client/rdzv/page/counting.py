@@ -53,7 +53,8 @@ class _Counter:
         """Return False if this call only continues the last update. ZeRO makes one for each group of parameters."""
         owner = optimizer
         if (engine := library_private.updating_engine()) is not None:
-            before, self._engine_update = self._engine_update, (id(engine), engine.global_steps)
+            before = self._engine_update
+            self._engine_update = (id(engine), engine.global_steps)
             if before == self._engine_update:
                 return False
             owner = engine

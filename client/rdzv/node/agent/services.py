@@ -42,7 +42,8 @@ def follow(agent: Agent, now: float) -> Step:
 
 def wait_line(agent: Agent) -> list[Order]:
     """Return the line about the wait, after a new desired state."""
-    group, awaited = agent.worker_group, _awaited(agent)
+    group = agent.worker_group
+    awaited = _awaited(agent)
     if not awaited or (group is not None and agent.is_current and group.spawned):
         return []
     return [LogLine(Topic.WAIT, f"waiting for {awaited}", after_s=QUIET_S)]

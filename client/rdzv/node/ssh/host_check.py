@@ -180,7 +180,8 @@ def _find_daemon(request: Request, host: Host) -> Verdict:
     """Try the address from which ssh has connected first, unless that is a jump host or a gateway."""
     if request.job.place:
         endpoints = list(map(parse_endpoint, request.daemons))
-        what, cure = "the daemon", "start `rendezvousd --secure` there, and give a name that all hosts know"
+        what = "the daemon"
+        cure = "start `rendezvousd --secure` there, and give a name that all hosts know"
     else:
         client = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
         addresses = [client, request.address] if client in request.addresses else [request.address]
