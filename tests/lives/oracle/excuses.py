@@ -13,7 +13,7 @@ class Excuse(NamedTuple):
 
 
 LOSS = ("repeats", "only copy")
-SET_UP = "concepts/rescue.md#a-set-up-that-differs"
+SET_UP = "reference/rescue-rules.md#a-set-up-that-differs"
 EXCUSES = (
     Excuse("lost files", LOSS, "empty_rescue_folder", "went back", "concepts/rescue.md#the-files"),
     Excuse(
@@ -36,7 +36,7 @@ EXCUSES = (
     Excuse("damaged file", LOSS, "damage_rescue", "cannot read|is not used", "concepts/rescue.md#the-files"),
     Excuse("finished otherwise", LOSS, "finished with another set-up", "it has another folder|max_steps is", SET_UP),
     Excuse("two differences", LOSS, "another folder and length", "max_steps is", SET_UP),
-    Excuse("unlisted run", LOSS, "killed in another folder", "to continue it, add", "concepts/rescue.md#a-later-job"),
+    Excuse("unlisted run", LOSS, "killed in another folder", "to continue it, add", "frameworks/continue-or-export.md#continue-a-job"),
     Excuse(
         "unfinished step",
         ("repeats",),
@@ -49,7 +49,7 @@ EXCUSES = (
         ("repeats a bug",),
         "first met in a resume",
         "the rescue is taken back",
-        "concepts/rescue.md#if-a-resumed-round-fails",
+        "reference/rescue-rules.md#if-a-resumed-round-fails",
     ),
     Excuse(
         "resized epoch",

@@ -47,7 +47,7 @@ COMMON = {"--help", "--endpoint", "-o", "--reason", "--yes"}
 MORE = {
     "--rescue": "../concepts/rescue.md",
     "--rehearse": "../frameworks/rehearsal.md",
-    "--rescue-interval": "../concepts/rescue-overhead.md#the-interval",
+    "--rescue-interval": "../concepts/rescue-interval.md#the-interval",
     "--rescue-write-interval": "../concepts/rescue-overhead.md#storage",
     "--rescue-bandwidth": "../concepts/rescue-overhead.md#network",
     "--host-daemon": "../clusters/endpoints.md",
