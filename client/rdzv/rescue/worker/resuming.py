@@ -609,6 +609,11 @@ def _explain(
             differs += f"; {NEW_SETTINGS}"
         kind, source = ("rescue", "") if snapshot is None else ("snapshot", f" {snapshot.source}")
         launcher_link.log_on_rank_0(f"resuming from the {kind} of step {chosen.step}{source}{end}{differs}")
+    if chosen is not None and match.is_own and (exempt := recognition.exempt_items(found.identity, match)):
+        launcher_link.log_on_rank_0(
+            f"the loop's `{exempt[0]}` has another value than at the saved step, and counts as a time or a drawn seed. "
+            "If this is another run of a sweep, loop over the names of the runs too"
+        )
 
 
 def _asked(request: Request, *, is_needed: bool) -> Asked:

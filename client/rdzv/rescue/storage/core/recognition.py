@@ -21,6 +21,7 @@ from rendezvousd.common.text import listed
 SHARDED = "sharded"  # stands for final weights that no rank has
 EDITED = "its script was edited"
 COUNTER = "counts of "  # begins the name of a detail that is the integer of a `for` around the training
+COUNTED = 100  # seeds below this, or closer to each other, come from a list or a range
 _OF_SIZE = re.compile("batch|accumul")  # settings that scripts compute from the world size
 _OF_SEED = re.compile("seed|random_state")
 # A time, a long id or a version of a logger.
@@ -41,6 +42,12 @@ class Item(NamedTuple):
     def equals(self, other: Item) -> bool:
         """A fixed date counts as a stamp only near its day, so the texts of one value may differ."""
         return self.text == other.text or (bool(self.digest) and self.digest == other.digest)
+
+    def may_be_drawn(self, other: Item) -> bool:
+        """Return whether these can be the seeds that two starts of one run have drawn."""
+        are_close = self.text.isdecimal() and other.text.isdecimal() and abs(int(self.text) - int(other.text)) < COUNTED
+        are_given = self.is_given and other.is_given
+        return bool(_OF_SEED.search(self.variable)) and not are_close and not are_given
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -274,10 +281,19 @@ def _other_item(new: Identity, known: Known) -> str:
         return "" if is_edited else f"its loops are at {_listed_items(new.items)} and not at {_listed_items(old.items)}"
     may_draw_seed = not known.has_ended and old.order == new.order and _is_same_folder(new, old)
     for present, saved in zip(new.items, old.items, strict=True):
-        is_drawn = may_draw_seed and _OF_SEED.search(present.variable) and not (present.is_given and saved.is_given)
-        if not (present.equals(saved) or is_drawn):
+        if not (present.equals(saved) or (may_draw_seed and present.may_be_drawn(saved))):
             return f"its loop has `{present.variable}` at {present.text} and not at {saved.text}"
     return ""
+
+
+def exempt_items(new: Identity, match: Match) -> list[str]:
+    """Return the loop variables whose values differ from those of the continued training, as times and seeds may."""
+    present_items = new.items or ()
+    saved_items = _known_of(match).identity.items or ()
+    if len(present_items) != len(saved_items):
+        return []
+    pairs = zip(present_items, saved_items, strict=True)
+    return [present.variable for present, saved in pairs if present.digest != saved.digest]
 
 
 def _listed_items(items: Sequence[Item]) -> str:

@@ -2,6 +2,7 @@
 
 fingerprints.py  which settings, data, weights and script text count, as short texts. Each adapter adds its options
 loop_items.py    the items of the `for` statements around it
+clock.py         which digits in such an item are a time stamp
 splits.py        the subsets of its data
 record.py        NAME.json, with what the next round must know of a training
 proofs.py        notices that a checkpoint was replaced

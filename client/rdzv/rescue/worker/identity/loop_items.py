@@ -6,7 +6,6 @@ import numbers
 import os
 import re
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path, PurePath
 from types import BuiltinFunctionType, FunctionType, MethodType
@@ -14,21 +13,15 @@ from typing import Any
 
 from rdzv.compat.swallowed import suppress
 from rdzv.rescue.observer import outer_items
-from rdzv.rescue.storage.core.recognition import STAMP, Item
-from rdzv.rescue.worker.identity import fingerprints
+from rdzv.rescue.storage.core.recognition import COUNTED, STAMP, Item
+from rdzv.rescue.worker.identity import clock, fingerprints
 
 TEXT_MAX = 120  # characters. A longer text ends with its digest
 DEPTH = 4  # of tuples in tuples
 ROUND = 10_000  # a large multiple of this is a setting, such as a number of tokens
-COUNTED = 100  # a seed below this comes from a list or a range
-DAY_S = 24 * 3600
 _CANDIDATE = re.compile(r"[0-9a-f][0-9a-f-]{15,}|version_\d+|\d[\d_:.T-]{4,}\d")
 _OF_DATA = re.compile(r"0000\d*|000\d\d\d|\d{1,7}\.\d+")  # the number of a shard, or a decimal
-# A round size, a month, or the widths of layers.
-_OF_SWEEP = re.compile(r"[1-9]\d{2,3}000|(199|20[0-3])\d(0[1-9]|1[0-2])|(\d{3}|[4-9]\d)([-_]\d{2,3})+")
-_DATE = re.compile(r"((?:19|20)\d\d)[-_.]?(0[1-9]|1[0-2])[-_.]?([0-3]\d)(?:[-_T][\d_:.T-]+)?")  # and its time
-
-_began_at = time.time()  # no later than the first training of this process
+_DIGITS = re.compile(r"[\d_:.T-]+")
 
 
 def read() -> list[Item]:
@@ -63,12 +56,10 @@ def _is_stamp(text: str) -> bool:
 
 
 def _is_new_stamp(text: str) -> bool:
-    """A date names data, unless it is of this process's life. A day more on each side covers the time zones."""
-    if date := _DATE.fullmatch(text):
-        life = (_began_at - DAY_S, time.time() + DAY_S)
-        first, last = (time.strftime("%Y%m%d", time.localtime(moment)) for moment in life)
-        return first <= "".join(date.groups()) <= last
-    return _is_stamp(text) and not _OF_SWEEP.fullmatch(text)
+    """Return whether this is a long id, a version, or digits that this process may have taken from the clock."""
+    if _DIGITS.fullmatch(text):
+        return clock.has_shown(re.sub(r"\D", "", text))
+    return _is_stamp(text)
 
 
 def _is_given(value: object) -> bool:

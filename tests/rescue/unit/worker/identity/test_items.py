@@ -1,5 +1,6 @@
 """A saved step serves only a training whose enclosing `for` statements are at equal items (Same call)."""
 
+import calendar
 import sys
 import time
 from dataclasses import replace
@@ -9,14 +10,21 @@ import pytest
 import torch
 
 from rdzv.rescue.storage.core.recognition import Identity, Item, Known, recognise
-from rdzv.rescue.worker.identity import loop_items
+from rdzv.rescue.worker.identity import clock
 from rdzv.rescue.worker.identity.loop_items import describe, item_of
 from tests.rescue.unit.worker.gaps import each_driver, resumed_steps
 from tests.rescue.unit.worker.loop_job import Script
 
 pytestmark = [pytest.mark.xdist_group("optimizers"), pytest.mark.filterwarnings("ignore")]
 
-TODAY = time.strftime("%Y%m%d")
+TODAY = "20270104"
+NOW = calendar.timegm((2027, 1, 4, 16, 2, 30))
+
+
+@pytest.fixture
+def _in_the_afternoon(monkeypatch):
+    """The process has begun at 16:01:30."""
+    monkeypatch.setattr(clock, "life", lambda: (NOW - 60, NOW))
 
 
 @pytest.mark.parametrize(
@@ -33,6 +41,9 @@ TODAY = time.strftime("%Y%m%d")
         ("rate0.000001", "rate0.000002"),
         (f"cosine-{TODAY}-160137", f"step-{TODAY}-160137"),
         ("202401", "202402"),
+        ("sub-100307", "sub-100408"),
+        ("SRR1234567", "SRR1234568"),
+        ("scan_20190501_160137", "scan_20190501_160201"),
         ("rows100000", "rows200000"),
         ("mlp-64-32-16", "mlp-128-64-32"),
         ("session_20190501_120000.h5", "session_20190502_093000.h5"),
@@ -41,6 +52,7 @@ TODAY = time.strftime("%Y%m%d")
         ("x" * 200 + "a", "x" * 200 + "b"),
     ],
 )
+@pytest.mark.usefixtures("_in_the_afternoon")
 def test_these_items_differ(one, other):
     assert describe(one) != describe(other)
 
@@ -53,28 +65,40 @@ def test_these_items_differ(one, other):
         ("runs/16-01-37", "runs/16-02-01"),
         (Path("logs/version_1"), "logs/version_12"),
         ("run-0123456789abcdef", "run-fedcba9876543210"),
-        (time.strftime("run-%Y-%m-%d"), time.strftime("run-%Y-%m-%d", time.localtime(time.time() - 86400))),
+        ("run-2027-01-04", "run-2027-01-03"),
+        ("run-04.01.2027", "run-03.01.2027"),
+        ("Jan04_16-01-37", "Jan04_16-02-01"),
+        ("run-0104_1601", "run-0104_1602"),
+        ("run-270104-1601", "run-270104-1602"),
+        (f"run-{NOW - 1}", f"run-{NOW}123"),
         (1799075094, 1799075095.5),
         ([1], [2]),
         (object(), object()),
     ],
 )
+@pytest.mark.usefixtures("_in_the_afternoon")
 def test_these_items_are_equal(one, other):
     assert describe(one) == describe(other)
 
 
+@pytest.mark.parametrize("form", ["%Y%m%d-%H%M%S", "%H%M%S", "%H-%M-%S", "%s"])
+def test_the_real_clock_gives_a_stamp(form):
+    assert describe(time.strftime(f"run-{form}")) == "'run-*'"
+
+
+@pytest.mark.usefixtures("_in_the_afternoon")
 def test_a_fixed_date_stays_the_same_item_after_its_day(monkeypatch):
     saved = item_of("out", f"runs/{TODAY}-160137")
-    later = time.time() + 7 * 86400
-    monkeypatch.setattr(loop_items, "_began_at", later)
-    monkeypatch.setattr(time, "time", lambda: later)
+    later = NOW + 7 * 86400
+    monkeypatch.setattr(clock, "life", lambda: (later, later))
     present = item_of("out", f"runs/{TODAY}-160137")
     assert present.text != saved.text
     assert present.equals(saved)
 
 
 @pytest.mark.parametrize(
-    ("saved", "present", "is_same"), [(0, 1, False), (3407, 1337, False), (7, 81_537, True), (52_811, 81_537, True)]
+    ("saved", "present", "is_same"),
+    [(0, 1, False), (3407, 1337, False), (52_811, 52_812, False), (7, 81_537, True), (52_811, 81_537, True)],
 )
 def test_only_a_drawn_seed_may_differ(monkeypatch, saved, present, is_same):
     monkeypatch.setattr(sys, "argv", ["train.py", "--seeds=3407,1337"])
@@ -95,8 +119,8 @@ SOUTH = [Item("site", "'south'")]
         (NORTH, SOUTH, {"has_ended": True}, False),
         (NORTH, [], {}, False),
         (None, SOUTH, {}, True),
-        ([Item("seed", "7")], [Item("seed", "8")], {}, True),
-        ([Item("seed", "7")], [Item("seed", "8")], {"has_ended": True}, False),
+        ([Item("seed", "7")], [Item("seed", "81537")], {}, True),
+        ([Item("seed", "7")], [Item("seed", "81537")], {"has_ended": True}, False),
     ],
 )
 def test_the_recognition(saved, present, fields, is_same):
@@ -123,3 +147,16 @@ def test_the_next_site_does_not_get_the_interrupted_training(job, caplog, train)
     exec("run(script)", {"run": sweep, "script": Script()})
     assert resumed_steps(caplog) == []
     assert "its loop has `_site` at 'south' and not at 'north'" in caplog.text
+
+
+@each_driver
+@pytest.mark.usefixtures("gaps")
+def test_a_seed_that_counts_as_drawn_is_named(job, caplog, train):
+    def sweep(script):
+        for _seed in [52_811 if script.breaks_at else 81_537]:
+            train(script)
+
+    job.fail(sweep, Script(("begin", 17)))
+    exec("run(script)", {"run": sweep, "script": Script()})
+    assert len(resumed_steps(caplog)) == 1
+    assert "the loop's `_seed` has another value than at the saved step" in caplog.text
