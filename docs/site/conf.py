@@ -35,8 +35,8 @@ NAVIGATION = {
     ),
     "troubleshooting": ("job-does-not-start crashes job-does-not-train hangs-and-alerts rescue-messages debugging"),
     "reference": (
-        "rdzvrun rdzvctl options python-api protocol metrics limits rescue-rules tested-versions benchmarks upgrading"
-        " glossary ../../CHANGELOG"
+        "rdzvrun rdzvctl options python-api protocol metrics limits failure-rules rescue-rules tested-versions"
+        " benchmarks upgrading glossary ../../CHANGELOG"
     ),
     "internals": ("design transcripts/README ../../CONTRIBUTING ../../tests/README ../../tests/matrix ../../SECURITY"),
 }

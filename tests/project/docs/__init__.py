@@ -13,6 +13,7 @@ Every code block is fenced. The language selects the test:
     ```sh         commands. Those of one block run at the same time, as on the nodes of a job, and must all exit with 0.
     ```python     a part of a training script.
     ```console    an excerpt of a console. `<!-- printed by: NAME -->` above it names the function in stories.py.
+                  A line that begins with `$ ` is a command, and is not compared.
     ```text       a formula, a drawing or a synopsis. Not tested.
     ```mermaid    a diagram. Not tested.
 

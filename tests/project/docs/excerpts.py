@@ -13,6 +13,8 @@ VARYING = (
     (r'(?<=")/(?:[^/"]+/)+', "DIRECTORY/"),
     (r"\b(pid |seed=|line |\.py:|^step |local rank )\d+", r"\1N"),
     (r"\d+( lines hidden| s more| s left| min left)", r"N\1"),
+    (r"(no progress for|or collective for|others wait in \w+) \d+", r"\1 N"),
+    (r"\d+( % of the time)", r"N\1"),
     (r"(written every|costs up to) \d+ (s|min)\b", r"\1 TIME"),
     (r"^step N(?=rdzv: )", ""),  # a thread has logged between the text of a print and its newline
 )

@@ -11,6 +11,7 @@ from tests.support.paths import ROOT
 PAGES = ("README.md", *(str(page.relative_to(ROOT)) for page in sorted(ROOT.glob("docs/*/*.md"))))
 
 TUTORIAL = "docs/get-started/quickstart.md"
+PROMPT = "$ "
 
 _BLOCK = re.compile(r"((?:^<!-- [^\n]* -->\n)*)^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _DIRECTIVE = re.compile(r"<!-- (printed by|beside|file): (.*) -->")
@@ -34,6 +35,14 @@ class Block:
         lines = self.text.replace("\\\n", " ").splitlines()
         split = [shlex.split(line, comments=True) for line in lines]
         return [shlex.join(words) for words in split if words]
+
+    def typed(self) -> list[str]:
+        """The commands in an excerpt of a console, without their prompt."""
+        return [line.removeprefix(PROMPT) for line in self.text.splitlines() if line.startswith(PROMPT)]
+
+    def printed(self) -> str:
+        """The other lines of that excerpt."""
+        return "\n".join(line for line in self.text.splitlines() if not line.startswith(PROMPT))
 
 
 def blocks(page: str, language: str | None = None) -> list[Block]:

@@ -120,14 +120,54 @@ def a_worker_fails(jobs: JobHarness) -> str:
     return one.text()
 
 
+def _readme_command(story_name: str) -> list[str]:
+    """Return the arguments of `rdzvrun` in the README's excerpt of this story."""
+    (block,) = (block for block in blocks("README.md", "console") if block.printed_by == story_name)
+    return shlex.split(block.typed()[0].removesuffix("&"))[1:]
+
+
+def _start_in_checkout(jobs: JobHarness, *arguments: str) -> LauncherProcess:
+    (directory := jobs.directory / "run").mkdir()
+    (directory / "examples").symlink_to(ROOT / "examples")
+    return _start(jobs, *arguments)
+
+
 @story
-def a_worker_hangs(jobs: JobHarness) -> str:
-    jobs.real_torch = True
-    jobs.daemon()
-    options = ["--hang-timeout=5", "--start-method=zygote"]
-    node = jobs.launch("node-a", nproc=4, restarts=1, options=options, worker=["examples/hang.py"])
-    assert node.ends() == 0
-    return node.text()
+def a_plain_script_crashes(jobs: JobHarness) -> str:
+    console = _ended(_start_in_checkout(jobs, *_readme_command("a plain script crashes")))
+    assert "[rank0]" not in console, "the error of the peer is hidden"
+    return console
+
+
+@story
+def a_plain_script_hangs(jobs: JobHarness) -> str:
+    return _ended(_start_in_checkout(jobs, *_readme_command("a plain script hangs")))
+
+
+@story
+def a_plain_script_stalls(jobs: JobHarness) -> str:
+    node = _start_in_checkout(jobs, "--nproc-per-node=2", "--warn-after=5", "examples/trouble.py", "hang")
+    node.prints("no step, output or collective .* at read_sample")
+    return node.text().replace("[node-a]", "[rdzvrun]")
+
+
+@story
+def a_loader_is_slow(jobs: JobHarness) -> str:
+    endpoint = jobs.daemon().endpoint  # without one, rdzvctl would also find the jobs of other tests
+    place = (f"--rdzv-endpoint={endpoint}", "--rdzv-id=myjob")
+    node = _start_in_checkout(jobs, *place, *_readme_command("a loader is slow"))
+    _shows(jobs, node, "step 0")
+    return Rdzvctl(endpoint).run("profile", "--seconds=5").out
+
+
+@story
+def a_job_outlives_its_command(jobs: JobHarness) -> str:
+    """Its only host is this machine, which needs no ssh."""
+    place = (f"--rdzv-endpoint=file://{jobs.directory}/rendezvous", "--rdzv-id=myjob", "--rdzv-conf=trust_folder=1")
+    state = {"XDG_STATE_HOME": str(jobs.directory)}
+    command = jobs.run("head", "--hosts=localhost", *place, "--no-python", "true", env=state)
+    assert command.ends() == 0
+    return command.text().replace(str(jobs.directory), "/shared")
 
 
 @story

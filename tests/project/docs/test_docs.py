@@ -81,6 +81,11 @@ def test_a_block_that_cannot_run_here_is_valid(block: Block) -> None:
     fragments.CHECKS[block.language](block.text)
 
 
+@pytest.mark.parametrize("block", [block for block in EXCERPTS if block.typed()], ids=str)
+def test_the_commands_in_an_excerpt_are_valid(block: Block) -> None:
+    fragments.shell("\n".join(block.typed()))
+
+
 @pytest.mark.parametrize("block", [it for page in PAGES for it in blocks(page) if it.file], ids=str)
 def test_a_whole_example_is_its_file(block: Block) -> None:
     assert (ROOT / block.file).read_text().partition('"""\n\n')[2] == block.text
@@ -103,16 +108,19 @@ def test_the_commands_of_a_page_run(page: str) -> None:
 
 
 @pytest.mark.torch(False)
-@pytest.mark.parametrize("block", EXCERPTS, ids=str)
-def test_a_console_excerpt_is_printed(jobs: JobHarness, block: Block) -> None:
-    assert block.printed_by in stories.STORIES, f"{block}: name its story, one of {sorted(stories.STORIES)}"
-    console = stories.STORIES[block.printed_by](jobs)
+@pytest.mark.parametrize("story", sorted({block.printed_by for block in EXCERPTS}))
+def test_a_console_excerpt_is_printed(jobs: JobHarness, story: str) -> None:
+    """A story is played once, however many pages quote it."""
+    quotes = [block for block in EXCERPTS if block.printed_by == story]
+    assert story in stories.STORIES, f"{quotes[0]}: name its story, one of {sorted(stories.STORIES)}"
+    console = stories.STORIES[story](jobs)
     print(console)
-    shown = block.text
-    if block.printed_by in stories.TIMED:
-        shown, console = (re.sub(r"\d+", "0", it) for it in (shown, console))
-    missing = first_missing(shown.splitlines(), console.splitlines())
-    assert missing is None, f"{block}: not printed, or not in this order: {missing}"
+    for block in quotes:
+        shown, printed = block.printed(), console
+        if story in stories.TIMED:
+            shown, printed = (re.sub(r"\d+", "0", it) for it in (shown, printed))
+        missing = first_missing(shown.splitlines(), printed.splitlines())
+        assert missing is None, f"{block}: not printed, or not in this order: {missing}"
 
 
 def test_addresses_may_differ_and_words_and_defaults_may_not() -> None:
@@ -174,15 +182,10 @@ def test_every_link_leads_to_a_file_and_a_heading(text: str) -> None:
         assert not heading or heading in anchors(target.read_text()), f"{text}: {file} has no heading #{heading}"
 
 
-def _linked_pages(page: Path) -> set[Path]:
-    files = [file for file, _ in LINK.findall(page.read_text()) if file.endswith(".md") and "://" not in file]
-    return {(page.parent / file).resolve() for file in files}
-
-
-def test_each_page_is_within_two_clicks_of_the_readme() -> None:
-    near = _linked_pages(ROOT / "README.md")
-    reached = near.union(*map(_linked_pages, near))
-    assert [page for page in PAGES if page != "README.md" and (ROOT / page).resolve() not in reached] == []
+def test_the_table_of_the_readme_has_each_page() -> None:
+    table = (ROOT / "README.md").read_text().partition("## Documentation")[2]
+    linked = {file for file, _ in LINK.findall(table)}
+    assert [page for page in PAGES if page != "README.md" and page not in linked] == []
 
 
 @pytest.mark.parametrize("text", TEXTS)
