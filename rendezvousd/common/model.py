@@ -101,7 +101,7 @@ class RescuePlan(Struct, frozen=True, kw_only=True):
     step: int = 0  # the writer begins no write of an earlier one
     outcome: str = ""  # for people; empty: there is none yet
     saved: bool = False
-    writers: int = 0  # that were named; only the daemon counts them
+    writers: frozenset[str] = frozenset()  # the nodes that were named; only the daemon knows them
 
 
 class WaitReason(enum.Enum):

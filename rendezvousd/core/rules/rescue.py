@@ -74,10 +74,11 @@ def _choose(job: Job, round_: Round, plan: RescuePlan) -> RescuePlan:
         return plan
     if _state(best, round_) in _ENDED:
         return _ended_by(best, plan)
-    if plan.writers >= WRITERS_MAX and _state(best, round_) is RescueState.HOLDS:
+    if len(plan.writers) >= WRITERS_MAX and _state(best, round_) is RescueState.HOLDS:
         return replace(plan, outcome=f"nothing is rescued: {WRITERS_MAX} nodes have not finished the write")
-    is_last = plan.writers + 1 >= WRITERS_MAX  # no node may take over, so any step is better than none
-    return replace(plan, writer=best.uid, step=0 if is_last else max(map(_step, nodes)), writers=plan.writers + 1)
+    writers = plan.writers | {best.uid}
+    is_last = len(writers) >= WRITERS_MAX  # no node may take over, so any step is better than none
+    return replace(plan, writer=best.uid, step=0 if is_last else max(map(_step, nodes)), writers=writers)
 
 
 def _after_lost_step(job: Job, round_: Round, plan: RescuePlan) -> RescuePlan:

@@ -113,6 +113,17 @@ def test_rescue_only_three_nodes_try():
     assert "3 nodes have not finished" in sim.job.work.rescue.outcome
 
 
+def test_rescue_a_node_that_is_named_twice_counts_once():
+    sim, a, b = holding(8, 8)
+    for node in (a, b):
+        assert writer(sim) == node.uid
+        reports(sim, node, WRITES)
+        reports(sim, node, HOLDS, 7)  # the writing worker has died, and another one is a step behind
+    first = writer(sim)
+    reports(sim, b if first == b.uid else a, NONE)
+    assert writer(sim) == ({a.uid, b.uid} - {first}).pop()
+
+
 def test_rescue_a_node_that_writes_already_is_adopted():
     sim, a, b = armed("ab")
     reports(sim, a, WRITES)
