@@ -165,9 +165,10 @@ class FileCheck:
         changed = {path for row in rows for path in row.changed}
         self._require_unchanged([*files, *targets.values()], changed)
         whole = {Move(*move) for row in rows for move in row.made}
-        if self._files.is_loop:
+        has_spans = setup.has_files and bool(self._spans)  # releases before 0.12 have recorded none
+        if self._files.is_loop and has_spans:
             whole.update(move for file in targets for move in new_folder.move_of(file, found))
-        spans = self._spans if setup.has_files else [[0]]
+        spans = self._spans if has_spans else [[0]]
         with meanwhile.voting(ranks.any):
             brought = folder_change.bring(files, found, sorted(whole), spans, self._is_in_state)
         if not setup.has_files and self._files.is_loop and exchange.rank() == 0:

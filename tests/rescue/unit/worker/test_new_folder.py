@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from rdzv.rescue.worker import launcher_link
+from rdzv.rescue.worker import launcher_link, resuming
 from rdzv.rescue.worker.files import copies
 from rdzv.rescue.worker.formats import v010_folders
 from rdzv.rescue.worker.process.new_folder import Move, moves_between, targets_of
@@ -136,6 +136,22 @@ def test_a_loop_gets_all_files_that_its_training_has_written(job, alerts, keeps_
     as_script(run)
     assert sorted(map(str, Path("runs/2").rglob("*"))) == ["runs/2/best", "runs/2/best/config.json"]
     assert alerts[0].endswith("still name the old folder" if keeps_path else "with copies of its files")
+
+
+def test_a_loop_of_release_0_11_gets_all_files_of_its_folder(job, alerts, monkeypatch):
+    numbers = count(1)
+
+    def run(script):
+        folder = Path(f"runs/{next(numbers)}")
+        exec("folder.mkdir(parents=True)", {"__name__": "__main__", "folder": folder})
+        loop(script, lambda script: script.state.step == 3 and (folder / "config.json").write_text("{}"))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(resuming, "_with_new_span", lambda spans: [])
+        job.fail(run, Script(("begin", 7)))
+    as_script(run)
+    assert Path("runs/2/config.json").read_text() == "{}"
+    assert alerts[0].endswith("with copies of its files")
 
 
 def test_the_folder_of_release_0_10_is_the_sibling_of_one_that_the_set_up_has_made():
