@@ -1,10 +1,10 @@
 #!/bin/bash
 # Train for longer than one job of Slurm may run. Submit it with: sbatch requeue.sbatch
 #
-# Five minutes before the end of the time limit the workers save their state, and the job goes back into the queue. It
-# also goes back if it is preempted or the infrastructure has failed, and not if the training has failed. The script
-# must be one that --rescue can save (docs/concepts/rescue.md). Remove --rescue if the script calls rdzv.should_stop()
-# and resumes from its newest checkpoint (docs/frameworks/progress-drains-and-store.md).
+# Five minutes before the end of the time limit the workers stop, and the job goes back into the queue. It also goes back
+# if it is preempted or the infrastructure has failed, and not if the training has failed. Your script must then load its
+# newest checkpoint. To lose no step, let it save when rdzv.should_stop() asks for that, or add the experimental --rescue
+# (docs/clusters/slurm.md).
 # Change the #SBATCH lines, and `train.py` below.
 
 #SBATCH --job-name=train
@@ -71,7 +71,7 @@ srun --overlap --gres=none --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
 
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
   --output=slurm-%j-%N.out --open-mode=append \
-  rdzvrun --rescue --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
+  rdzvrun --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
   --rdzv-endpoint="file://$folder" --outcome-file="$outcome" --bad-hosts-file="$bad_hosts" \
   --drain-signals=USR1,TERM --drain-grace=240 \
   train.py &

@@ -4,7 +4,8 @@
 # The sound nodes keep their allocation, and wait up to an hour for the new one. That is a second job of Slurm, which runs
 # this script too. To outlive the first node, add the watchers of train.sbatch. Change the #SBATCH lines, and `train.py`.
 #
-# On a few reliable nodes, remove --rescue: it costs more there than it saves (docs/concepts/rescue-overhead.md).
+# After a failure, your script must load its own checkpoint. On spot nodes, or on hundreds of nodes, consider adding the
+# experimental --rescue (docs/concepts/rescue-overhead.md).
 
 #SBATCH --job-name=train
 #SBATCH --nodes=2
@@ -39,7 +40,7 @@ ask_for_spare='
 
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" --output=slurm-%j-%N.out \
   env PET_RDZV_CONF="submission=$FIRST_JOB,join_timeout=3600" \
-  rdzvrun --rescue --nnodes="$NODES" --nproc-per-node=auto --max-restarts=3 \
+  rdzvrun --nnodes="$NODES" --nproc-per-node=auto --max-restarts=3 \
   --rdzv-endpoint="file://$PWD/.rendezvous" --rdzv-id="$FIRST_JOB" --outcome-file="$outcome" \
   --compile-cache="$PWD/.compiled" --bad-hosts-file=bad-hosts --on-event="$ask_for_spare" \
   train.py

@@ -5,7 +5,8 @@
 # No port is needed on the compute nodes, and operators see all jobs in one place: `rdzvctl jobs`. Change the #SBATCH
 # lines, the daemons' names and your token's file, and `train.py` below.
 #
-# On a few reliable nodes, remove --rescue: it costs more there than it saves (docs/concepts/rescue-overhead.md).
+# After a failure, your script must load its own checkpoint. On spot nodes, or on hundreds of nodes, consider adding the
+# experimental --rescue (docs/concepts/rescue-overhead.md).
 
 #SBATCH --job-name=train
 #SBATCH --nodes=2
@@ -43,7 +44,7 @@ srun --overlap --gres=none --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
 
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
   --output=slurm-%j-%N.out --open-mode=append \
-  rdzvrun --rescue --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
+  rdzvrun --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
   --rdzv-endpoint="$daemons" --outcome-file="$outcome" --drain-grace=240 \
   train.py
 code=$?

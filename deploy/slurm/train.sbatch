@@ -1,7 +1,8 @@
 #!/bin/bash
 # Train on several nodes, and go on when a worker dies. Submit it with: sbatch train.sbatch
 #
-# On a few reliable nodes, remove --rescue: it costs more there than it saves (docs/concepts/rescue-overhead.md).
+# After a failure, your script must load its own checkpoint. On spot nodes, or on hundreds of nodes, consider adding the
+# experimental --rescue (docs/concepts/rescue-overhead.md).
 # Change the #SBATCH lines, and `train.py` below. docs/clusters/slurm.md explains the rest.
 
 #SBATCH --job-name=train
@@ -41,7 +42,7 @@ srun --overlap --gres=none --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
 
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
   --output=slurm-%j-%N.out --open-mode=append \
-  rdzvrun --rescue --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
+  rdzvrun --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
   --rdzv-endpoint="file://$folder" --outcome-file="$outcome" --drain-grace=240 \
   train.py
 code=$?

@@ -27,13 +27,13 @@ spec:
     spec:
       restartPolicy: Never  # failed pods are replaced, so that the rules above see their exit codes
       automountServiceAccountToken: false
-      # When the pod is deleted, its workers save their state first. No preStop hook is needed, but more than 30 s.
+      # When the pod is deleted, its workers may save their state first. That needs over 30 s, and no preStop hook.
       terminationGracePeriodSeconds: 330
       containers:
         - name: node
           image: training
-          # On a few reliable nodes, remove --rescue (docs/concepts/rescue-overhead.md).
-          command: [rdzvrun, --rescue, train.py]
+          # On spot nodes, consider the experimental --rescue (docs/concepts/rescue-overhead.md).
+          command: [rdzvrun, train.py]
           env:
             - {name: PET_NNODES, value: "2"}
             - {name: PET_NPROC_PER_NODE, value: auto}  # one worker for each GPU
@@ -52,9 +52,9 @@ spec:
             # If the Job is deleted and created again, its new pods do not join the old ones.
             - name: JOB_UID
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
-            # A new host with GPUs may take long, and the pods that wait for it have the only snapshots.
+            # A new host with GPUs may take long. With --rescue, the pods that wait for it have the only snapshots.
             - {name: PET_RDZV_CONF, value: "submission=$(JOB_UID),join_timeout=3600"}
-            - {name: RENDEZVOUSD_LINEAGE, value: $(JOB_UID)}  # new pods of this Job resume from its rescue
+            - {name: RENDEZVOUSD_LINEAGE, value: $(JOB_UID)}  # with --rescue, new pods of this Job resume
             - {name: RENDEZVOUSD_TOKEN_FILE, value: /etc/rendezvousd/tokens}
             - {name: TORCHELASTIC_HEALTH_CHECK_PORT, value: "8080"}
           ports:
@@ -65,7 +65,7 @@ spec:
             failureThreshold: 6
           # resources:
           #   limits: {nvidia.com/gpu: 8}
-          #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # also for snapshots: docs/clusters/kubernetes.md
+          #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # --rescue needs more: docs/clusters/kubernetes.md
           volumeMounts:
             - {name: shared-memory, mountPath: /dev/shm}
             # - {name: output, mountPath: /output}
@@ -73,7 +73,7 @@ spec:
       volumes:
         - name: shared-memory  # for data loaders and NCCL; containers have 64 MiB without it
           emptyDir: {medium: Memory}
-        # for checkpoints, and for the loss of all pods at once (ReadWriteMany): docs/clusters/kubernetes.md
+        # for the checkpoints of your script (ReadWriteMany): docs/clusters/kubernetes.md
         # - name: output
         #   persistentVolumeClaim: {claimName: output}
         - name: tokens

@@ -35,13 +35,13 @@ spec:
             spec:
               restartPolicy: Never  # failed pods are replaced, so that the rules above see their exit codes
               automountServiceAccountToken: false
-              # When the pod is deleted, its workers save their state first. No preStop hook is needed, but more than 30 s.
+              # When the pod is deleted, its workers may save their state first. That needs over 30 s, and no preStop hook.
               terminationGracePeriodSeconds: 330
               containers:
                 - name: node
                   image: training
-                  # On a few reliable nodes, remove --rescue (docs/concepts/rescue-overhead.md).
-                  command: [rdzvrun, --rescue, train.py]
+                  # On spot nodes, consider the experimental --rescue (docs/concepts/rescue-overhead.md).
+                  command: [rdzvrun, train.py]
                   env:
                     - {name: PET_NNODES, value: "2"}
                     - {name: PET_NPROC_PER_NODE, value: auto}  # one worker for each GPU
@@ -56,9 +56,9 @@ spec:
                         fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}
                     - name: RENDEZVOUSD_TOKEN  # the same on all nodes, and other jobs do not have it
                       valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
-                    # A new host with GPUs may take long, and the pods that wait for it have the only snapshots.
+                    # A new host with GPUs may take long. With --rescue, the pods that wait for it have the only snapshots.
                     - {name: PET_RDZV_CONF, value: join_timeout=3600}
-                    - name: RENDEZVOUSD_LINEAGE  # new pods of this JobSet resume from its rescue
+                    - name: RENDEZVOUSD_LINEAGE  # with --rescue, new pods of this JobSet resume
                       valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
                     - {name: TORCHELASTIC_HEALTH_CHECK_PORT, value: "8080"}
                   ports:
@@ -69,13 +69,13 @@ spec:
                     failureThreshold: 6
                   # resources:
                   #   limits: {nvidia.com/gpu: 8}
-                  #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # also for snapshots: docs/clusters/kubernetes.md
+                  #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # --rescue needs more: docs/clusters/kubernetes.md
                   volumeMounts:
                     - {name: shared-memory, mountPath: /dev/shm}
                     # - {name: output, mountPath: /output}
               volumes:
                 - name: shared-memory  # for data loaders and NCCL; containers have 64 MiB without it
                   emptyDir: {medium: Memory}
-                # for checkpoints, and for the loss of all pods at once (ReadWriteMany): docs/clusters/kubernetes.md
+                # for the checkpoints of your script (ReadWriteMany): docs/clusters/kubernetes.md
                 # - name: output
                 #   persistentVolumeClaim: {claimName: output}

@@ -38,13 +38,13 @@ spec:
               template:
                 spec:
                   restartPolicy: Never  # failed pods are replaced, so that the rules above see their exit codes
-                  # When the pod is deleted, its workers save their state first. This needs more than 30 s.
+                  # When the pod is deleted, its workers may save their state first. This needs more than 30 s.
                   terminationGracePeriodSeconds: 330
                   containers:
                     - name: node
                       image: training
-                      # On a few reliable nodes, remove --rescue (docs/concepts/rescue-overhead.md).
-                      command: [rdzvrun, --rescue, train.py]
+                      # On spot nodes, consider the experimental --rescue (docs/concepts/rescue-overhead.md).
+                      command: [rdzvrun, train.py]
                       env:
                         - {name: PET_MAX_RESTARTS, value: "3"}
                         - {name: PET_DRAIN_GRACE, value: "300"}  # seconds; see terminationGracePeriodSeconds
@@ -52,9 +52,9 @@ spec:
                           valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
                         - name: RENDEZVOUSD_TOKEN  # the same on all nodes, and other jobs do not have it
                           valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
-                        # A new host with GPUs may take long, and the pods that wait for it have the only snapshots.
+                        # A new host with GPUs may take long. With --rescue, the waiting pods have the only snapshots.
                         - {name: PET_RDZV_CONF, value: join_timeout=3600}
-                        - name: RENDEZVOUSD_LINEAGE  # new pods of this JobSet resume from its rescue
+                        - name: RENDEZVOUSD_LINEAGE  # with --rescue, new pods of this JobSet resume
                           valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
                         - {name: TORCHELASTIC_HEALTH_CHECK_PORT, value: "8080"}
                       ports:
@@ -69,6 +69,6 @@ spec:
                   volumes:
                     - name: shared-memory  # for data loaders and NCCL; containers have 64 MiB without it
                       emptyDir: {medium: Memory}
-                    # for checkpoints, and for the loss of all pods at once (ReadWriteMany): docs/clusters/kubernetes.md
+                    # for the checkpoints of your script (ReadWriteMany): docs/clusters/kubernetes.md
                     # - name: output
                     #   persistentVolumeClaim: {claimName: output}

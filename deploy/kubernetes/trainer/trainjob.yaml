@@ -6,8 +6,8 @@ spec:
   runtimeRef: {name: rdzvrun}
   trainer:
     numNodes: 2
-    # On a few reliable nodes, remove --rescue (docs/concepts/rescue-overhead.md).
-    command: [rdzvrun, --rescue, train.py]  # where you had torchrun
+    # On spot nodes, consider the experimental --rescue (docs/concepts/rescue-overhead.md).
+    command: [rdzvrun, train.py]  # where you had torchrun
     # resourcesPerNode:
     #   limits: {nvidia.com/gpu: 8}
-    #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # also for snapshots: docs/clusters/kubernetes.md
+    #   requests: {memory: 900Gi, ephemeral-storage: 200Gi}  # --rescue needs more: docs/clusters/kubernetes.md

@@ -193,7 +193,7 @@ def test_a_lost_pod_needs_no_shared_volume(jobs: JobHarness, tmp_path: Path, pat
     def start(index: int) -> None:
         host = replace(hosts[index], inside=cluster.with_new_disk(hosts[index]))
         spec = pod_spec(manifest(path, kind))
-        spec["containers"][0]["command"].insert(1, "--log-level=debug")
+        spec["containers"][0]["command"][1:1] = ["--rescue", "--log-level=debug"]
         pod = Pod(host=host, spec=spec, metadata=metadata("train-node-0", index), volumes={"tokens": tmp_path})
         variables = of_trainer(index) if kind == "ClusterTrainingRuntime" else ONE_WORKER
         cluster.nodes[index] = pod.start(jobs, **variables, OMP_NUM_THREADS="1")

@@ -23,6 +23,7 @@ CHANGES = {
     "sleep 60": "sleep 1",
 }
 ELASTIC = {"min_nodes=$SLURM_NNODES": "min_nodes=1"}
+RESCUE = {"  rdzvrun --nnodes": "  rdzvrun --rescue --nnodes"}
 CONFIGURATION = """
 ClusterName=trial
 SlurmctldHost=head-1
@@ -160,10 +161,10 @@ def test_the_job_trains_through_a_kill(slurm, jobs, program):
     if program == "train.sh":
         (jobs.directory / program).write_text('#!/bin/sh\npython train.py "$@"\n')
         (jobs.directory / program).chmod(0o755)
-        changes = {"rdzvrun --rescue": "rdzvrun", "  train.py\n": "  --no-python ./train.sh --lr 3\n"}
+        changes = {"  train.py\n": "  --no-python ./train.sh --lr 3\n"}
         slurm.submit("train.sbatch", changes=changes, script=TRAINING.format(arguments=["--lr", "3"]))
     else:
-        slurm.submit("train.sbatch", script=TRAINING.format(arguments=[]))
+        slurm.submit("train.sbatch", changes=RESCUE, script=TRAINING.format(arguments=[]))
     assert slurm.next_state() == "COMPLETED"
     steps = [event["step"] for event in jobs.progress(event="step", rank=1, round=2, world=2)]
     assert steps[0] in ((0,) if program == "train.sh" else (19, 20, 21))
@@ -181,7 +182,7 @@ def test_an_ordinary_user_finishes_on_sound_hosts(slurm, jobs, name):
     if name == "spare.sbatch":
         changes = {"--nproc-per-node=auto": "--nproc-per-node=1", "=3600": "=3600,trust_folder=1", "sleep 60": None}
     slurm.drop_rights()
-    slurm.submit(name, "--exclude=n3", changes=changes, script=script)
+    slurm.submit(name, "--exclude=n3", changes=changes | RESCUE, script=script)
     until(lambda: "no longer start" in slurm.output(), "n2 is suspected")
     if name == "requeue.sbatch":
         assert slurm.next_state() == "PENDING"
