@@ -60,7 +60,7 @@ MORE = {
     "--isolate": "rdzvrun.md#no-process-is-left-behind",
     "--chaos": "rdzvrun.md#faults-on-purpose",
     "--drain-grace": "../clusters/spot-instances.md#the-deadline",
-    "--no-progress-restarts": "../troubleshooting/crashes.md#typos",
+    "--no-progress-restarts": "../troubleshooting/crashes.md#a-failure-that-repeats",
     "--progress": "../troubleshooting/hangs-and-alerts.md#steps",
     "--on-daemon-loss": "../clusters/daemon-loss.md",
     "--start-method": "../concepts/fast-restarts.md",
