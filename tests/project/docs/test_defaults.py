@@ -60,8 +60,10 @@ CONSTANTS = [
     ("reference/rdzvrun", "with etcd, {} with a folder", "rendezvousd.common.folder_tree:TTL_S"),
 ]
 
+
 def number(digits, unit):
     return float(digits.replace(",", "")) * UNITS[unit]
+
 
 def is_default(name, value):
     """Return whether this value of an option of either program changes nothing."""
@@ -71,19 +73,23 @@ def is_default(name, value):
         return True
     return name.replace("-", "_") in ARGUMENTS and launcher(option) == launcher()
 
+
 def launcher(*options):
     # --drain-grace also turns SIGTERM into a drain
     return replace(parse([*LINE, *options, __file__], {}), warnings=(), drain_signals=())
+
 
 @pytest.mark.parametrize("page", PAGES)
 def test_a_value_after_an_option_is_its_default(page):
     named = re.findall(rf"`--([a-z-]+)`\s\((?:default )?{VALUE}\)", (ROOT / page).read_text())
     assert [it for it in named if not is_default(it[0], number(*it[1:]))] == []
 
+
 def test_another_value_is_noticed():
     assert is_default("leader-ttl", 2)
     assert not is_default("leader-ttl", 3)
     assert not is_default("shutdown-timeout", 31)
+
 
 @pytest.mark.parametrize("name", [name for name in ARGUMENTS if name not in ("nnodes", "master_addr", "master_port")])
 def test_the_help_of_the_launcher_has_its_defaults(name):
@@ -91,6 +97,7 @@ def test_the_help_of_the_launcher_has_its_defaults(name):
     shown = [it for it in re.findall(r"\(([\w.,]+)\)", argument.help) if it not in ("never", "all", "detected")]
     needed = ["--rehearse"] * (argument.name in ("rehearse-after", "rescue-budget"))
     assert [it for it in shown if launcher(*needed, f"--{argument.name}={it}") != launcher(*needed)] == []
+
 
 def test_the_settings_of_a_job():
     page = (ROOT / "docs/reference/rdzvrun.md").read_text()
@@ -106,6 +113,7 @@ def test_the_settings_of_a_job():
     assert [
         it for it, value in pairs if it != "lease" and not is_default(names.get(it, it.replace("_", "-")), value)
     ] == []
+
 
 @pytest.mark.parametrize(("page", "words", "constant"), CONSTANTS)
 def test_a_number_in_a_sentence_is_that_of_the_code(page, words, constant, monkeypatch):
