@@ -292,10 +292,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             self.run.begin_step(state.global_step + 1, batch)
             return
         mark = copy.copy(state)
-        mark.stateful_callbacks = state.stateful_callbacks | {
-            name: [snapshot(it.state()) for it in callbacks] if callbacks[1:] else snapshot(callbacks[0].state())
-            for name, callbacks in self._exportable().items()
-        }
+        mark.stateful_callbacks = state.stateful_callbacks | self._callback_states()
         shared = partial(self._shared, mark, self._odd_position(), self._epoch_random, len(state.log_history))
         self.run.begin_step(state.global_step + 1, batch, shared)
 
@@ -395,6 +392,13 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
                 found.setdefault(type(callback).__name__, []).append(callback)
         return found
 
+    def _callback_states(self) -> dict[str, Any]:
+        """Return them as the trainer's state has them after a save."""
+        return {
+            name: [snapshot(it.state()) for it in callbacks] if callbacks[1:] else snapshot(callbacks[0].state())
+            for name, callbacks in self._exportable().items()
+        }
+
     def _odd_position(self) -> tuple[int, int] | None:
         """Return the epoch and its finished steps, if the trainer would compute others from its step. That is so after
         an epoch of data without a length, or one that a callback has cut short."""
@@ -430,6 +434,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
     def _save(self, stock: Callable[..., Any], *more: Any, **named: Any) -> None:
         if self.run.files.has_saved_end:  # it has been written, and the folder may belong to a later training by now
             reshard(self._trainer.model)  # as a save does after an evaluation
+            self._trainer.state.stateful_callbacks |= self._callback_states()  # for the script's `save_state()`
             return
         args, step = self._trainer.args, self._trainer.state.global_step
         can_resume = not args.save_only_model and not args.ignore_data_skip and self._odd_position() is None
