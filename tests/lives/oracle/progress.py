@@ -10,6 +10,7 @@ from tests.lives.oracle.stretches import stretches_of
 
 PLANNED = ("sigterm_launchers", "sigterm_all", "replace_warned_host", "lose_warned_host", GROWTH)
 OF_HOSTS = ("replace_killed_host", "lose_host")
+KILLING_ALL = ("kill_all_hosts", "sigterm_before_long_step")  # no launcher lives to print the path of the rescue
 FIRST_STEPS = 5
 MISSED_STOP = re.compile("the last step was not saved|no step has ended in time for the stop")
 HARMLESS_ACTS = {"copy_folder", "move_folder", "run_sibling", "evaluate", "edit_script"}
@@ -86,7 +87,7 @@ def _note(happening, stretch, trainings, program, *, has_lost_files):
         training.circumstances.add(kind)
         if kind in PLANNED and _has_line_after_stop(program) and MISSED_STOP.search(stretch.job.console):
             training.circumstances.add("stopped before a later line")
-        if kind == "kill_all_hosts" and program.has("new_folder"):
+        if kind in KILLING_ALL and program.has("new_folder"):
             training.circumstances.add("killed in another folder")
         if kind == "kill_all_hosts" and has_lost_files:
             training.kept = 0
