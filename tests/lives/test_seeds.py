@@ -40,6 +40,15 @@ SHRUNK = {
         (Event("sigterm_all", 0, 17, "gradients"), Event("evaluate")),
         way="lineage",
     ),
+    "patience of a finished trainer": Life(
+        Program("trainer").plus("folds").plus("own_folders").plus("checkpoints").plus("early_stopping").plus("saves_the_trainer"),
+        (Event("kill_worker", 1, 5, "gradients"),),
+    ),
+    "checkpoint that the record has lost": Life(
+        Program("lightning").plus("fsdp2").plus("checkpoints").plus("overwritten_checkpoint"),
+        (Event("empty_rescue_folder", 0, 14, "gradients"), Event("kill_worker", 0, 18, "gradients")),
+        interval=LONG_INTERVAL,
+    ),
 }
 
 

@@ -187,6 +187,7 @@ class LightningAdapter:
         self._epoch = trainer.fit_loop.epoch_loop
         self._without_folder = [it for it in self._savers() if it.dirpath is None]
         self._before_step = BeforeStep()
+        self._rescued_step: int | None = None
         self._void: set[str] = set()  # checkpoints that earlier rounds have written after the rescued step
         self._sums: dict[str, Any] = {}  # over this epoch, of values that this process has not logged yet
         self._closure: Any = None  # of the present update
@@ -571,6 +572,7 @@ class LightningAdapter:
         """Call this before the first batch of the replayed step."""
         trainer, saved, self._must_resume = self._trainer, self.run.resumed, False
         assert saved is not None
+        self._rescued_step = saved.step
         self._void = self.run.files.checkpoints_since(saved.step)
         for saver in self._savers():
             saver._last_global_step_saved = trainer.global_step  # the weights are a step further
@@ -698,7 +700,9 @@ class LightningAdapter:
         """A checkpoint that is written again must replace the first one, and not get the name `-v1`."""
         if not stock(filepath, trainer):
             return False
-        is_void = os.path.abspath(filepath) in self._void
+        path = os.path.abspath(filepath)
+        step = self._rescued_step
+        is_void = path in self._void or (step is not None and self.run.files.is_written_since(step, path))
         return filepath in saver.best_k_models or not trainer.strategy.broadcast(is_void)
 
     def _log(self, stock: Callable[..., None], key: str, *more: Any) -> None:
