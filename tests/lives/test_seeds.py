@@ -41,7 +41,12 @@ SHRUNK = {
         way="lineage",
     ),
     "patience of a finished trainer": Life(
-        Program("trainer").plus("folds").plus("own_folders").plus("checkpoints").plus("early_stopping").plus("saves_the_trainer"),
+        Program("trainer")
+        .plus("folds")
+        .plus("own_folders")
+        .plus("checkpoints")
+        .plus("early_stopping")
+        .plus("saves_the_trainer"),
         (Event("kill_worker", 1, 5, "gradients"),),
     ),
     "checkpoint that the record has lost": Life(

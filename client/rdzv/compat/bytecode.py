@@ -98,6 +98,25 @@ def loop_variables_at(code: CodeType, offset: int) -> Iterator[str]:
             is_target = False
 
 
+def sums_in(code: CodeType) -> Iterator[tuple[str, str]]:
+    """Yield the two names of each sum of variables or their attributes, such as `args.start + index`."""
+    operands: list[str] = []
+    for instruction in dis.get_instructions(code):
+        operation = instruction.opname
+        argument = instruction.argval
+        if operation.startswith(("LOAD_FAST", "LOAD_NAME", "LOAD_GLOBAL", "LOAD_DEREF")):
+            operands += argument if isinstance(argument, tuple) else [argument]
+        elif operation == "STORE_FAST_LOAD_FAST":
+            operands = [argument[1]]
+        elif operation == "LOAD_ATTR" and operands:
+            operands[-1] += f".{argument}"
+        elif operation != "EXTENDED_ARG":
+            is_sum = operation in ("BINARY_ADD", "INPLACE_ADD") or instruction.argrepr in ("+", "+=")
+            if is_sum and len(operands) >= 2:
+                yield operands[-2], operands[-1]
+            operands = []
+
+
 def breaks(frame: FrameType) -> bool:
     """Return whether the script leaves its loop with `break` or `return`, and not with an exception."""
     return dis.opname[frame.f_code.co_code[frame.f_lasti]].startswith(("POP_", "RETURN_"))

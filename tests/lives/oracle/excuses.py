@@ -36,7 +36,13 @@ EXCUSES = (
     Excuse("damaged file", LOSS, "damage_rescue", "cannot read|is not used", "concepts/rescue.md#the-files"),
     Excuse("finished otherwise", LOSS, "finished with another set-up", "it has another folder|max_steps is", SET_UP),
     Excuse("two differences", LOSS, "another folder and length", "max_steps is", SET_UP),
-    Excuse("unlisted run", LOSS, "killed in another folder", "to continue it, add", "frameworks/continue-or-export.md#continue-a-job"),
+    Excuse(
+        "unlisted run",
+        LOSS,
+        "killed in another folder",
+        "to continue it, add",
+        "frameworks/continue-or-export.md#continue-a-job",
+    ),
     Excuse(
         "unfinished step",
         ("repeats",),

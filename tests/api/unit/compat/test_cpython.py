@@ -277,3 +277,11 @@ def test_an_idle_thread_of_a_pool_waits():
         while thread_states.activity_of(thread) is not thread_states.Activity.WAITS:
             assert time.monotonic() < deadline
             time.sleep(0.001)
+
+
+def test_sums_of_two_variables_are_found():
+    def train(args, start):
+        for index in range(3):
+            print(start + index, index + args.first, index + 1, start * index)
+
+    assert list(bytecode.sums_in(train.__code__)) == [("start", "index"), ("index", "args.first")]

@@ -14,7 +14,7 @@ channel.py       the process groups of those votes; side_thread.py is their thre
 steps.py         notices forward passes and updates, and keeps the order of DDP's buckets
 declared.py      finds the models and optimizers of the `rdzv.State`, and refuses those that cannot be rescued
 place.py         where a boundary is, and whether the script has loaded a later state; pure
-own_checkpoint.py collects the facts for that; loaders.py notices that the script has cut its data
+own_checkpoint.py collects the facts for that; loaders.py notices cut data, and offsets.py a shifted epoch
 own_stop.py      saves the last step if the script stops by itself
 exits.py         whether a step is finished where the script stops by itself
 position.py      the records with which a rank gets back to a boundary

@@ -31,7 +31,7 @@ from rdzv.rescue.worker.data.way_back import WayBack
 from rdzv.rescue.worker.drivers.loop import epoch_items
 from rdzv.rescue.worker.drivers.loop.declared import DeclaredTraining
 from rdzv.rescue.worker.drivers.loop.iterations import Iterations
-from rdzv.rescue.worker.drivers.loop.own_checkpoint import OTHER_DATA, OwnCheckpoint
+from rdzv.rescue.worker.drivers.loop.own_checkpoint import OTHER_DATA, OwnCheckpoint, shifted_by
 from rdzv.rescue.worker.drivers.loop.own_stop import LoopStop
 from rdzv.rescue.worker.drivers.loop.place import LoopPlace, range_in
 from rdzv.rescue.worker.drivers.loop.position import LoopPosition
@@ -51,10 +51,8 @@ from rdzv.state.changes import is_audit
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange
 from rendezvousd.common.manual import page_path
-from rendezvousd.common.text import listed
 
 NO_EXPORT = "a loop has no checkpoint of its own. Use `rdzvctl rescues export`, or the recipe in {}"
-SHIFTED = "the script may move its loop by {}, which comes from its checkpoint"
 
 
 class ResumableLoop:
@@ -112,6 +110,7 @@ class ResumableLoop:
             is_own_stop=self._stop.step == self.steps.count or None,
             loaded=self._checkpoint.loaded.marks(),
             items=self._items,
+            offsets=self._checkpoint.offsets or None,
             place=replace(self.place, length=self.present.length),
             can_skip=self.present.can_skip,
             fetched=sorted(self._fetched),
@@ -375,8 +374,7 @@ class ResumableLoop:
             names = []
             with self.run.disabling_on_error():
                 names = resumer.shifting(self._scopes.inner, iterable, self._checkpoint.step)
-            quoted = [f"`{name}`" for name in sorted(names)]
-            if self._checkpoint.wins(resumer, SHIFTED.format(listed(quoted)) if names else ""):
+            if self._checkpoint.wins(resumer, shifted_by(names)):
                 self._drop_resumer()
         keep_beginning(self.run)
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Collection
 from dataclasses import replace
 from types import FrameType
 
 from rdzv.rescue.worker import launcher_link, messages
-from rdzv.rescue.worker.drivers.loop import loaders
+from rdzv.rescue.worker.drivers.loop import loaders, offsets
 from rdzv.rescue.worker.drivers.loop.declared import DeclaredTraining
 from rdzv.rescue.worker.drivers.loop.place import Cut, Loaded, Winner, range_in, winner
 from rdzv.rescue.worker.drivers.loop.resumer import LoopResumer
@@ -18,14 +19,21 @@ from rdzv.rescue.worker.stepping_aside import shown
 from rdzv.state import exchange
 from rdzv.state.exchange import Exchange
 from rdzv.state.finite import are_finite
+from rendezvousd.common.text import listed
 from rendezvousd.common.vitals import WEIGHTS
 
 AS_FAR = "the script has loaded a checkpoint that is at least as far"
 OTHER_DATA = "the script has cut its data at its checkpoint"
+SHIFTED = "the script may move its loop by {}, which comes from its checkpoint"
 NOT_FINITE = (
     "the script goes on from {}, whose weights are not finite, and not from the snapshot of step {} in {}. "
     "Move that checkpoint aside, and continue the job"
 )
+
+
+def shifted_by(names: Collection[str]) -> str:
+    """Return how these variables have moved the script's position. Empty: there are none."""
+    return SHIFTED.format(listed([f"`{name}`" for name in sorted(names)])) if names else ""
 
 
 class OwnCheckpoint:
@@ -35,6 +43,7 @@ class OwnCheckpoint:
         self, run: LoopRun, declared: DeclaredTraining, caller: FrameType, iterable: object, *, has_epochs: bool
     ) -> None:
         self.loaders: loaders.Outlines = {}
+        self.offsets: dict[str, int] = {}
         self._run = run
         self._declared = declared
         self._has_epochs = has_epochs
@@ -42,6 +51,7 @@ class OwnCheckpoint:
         loaded = Loaded(step=None, updates=0, start=None if numbers is None else numbers.start)
         with run.starting():
             self.loaders = loaders.outlines(caller, iterable)
+            self.offsets = offsets.read(caller) if has_epochs else {}
             step = saved_step_of(declared, run.record)
             taken = run.record.fields.get("taken", {}).get(str(step), {})
             loaded = replace(loaded, step=step, updates=declared.counted_updates(), taken=taken)
@@ -66,7 +76,8 @@ class OwnCheckpoint:
         has_other_data = ranks.any(loaders.differ(resumer.position.loaders or {}, self.loaders, is_resized=is_resized))
         if self._run.is_branching and has_other_data:
             launcher_link.refuse("it cannot change the loader or the batch of a loop")
-        if self.wins(resumer, OTHER_DATA if has_other_data else ""):
+        shift = shifted_by(offsets.changed(resumer.position.offsets or {}, self.offsets))
+        if self.wins(resumer, OTHER_DATA if has_other_data else shift):
             return True
         resumer.may_have_been_cut = self.loaded.is_behind(resumer.position.loaded)
         if 0 < self.step <= resumer.step:

@@ -26,6 +26,7 @@ class LoopPosition(StoredRecord):
         "is_own_stop",
         "loaded",
         "items",
+        "offsets",
     )
 
     in_pass: Any = None  # `Pass.position`, as `observer.detached` returns it
@@ -36,6 +37,7 @@ class LoopPosition(StoredRecord):
     is_own_stop: bool | None = None  # the script has stopped here, and may have saved this very step
     loaded: list[int | None] | None = None  # `Loaded.marks` of the state with which the round has begun
     items: list[str] | None = None  # `epoch_items.describe` of the first epoch and of the present one
+    offsets: dict[str, int] | None = None  # `offsets.read` at the beginning of the training
     place: LoopPlace
     can_skip: bool  # the pass can leave out batches without loading them
     fetched: list[tuple[str, str]] = field(default_factory=list)  # the owners and keys of members that fetches change

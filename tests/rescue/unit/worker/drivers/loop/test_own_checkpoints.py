@@ -104,6 +104,27 @@ def with_checkpoints(script, *, passes_over=False):
     os.remove("last.pt")
 
 
+def test_the_checkpoint_wins_if_the_script_adds_its_epoch_to_the_item(job, caplog):
+    def run(script):
+        if os.path.exists("last.pt"):
+            script.start, weights = torch.load("last.pt")
+            script.model.load_state_dict(weights)
+        for index in rdzv.epochs(script.state, range(100)):
+            epoch = script.start + index
+            if epoch == 4:
+                break
+            for i, batch in rdzv.batches(script.state, script.loader):
+                script.trained.append((epoch, i))
+                script.learn(batch)
+            if epoch == 0:
+                torch.save((epoch + 1, script.model.state_dict()), "last.pt")
+
+    job.fail(run, Script(("begin", 2 * BATCHES + 3)))
+    run(second := Script())
+    assert second.trained == [(epoch, i) for epoch in (1, 2, 3) for i in range(BATCHES)]
+    assert "may move its loop by `script.start`" in caplog.text
+
+
 def test_a_snapshot_after_the_checkpoint_has_its_random_state(job):
     assert job.resume(with_checkpoints, ("begin", 9)).trained[0] == (1, 2)
 
