@@ -40,10 +40,11 @@ build/loggers/.installed: | $(BIN)/pip
 
 # --- From conda-forge, as many users have them. PyPI's torch would also bring several GB of CUDA libraries.
 
-# The arguments are the versions of Python and of torch, and further packages.
+# The arguments are the versions of Python and of torch, and further packages. The environments share micromamba's
+# cache, so one is created at a time.
 define CONDA_ENV
 rm -rf $(@D)
-micromamba create --quiet --yes --no-pyc --prefix '$(abspath $(@D))' --channel conda-forge python=$(1) 'pytorch=$(2)=cpu_generic*' numpy pip
+flock .ci/environments.mk micromamba create --quiet --yes --no-pyc --prefix '$(abspath $(@D))' --channel conda-forge python=$(1) 'pytorch=$(2)=cpu_generic*' numpy pip
 $(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile $(PIP_FLAGS) --editable . \
   'pytest==9.0.*' pytest-timeout pytest-xdist hypothesis psutil $(3)
 @touch $@

@@ -10,7 +10,8 @@ import yaml
 
 from tests.support.paths import ROOT
 
-COMMIT = "0123abc"
+NEWEST_MINOR = 14
+OF_OTHER_STAGES = "3.11"
 
 
 def run(*command, **variables):
@@ -24,15 +25,15 @@ def ci(tmp_path):
     script = shutil.copy(ROOT / ".ci/run", tmp_path / ".ci")
     for name in (".ci/stages", "requirements-newest-torch.txt"):
         shutil.copy(ROOT / name, tmp_path / name)
-    programs = {"make": 'echo "make $*"; [ "$1" != "$FAILS" ]', "git": f"echo {COMMIT}456", "apt-get": ""}
+    programs = {"make": 'echo "make $*"; [ "$1" != "$FAILS" ]', "git": "", "apt-get": ""}
     programs[".ci/as-newcomer"] = 'echo "as a newcomer"; "$@"'
-    for environment in (".venv", "build/python3.10", "build/python3.13", "build/python3.14"):
+    for environment in (".venv", *(f"build/python3.{minor}" for minor in (10, 12, 13, 14))):
         (tmp_path / environment / "bin").mkdir(parents=True)
         programs[f"{environment}/bin/python"] = 'echo "$0 $*"'
     for name, line in programs.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{line}\n")
         (tmp_path / name).chmod(0o755)
-    defaults = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "COMMIT": "", "PART": "", "CONTINUE": ""}
+    defaults = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "PART": "", "CONTINUE": ""}
     return lambda *stages, **variables: run("bash", script, *stages, **defaults | variables)
 
 
@@ -49,20 +50,21 @@ def test_a_failure_ends_the_run_and_names_its_stage(ci):
     done = ci("proto", "parts", FAILS="proto")
     assert done.returncode == 1
     assert "pytest" not in done.stdout
-    assert done.stdout.endswith(f"To repeat it: COMMIT={COMMIT} .ci/run proto\n")
+    assert done.stdout.endswith("To repeat it: .ci/run proto\n")
     assert ci("checks", FAILS="lint").returncode == 1
     assert ci("test", "typo").returncode == 2
-    assert ci("test", COMMIT="main").returncode == 2
 
 
-def test_the_commit_chooses_the_python(ci):
-    output = "".join(ci("python", COMMIT=f"00000a{number}").stdout for number in (1, 2, 3))
-    assert sorted(re.findall(r"build/python([\d.]+)/.installed", output)) == ["3.10", "3.13", "3.14"]
+def test_each_supported_python_runs_tests(ci):
+    oldest = re.search(r'requires-python = ">=3\.(\d+)"', (ROOT / "pyproject.toml").read_text())[1]
+    supported = {f"3.{minor}" for minor in range(int(oldest), NEWEST_MINOR + 1)}
+    of_conda = set(re.findall(r"^build/python([\d.]+)/bin/python -m pytest", ci().stdout, re.MULTILINE))
+    assert of_conda == supported - {OF_OTHER_STAGES}
 
 
 def test_the_workflow_has_each_stage_and_each_part_of_the_slow_cases(ci):
     jobs = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]
-    assert jobs["stage"]["strategy"]["matrix"]["stage"] == ci("--list").stdout.replace("python", "pythons").split()
+    assert jobs["stage"]["strategy"]["matrix"]["stage"] == ci("--list").stdout.split()
     assert f"slow_parts=({' '.join(jobs['slow']['strategy']['matrix']['part'])})\n" in (ROOT / ".ci/stages").read_text()
 
 
