@@ -13,9 +13,11 @@ import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
+from tests.support.forked_cases import ForkedCases
 from tests.support.journal import Journal, Record
 from tests.support.paths import python_path
 from tests.support.slow import HUNT, SEED
+from tests.support.warm_up import warm_up_process
 
 # Many container images set this variable. Each daemon and launcher of the tests would then compile its source again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -33,6 +35,15 @@ providers._get_local_constants = lambda: _none
 # `make test` gives the same result in each run. `.ci/run hunt` tries new examples.
 settings.register_profile("patient", deadline=None, derandomize=not HUNT)
 settings.load_profile("patient")
+
+# The cases of these folders run the code of workers in the test's own process, so they get the mark `forked`.
+FORKED = (
+    "tests/api/unit/",
+    "tests/inprocess/unit/",
+    "tests/rescue/unit/frameworks/",
+    "tests/rescue/unit/observer/",
+    "tests/rescue/unit/worker/",
+)
 
 # Signals that a shell's background job, nohup or a CI runner may start the tests with ignored.
 IGNORED_BY_RUNNERS = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
@@ -59,30 +70,15 @@ _set_signal_state()
 
 @pytest.fixture(autouse=True)
 def _same_environment():
-    """Undo what the tested code has set, because the processes of later tests would inherit it."""
+    """Undo what a case has set, because the processes of later cases would inherit it.
+
+    This is for cases that cannot be forked, because they share servers. Even an import of `torch._dynamo` sets one.
+    """
     before = dict(os.environ)
     yield
     for name in os.environ.keys() - before.keys():
         del os.environ[name]
     os.environ.update(before.items() - os.environ.items())
-
-
-@pytest.fixture(autouse=True)
-def _no_watched_files():
-    """A thread watches the files of each training. A later test's full disk would make it remove them, with a line."""
-    yield
-    if (room := sys.modules.get("rdzv.rescue.worker.files.room")) is not None:
-        with room._files.looking:
-            room._files.kept.clear()
-
-
-@pytest.fixture(autouse=True)
-def _no_last_weights():
-    """They are checked when their optimizer is freed. A later test would get that alert, at a time that gc chooses."""
-    yield
-    if (last_weights := sys.modules.get("rdzv.rescue.worker.guards.last_weights")) is not None:
-        for unchecked in last_weights._unchecked:
-            unchecked.weights = []
 
 
 @pytest.fixture
@@ -114,6 +110,7 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
+    config.pluginmanager.register(ForkedCases(warm_up_process))
     if path := config.getoption("--record"):
         config.pluginmanager.register(Record(Path(path), config))
     if path := config.getoption("--journal"):
@@ -138,6 +135,8 @@ def pytest_collection():
 def pytest_collection_modifyitems(items):
     items.sort(key=lambda item: not item.nodeid.startswith("tests/rescue/e2e/"))  # the longest cases begin first
     for item in items:
+        if item.nodeid.startswith(FORKED) and item.get_closest_marker("forked") is None:
+            item.add_marker(pytest.mark.forked)
         if why_not := ", ".join(mark.args[0] for mark in item.iter_markers("system") if mark.args[0]):
             item.add_marker(pytest.mark.skip(reason=why_not))
 

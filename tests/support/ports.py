@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import os
 import socket
 from collections.abc import Iterator
 
@@ -30,6 +31,15 @@ def own_ports() -> range:
 @functools.cache
 def _turn() -> Iterator[int]:
     return itertools.cycle(own_ports())
+
+
+def _forget() -> None:
+    """Let a fork claim its own range. Otherwise it would take the same ports as its parent."""
+    own_ports.cache_clear()
+    _turn.cache_clear()
+
+
+os.register_at_fork(after_in_child=_forget)
 
 
 def free_port() -> int:

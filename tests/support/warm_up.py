@@ -3,6 +3,8 @@
 pip would compile every installed module, which takes longer than the rest of the installation.
 """
 
+import contextlib
+import importlib
 import subprocess
 import sys
 
@@ -19,6 +21,27 @@ MODULES = (
     "torch.distributed.fsdp",
     "torch.distributed.checkpoint.state_dict",
 )
+# Each of many forked cases would import these again.
+OF_FORKED_CASES = (
+    "torch._dynamo",
+    "torch.distributed.checkpoint",
+    "torch.profiler._cupti_monitor",
+    "torch.utils.serialization",
+    "torchdata.stateful_dataloader",
+    "transformers.trainer",
+    "pytorch_lightning",
+    "rdzv.api.rescuing",
+    "rdzv.declared",
+    "rdzv.rescue.worker.drivers.trainer.run",
+)
+
+
+def warm_up_process():
+    """Prepare the parent of the forked cases."""
+    for name in OF_FORKED_CASES:
+        with contextlib.suppress(ImportError):  # conda's environments have fewer packages
+            importlib.import_module(name)
+    sys.modules["torch"].set_num_threads(1)  # as in a worker. Beside other tests, more take ten times as long
 
 
 def main():

@@ -9,8 +9,6 @@ from rdzv.api import publishing
 from rdzv.inprocess.rounds import Loop
 from tests.inprocess.unit.thread_ranks import Link
 
-pytestmark = pytest.mark.xdist_group("optimizers")
-
 
 @pytest.fixture
 def link(monkeypatch):

@@ -18,8 +18,6 @@ from rdzv.inprocess import tracker
 from rdzv.inprocess.tracked_state import attach
 from tests.inprocess.unit.trainings import LARGE, count, form, learner, step, train, warnings_of, with_torchdata
 
-pytestmark = pytest.mark.xdist_group("optimizers")
-
 HABITS = {
     "state.total changes after optimizer.step()": "optimizer count",
     "random numbers are drawn after": "optimizer draw",

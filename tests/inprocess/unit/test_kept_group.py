@@ -19,8 +19,6 @@ from tests.inprocess.unit.thread_ranks import Link
 from tests.support.e2e.inprocess_jobs import needs_reconfigure
 from tests.support.e2e.torch_version import TORCH
 
-pytestmark = pytest.mark.xdist_group("optimizers")
-
 mesh_has_groups = pytest.mark.skipif(TORCH < (2, 13), reason="older meshes may have only the names of their groups")
 
 

@@ -16,7 +16,7 @@ from rdzv.node.cli.options import UsageError, parse
 from rendezvousd.common.model import NO_RETRY, LateSeat, WaitReason
 from tests.node.unit.agent.agent_node import GATHERING, AgentSim, none, only
 
-pytestmark = pytest.mark.smoke
+pytestmark = [pytest.mark.smoke, pytest.mark.forked(False)]  # a simulation, which needs no warm parent
 
 UID = "set-up-1"
 

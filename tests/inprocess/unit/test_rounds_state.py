@@ -22,8 +22,6 @@ from rdzv.inprocess.sharing import Shared
 from rdzv.inprocess.tracked_state import tracker_of
 from tests.inprocess.unit.thread_ranks import Link, Threads
 
-pytestmark = pytest.mark.xdist_group("optimizers")
-
 
 def trained(step: int, seed: int) -> State:
     """Return the state of a model that differs for each seed."""

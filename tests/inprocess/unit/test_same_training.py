@@ -19,8 +19,6 @@ from tests.inprocess.unit.thread_ranks import SideGroup
 from tests.inprocess.unit.trainings import LARGE, Batches, break_in, form, learner, step, train, warnings_of
 from tests.releases import HERE
 
-pytestmark = pytest.mark.xdist_group("optimizers")
-
 
 @pytest.mark.parametrize(
     ("make", "draw"),

@@ -13,8 +13,6 @@ from rdzv.declared import State
 from rdzv.inprocess import transfer
 from tests.inprocess.unit.thread_ranks import CPU, Threads
 
-pytestmark = pytest.mark.xdist_group("optimizers")
-
 
 @pytest.mark.parametrize(
     "kind", ["float32", "float64", "bfloat16", "int64", "uint8", "bool", "complex64", "float8_e4m3fn"]

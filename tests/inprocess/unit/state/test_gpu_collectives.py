@@ -22,8 +22,6 @@ from rdzv.inprocess.tracked_state import tracker_of
 from rdzv.state import nccl
 from tests.inprocess.unit.thread_ranks import LIMIT_S, Link, Threads
 
-pytestmark = pytest.mark.xdist_group("optimizers")
-
 HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 
 

@@ -16,7 +16,7 @@ from tests.rescue.unit.worker.loop_job import Broken
 from tests.rescue.unit.worker.trainer_script import lines
 from tests.support.slow import slow
 
-pytestmark = [pytest.mark.xdist_group("optimizers"), pytest.mark.filterwarnings("ignore")]
+pytestmark = pytest.mark.filterwarnings("ignore")
 
 
 class Rows(Dataset):

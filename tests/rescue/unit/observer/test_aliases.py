@@ -14,8 +14,6 @@ from rdzv.rescue.observer.sections import entries_and_table
 from rdzv.state import tensors
 from tests.rescue.unit.observer.twins import SEEDS, Process, survey, watching
 
-pytestmark = pytest.mark.xdist_group("optimizers")
-
 WAYS = {
     "detach": lambda tensor: tensor.detach(),
     "data": lambda tensor: tensor.data,

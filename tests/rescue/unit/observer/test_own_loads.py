@@ -77,7 +77,6 @@ class Shuffler:
 
 
 @pytest.mark.filterwarnings("ignore:.set_vital")
-@pytest.mark.xdist_group("optimizers")
 @pytest.mark.parametrize("is_by_hand", [False, True], ids=["batches", "next"])
 @pytest.mark.parametrize("kind", ["distributed", "own"])
 def test_a_sampler_keeps_its_loaded_position_until_the_next_fetch(job, kind, is_by_hand):
@@ -97,7 +96,6 @@ def test_a_sampler_keeps_its_loaded_position_until_the_next_fetch(job, kind, is_
     assert job.resume(run, ("backward", 3), later=later).state.step == 18
 
 
-@pytest.mark.xdist_group("optimizers")
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("framework", ["lightning"], indirect=True)
 def test_the_same_under_lightning(job, monkeypatch, caplog, framework):

@@ -1,9 +1,5 @@
 """The fixtures with which this process is a worker under --rescue."""
 
-import gc
-
-import pytest
-
 from tests.rescue.unit.worker.gaps import gaps
 from tests.rescue.unit.worker.later_job import name_rescue
 from tests.rescue.unit.worker.loop_job import gradients, job
@@ -11,10 +7,3 @@ from tests.rescue.unit.worker.trainer_script import framework
 from tests.rescue.unit.worker.worker import worker
 
 __all__ = ["framework", "gaps", "gradients", "job", "name_rescue", "worker"]
-
-
-@pytest.fixture(autouse=True, scope="module")
-def _small_heap():
-    """Each training searches the heap, so hide all that earlier files have imported or left."""
-    gc.collect()
-    gc.freeze()

@@ -258,15 +258,12 @@ def job(worker, monkeypatch, caplog):
     _use_steady_clock(monkeypatch)
     monkeypatch.setattr(pace, "FREE_S", 60)  # each step is copied, also on a busy machine
     monkeypatch.setattr(launcher_link, "end_worker", sys.exit)
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)  # beside other tests, more take ten times as long
     opener = torch.serialization._open_zipfile_writer_file  # the launcher's hook
     monkeypatch.setattr(opener, "__init__", partialmethod(_with_event, opener.__init__))
     made = Job(worker.messages, monkeypatch, caplog)
     made.restart()
     opened = list(made.slots)
     yield made
-    torch.set_num_threads(threads)
     made.restart()
     file_events.stop()
     pressure.stop()

@@ -18,7 +18,6 @@ from tests.rescue.unit.worker.gaps import each_driver, loop, resumed_steps
 from tests.rescue.unit.worker.loop_job import Notes, Script
 
 pytestmark = [
-    pytest.mark.xdist_group("optimizers"),
     pytest.mark.filterwarnings("ignore"),
     pytest.mark.usefixtures("gaps"),
 ]

@@ -30,7 +30,6 @@ from tests.rescue.unit.worker.gaps import STEPS, each_driver, loop, resumed_step
 from tests.rescue.unit.worker.loop_job import Broken, Notes, Script
 
 pytestmark = [
-    pytest.mark.xdist_group("optimizers"),
     pytest.mark.filterwarnings("ignore"),
     pytest.mark.usefixtures("gaps", "gradients"),
 ]

@@ -13,8 +13,6 @@ from rdzv.rescue.worker.saved_step import RankRow
 from rdzv.state import exchange, generators
 from tests.rescue.unit.worker.loop_job import BATCHES, Script
 
-pytestmark = pytest.mark.xdist_group("optimizers")
-
 
 def pretend_group(monkeypatch, backends, size=2):
     """No group exists, so any collective raises an exception."""

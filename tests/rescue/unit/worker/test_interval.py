@@ -19,7 +19,6 @@ from tests.rescue.unit.worker.gaps import STEPS, each_driver, lightning, loop, r
 from tests.rescue.unit.worker.loop_job import Broken, Notes, Script
 
 pytestmark = [
-    pytest.mark.xdist_group("optimizers"),
     pytest.mark.filterwarnings("ignore"),
     pytest.mark.usefixtures("gaps"),
 ]

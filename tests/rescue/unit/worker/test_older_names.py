@@ -2,15 +2,12 @@
 
 from types import SimpleNamespace
 
-import pytest
 from torch.utils.data import DataLoader
 
 import rdzv
 from rdzv.rescue.observer import reach
 from rdzv.rescue.worker.saved_step import SavedStep
 from tests.rescue.unit.worker.loop_job import Samples, Script
-
-pytestmark = pytest.mark.xdist_group("optimizers")
 
 
 class Counting(Samples):

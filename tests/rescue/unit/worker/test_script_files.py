@@ -13,7 +13,6 @@ from tests.rescue.unit.worker.gaps import STEPS, lightning, loop, resumed_steps,
 from tests.rescue.unit.worker.loop_job import Broken, Script
 
 pytestmark = [
-    pytest.mark.xdist_group("optimizers"),
     pytest.mark.filterwarnings("ignore"),
     pytest.mark.usefixtures("gaps"),
 ]

@@ -16,7 +16,6 @@ from tests.rescue.unit.worker.gaps import each_driver, lightning, loop, resumed_
 from tests.rescue.unit.worker.loop_job import Script
 
 pytestmark = [
-    pytest.mark.xdist_group("optimizers"),
     pytest.mark.filterwarnings("ignore"),
     pytest.mark.usefixtures("gaps"),
 ]

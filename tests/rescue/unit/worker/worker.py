@@ -10,7 +10,7 @@ import torch
 import rdzv
 from rdzv.bare.wire import RESCUE_SOCKET, Channel
 from rdzv.rescue.storage.places.folder import Folder
-from rdzv.rescue.worker import first_update, launcher_link, resuming, run
+from rdzv.rescue.worker import first_update, launcher_link
 from rdzv.rescue.worker.drivers.script_checkpoint import driver
 
 
@@ -65,9 +65,6 @@ def worker(tmp_path, monkeypatch):
     monkeypatch.setenv(RESCUE_SOCKET, f"{theirs.fileno()}:{os.fstat(theirs.fileno()).st_ino}:{os.getpid()}")
     for name, value in {"RENDEZVOUSD_JOB_UID": "job", "RENDEZVOUSD_ROUND_UID": "round", "WORLD_SIZE": "1"}.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr(launcher_link, "_worker", launcher_link._Worker())
-    monkeypatch.setattr(run, "before_next", [])
-    monkeypatch.setattr(resuming, "_earlier", resuming._Earlier())
     (tmp_path / "out").mkdir()
     yield Worker(tmp_path / "out/ckpt.pt", Channel(ours))
     while driver._drivers:

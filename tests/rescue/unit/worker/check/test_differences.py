@@ -9,7 +9,7 @@ import torch
 import rdzv
 from tests.rescue.unit.worker.loop_job import Script
 
-pytestmark = [pytest.mark.usefixtures("gradients"), pytest.mark.xdist_group("optimizers")]
+pytestmark = pytest.mark.usefixtures("gradients")
 
 unseen = threading.local()  # no rescue carries its attributes
 

@@ -12,7 +12,6 @@ from rdzv.api import worker
 from tests.rescue.unit.worker.gaps import Model, resumed_steps, rows
 
 pytestmark = [
-    pytest.mark.xdist_group("optimizers"),
     pytest.mark.filterwarnings("ignore"),
     pytest.mark.usefixtures("gaps"),
 ]

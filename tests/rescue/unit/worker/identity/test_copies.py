@@ -20,7 +20,7 @@ from rdzv.state.exchange import Exchange
 from tests.rescue.unit.worker.gaps import lightning, loop, resumed_steps, trainer
 from tests.rescue.unit.worker.loop_job import Script
 
-pytestmark = [pytest.mark.xdist_group("optimizers"), pytest.mark.filterwarnings("ignore")]
+pytestmark = pytest.mark.filterwarnings("ignore")
 
 copy = partial(shutil.copytree, copy_function=shutil.copyfile)  # with new times
 

@@ -15,7 +15,6 @@ from rdzv.rescue.worker.process import watch
 from rdzv.rescue.worker.process.open_files import OpenFiles
 from tests.rescue.unit.worker.loop_job import Script
 
-pytestmark = pytest.mark.xdist_group("optimizers")
 LOOP = """
 import csv, gzip, logging, os, tempfile, time, rdzv, torch
 from pathlib import Path

@@ -8,7 +8,7 @@ from rdzv.rescue.worker.stores.slots.faults import FaultHistory
 from tests.rescue.unit.worker.gaps import each_driver, loop, resumed_steps
 from tests.rescue.unit.worker.loop_job import Script
 
-pytestmark = [pytest.mark.xdist_group("optimizers"), pytest.mark.filterwarnings("ignore")]
+pytestmark = pytest.mark.filterwarnings("ignore")
 
 FAULT = False
 STOP = True

@@ -7,8 +7,6 @@ from rdzv.page import sigterm
 from rdzv.rescue.worker import launcher_link
 from tests.rescue.unit.worker.loop_job import BATCHES, Script
 
-pytestmark = pytest.mark.xdist_group("optimizers")
-
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("order", [("freeze", "hand over"), ("hand over", "freeze")], ids=", ".join)

@@ -26,7 +26,6 @@ from tests.rescue.unit.worker.gaps import STEPS, lightning, resumed_steps, train
 from tests.rescue.unit.worker.loop_job import Broken, Script
 
 pytestmark = [
-    pytest.mark.xdist_group("optimizers"),
     pytest.mark.filterwarnings("ignore"),
     pytest.mark.usefixtures("gaps"),
 ]
@@ -34,11 +33,7 @@ pytestmark = [
 
 @pytest.fixture(autouse=True)
 def _own_process(monkeypatch):
-    monkeypatch.setattr(stopping, "_state", stopping._State())
     monkeypatch.setattr(plan, "SHORT_STEP_S", 3600)
-    handler = signal.getsignal(signal.SIGTERM)
-    yield
-    signal.signal(signal.SIGTERM, handler)
 
 
 def notice(script):

@@ -17,8 +17,6 @@ from rendezvousd.common.model import COLLECTIVE_FILES
 from tests.inprocess.unit.thread_ranks import Threads
 from tests.inprocess.unit.trainings import LARGE, Reader, count, form, learner, step, train, warnings_of
 
-pytestmark = pytest.mark.xdist_group("optimizers")
-
 
 def test_one_survivor_has_the_values_of_all_ranks(monkeypatch, caplog):
     def new(rank):

@@ -21,7 +21,7 @@ from tests.rescue.unit.worker.trainer_script import (
 )
 from tests.support.slow import sample
 
-pytestmark = [pytest.mark.xdist_group("optimizers"), pytest.mark.filterwarnings("ignore")]
+pytestmark = pytest.mark.filterwarnings("ignore")
 
 WITH_PACKAGES = ("images", "transformed")  # the usual environment lacks PIL and datasets
 KINDS = [*(kind for kind in CARRIED if kind not in WITH_PACKAGES), "collator", "curriculum", "switched", "taught"]

@@ -12,7 +12,6 @@ from tests.support.slow import slow
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore"),
-    pytest.mark.xdist_group("optimizers"),
     pytest.mark.parametrize("framework", ["lightning"], indirect=True),
 ]
 
