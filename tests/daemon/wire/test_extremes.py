@@ -28,6 +28,7 @@ ROUNDS = int(os.environ.get("FUZZ", "1"))
 # How long a hostile stream continues unless it is refused. Meanwhile rounds are adopted, broken and formed.
 HEARD_S = 0.5
 AT_ONCE = 64  # hostile streams
+CASES_A_DAEMON = 512  # each case leaves a job, and each tick of the daemon looks at all jobs
 # With these options a daemon does at once what normally takes seconds.
 QUICK = (
     "--recovery=0.1",
@@ -196,6 +197,16 @@ async def ask(channel: grpc.aio.Channel, service: str, method: Any, request: Any
             raise
 
 
+async def close(channel: grpc.aio.Channel, run_id: str) -> None:
+    """End a job, if it exists.
+
+    The daemon evaluates each job with a silent member several times a second. A thousand of them would use up its share
+    of a busy machine, and new streams would wait for so long that they are ended as idle.
+    """
+    method = SERVICES["rendezvousd.v1.Operator"].methods_by_name["Close"]
+    await ask(channel, "rendezvousd.v1.Operator", method, pb.CloseRequest(run_id=run_id))
+
+
 def test_no_field_of_a_report_harms_another_job(tmp_path: Path) -> None:
     cases = [
         (path, value, kind)
@@ -212,10 +223,14 @@ def test_no_field_of_a_report_harms_another_job(tmp_path: Path) -> None:
     accepted: list[str] = []
 
     async def hostile(channel: grpc.aio.Channel, numbered: Iterator[tuple[int, Any]]) -> None:
+        abandoned = ""
         for number, (path, value, kind) in numbered:
             state = sound_state(number, kind)
             put(state, path, value)
             places, refused = await join(channel, state)
+            if abandoned:  # the last job has meanwhile lost its node
+                await close(channel, abandoned)
+            abandoned = f"bad {number}"
             assignment[name(path)] = assignment.get(name(path), 0) + len(places)
             field = path[0] if path[0].name in ("peers", "paths") else path[-1]  # the whole message has a limit
             by_name = refused.startswith("INVALID_ARGUMENT") and field.name in refused
@@ -223,18 +238,18 @@ def test_no_field_of_a_report_harms_another_job(tmp_path: Path) -> None:
             if value in (LONG, 2**32 - 1, 2**64 - 1) and not free and not by_name:
                 accepted.append(f"{name(path)} = {str(value)[:40]}: {refused}")
 
-    async def story(endpoint: str) -> None:
+    async def story(endpoint: str, numbered: Iterator[tuple[int, Any]]) -> None:
         async with cast(endpoint) as make, grpc.aio.insecure_channel(endpoint) as channel, healthy(make):
-            numbered = iter(list(enumerate(cases)))
             await asyncio.gather(*(hostile(channel, numbered) for _ in range(AT_ONCE)))
             methods = SERVICES["rendezvousd.v1.Operator"].methods_by_name
             await ask(channel, "rendezvousd.v1.Operator", methods["ListJobs"], pb.ListJobsRequest())
 
-    with daemon(tmp_path, "--max-jobs=4096", *QUICK) as served:
-        asyncio.run(story(served.endpoint))
-        assert served.process.poll() is None
+    for first in range(0, len(cases), CASES_A_DAEMON):
+        with daemon(tmp_path, *QUICK) as served:
+            asyncio.run(story(served.endpoint, enumerate(cases[first : first + CASES_A_DAEMON], first)))
+            assert served.process.poll() is None
+        assert "Traceback" not in served.text(), served.text()[-4000:]
     assert not accepted
-    assert "Traceback" not in served.text(), served.text()[-4000:]
     assert sum(assignment.values()) > len(cases) / 4, "the daemon has read few of them"
 
 
