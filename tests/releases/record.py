@@ -145,7 +145,7 @@ async def record_state(served, cluster, version):
 
 def record_folder(directory, version):
     root = directory / "folder"
-    with daemon(directory, "--backend=folder", f"--folder={root}", "--lease-intervals=120", forked=False) as served:
+    with daemon(directory, "--backend=folder", f"--folder={root}", forked=False) as served:
         jobs = aio.run(record_jobs(served, version))
     paths = sorted(root.rglob("*"))
     entries = {str(it.relative_to(root)): None if it.is_dir() else it.read_bytes().decode("latin-1") for it in paths}
@@ -206,7 +206,7 @@ def main(version):
     with tempfile.TemporaryDirectory() as name, etcd(Path(name)) as cluster:
         source = Path(name) / "source"
         os.environ.update(check_out(version, source))
-        options = ["--backend=etcd", f"--etcd-endpoints={cluster.endpoints[0]}", "--lease-intervals=120"]
+        options = ["--backend=etcd", f"--etcd-endpoints={cluster.endpoints[0]}"]
         if version != "0.1":
             options.append(f"--event-log={folder / 'events.jsonl'}")
             for token in (["alice", "--roles=operator,reader"], ["team b", "--jobs=run #b-*"]):

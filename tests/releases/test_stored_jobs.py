@@ -19,7 +19,7 @@ from rendezvousd.v1 import store_pb2
 from tests.releases import COMMITS, HERE, etcd_keys, restore_folder
 from tests.support.daemon import daemon
 from tests.support.e2e.harness import until
-from tests.support.etcd import STEADY_LEADER, connected, etcd
+from tests.support.etcd import connected, etcd
 from tests.support.wire.calls import call, status
 from tests.support.wire.ctl import Rdzvctl, play, started
 from tests.support.wire.etcd_records import lead, stored
@@ -43,7 +43,7 @@ async def content(cluster):
 
 
 def serving(cluster, directory, *options):
-    return daemon(directory, "--backend=etcd", f"--etcd-endpoints={cluster.endpoints[0]}", STEADY_LEADER, *options)
+    return daemon(directory, "--backend=etcd", f"--etcd-endpoints={cluster.endpoints[0]}", *options)
 
 
 def lasting(view):
@@ -198,7 +198,7 @@ def test_the_old_routes_answer_with_the_permissions_of_the_new_ones(tmp_path, mo
         assert left.removed == 2
         assert allowed("Close", run_id="job") == ["operator"]
 
-    with daemon(tmp_path, f"--token-file={tmp_path / 'tokens'}", "--lease-intervals=120", "--settle=1") as served:
+    with daemon(tmp_path, f"--token-file={tmp_path / 'tokens'}", "--settle=1") as served:
         monkeypatch.setenv("RENDEZVOUSD_TOKEN", secrets["node"])
         play(served, story)
     assert served.text().count("--settle is deprecated: use --last-call-timeout") == 1

@@ -17,6 +17,9 @@ from tests.support.forked_daemon import fork_daemon
 from tests.support.ports import free_port
 from tests.support.slow import HUNT
 
+LONG_NODE_LEASE = "--lease-intervals=120"  # a test's nodes send no heartbeats while the test does something else
+LONG_LEADER_LEASE = "--leader-ttl=20"  # with the default of 2 s, a daemon can lose the lead on a busy machine
+
 
 @dataclass
 class DaemonProcess:
@@ -42,12 +45,20 @@ def _start(arguments: list[str], log: Path, ready: Connection) -> subprocess.Pop
 
 
 @contextlib.contextmanager
-def daemon(directory: Path, *options: str, listen: str = "", forked: bool = not HUNT) -> Iterator[DaemonProcess]:
+def daemon(
+    directory: Path, *options: str, listen: str = "", forked: bool = not HUNT, long_leases: bool = True
+) -> Iterator[DaemonProcess]:
     """Run `rendezvousd` in this scope. It serves when the scope begins. By default it listens on a port that stays free
-    when it ends, because another daemon may follow it there. `forked`: False if Python's start or exit matters."""
+    when it ends, because another daemon may follow it there. `forked`: False if Python's start or exit matters.
+    `long_leases`: False if the test is about the default leases. An option overrides a long lease."""
     listen = listen or f"127.0.0.1:{free_port()}"
     log = directory / f"daemon-{os.urandom(3).hex()}.log"
-    arguments = ["--listen", listen, *options]
+    arguments = ["--listen", listen]
+    if long_leases:
+        arguments.append(LONG_NODE_LEASE)
+    if long_leases and "--backend=etcd" in options:
+        arguments.append(LONG_LEADER_LEASE)
+    arguments += options
     if not listen.startswith(("127.", "localhost")) and "--secure" not in options:
         arguments.append("--insecure")
     reader, writer = Pipe(duplex=False)

@@ -34,8 +34,6 @@ from tests.support.ports import free_ports
 PATIENCE_S = 90.0  # for an operation that takes a second on an idle machine
 # etcd elects another leader within a second or two, also on a busy machine.
 TICKS = ("--heartbeat-interval=50", "--election-timeout=500")
-# An option of the daemon. With the default of 2 s, it can lose the lead on a busy machine.
-STEADY_LEADER = "--leader-ttl=20"
 COMPACTION = ("--auto-compaction-mode=revision", "--auto-compaction-retention=1000")
 
 

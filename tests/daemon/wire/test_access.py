@@ -18,7 +18,7 @@ from tests.support.paths import ROOT
 from tests.support.ports import free_port
 from tests.support.slow import slow
 from tests.support.wire.calls import status
-from tests.support.wire.ctl import LEASE, Rdzvctl, play, started
+from tests.support.wire.ctl import Rdzvctl, play, started
 
 ALICE, BOB = "a" * 16, "b" * 16
 
@@ -75,7 +75,7 @@ def test_a_token_sees_and_drains_its_own_jobs_only(tmp_path, monkeypatch):
         assert (await rdzvctl("drain", "mine", "--yes", "--grace=0", "--reason=für\x1b[2J")).code == 0
         assert r"für\x1b[2J" in (await mine.until(lambda state: state.HasField("removed"))).removed.reason
 
-    with daemon(tmp_path, f"--token-file={tmp_path / 'tokens'}", f"--http={http}", LEASE) as served:
+    with daemon(tmp_path, f"--token-file={tmp_path / 'tokens'}", f"--http={http}") as served:
         monkeypatch.setenv(credentials.TOKEN, ALICE)
         play(served, story)
 

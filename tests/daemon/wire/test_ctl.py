@@ -19,13 +19,13 @@ from rdzv.operator.follow import read
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.support.daemon import DaemonProcess, daemon
 from tests.support.ports import free_port
-from tests.support.wire.ctl import LEASE, Make, Rdzvctl, play, started
+from tests.support.wire.ctl import Make, Rdzvctl, play, started
 from tests.support.wire.node import WireNode, cast
 
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DaemonProcess]:
-    with daemon(tmp_path_factory.mktemp("daemon"), LEASE) as found:
+    with daemon(tmp_path_factory.mktemp("daemon")) as found:
         yield found
 
 
@@ -187,7 +187,7 @@ def test_events_are_followed_across_a_restart_of_the_daemon(tmp_path: Path) -> N
 
     events = read(Client([parse_endpoint(listen)]), None, follow=True)
     for name in ("before", "after"):
-        with daemon(tmp_path, LEASE, listen=listen):
+        with daemon(tmp_path, listen=listen):
             asyncio.run(scene(events, name))
 
 

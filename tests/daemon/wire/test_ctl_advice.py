@@ -11,12 +11,12 @@ import pytest
 
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.support.daemon import daemon
-from tests.support.wire.ctl import LEASE, play, started
+from tests.support.wire.ctl import play, started
 
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory):
-    with daemon(tmp_path_factory.mktemp("daemon"), LEASE, "--growth-delay=0.1", "--last-call-timeout=0.1") as found:
+    with daemon(tmp_path_factory.mktemp("daemon"), "--growth-delay=0.1", "--last-call-timeout=0.1") as found:
         yield found
 
 
@@ -155,7 +155,7 @@ def test_a_node_with_a_wrong_token_is_named_and_joins_with_the_right_one(tmp_pat
         await started(make("job", "b", "2"))
         assert "refused" not in await rdzvctl.shows("job runs", "why", "job")
 
-    with daemon(tmp_path, LEASE, f"--token-file={tokens}") as served:
+    with daemon(tmp_path, f"--token-file={tokens}") as served:
         play(served, story)
 
 
@@ -171,7 +171,7 @@ def test_a_refusal_that_its_host_has_overcome_is_no_advice(tmp_path, monkeypatch
         await started(make("job", "a", "1:2"))
         assert "refused" not in await rdzvctl.shows("job runs", "why", "job")
 
-    with daemon(tmp_path, LEASE, f"--token-file={tokens}") as served:
+    with daemon(tmp_path, f"--token-file={tokens}") as served:
         play(served, story)
 
 

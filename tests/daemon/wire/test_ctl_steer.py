@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.support.daemon import daemon
 from tests.support.wire.ctl import Rdzvctl
 from tests.support.wire.node import cast
@@ -32,6 +33,8 @@ def test_a_job_is_scaled_its_nodes_are_drained_and_a_host_is_cordoned(tmp_path: 
             assert (await rdzvctl("drain", "b", "--yes", "--grace=0", "--reason=new disk")).code == 0
             gone = await b.until(lambda it: it.HasField("removed"))
             assert (gone.removed.exit_code, gone.removed.reason.startswith("new disk")) == (93, True)
+            await b.hold(pb.STOPPED, 0)
+            await b.close()
             await a.stopped()
             assert (await a.assigned(2)).max_restarts == 7
 

@@ -9,14 +9,14 @@ import pytest
 
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.support.daemon import DaemonProcess, daemon
-from tests.support.etcd import STEADY_LEADER, etcd
+from tests.support.etcd import etcd
 from tests.support.ports import free_port
-from tests.support.wire.ctl import LEASE, Make, Rdzvctl, play, started
+from tests.support.wire.ctl import Make, Rdzvctl, play, started
 
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DaemonProcess]:
-    with daemon(tmp_path_factory.mktemp("daemon"), LEASE) as found:
+    with daemon(tmp_path_factory.mktemp("daemon")) as found:
         yield found
 
 
@@ -158,7 +158,7 @@ def test_a_spare_that_is_never_let_in(served: DaemonProcess) -> None:
 
 def test_a_standby_names_the_leader_and_both_name_a_broken_etcd(tmp_path: Path) -> None:
     with etcd(tmp_path, members=3) as cluster:
-        options = (LEASE, STEADY_LEADER, "--backend=etcd", f"--etcd-endpoints={','.join(cluster.endpoints)}")
+        options = ("--backend=etcd", f"--etcd-endpoints={','.join(cluster.endpoints)}")
         with daemon(tmp_path, *options) as first:
 
             async def story(rdzvctl: Rdzvctl, make: Make) -> None:

@@ -127,7 +127,7 @@ def test_a_pause_of_the_daemon_loses_no_node(tmp_path: Path) -> None:
             await node.until(lambda _: True, "a reply")
         return node.desired_state.assigned.round
 
-    with daemon(tmp_path) as served:
+    with daemon(tmp_path, long_leases=False) as served:
 
         def pause() -> None:
             served.send(signal.SIGSTOP)

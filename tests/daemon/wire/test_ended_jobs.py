@@ -12,7 +12,7 @@ from tests.support.daemon import daemon
 from tests.support.in_thread import in_thread
 from tests.support.ports import free_port
 from tests.support.wire.calls import call, status
-from tests.support.wire.ctl import LEASE, play, started
+from tests.support.wire.ctl import play, started
 
 OWNER, NODE, TEAM = (name * 5 for name in ("owner", "node", "team"))
 
@@ -79,7 +79,7 @@ def test_a_job_is_explained_after_a_requeue_and_after_it_has_made_room(tmp_path,
         assert (await rdzvctl("wait", "night", "--for=failed", "--timeout=0.1")).code == 4, "it means the next job"
         await rdzvctl("diagnose", "night", "-o", str(tmp_path / "night.tar.gz"))
 
-    with daemon(tmp_path, LEASE, tokens, "--max-jobs=1", f"--http=127.0.0.1:{port}") as served:
+    with daemon(tmp_path, tokens, "--max-jobs=1", f"--http=127.0.0.1:{port}") as served:
         play(served, story)
         (earlier,) = page("/api/job?id=night")["earlier"]
         assert page(f"/api/round?id=night&uid={earlier['uid']}&number=1")["output"] == "ValueError: row 17"
@@ -108,6 +108,6 @@ def test_one_node_of_a_long_job_gets_the_page_for_its_report(tmp_path, tokens):
         (page,) = filter(None, await asyncio.gather(*(in_thread(claim, node, 301) for node in nodes)))
         assert json.loads(page)["causes"]["1"]["output"] == "ValueError: row 17"
 
-    with daemon(tmp_path, LEASE, tokens) as served:
+    with daemon(tmp_path, tokens) as served:
         play(served, story)
         assert status(served.endpoint, "Rendezvous/ClaimReport", secret=NODE, run_id="job", node_uid="x") == "NOT_FOUND"

@@ -17,10 +17,10 @@ from rendezvousd.backends.etcd_store import EtcdStores
 from rendezvousd.common import aio
 from rendezvousd.v1 import rendezvous_pb2, store_pb2
 from tests.support.daemon import daemon
-from tests.support.etcd import STEADY_LEADER, connected, etcd, until
+from tests.support.etcd import connected, etcd, until
 from tests.support.in_thread import in_thread
 from tests.support.wire.calls import call, status
-from tests.support.wire.ctl import LEASE, play, started
+from tests.support.wire.ctl import play, started
 from tests.support.wire.etcd_records import lead
 
 
@@ -55,7 +55,7 @@ def test_write_order_an_attempt_that_commits_late_changes_nothing(tmp_path):
 
 
 def serving(cluster, directory, *options):
-    return daemon(directory, "--backend=etcd", f"--etcd-endpoints={cluster.endpoints[0]}", LEASE, *options)
+    return daemon(directory, "--backend=etcd", f"--etcd-endpoints={cluster.endpoints[0]}", *options)
 
 
 def setter(endpoint, node):
@@ -85,7 +85,7 @@ def test_a_fast_writer_waits_and_a_full_etcd_is_named(tmp_path):
         member.ask("maintenance/alarm", action="DEACTIVATE", **alarm)
         await other(b"3")
 
-    with etcd(tmp_path) as cluster, serving(cluster, tmp_path, "--max-store-write-rate=1000", STEADY_LEADER) as served:
+    with etcd(tmp_path) as cluster, serving(cluster, tmp_path, "--max-store-write-rate=1000") as served:
         play(served, story)
 
 

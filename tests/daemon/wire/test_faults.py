@@ -15,7 +15,7 @@ from rendezvousd.etcd_pb import etcd_pb2
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
 from tests.support.daemon import daemon
-from tests.support.etcd import STEADY_LEADER, EtcdCluster, connected, etcd, until
+from tests.support.etcd import EtcdCluster, connected, etcd, until
 from tests.support.wire.calls import call
 from tests.support.wire.node import WireNode, cast
 from tests.support.wire.operator_calls import Operator
@@ -89,7 +89,7 @@ def test_an_unreadable_record_is_kept_and_only_its_run_id_is_refused(tmp_path: P
 
     with etcd(tmp_path) as cluster:
         asyncio.run(put(cluster, key, value))
-        with daemon(tmp_path, *on_etcd(cluster), STEADY_LEADER) as served:
+        with daemon(tmp_path, *on_etcd(cluster)) as served:
             asyncio.run(story(served.endpoint))
         assert asyncio.run(left(cluster)) == value
         assert text in served.text()
@@ -139,7 +139,7 @@ def test_a_job_whose_record_etcd_refuses_is_not_served_but_the_others_are_also_b
 
     with etcd(tmp_path, "--max-request-bytes=8192") as cluster:
         for number in range(2):
-            with daemon(tmp_path, *on_etcd(cluster), STEADY_LEADER) as served:
+            with daemon(tmp_path, *on_etcd(cluster), "--lease-intervals=5") as served:
                 asyncio.run(story(served.endpoint, number))
                 assert served.process.poll() is None
 
@@ -186,7 +186,7 @@ def test_a_value_that_etcd_refuses_is_refused_and_the_job_keeps_its_store(tmp_pa
             assert keys.keys == 101
             await put("after", b"1")
 
-    with etcd(tmp_path) as cluster, daemon(tmp_path, *on_etcd(cluster), STEADY_LEADER, *LARGE_VALUES) as served:
+    with etcd(tmp_path) as cluster, daemon(tmp_path, *on_etcd(cluster), *LARGE_VALUES) as served:
         asyncio.run(story(served.endpoint))
 
 
@@ -216,7 +216,7 @@ def test_changes_that_etcd_refuses_together_are_written_one_by_one(tmp_path: Pat
 
     with (
         etcd(tmp_path, "--max-request-bytes=204800") as cluster,
-        daemon(tmp_path, *on_etcd(cluster), STEADY_LEADER) as served,
+        daemon(tmp_path, *on_etcd(cluster)) as served,
     ):
         asyncio.run(story(served.endpoint))
 
@@ -242,7 +242,7 @@ def test_an_unreadable_store_is_refused_and_left_unchanged(tmp_path: Path) -> No
             assert (await stub(request, timeout=30)).keys == 0
             await node.until(lambda desired_state: desired_state.HasField("assigned"))
 
-    with etcd(tmp_path) as cluster, daemon(tmp_path, *on_etcd(cluster), STEADY_LEADER) as served:
+    with etcd(tmp_path) as cluster, daemon(tmp_path, *on_etcd(cluster)) as served:
         asyncio.run(story(cluster, served.endpoint))
 
 
@@ -261,5 +261,5 @@ def test_a_caller_whose_change_cannot_be_written_is_informed_when_the_daemon_no_
                 assert isinstance(answer, grpc.aio.AioRpcError)
                 assert answer.code() is grpc.StatusCode.UNAVAILABLE, answer
 
-    with etcd(tmp_path) as cluster, daemon(tmp_path, *on_etcd(cluster)) as served:
+    with etcd(tmp_path) as cluster, daemon(tmp_path, *on_etcd(cluster), "--leader-ttl=5") as served:
         asyncio.run(story(cluster, served.endpoint))

@@ -120,7 +120,7 @@ def test_a_new_leader_shows_the_same_job(name: str, tmp_path: Path) -> None:
         async with cast(endpoint) as make:
             a, b = make("job", "a", "2", max_restarts=3), make("job", "b", "2", max_restarts=3)
             for is_first in (True, False):
-                with daemon(tmp_path, *options, f"--http=127.0.0.1:{port}", "--lease-intervals=100", listen=endpoint):
+                with daemon(tmp_path, *options, f"--http=127.0.0.1:{port}", listen=endpoint):
                     await leads(endpoint)
                     await (have_a_history(a, b) if is_first else reconnect(a, b))
                     await until_written(stored)

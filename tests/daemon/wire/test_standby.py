@@ -19,7 +19,7 @@ from rendezvousd.etcd_pb import etcd_pb2 as pb_etcd
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.support.daemon import DaemonProcess, daemon
 from tests.support.e2e.harness import until
-from tests.support.etcd import STEADY_LEADER, connected, etcd
+from tests.support.etcd import connected, etcd
 from tests.support.in_thread import in_thread
 from tests.support.wire.ctl import started
 from tests.support.wire.node import cast
@@ -77,9 +77,9 @@ def test_only_the_leader_serves_and_a_standby_is_alive(tmp_path: Path) -> None:
     leads, lives = [SERVING] * 5, [NOT_SERVING] * 4 + [SERVING]
     with etcd(tmp_path) as cluster:
         options = ("--backend=etcd", f"--etcd-endpoints={','.join(cluster.endpoints)}", "--reconnect-grace=60")
-        with daemon(tmp_path, *options, STEADY_LEADER) as first:
+        with daemon(tmp_path, *options) as first:
             until(lambda: health(first) == leads, "the first daemon leads")
-            with daemon(tmp_path, *options, STEADY_LEADER) as second:
+            with daemon(tmp_path, *options) as second:
                 until(lambda: f"stands by: the daemon at {first.endpoint} leads" in second.text(), "it stands by")
                 assert health(second) == lives
                 assert f"listens on {second.endpoint} (etcd)" in second.text()

@@ -20,7 +20,7 @@ from tests.support.in_thread import in_thread
 from tests.support.ports import free_port
 from tests.support.proxy import Proxy
 from tests.support.wire.calls import call
-from tests.support.wire.ctl import LEASE, started
+from tests.support.wire.ctl import started
 from tests.support.wire.node import cast
 
 
@@ -81,7 +81,7 @@ def test_no_acknowledged_write_rolls_back(tmp_path):
         leader = await in_thread(cluster.leader)
         follower = chance.choice([it for it in cluster.members if it is not leader])
         options = ("--backend=etcd", f"--etcd-endpoints={follower.endpoint},{leader.endpoint}", "--leader-ttl=10")
-        served = await in_thread(stack.enter_context, daemon(tmp_path, *options, LEASE, "--reconnect-grace=600"))
+        served = await in_thread(stack.enter_context, daemon(tmp_path, *options, "--reconnect-grace=600"))
         await until(lambda: "serves on" in served.text())
         if not scope.job_uid:
             async with cast(served.endpoint) as make:

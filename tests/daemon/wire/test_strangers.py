@@ -24,7 +24,6 @@ from tests.support.wire.node import WAIT_S, WireNode, cast, healthy
 OURS, THEIRS = "0123456789abcdef-ours", "0123456789abcdef-theirs"
 TOKENS = f"ours:node,reader:*:{OURS}\nteam:node,reader,operator:mine-*:{THEIRS}\n"
 HEARTBEATS = 5  # that are answered meanwhile
-PATIENT = "--lease-intervals=30"  # the healthy nodes share a process with the strangers, which may delay it
 # Memory that strangers of one kind may take (MB). 1,000 open calls or nodes take some 30.
 GROWTH_MAX_MB = 80
 # What each call of theirs gets. The others make no call, or are allowed to.
@@ -72,9 +71,7 @@ def test_they_disturb_no_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ki
     (tmp_path / "tokens").write_text(TOKENS)
     monkeypatch.setenv(credentials.TOKEN, OURS)
     http = free_port()
-    with daemon(
-        tmp_path, PATIENT, f"--token-file={tmp_path / 'tokens'}", f"--http=127.0.0.1:{http}", forked=False
-    ) as served:
+    with daemon(tmp_path, f"--token-file={tmp_path / 'tokens'}", f"--http=127.0.0.1:{http}", forked=False) as served:
         process = psutil.Process(served.process.pid)
 
         async def story() -> None:
@@ -108,7 +105,7 @@ def test_they_do_not_disturb_a_daemon_with_tls(tmp_path: Path, monkeypatch: pyte
     make_certificates(tmp_path)
     monkeypatch.setenv(credentials.CA, str(tmp_path / "ca.crt"))
     tls = (f"--tls-cert={tmp_path / 'server.crt'}", f"--tls-key={tmp_path / 'server.key'}")
-    with daemon(tmp_path, PATIENT, *tls) as served:
+    with daemon(tmp_path, *tls) as served:
 
         async def story() -> None:
             async with cast(served.endpoint) as make, healthy(make) as nodes:

@@ -172,7 +172,7 @@ def test_a_reader_gets_the_series_of_its_own_jobs_with_the_name_of_their_token(
 
     tokens, port = tmp_path / "tokens", free_port()
     tokens.write_text(FILE)
-    with daemon(tmp_path, f"--token-file={tokens}", f"--http=127.0.0.1:{port}", "--lease-intervals=100") as served:
+    with daemon(tmp_path, f"--token-file={tokens}", f"--http=127.0.0.1:{port}") as served:
         of_bob, of_all = asyncio.run(join(served.endpoint))
     assert of_bob == {'rendezvousd_job_state{run_id="bob-1",state="waiting",token="bob"} 1.0'}
     assert of_all - of_bob == {'rendezvousd_job_state{run_id="train-1",state="waiting",token="launchers"} 1.0'}

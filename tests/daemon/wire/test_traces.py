@@ -13,7 +13,7 @@ import pytest
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.support.daemon import daemon
 from tests.support.e2e.harness import until
-from tests.support.wire.ctl import LEASE, Make, Rdzvctl, play, started
+from tests.support.wire.ctl import Make, Rdzvctl, play, started
 
 pytest.importorskip("opentelemetry.exporter.otlp.proto.http")
 
@@ -69,7 +69,7 @@ def test_a_recovery_is_one_trace_from_the_loss_to_the_next_training(collector: C
         await a.assigned(2)
         await a.until(lambda it: it.ack_seq >= a.state.seq)
 
-    with daemon(tmp_path, LEASE) as served:
+    with daemon(tmp_path) as served:
         play(served, story)
         until(lambda: any(not it.parent_span_id for it in collector.spans), "the collector has the root, which is last")
     (root,) = (span for span in collector.spans if not span.parent_span_id)
@@ -96,6 +96,6 @@ def test_a_collector_that_does_not_answer_affects_no_job(monkeypatch: pytest.Mon
         await a.hold(pb.SUCCEEDED, 0)
         await rdzvctl.shows("succeeded", "jobs")
 
-    with daemon(tmp_path, LEASE) as served:
+    with daemon(tmp_path) as served:
         play(served, story)
     assert served.process.returncode == 0

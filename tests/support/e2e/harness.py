@@ -138,8 +138,12 @@ class JobHarness:
     # ------------------------------------------------------------------------------------------- processes
 
     def daemon(self, *options: str, listen: str = "") -> DaemonProcess:
-        """Start a daemon. It serves when this returns."""
-        served = self._scope.enter_context(daemon(self.directory, *options, listen=listen))
+        """Start a daemon. It serves when this returns.
+
+        It has the default lease. A member then keeps its seat when its launcher is late, and any other lease would turn
+        that rule off.
+        """
+        served = self._scope.enter_context(daemon(self.directory, *options, listen=listen, long_leases=False))
         self.daemons.append(served)
         return served
 

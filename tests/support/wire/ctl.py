@@ -16,8 +16,6 @@ from tests.support.wire.node import WAIT_S, WireNode, arrive, cast
 
 Make = Callable[..., WireNode]
 
-LEASE = "--lease-intervals=120"  # these nodes send no heartbeats while a command runs
-
 
 @dataclass(frozen=True)
 class Ended:
