@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.releases import HERE, assert_anonymous, variables_of
+from tests.support.exclusive import exclusive
 
 PLACE = Path("/tmp/rdzv-release-chain")
 KIND = "loop_sharded"  # of requeued.py
@@ -32,13 +33,14 @@ hosts_file.update(sys.argv[1], {BAD_HOSTS!r}, (), {FILED_AT})
 @contextmanager
 def new_host():
     """Provide PLACE with the script alone."""
-    shutil.rmtree(PLACE, ignore_errors=True)
-    RUN.mkdir(parents=True)
-    try:
-        shutil.copy(HERE / "requeued.py", RUN / "train.py")
-        yield
-    finally:
-        shutil.rmtree(PLACE)
+    with exclusive(PLACE.name):
+        shutil.rmtree(PLACE, ignore_errors=True)
+        RUN.mkdir(parents=True)
+        try:
+            shutil.copy(HERE / "requeued.py", RUN / "train.py")
+            yield
+        finally:
+            shutil.rmtree(PLACE)
 
 
 @contextmanager

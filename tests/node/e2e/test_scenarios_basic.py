@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-import contextlib
 import http.server
 import json
 import re
-import socket
 import subprocess
+import sys
 import threading
 import urllib.request
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from rendezvousd.common.exit_codes import RUN_AGAIN
+from tests.chaos import sandbox
 from tests.support.e2e.harness import RDZVRUN, STAND_IN, JobHarness, until
+from tests.support.e2e.named_hosts import NamedHost, named_hosts
 from tests.support.paths import ROOT
 from tests.support.ports import free_port
 
@@ -186,14 +188,24 @@ def test_an_endpoint_with_a_port_is_found(jobs: JobHarness, text: str) -> None:
     assert jobs.launch("a", endpoint=text.format(port)).ends() == 0
 
 
-@pytest.mark.xdist_group("default ports")
-def test_an_endpoint_without_a_port_uses_the_default_port(jobs: JobHarness) -> None:
-    with socket.socket() as knock:
-        if knock.connect_ex(("127.0.0.1", 29400)) == 0:
-            pytest.skip("port 29400 is in use")
-    jobs.daemon(listen="[::]:29400")
+@pytest.fixture
+def host(tmp_path: Path) -> Iterator[NamedHost]:
+    """A host on which the default ports are free, and on which no other test looks for a daemon."""
+    with named_hosts(tmp_path, ["one"]) as (found,):
+        yield found
+
+
+@pytest.mark.system(sandbox.missing())
+def test_an_endpoint_without_a_port_uses_the_default_port(host: NamedHost, jobs: JobHarness) -> None:
+    served = jobs.start(
+        "daemon", *host.inside, sys.executable, "-m", "rendezvousd", "--listen=[::]:29400", "--insecure"
+    )
+    jobs.until(lambda: "serves on" in served.text(), "the daemon serves")
     jobs.order("finish")
-    nodes = [jobs.launch(f"n{i}", run_id=f"job{i}", endpoint=e) for i, e in enumerate(("localhost", "::1", "[::1]"))]
+    nodes = [
+        jobs.launch(f"n{number}", run_id=f"job{number}", endpoint=endpoint, before=host.inside)
+        for number, endpoint in enumerate(("localhost", "::1", "[::1]"))
+    ]
     assert [node.ends() for node in nodes] == [0, 0, 0]
 
 
@@ -249,28 +261,30 @@ def test_another_server_and_an_unknown_host_are_named(jobs: JobHarness) -> None:
 # ---------------------------------------------------------------------------------------------------- side by side
 
 
-@contextlib.contextmanager
-def occupied(port: int) -> Iterator[None]:
-    """Occupy this port, unless another process does already."""
-    with socket.socket() as listener:
-        with contextlib.suppress(OSError):
-            listener.bind(("127.0.0.1", port))
-            listener.listen()
-        yield
+OCCUPIES = """
+import signal, socket
+listeners = [socket.create_server(("127.0.0.1", port)) for port in (29400, 29500)]
+print("occupied", flush=True)
+signal.pause()
+"""
 
 
-@pytest.mark.xdist_group("default ports")
 @pytest.mark.slow
-def test_many_parallel_jobs_do_not_clash(jobs: JobHarness) -> None:
-    with occupied(29500), occupied(29400):
-        jobs.daemon()
-        for i in range(4):
-            jobs.launch(f"n{i}", run_id=f"job{i}", nproc=2)
-        for i in range(4, 6):
-            jobs.run(f"n{i}", "--standalone", "--nproc-per-node=2", *STAND_IN)
-        jobs.until(lambda: len({e["pid"] for e in jobs.progress(event="step")}) == 12, "six jobs run at once")
-        jobs.order("finish")
-        assert [node.ends() for node in jobs.launchers] == [0] * 6
+@pytest.mark.system(sandbox.missing())
+def test_many_parallel_jobs_do_not_clash(host: NamedHost, jobs: JobHarness) -> None:
+    other = jobs.start("other", *host.inside, sys.executable, "-c", OCCUPIES)
+    served = jobs.start("daemon", *host.inside, sys.executable, "-m", "rendezvousd", "--listen=127.0.0.1:7000")
+    jobs.until(lambda: "occupied" in other.text() and "serves on" in served.text(), "both listen")
+    nodes = [
+        jobs.launch(f"n{number}", run_id=f"job{number}", nproc=2, endpoint="127.0.0.1:7000", before=host.inside)
+        for number in range(4)
+    ]
+    nodes += [
+        jobs.run(name, "--standalone", "--nproc-per-node=2", *STAND_IN, before=host.inside) for name in ("n4", "n5")
+    ]
+    jobs.until(lambda: len({e["pid"] for e in jobs.progress(event="step")}) == 12, "six jobs run at once")
+    jobs.order("finish")
+    assert [node.ends() for node in nodes] == [0] * 6
     starts = jobs.progress(event="start")
     ports = {(e["node"], e["env"]["MASTER_PORT"]) for e in starts}
     assert len({port for _, port in ports}) == len(ports) == 6

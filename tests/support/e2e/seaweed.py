@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 
 from tests.support import needs
+from tests.support.exclusive import exclusive
 from tests.support.paths import ROOT
 
 WEED = shutil.which("weed") or shutil.which(ROOT / "build/seaweedfs/bin/weed")
@@ -49,9 +50,10 @@ class Seaweed:
 
 @contextmanager
 def seaweed(jobs, host):
-    store = Seaweed(jobs, host)
-    try:
-        jobs.until(store.makes_bucket, "SeaweedFS serves")
-        yield store
-    finally:
-        store.server.kill()
+    with exclusive("seaweed"):  # it has sockets at fixed paths
+        store = Seaweed(jobs, host)
+        try:
+            jobs.until(store.makes_bucket, "SeaweedFS serves")
+            yield store
+        finally:
+            store.server.kill()
