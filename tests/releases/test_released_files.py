@@ -8,6 +8,7 @@ import pytest
 
 from rdzv.node.launcher.events import hosts_file
 from rdzv.rescue.saved import listing
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
 from rendezvousd.common.releases import is_before
 from tests.releases import (
     COMMITS,
@@ -23,6 +24,7 @@ from tests.releases import (
 )
 from tests.support import needs
 from tests.support.e2e.harness import RDZVRUN
+from tests.support.exclusive import exclusive
 from tests.support.slow import slow
 
 RELEASES = [version for version in COMMITS if (HERE / version / "trainings").exists()]
@@ -62,7 +64,8 @@ def test_a_job_resumes_from_the_files_of_a_release(jobs, version, kinds):
 def test_a_requeued_job_resumes_from_the_files_of_a_release(jobs, version, kind):
     """The recorded result is also that of a run without a fault."""
     unpack_training(version, kind, jobs.directory)
-    console = requeue_as_released(jobs, version, kind)
+    with exclusive("release-point"):
+        console = requeue_as_released(jobs, version, kind)
     for now in results(kind, jobs.directory):
         # Since 0.6, a rescue also carries the script's list of its steps.
         assert now["steps"][0] >= 5 or re.search(r"resuming from the \w+ of step [4-9]", console)
@@ -89,8 +92,11 @@ def test_those_that_have_shared_a_path_step_aside(jobs):
     run = jobs.directory / "folds_shared" / "run"
     command = (str(RDZVRUN), "--standalone", "--nproc-per-node=2", "--rescue", "--no-retry-exit-codes=3", "train.py")
     node = jobs.start("a", *command, env=variables_of("folds_shared", "resume"), directory=run)
-    node.ends()  # this script has no second round
+    assert node.ends() == DO_NOT_RUN_AGAIN
+    assert node.printed("job failed: .* exited with code 3"), "the script refuses each second round"
     assert node.printed("--rescue steps aside: the script has changed .*best.pt")
+    assert not list(jobs.directory.glob("folds_shared-*.json"))
+    assert "resuming from" not in requeue_as_released(jobs, "0.10", "folds_shared")
 
 
 @pytest.mark.slow
