@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from tests.support.e2e.checks import unused_snapshots
 from tests.support.e2e.harness import until
 from tests.support.e2e.sharded_jobs import SLOW, WARM, run_loop
 from tests.support.slow import slow
@@ -28,7 +29,7 @@ def test_each_kind_of_value_survives_kills(jobs, call, size, features):
     kills = "forward-4", "updated-8" if call == "batches" else "forward-8"
     after, steps = run_loop(jobs, "killed", size, call, *features.split(), *kills, options=options, script=SCRIPT)
     assert after == result
-    assert len(steps) <= 12 + 2 * len(kills)
+    assert len(steps) <= 12 + 2 * len(kills) + unused_snapshots(jobs.launchers[-1].text())
 
 
 def launch(jobs, name, nnodes, *words):
@@ -74,4 +75,4 @@ def test_a_large_value_with_resize_may_have_another_shape_at_another_size(jobs):
     assert first.ends() != 0
     options = ("--rescue", re.findall(r"--rescue-from=\S+", first.text())[-1])
     _, steps = run_loop(jobs, "job", 1, "batches", "bank", options=options, script=SCRIPT)
-    assert len(steps) <= 12 + 2
+    assert len(steps) <= 12 + 2 + unused_snapshots(first.text())

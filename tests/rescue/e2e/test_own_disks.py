@@ -7,6 +7,7 @@ import pytest
 
 from tests.support import needs
 from tests.support.e2e import common, sharded_jobs
+from tests.support.e2e.checks import unused_snapshots
 from tests.support.e2e.common import PASSED, workers
 from tests.support.e2e.sharded_jobs import SLOW, WARM, assert_continued, reach, run_loop, text_of
 
@@ -66,7 +67,7 @@ def test_faults_of_workers_change_no_loop(jobs, script, kind, faults, nproc):
     nodes = [launch(jobs, it, script, kind, *faults.split(), nproc=nproc) for it in "ab"]
     assert [it.ends() for it in nodes] == [0, 0]
     assert on_disks(jobs, "result") == result
-    assert len(on_disks(jobs, "steps")) <= len(steps) + 2 * faults.count("-")
+    assert len(on_disks(jobs, "steps")) <= len(steps) + 2 * faults.count("-") + unused_snapshots(text_of(nodes))
     assert text_of(nodes).count("the nodes share no folder") == 1
     assert not list(jobs.directory.rglob("*.rescue"))
 

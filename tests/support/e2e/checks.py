@@ -1,4 +1,4 @@
-"""Reads from consoles whether the resumes of a job were checked."""
+"""Reads from consoles whether the resumes of a job were checked, and what they may cost."""
 
 import re
 from collections.abc import Iterable
@@ -9,6 +9,14 @@ SAME = "the same as before the failure"
 def assert_checked(text: str) -> None:
     assert SAME in text
     assert "resume differs" not in text
+
+
+def unused_snapshots(text: str) -> int:
+    """Return how many snapshots the job has given up, because the script has changed a tensor during their copy.
+
+    A failure right after such a line repeats one more step. On a busy machine, copies take long enough for that.
+    """
+    return text.count("so that snapshot is not used")
 
 
 def unchecked(consoles: Iterable[str]) -> set[str]:

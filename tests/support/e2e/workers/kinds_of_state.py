@@ -22,7 +22,6 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 import rdzv
-from rdzv.rescue.worker.drivers.loop import channel
 
 (folder := Path(sys.argv[1])).mkdir(exist_ok=True)
 os.chdir(folder)
@@ -69,13 +68,6 @@ def at(place):
             if "varied" in FEATURES and number == 3:
                 time.sleep(999)
             os.kill(os.getpid(), signal.SIGKILL)
-
-
-def await_votes():
-    """No step waits for a vote, so on a busy machine these short ones would get ahead of their snapshots."""
-    if KILLS and "skips" not in FEATURES:
-        for side in list(channel._opened.values()):
-            side.thread.wait(10, for_others=True)
 
 
 def learn(ddp):
@@ -163,7 +155,6 @@ if CALL == "batches":
             if "bank" in FEATURES:
                 assert state.bank.sum() * dist.get_world_size() == 400_000 * (state.step + 1)
                 state.bank += 1
-            await_votes()
             learn(ddp)
             state.step += 1
 else:
