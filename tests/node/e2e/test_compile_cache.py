@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from rendezvousd.v1 import rendezvous_pb2 as pb
+from tests.support import needs
 from tests.support.e2e.harness import WORKERS, ask
 from tests.support.slow import slow
 
@@ -148,7 +149,8 @@ def result(node):
     return weights, dict(zip(("hits", "misses", "built"), map(int, counts), strict=True))
 
 
-@pytest.mark.parametrize("model", [slow("4"), slow("llama")])
+@pytest.mark.system(needs.program("c++"))
+@pytest.mark.parametrize("model", ["4", slow("llama")])
 def test_a_spare_compiles_no_graph_and_trains_with_a_warm_survivor(jobs, model):
     jobs.daemon()
 

@@ -66,7 +66,7 @@ def test_hang_of_two_workers(jobs: JobHarness) -> None:
 
 @pytest.mark.parametrize(
     ("start", "options"),
-    [slow(ZYGOTE, ()), slow(("--start-method=exec",), ()), slow(ZYGOTE, ("--compile",))],
+    [(ZYGOTE, ()), slow(("--start-method=exec",), ()), slow(ZYGOTE, ("--compile",))],
     ids=["zygote", "exec", "compiled"],
 )
 def test_a_hang_is_found_in_a_script_that_does_not_report(

@@ -184,7 +184,6 @@ def test_a_new_daemon_goes_on_with_the_round_and_replaces_a_service(jobs: JobHar
     assert (trainer.ends(), spare.ends()) == (0, 0)
 
 
-@pytest.mark.slow
 @pytest.mark.torch(True)
 def test_a_trainer_with_rescue_keeps_its_steps_when_its_service_fails(jobs: JobHarness) -> None:
     jobs.daemon()

@@ -152,7 +152,6 @@ def test_each_host_that_cannot_run_the_job_is_named_before_any_worker_starts(job
     assert not (folder / "started").exists()
 
 
-@pytest.mark.slow
 def test_a_short_cut_restarts_nothing(jobs: JobHarness, hosts: SshHosts) -> None:
     with (hosts.folder / "config").open("a") as config:
         config.write("ServerAliveInterval 1\nServerAliveCountMax 1\n")

@@ -62,7 +62,6 @@ def test_rdzvctl_finds_a_job_with_its_own_daemon(jobs: JobHarness) -> None:
     assert node.ends() == 0
 
 
-@pytest.mark.slow
 def test_hang_timeout_alone_serves_a_script_that_reports_nothing(jobs: JobHarness) -> None:
     node = jobs.run("a", "--nproc-per-node=2", "--hang-timeout=8", str(WORKERS / "unaware.py"))
     assert node.ends() != 0
@@ -83,7 +82,7 @@ for step in range(8):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.xdist_group("waiting")
 def test_a_long_evaluation_is_no_hang(jobs: JobHarness) -> None:
     script = jobs.directory / "train.py"
     script.write_text(EVALUATES)

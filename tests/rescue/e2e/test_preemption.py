@@ -9,6 +9,7 @@ import psutil
 import pytest
 
 from tests.support.e2e.step_logs import reach, steps
+from tests.support.slow import slow
 
 SLOW = pytest.mark.slow
 
@@ -30,9 +31,9 @@ def preempt(jobs, node):
     assert int(last) - steps(jobs)[0][-1] in (0, 1)
 
 
-@SLOW
 @pytest.mark.parametrize(
-    ("kind", "method"), [("loop", "zygote"), ("loop", "exec"), ("trainer", "zygote"), ("lightning", "zygote")]
+    ("kind", "method"),
+    [("loop", "zygote"), slow("loop", "exec"), slow("trainer", "zygote"), slow("lightning", "zygote")],
 )
 def test_sigterm_to_all_processes_saves_the_step(jobs, kind, method):
     preempt(jobs, start(jobs, "a", kind, options=(f"--start-method={method}",)))
