@@ -395,6 +395,8 @@ class WayBack:
             present.leave_out(target.position, self._index_at, lambda: self._keeping_counts(after_first))
         else:
             self._read_again(after_first)
+        if target.index and not present.index:  # the script has cut its data right here
+            present.open()  # a loader draws a seed for that, which must not come from the restored state
         present.trail = None
         present.take_marks(self._trail.first if present.index == target.index else None, self._trail.last)
 

@@ -125,6 +125,25 @@ def test_the_checkpoint_wins_if_the_script_adds_its_epoch_to_the_item(job, caplo
     assert "may move its loop by `script.start`" in caplog.text
 
 
+def test_a_later_job_that_cuts_its_loader_at_the_saved_step_draws_no_further_seed(job, monkeypatch):
+    def run(script):
+        done = 0
+        if os.path.exists("last.pt"):
+            monkeypatch.setenv(worker.JOB_UID, "second")
+            monkeypatch.setenv(worker.RESCUE_JOB, '{"adopted": ["job"]}')
+            done, weights = torch.load("last.pt")
+            script.model.load_state_dict(weights)
+        for epoch in rdzv.epochs(script.state, range(done // BATCHES, 2)):
+            rows = list(range(2 * BATCHES))[2 * max(0, done - epoch * BATCHES) :]
+            for _, batch in rdzv.batches(script.state, DataLoader(script.samples, 2, sampler=rows)):
+                script.learn(batch)
+                if script.state.step == 3:
+                    torch.save((3, script.model.state_dict()), "last.pt")
+        os.remove("last.pt")
+
+    job.resume(run, ("backward", 3))
+
+
 def test_a_snapshot_after_the_checkpoint_has_its_random_state(job):
     assert job.resume(with_checkpoints, ("begin", 9)).trained[0] == (1, 2)
 
