@@ -11,6 +11,7 @@ from tests.lives.oracle.stretches import stretches_of
 PLANNED = ("sigterm_launchers", "sigterm_all", "replace_warned_host", "lose_warned_host", GROWTH)
 OF_HOSTS = ("replace_killed_host", "lose_host")
 KILLING_ALL = ("kill_all_hosts", "sigterm_before_long_step")  # no launcher lives to print the path of the rescue
+LOST_END = "finished before its files were lost"
 FIRST_STEPS = 5
 MISSED_STOP = re.compile("the last step was not saved|no step has ended in time for the stop")
 HARMLESS_ACTS = {"copy_folder", "move_folder", "run_sibling", "evaluate", "edit_script"}
@@ -91,9 +92,12 @@ def _note(happening, stretch, trainings, program, *, has_lost_files):
             training.circumstances.add("killed in another folder")
         if kind == "kill_all_hosts" and has_lost_files:
             training.kept = 0
+    has_finished = happening.report.place == "finished"
     if kind == "empty_rescue_folder":
-        for training in trainings[: happening.report.training + (happening.report.place == "finished")]:
-            training.circumstances.add("finished before its files were lost")
+        for training in trainings[: happening.report.training + has_finished]:
+            training.circumstances.add(LOST_END)
+    elif has_finished and any(LOST_END in training.circumstances for training in trainings):
+        present.circumstances.add(LOST_END)  # it may depend on the training that is repeated before it
 
 
 def _is_own_first_step(stretch):
