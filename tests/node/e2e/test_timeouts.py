@@ -49,11 +49,13 @@ def test_the_rank_that_has_not_entered_the_collective_is_named(jobs, where, why)
         )
         for at, name in enumerate("ab")
     ]
+    # A survivor whose peer has timed out first leaves its collective at once, and so has no place to report.
+    waiting = r"(rank [0-2] is|ranks [0-2, -]+ are)" if where == "inprocess" else "ranks 0-2 are"
     for node in nodes:
         node.ends()
         assert re.fullmatch(
             rf"job failed: rank 3 on b hangs at load_batch \(train.py:6\): {why}; others waited in a collective; "
-            r"rank 3 is in load_batch at train.py:6; ranks 0-2 are in (all_reduce|init_process_group) at train.py:\d+",
+            rf"rank 3 is in load_batch at train.py:6; {waiting} in (all_reduce|init_process_group) at train.py:\d+",
             node.summary()[0],
         )
 

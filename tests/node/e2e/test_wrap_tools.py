@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 STEPS, KILL_AFTER = 60, 5
+REPEATED_MAX = 2  # the manual's bound for a dead worker. A copy may be one step behind, also with DDP
 TRAINER = f"""--output_dir out --max_steps {STEPS} --per_device_train_batch_size 2 --logging_steps 1 --save_steps 1000
     --report_to none --disable_tqdm true"""
 SCRIPT = f"{shlex.quote(str(WORKERS / 'configured.py'))} {TRAINER}"
@@ -122,8 +123,7 @@ def test_a_tool_recovers_from_a_killed_worker(jobs: JobHarness, case: str) -> No
     assert [node.ends() for node in nodes] == [0, 0]
     assert a.printed("round 1 is over: rank 1 on b was killed by SIGKILL")
     assert a.printed("round 2: 2 nodes")
-    is_sharded = "fsdp2" in case or "deepspeed" in case
-    assert STEPS <= steps(a.text()) <= STEPS + 1 + is_sharded
+    assert STEPS <= steps(a.text()) <= STEPS + REPEATED_MAX
     assert not is_sharded or "resuming from the snapshot of step" in a.text()
     wrappers = {"accelerate-ddp": "DistributedDataParallel", "accelerate-fsdp2": "FSDP"}
     if "configured.py" in command:
