@@ -220,7 +220,7 @@ class Voter:
         if decision.reason is Reason.CHANGED and self.may_overlap:
             self.may_overlap = False
             launcher_link.log_on_rank_0(
-                "a hook has changed the weights during their copy, so that snapshot is not used. From now on, "
+                "the script has changed a tensor during its copy, so that snapshot is not used. From now on, "
                 "each step waits for its copy"
             )
         if self.plan.slots_max and (decision.closed is not None or decision.ended or tally.has_given_way):
