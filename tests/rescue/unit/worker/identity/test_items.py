@@ -15,7 +15,7 @@ from rdzv.rescue.worker.identity.loop_items import describe, item_of
 from tests.rescue.unit.worker.gaps import each_driver, resumed_steps
 from tests.rescue.unit.worker.loop_job import Script
 
-pytestmark = [pytest.mark.xdist_group("optimizers"), pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.filterwarnings("ignore")]
 
 TODAY = "20270104"
 NOW = calendar.timegm((2027, 1, 4, 16, 2, 30))
