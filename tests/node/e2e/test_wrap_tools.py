@@ -124,6 +124,7 @@ def test_a_tool_recovers_from_a_killed_worker(jobs: JobHarness, case: str) -> No
     assert a.printed("round 1 is over: rank 1 on b was killed by SIGKILL")
     assert a.printed("round 2: 2 nodes")
     assert STEPS <= steps(a.text()) <= STEPS + REPEATED_MAX
+    is_sharded = "fsdp2" in case or "deepspeed" in case
     assert not is_sharded or "resuming from the snapshot of step" in a.text()
     wrappers = {"accelerate-ddp": "DistributedDataParallel", "accelerate-fsdp2": "FSDP"}
     if "configured.py" in command:
