@@ -49,6 +49,12 @@ SHRUNK = {
         .plus("saves_the_trainer"),
         (Event("kill_worker", 1, 5, "gradients"),),
     ),
+    "count of Lightning through two epochs": Life(
+        Program("lightning").plus("stream").plus("own_resume").plus("checkpoints_at_last_batch"),
+        (Event("sigterm_launchers", 0, 19, "gradients"), Event("delete_rescues"), Event("kill_worker", 0, 24, "begin")),
+        interval=LONG_INTERVAL,
+        way="requeue",
+    ),
     "checkpoint that the record has lost": Life(
         Program("lightning").plus("fsdp2").plus("checkpoints").plus("overwritten_checkpoint"),
         (Event("empty_rescue_folder", 0, 14, "gradients"), Event("kill_worker", 0, 18, "gradients")),

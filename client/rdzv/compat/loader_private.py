@@ -169,6 +169,13 @@ def is_only_count(state: Any) -> bool:
     return bool(fetcher and fetcher.get("dataset_iter_state") is None and of_process.get("dataset_state") is None)
 
 
+def count_in(state: dict[str, Any]) -> int:
+    """Return the batches that a loader of torchdata has yielded in the iteration of this state."""
+    if "_snapshot" in state:
+        return int(state["_snapshot"]["_snapshot_step"] + state["_steps_since_snapshot"])
+    return int(state["_num_yielded"])
+
+
 def has_finished(state: dict[str, Any]) -> bool:
     return bool(state.get("_iterator_finished"))
 

@@ -30,6 +30,7 @@ class CountedStream:
         self._trainer = trainer
         self._saved: StreamStart | None = None
         self._is_behind = False  # the loaders have not got their counts
+        self._yielded = 0  # by the furthest of those loaders
         self._has_arrived = False  # at a batch, so each further iteration is of a new epoch
         self._iterations = 0
         self._draws: Draws | None = None  # of the present iteration
@@ -62,6 +63,7 @@ class CountedStream:
             launcher_link.log_on_rank_0(INEXACT.format("a loader has only the number of its batches"))
         elif counts and not (is_checkpoint and all(map(loader_private.has_finished, counts))):
             self._is_behind = True
+            self._yielded = max(map(loader_private.count_in, counts))
             state = state | {"combined_loader": []}
         stock(state)
 
@@ -107,8 +109,16 @@ class CountedStream:
             self._draws.record_next()
         if self._is_behind:
             self._is_behind = False
-            self._read(progress.ready)
+            self._read(self._position(progress.ready))
         self._has_arrived = True
+
+    def _position(self, counted: int) -> int:
+        """Return the trained batches of this epoch, given Lightning's count of them.
+
+        After its own resume at the last batch of a stream, Lightning counts on through the next epoch. The loaders
+        then have the position, with the batch that Lightning has read ahead.
+        """
+        return counted if counted <= self._yielded else max(0, self._yielded - 1)
 
     def _begin_again(self) -> None:
         """Lightning begins its first iteration before the hooks of the epoch, and all later ones after them."""
