@@ -162,6 +162,9 @@ class Files(Protocol):
     def checkpoints_since(self, step: int) -> set[str]:
         """Return the paths of the checkpoints that were begun in this step or later. Only rank 0 knows them."""
 
+    def is_written_since(self, step: int, checkpoint: str) -> bool:
+        """Return whether this is such a checkpoint by its file, if the record has lost it. Only rank 0 knows."""
+
     def keep_end(self, results: dict[str, Any], *, loaded: str | None) -> None:
         """Save what the trainer has done after `finish`. `loaded`: the checkpoint from which it has taken weights."""
 
