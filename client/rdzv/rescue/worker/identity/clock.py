@@ -17,15 +17,20 @@ _DATES = ("%Y%m%d", "%y%m%d", "%d%m%Y", "%m%d%Y", "%d%m%y", "%m%d%y")
 _DATES_BEFORE_A_TIME = ("%m%d", "%d%m")
 
 
-def has_shown(digits: str) -> bool:
-    """Return whether these begin with a date or a Unix time of this process's life, or end with such a time of day.
+def start_of_stamp(text: str) -> int | None:
+    """Return where a date or a time of this process's life begins in some groups of digits. None: they have none.
 
-    Any other number names data, such as the subject `100307` or the month `202401`.
+    The first groups may end a name, as in `resnet50_20270104`. Any other number names data, such as the subject
+    `100307` or the month `202401`.
     """
     began, now = life()
-    if _FULL_DATE.match(digits):
-        return _has_date(digits, began, now)
-    return _has_date(digits, began, now) or _has_unix_time(digits, began, now) or _has_time_of_day(digits, began, now)
+    tails = {group.start(): re.sub(r"\D", "", text[group.start() :]) for group in re.finditer(r"\d+", text)}
+    for start, digits in tails.items():
+        if _has_date(digits, began, now) or _has_unix_time(digits, began, now):
+            return start
+        if _FULL_DATE.match(digits):
+            return None
+    return 0 if _has_time_of_day(tails[0], began, now) else None
 
 
 def life() -> tuple[float, float]:

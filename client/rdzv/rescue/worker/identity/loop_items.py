@@ -6,7 +6,6 @@ import numbers
 import os
 import re
 import sys
-from collections.abc import Callable
 from pathlib import Path, PurePath
 from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any
@@ -31,13 +30,13 @@ def read() -> list[Item]:
 
 def item_of(variable: str, value: object) -> Item:
     """Return what a record keeps of the value of a loop's variable."""
-    digest = fingerprints.digest(_describe(value, DEPTH, mask=str))
+    digest = fingerprints.digest(_describe(value, DEPTH, is_masked=False))
     return Item(variable, describe(value), digest, _is_given(value))
 
 
 def describe(item: object) -> str:
     """Return the text for people. Times, long ids and drawn seeds are a `*` in it."""
-    text = _describe(item, DEPTH, mask=_without_new_stamps)
+    text = _describe(item, DEPTH, is_masked=True)
     return text if len(text) <= TEXT_MAX else f"{text[:TEXT_MAX]}… ({fingerprints.digest(text)})"
 
 
@@ -48,18 +47,19 @@ def without_stamps(text: str) -> str:
 
 def _without_new_stamps(text: str) -> str:
     """The same, but the numbers and dates by which a sweep may name its runs stay."""
-    return _CANDIDATE.sub(lambda found: "*" if _is_new_stamp(found[0]) else found[0], text)
+    return _CANDIDATE.sub(lambda found: _masked(found[0]), text)
 
 
 def _is_stamp(text: str) -> bool:
     return bool(STAMP.search(text)) and not _OF_DATA.fullmatch(text)
 
 
-def _is_new_stamp(text: str) -> bool:
-    """Return whether this is a long id, a version, or digits that this process may have taken from the clock."""
-    if _DIGITS.fullmatch(text):
-        return clock.has_shown(re.sub(r"\D", "", text))
-    return _is_stamp(text)
+def _masked(candidate: str) -> str:
+    """Replace a long id, a version, or the digits that this process may have taken from the clock."""
+    if not _DIGITS.fullmatch(candidate):
+        return "*" if _is_stamp(candidate) else candidate
+    start = clock.start_of_stamp(candidate)
+    return candidate if start is None else f"{candidate[:start]}*"
 
 
 def _is_given(value: object) -> bool:
@@ -72,16 +72,18 @@ def _is_given(value: object) -> bool:
     return str(value) in {*map(str, range(COUNTED)), *re.findall(r"\d+", source)}
 
 
-def _describe(item: Any, depth: int, mask: Callable[[str], str]) -> str:
+def _describe(item: Any, depth: int, *, is_masked: bool) -> str:
     kind = type(item)
     if issubclass(kind, str | bytes | PurePath | os.DirEntry):
-        return repr(mask(os.fsdecode(item).removeprefix(os.path.join(os.getcwd(), ""))))
-    if issubclass(kind, numbers.Real) and fingerprints.TIME_STAMP <= abs(item) < float("inf") and item % ROUND:
+        text = os.fsdecode(item).removeprefix(os.path.join(os.getcwd(), ""))
+        return repr(_without_new_stamps(text) if is_masked else text)
+    is_large = issubclass(kind, numbers.Real) and fingerprints.TIME_STAMP <= abs(item) < float("inf")
+    if is_masked and is_large and item % ROUND and not _is_given(item):
         return "*"
     if item is None or issubclass(kind, numbers.Number):
         return str(item)
     if issubclass(kind, tuple) and depth:
-        return f"({', '.join(_describe(part, depth - 1, mask) for part in item)})"
+        return f"({', '.join(_describe(part, depth - 1, is_masked=is_masked) for part in item)})"
     if issubclass(kind, type | FunctionType | BuiltinFunctionType | MethodType):
         return str(getattr(item, "__name__", "a method"))
     return f"a {kind.__name__}"

@@ -42,6 +42,7 @@ def _in_the_afternoon(monkeypatch):
         (f"cosine-{TODAY}-160137", f"step-{TODAY}-160137"),
         ("202401", "202402"),
         ("sub-100307", "sub-100408"),
+        (f"fold0_{TODAY}_160137", f"fold1_{TODAY}_160137"),
         ("SRR1234567", "SRR1234568"),
         ("scan_20190501_160137", "scan_20190501_160201"),
         ("rows100000", "rows200000"),
@@ -67,6 +68,8 @@ def test_these_items_differ(one, other):
         ("run-0123456789abcdef", "run-fedcba9876543210"),
         ("run-2027-01-04", "run-2027-01-03"),
         ("run-04.01.2027", "run-03.01.2027"),
+        (f"resnet50_{TODAY}_1601", f"resnet50_{TODAY}_1602"),
+        (f"lr0.001_{TODAY}", "lr0.001_20270103"),
         ("Jan04_16-01-37", "Jan04_16-02-01"),
         ("run-0104_1601", "run-0104_1602"),
         ("run-270104-1601", "run-270104-1602"),
@@ -105,6 +108,14 @@ def test_only_a_drawn_seed_may_differ(monkeypatch, saved, present, is_same):
     old = Identity(output="out", shapes="s", items=[item_of("seed", saved)])
     known = Known(name="old", identity=old, is_of_this_job=True, is_of_this_submission=True)
     assert recognise(replace(old, items=[item_of("seed", present)]), [known], asks_newest=False).is_same == is_same
+
+
+def test_large_seeds_are_compared_if_they_are_given_and_named_otherwise(monkeypatch):
+    drawn = item_of("seed", 123_456_789), item_of("seed", 987_654_321)
+    assert drawn[0].equals(drawn[1])
+    assert drawn[0].digest != drawn[1].digest
+    monkeypatch.setattr(sys, "argv", ["train.py", "--seeds=123456789,987654321"])
+    assert not item_of("seed", 123_456_789).equals(item_of("seed", 987_654_321))
 
 
 NORTH = [Item("site", "'north'")]
