@@ -98,6 +98,13 @@ def loop_variables_at(code: CodeType, offset: int) -> Iterator[str]:
             is_target = False
 
 
+def variables_of_next_item(code: CodeType, offset: int) -> Iterator[str]:
+    """Yield the variables of the `for` statement that fetches an item at this instruction, and of those around it."""
+    while code.co_code[offset] == dis.EXTENDED_ARG:  # Python 3.10 stays on the prefix of a long loop
+        offset += 2
+    return loop_variables_at(code, offset + 4)
+
+
 def sums_in(code: CodeType) -> Iterator[tuple[str, str]]:
     """Yield the two names of each sum of variables or their attributes, such as `args.start + index`."""
     operands: list[str] = []

@@ -285,3 +285,15 @@ def test_sums_of_two_variables_are_found():
             print(start + index, index + args.first, index + 1, start * index)
 
     assert list(bytecode.sums_in(train.__code__)) == [("start", "index"), ("index", "args.first")]
+
+
+@pytest.mark.parametrize("lines", [1, 300])
+def test_an_iterator_finds_the_variable_of_the_loop_that_calls_it(lines):
+    found = []
+
+    def epochs():
+        found.extend(bytecode.variables_of_next_item(*frames.position_of(sys._getframe(1))))
+        yield 0
+
+    exec("for index in epochs():\n" + "    id(index)\n" * lines, {"epochs": epochs})
+    assert found == ["index"]

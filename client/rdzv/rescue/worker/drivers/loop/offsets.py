@@ -3,29 +3,28 @@
 from __future__ import annotations
 
 import inspect
+import numbers
 from collections.abc import Mapping
 from types import FrameType
 from typing import Any
 
 from rdzv.compat import bytecode, frames
 
-INTO_BODY = 4  # bytes from the instruction that fetches an item to one that is inside the loop
-
 
 def read(frame: FrameType) -> dict[str, int]:
     """Return the integers such as `start` in `start + epoch`. The frame is fetching its first epoch."""
     code, offset = frames.position_of(frame)
-    items = set(bytecode.loop_variables_at(code, offset + INTO_BODY))
+    items = set(bytecode.variables_of_next_item(code, offset))
     names = {name for pair in bytecode.sums_in(code) if not items.isdisjoint(pair) for name in pair} - items
     local = frames.locals_of(frame)
     variables = {**frames.globals_of(frame), **local}
     if frames.is_function(frame):
         frames.release_locals(local)
     values = {name: _value_of(name, variables) for name in names}
-    return {name: value for name, value in values.items() if type(value) is int}
+    return {name: int(value) for name, value in values.items() if issubclass(type(value), numbers.Integral)}
 
 
-def _value_of(dotted_name: str, variables: Mapping[str, Any]) -> object:
+def _value_of(dotted_name: str, variables: Mapping[str, Any]) -> Any:
     """This runs no code of the script."""
     variable, *attributes = dotted_name.split(".")
     value = variables.get(variable)

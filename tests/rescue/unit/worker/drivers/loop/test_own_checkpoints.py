@@ -6,6 +6,7 @@ from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader
@@ -104,10 +105,12 @@ def with_checkpoints(script, *, passes_over=False):
     os.remove("last.pt")
 
 
-def test_the_checkpoint_wins_if_the_script_adds_its_epoch_to_the_item(job, caplog):
+@pytest.mark.parametrize("integer", [int, np.int64])
+def test_the_checkpoint_wins_if_the_script_adds_its_epoch_to_the_item(job, caplog, integer):
     def run(script):
         if os.path.exists("last.pt"):
-            script.start, weights = torch.load("last.pt")
+            epochs, weights = torch.load("last.pt")
+            script.start = integer(epochs)
             script.model.load_state_dict(weights)
         for index in rdzv.epochs(script.state, range(100)):
             epoch = script.start + index
