@@ -572,7 +572,7 @@ class LightningAdapter:
         """Call this before the first batch of the replayed step."""
         trainer, saved, self._must_resume = self._trainer, self.run.resumed, False
         assert saved is not None
-        self._rescued_step = saved.step
+        self._rescued_step = saved.step if saved.is_by_this_job else None  # between two jobs, another run may save
         self._void = self.run.files.checkpoints_since(saved.step)
         for saver in self._savers():
             saver._last_global_step_saved = trainer.global_step  # the weights are a step further

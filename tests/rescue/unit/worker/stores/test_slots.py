@@ -460,7 +460,7 @@ def test_each_lack_of_memory_frees_the_slots_and_costs_one(rank, caplog):
     run_short()
     with pytest.raises(NoRoom, match="has run short of memory"):
         rank.step()
-    assert "a hook has changed" not in caplog.text
+    assert "so that snapshot is not used" not in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -88,17 +88,17 @@ class TrainerFiles:
         return self._run.record.begun_since(step)
 
     def is_written_since(self, step: int, checkpoint: str) -> bool:
-        """Return whether an earlier round has written this checkpoint at or after this step. Only rank 0 knows.
+        """Return whether the last round has written this checkpoint at or after this step. Only rank 0 knows.
 
         `checkpoints_since` lacks it if the rescue's folder was emptied, because a snapshot has an older record.
         """
-        spans = self._run.record.fields.get("spans")
-        if not spans:
+        spans = self._run.record.fields.get("spans", [])
+        if len(spans) < 2:
             return False
-        first_round_ns = spans[0][0]
+        last_round_ns = spans[-2][0]
         this_round_ns = spans[-1][0]
-        is_of_earlier_round = first_round_ns <= candidates.written_ns_of(checkpoint) < this_round_ns
-        return is_of_earlier_round and candidates.step_of(checkpoint) >= step
+        is_of_last_round = last_round_ns <= candidates.written_ns_of(checkpoint) < this_round_ns
+        return is_of_last_round and candidates.step_of(checkpoint) >= step
 
     def keep_end(self, results: dict[str, Any], *, loaded: str | None) -> None:
         """All ranks call this. The loaded weights are kept, because a later training may replace their checkpoint."""
