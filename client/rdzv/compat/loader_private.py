@@ -170,10 +170,10 @@ def is_only_count(state: Any) -> bool:
 
 
 def count_in(state: dict[str, Any]) -> int:
-    """Return the batches that a loader of torchdata has yielded in the iteration of this state."""
+    """Return the batches that a loader of torchdata has yielded in the iteration of this state. 0: it is unknown."""
     if "_snapshot" in state:
-        return int(state["_snapshot"]["_snapshot_step"] + state["_steps_since_snapshot"])
-    return int(state["_num_yielded"])
+        return int(state["_snapshot"].get("_snapshot_step", 0) + state.get("_steps_since_snapshot", 0))
+    return int(state.get("_num_yielded", 0))
 
 
 def has_finished(state: dict[str, Any]) -> bool:

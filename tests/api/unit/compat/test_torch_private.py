@@ -151,7 +151,7 @@ IN_SOURCE_SINCE = {
 }
 # The code does without these: only some versions have them, or only torchdata or the backend for NCCL.
 OPTIONAL = {"_tensor", "_composable", "_fsdp_param_groups", "_sampler_iter_yielded", "_comm_ptr", "_hooks"}
-OPTIONAL |= {"_snapshot", "_worker_snapshots", "_iterator_finished"}
+OPTIONAL |= {"_snapshot", "_worker_snapshots", "_snapshot_step", "_steps_since_snapshot", "_iterator_finished"}
 
 
 @pytest.fixture(scope="module")

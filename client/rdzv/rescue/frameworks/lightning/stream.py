@@ -118,7 +118,7 @@ class CountedStream:
         After its own resume at the last batch of a stream, Lightning counts on through the next epoch. The loaders
         then have the position, with the batch that Lightning has read ahead.
         """
-        return counted if counted <= self._yielded else max(0, self._yielded - 1)
+        return self._yielded - 1 if 0 < self._yielded < counted else counted
 
     def _begin_again(self) -> None:
         """Lightning begins its first iteration before the hooks of the epoch, and all later ones after them."""
