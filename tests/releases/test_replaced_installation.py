@@ -12,6 +12,13 @@ from tests.support.paths import ROOT
 from tests.support.slow import slow
 
 
+def replace_folder(target, source):
+    """Running processes write bytecode into both folders, so a complete copy takes the target's place by a rename."""
+    copy = shutil.copytree(source, target.with_suffix(".new"), ignore=shutil.ignore_patterns("*.pyc.*"))
+    target.rename(target.with_suffix(".old"))
+    copy.rename(target)
+
+
 @pytest.fixture
 def upgraded_job(jobs, version, tmp_path):
     """Return a function that runs upgraded.py to its end, and returns the console of its second round."""
@@ -29,8 +36,7 @@ def upgraded_job(jobs, version, tmp_path):
         node = jobs.start("a", *LAUNCHER, *words, env=env, directory=jobs.directory)
         jobs.until(lambda: "waiting for the upgrade" in node.text(), "step 4")
         for package in ("client/rdzv", "rendezvousd"):
-            shutil.rmtree(installation / package)
-            shutil.copytree(ROOT / package, installation / package)
+            replace_folder(installation / package, ROOT / package)
         (jobs.directory / "upgraded").touch()
         assert node.ends() == 0
         return node.text().partition("round 2:")[2]
