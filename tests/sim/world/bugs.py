@@ -251,7 +251,7 @@ BUGS: dict[str, Bug] = {
         110, Namespace.add, 'done = self._done(op_id, "add", key)', "done = None"
     ),
     "a record is written at once whatever its size": _bug(
-        575,
+        523,
         etcd._fits,
         "return len(parts) < OPERATIONS_MAX // 2 and sum(map(len, parts)) <= BYTES_MAX",
         "return True",

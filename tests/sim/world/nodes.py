@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import itertools
 import signal
 from collections.abc import Callable, Sequence
@@ -52,7 +53,8 @@ class ConsoleSink:
 def options(*argv: str) -> Options:
     """Parse a command line. Variables may precede it, as in a shell."""
     environ = dict(item.split("=", 1) for item in argv if not item.startswith("--"))
-    return parse([*argv[len(environ) :], SCRIPT], environ)
+    options = parse([*argv[len(environ) :], SCRIPT], environ)
+    return dataclasses.replace(options, machine=options.node_name)  # or a newcomer would inherit another one's faults
 
 
 class NodeMachine:

@@ -101,8 +101,17 @@ class OneWriter:
             or len({it.node for it in rescue.writers}) >= WRITERS_MAX
             or any(it.rescuer is not None and not it.rescuer.is_asked for it in rescue.writers)  # for an agreed stop
         )
-        if not has_tried and self._takes_part(node):
+        if not has_tried and self._takes_part(node) and not self._is_disowned(worker.round_uid):
             self._world.fail("One writer", f"{worker} is stopped with step {step}, and step {rescue.saved} is saved")
+
+    def _is_disowned(self, round_uid: str) -> bool:
+        """Return whether a daemon without memory has not known this round, and has sealed another one in its place."""
+        books = self._checker.books
+        own = books.get(round_uid)
+        return own is not None and any(
+            other.daemon is not own.daemon and other.before == own.before and other.sealed_at > own.sealed_at
+            for other in books.values()
+        )
 
     def _takes_part(self, node: Any) -> bool:
         """Return whether a node stays in its job, and has had a daemon for long enough."""
