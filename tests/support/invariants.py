@@ -57,7 +57,7 @@ from rendezvousd.common.model import (
 from rendezvousd.core import shape
 from rendezvousd.core.assignment import Assigned, active_round_uid, desired_state
 from rendezvousd.core.command import was_run
-from rendezvousd.core.events import Event, NodeReported, OptionsChanged, TimePassed
+from rendezvousd.core.events import Event, NodeRemoved, NodeReported, OptionsChanged, TimePassed
 from rendezvousd.core.explain import explain
 from rendezvousd.core.health import BUILT_IN
 from rendezvousd.core.ledger import PASSING_NAN, Kind
@@ -145,6 +145,8 @@ class InvariantChecker(ReportRecords):
             needed = {need.service for need in after.lineup.needs}
             services = (word for word in self.words.values() if word.spec.is_service and word.uid in after.gone)
             self.barred.update(word.uid for word in services if word.spec.role not in needed)
+        if isinstance(event, NodeRemoved) and event.uid in after.gone:  # also a member that was lost just before
+            self.barred.add(event.uid)
         if not isinstance(event, NodeReported) or event.uid in before.nodes or event.uid in self.barred:
             return
         if event.uid in after.gone:

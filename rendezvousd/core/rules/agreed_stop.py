@@ -27,6 +27,7 @@ from rendezvousd.core.model import (
     StopPlan,
 )
 from rendezvousd.core.rules import rescue
+from rendezvousd.core.rules.admit import block
 from rendezvousd.core.rules.report import depart, leave
 from rendezvousd.core.rules.root_cause import add_cause, conclude, give_up_seat, give_up_surplus
 from rendezvousd.core.settings import Limits
@@ -39,7 +40,12 @@ def drain(job: Job, uid: NodeUid, departure: Departure, grace_s: float, limits: 
     """Return the job in which this node leaves after an agreed stop. Without workers in a running round or a rescue, or
     without a grace, it leaves at once."""
     node = job.nodes.get(uid)
-    if node is None or node.leaving is not None or node.drain is not None or job.ending is not None:
+    if job.ending is not None or uid in job.gone:
+        return job
+    if node is None:  # it was lost after the request was accepted, as when the drain of another node broke the round
+        was_member = job.round is not None and uid in job.round.index
+        return block(job, uid, departure, limits) if was_member else job
+    if node.leaving is not None or node.drain is not None:
         return job
     if job.recovering is not None and grace_s > 0:  # whether its workers run is not known yet
         return update_node(job, replace(node, drain=departure), now)

@@ -149,6 +149,17 @@ def test_a_drained_node_that_was_lost_meanwhile_does_not_return() -> None:
     assert c.outcome.exit_code == DRAINED
 
 
+def test_a_member_that_is_lost_just_before_its_drain_does_not_return() -> None:
+    sim = JobSim("2:3")
+    _, _, c = at_calls(sim, a=1, b=1, c=1)
+    sim.lose(c)
+    sim.drain(c)
+    sim.exchange()
+    assert sim.roster() == ["a", "b"]
+    assert isinstance(c.outcome, Departure)
+    assert c.outcome.exit_code == DRAINED
+
+
 @pytest.mark.parametrize("take_out", ["drain", "remove"])
 @pytest.mark.parametrize("outlives_failure", [False, True])
 def test_a_dead_node_is_the_root_cause_though_an_operator_takes_it_out(take_out: str, outlives_failure: bool) -> None:
