@@ -131,7 +131,7 @@ BY_HISTORIES: dict[str, Mutation] = {
     ),
     "a full round grows": (growth.has_room, "len(round_.seats) < job.spec.wanted_nodes", "True"),
     "too few nodes wait for ever": (machine.settle, "job = ending.fail_if_hopeless(job, now)", "pass"),
-    "no deadline ends a wait": (machine.settle, "job = node_loss.give_up_overdue(job, now)", "pass"),
+    "no deadline ends a wait": (machine.settle, "node_loss.give_up_overdue(job, now)", "job"),
     "the first failure of a node is free": (standing.must_sit_out, "if new.is_spawn:", "if True:"),
     "a node sits out though the job needs it": (ruling._out, "_is_needed(job, out.keys() | unwanted)", "False"),
     "success of one is success of all": (ending.succeed, "round_.done < len(round_.seats)", "round_.done == 0"),
@@ -161,7 +161,7 @@ BY_STORIES: dict[str, Mutation] = {
     "the join timeout runs while the root cause is open": (ending.too_few_due_at, " or job.cause_open", ""),
     "half of all nodes fail and sit out": (
         culprits.to_blame,
-        "count == 1 or 2 * count < len(round_.index)",
+        "count == 1 or 2 * count < len(of_its_kind(round_, root.uid))",
         "True",
     ),
     "a bad host comes back by another launcher": (bad_hosts.with_pause, "now < until_at", "False"),
