@@ -113,6 +113,15 @@ def release_locals(found: Any) -> None:
         found.clear()
 
 
+def copy_of_locals(frame: FrameType) -> dict[str, Any]:
+    """Return the variables of a frame in a new dictionary. The frame keeps no further reference to their values."""
+    found = locals_of(frame)
+    variables = dict(found)
+    if is_function(frame):
+        release_locals(found)
+    return variables
+
+
 def assign(frame: FrameType, values: Mapping[str, object]) -> None:
     """Change variables of a running function, or of a generator."""
     frame.f_locals.update(values)

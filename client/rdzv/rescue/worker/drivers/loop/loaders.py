@@ -28,10 +28,7 @@ _STOCK_SAMPLERS: tuple[type, ...] = (
 
 def outlines(frame: FrameType, iterable: object) -> Outlines:
     """Describe the outermost iterable, the loaders among the variables of the loop's function, and those of `self`."""
-    local = frames.locals_of(frame)
-    variables = dict(local)
-    if frames.is_function(frame):
-        frames.release_locals(local)
+    variables = frames.copy_of_locals(frame)
     with suppress(Exception):  # a proxy may raise for any attribute
         variables |= {f"self.{name}": value for name, value in getattr(variables.get("self"), "__dict__", {}).items()}
     found: Outlines = {"": [None, len(iterable)]} if isinstance(iterable, list | tuple) else {}

@@ -16,10 +16,7 @@ def read(frame: FrameType) -> dict[str, int]:
     code, offset = frames.position_of(frame)
     items = set(bytecode.variables_of_next_item(code, offset))
     names = {name for pair in bytecode.sums_in(code) if not items.isdisjoint(pair) for name in pair} - items
-    local = frames.locals_of(frame)
-    variables = {**frames.globals_of(frame), **local}
-    if frames.is_function(frame):
-        frames.release_locals(local)
+    variables = frames.globals_of(frame) | frames.copy_of_locals(frame)
     values = {name: _value_of(name, variables) for name in names}
     return {name: int(value) for name, value in values.items() if issubclass(type(value), numbers.Integral)}
 
