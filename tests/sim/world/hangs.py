@@ -8,6 +8,7 @@ from typing import Any
 
 from rdzv.node.agent import facts, orders
 from rdzv.node.agent.limits import TICK_S
+from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.launcher.watch.watcher import WorkerWatcher
 from rendezvousd.common.model import WorkerEvidence, WorkerGroupPhase
 from tests.sim.world.nodes import current_node
@@ -31,9 +32,16 @@ class Collector:
     """Simulates collector.EvidenceCollector."""
 
     def __init__(
-        self, watcher: object, workers: object, supervisor: object, group: object, apply: Callable[[facts.Fact], None]
+        self,
+        watcher: object,
+        workers: object,
+        supervisor: object,
+        worker_group: Callable[[], WorkerGroup | None],
+        apply: Callable[[facts.Fact], None],
     ) -> None:
-        self._node, self._apply = current_node(), apply
+        self._node = current_node()
+        self._worker_group = worker_group
+        self._apply = apply
 
     def before_end(self, *_: object) -> None:
         """No simulated worker prints a timeout."""
@@ -42,10 +50,13 @@ class Collector:
         """Do nothing, because no simulated collective times out."""
 
     async def reply(self, order: orders.CollectEvidence) -> None:
+        group = self._worker_group()
+        if group is None or group.round_uid != order.round_uid:
+            return
         await asyncio.sleep(self._node.chance.uniform(*EVIDENCE_S))
         workers = tuple(
             WorkerEvidence(
-                rank=it.rank,
+                rank=group.assignment.first_rank + it.local_rank,  # a service has no RANK
                 local_rank=it.local_rank,
                 idle_s=TICK_S,
                 limit_s=TICK_S,
