@@ -41,7 +41,9 @@ from tests.rescue.sim.catalogue.storage import FAILS, HANGS, KINDS, LONG_OUTAGE,
 from tests.support.mutations import mutated
 from tests.support.slow import HUNT, SEED, slow
 
-PAIRS = 40  # for each history and place
+# For each history and place. A history has thousands of calls, so only `.ci/run hunt` lets all of them fail.
+STRIDES = [500, slow(1 if HUNT else 200)]
+PAIRS = 40 if HUNT else 5
 FIRST_PROBE = "scandir rescues #1"
 BEFORE_RECORD_OF_SHARDS = [f"open_file rescues/work/training1.json.new #{count}" for count in (2, 3)]
 IN_FIRST_STEPS = "scandir rescues/work/training1.shards/1-1-step-1 #1"
@@ -177,7 +179,7 @@ def test_few_slots_survive_each_kind_of_fault(monkeypatch, kind, slots):
 
 
 @pytest.mark.timeout(3 * 3600)
-@pytest.mark.parametrize("every", [500, slow(1)])
+@pytest.mark.parametrize("every", STRIDES)
 @pytest.mark.parametrize("kind", PLACES)
 @pytest.mark.parametrize("name", HISTORIES)
 def test_each_call_fails_in_turn(name, kind, every):
