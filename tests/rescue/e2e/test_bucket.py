@@ -84,7 +84,7 @@ def test_a_named_step_outlives_a_requeued_job_with_new_settings_and_is_exported(
     cluster.nodes.pop("b").ends()
     cluster.start("c", *options, nnodes="1", env=env, run_id="third")
     assert cluster.trains(3) >= step
-    cluster.finish()
+    cluster.finish(new_settings_in=2)
     assert rdzvctl("list", URL, "-o", "name") == path
     assert rdzvctl("export", path, str(cluster.jobs.directory / "weights")).startswith("Step ")
 

@@ -125,14 +125,17 @@ class Cluster:
         self.jobs.until(lambda: self.arrived(place) > made, f"a new step reaches the {place}")
         return self.arrived(place)
 
-    def finish(self):
-        """End the job. Each round must have begun with a state of the last, and repeated its steps bit for bit."""
+    def finish(self, *, new_settings_in=None):
+        """End the job. Each round must have begun with a state of the last, and repeated its steps bit for bit.
+
+        The steps may differ in a round of another size, and in the round with the number `new_settings_in`.
+        """
         self.jobs.order("finish")
         assert [node.ends() for node in self.nodes.values()] == [0] * len(self.nodes)
         known = {}
-        for before, after in pairwise(self.rounds()):
+        for number, (before, after) in enumerate(pairwise(self.rounds()), start=2):
             known |= {(note.rank, note.steps): note.digest for note in before}
-            if before[0].size != after[0].size:
+            if before[0].size != after[0].size or number == new_settings_in:
                 known = {key: digest for key, digest in known.items() if key[1] <= after[0].steps}
             repeated = [note for note in after if (note.rank, note.steps) in known]
             assert repeated
