@@ -18,6 +18,7 @@ import pytest
 import yaml
 
 from tests.bench.public_programs import write_inputs
+from tests.support.e2e.common import REPEATED_MAX
 from tests.support.e2e.harness import WORKERS, JobHarness, LauncherProcess
 from tests.support.ports import free_port
 
@@ -25,7 +26,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 STEPS, KILL_AFTER = 60, 5
-REPEATED_MAX = 2  # the manual's bound for a dead worker. A copy may be one step behind, also with DDP
 TRAINER = f"""--output_dir out --max_steps {STEPS} --per_device_train_batch_size 2 --logging_steps 1 --save_steps 1000
     --report_to none --disable_tqdm true"""
 SCRIPT = f"{shlex.quote(str(WORKERS / 'configured.py'))} {TRAINER}"

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from tests.support.e2e.common import workers
+from tests.support.e2e.common import REPEATED_MAX, workers
 from tests.support.slow import SEED
 
 SCRIPT = "examples/frameworks/finetune.py"
@@ -52,6 +52,6 @@ def test_ten_kills_do_not_change_the_weights(jobs, monkeypatch):
         kill_a_worker(jobs, nodes, number, chance)
     assert [node.ends() for node in nodes] == [0, 0]
     assert nodes[0].printed(f"restart {KILLS}/{KILLS}")
-    assert nodes[0].text().count("{'loss'") <= STEPS + KILLS, "a kill repeats at most one step"
+    assert nodes[0].text().count("{'loss'") <= STEPS + KILLS * REPEATED_MAX
     assert {it.name for it in killed.iterdir()} == {it.name for it in calm.iterdir()}
     assert filecmp.cmp(calm / "model.safetensors", killed / "model.safetensors", shallow=False)

@@ -13,6 +13,7 @@ from tests.support.e2e.harness import JobHarness
 # With these, the workers of all rounds share one import of torch.
 WARM = ("--start-method=zygote", "--preload=torch._dynamo", "--no-learn-imports")
 WARM_ENV = {"PET_START_METHOD": "zygote", "PET_PRELOAD": "torch._dynamo", "PET_NO_LEARN_IMPORTS": "1"}
+REPEATED_MAX = 2  # steps: the manual's bound for a dead worker. A copy may be one step behind, also with DDP
 
 
 @contextlib.contextmanager
