@@ -5,6 +5,7 @@ import re
 import signal
 import subprocess
 import sys
+from collections import Counter
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -106,14 +107,20 @@ def test_kills_change_no_sharded_loop(jobs, size, sharding):
     assert len(steps) <= 18 + 4 * 2
 
 
+def steps_of_slowest_ranks(folder):
+    """Count the steps that all ranks have made. Ranks that share no collective run ahead of a dead one."""
+    of_ranks = [Counter(path.read_text().split()) for path in folder.glob("rounds-of-steps-*")]
+    return sum(min(steps[round_] for steps in of_ranks) for round_ in of_ranks[0])
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "sharding"), [(2, "tp"), (4, "2d"), (4, "apart"), (4, "hsdp")])
 def test_kills_give_each_rank_its_own_elements_back_with_any_placement(jobs, size, sharding):
     jobs.daemon()
     result, _ = run_loop(jobs, "plain", size, sharding, options=(), script="parallel_loop")
-    after, steps = run_loop(jobs, "killed", size, sharding, "update-5", "evaluation-8", script="parallel_loop")
+    after, _ = run_loop(jobs, "killed", size, sharding, "update-5", "evaluation-8", script="parallel_loop")
     assert after == result
-    assert len(steps) <= 12 + 2 * 2
+    assert 12 <= steps_of_slowest_ranks(jobs.directory / "killed") <= 12 + 2 * 2
 
 
 def launch_parallel(jobs, name, size, *words):

@@ -129,6 +129,8 @@ for epoch in rdzv.epochs(state, range(3)):
         scheduler.step()
         state.step += 1
         note("steps", state.step)
+        with Path(f"rounds-of-steps-{rank}").open("a") as file:
+            print(os.environ["RENDEZVOUSD_ROUND"], file=file)
         if "oracle" in words:
             ask_oracle()
         while f"stop-{state.step}" in words and not Path(os.environ["HARNESS_DIR"], "orders", "go").exists():
