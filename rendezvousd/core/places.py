@@ -39,16 +39,31 @@ def describe(workers: Sequence[WorkerEvidence], world_size: int) -> str:
         return ""
     texts = first_few([_text(place, ranks) for place, ranks in groups.items()], "places", PLACES_MAX)
     is_complete = sum(map(len, groups.values())) == world_size
-    if is_complete and not any(worker.loader_pid for worker in workers) and (cure := _cure(groups)):
+    has_other_reason = any(worker.loader_pid for worker in workers) or _wait_for_same_call(workers)
+    if is_complete and not has_other_reason and (cure := _cure(groups)):
         texts.append(cure)
     return "; ".join(texts)
 
 
 def differ(workers: Sequence[WorkerEvidence]) -> bool:
     """Return whether workers are known to wait in different calls."""
-    return (
-        len({(place.call, place.line) for place in _by_place(workers) if place.waits and place.call and place.line}) > 1
-    )
+    calls = {(place.call, place.line) for place in _by_place(workers) if place.waits and place.call and place.line}
+    return len(calls) > 1 and not _wait_for_same_call(workers)
+
+
+def _wait_for_same_call(workers: Sequence[WorkerEvidence]) -> bool:
+    """Return whether all workers have the same pending collectives, and some wait for them after the call.
+
+    NCCL's calls return at once. A worker then waits at its next use of the GPU, such as a `loss.item()` that only
+    rank 0 prints. So its line does not show that it has called another collective.
+    """
+    first, *others = map(_pending, workers)
+    has_returned = any(worker.stack and not any(map(_is_collective, worker.stack)) for worker in workers)
+    return has_returned and bool(first) and all(other == first for other in others)
+
+
+def _pending(worker: WorkerEvidence) -> set[tuple[str, str]]:
+    return {(call.group, call.name) for call in worker.collectives if call.pending and call.name}
 
 
 def _by_place(workers: Sequence[WorkerEvidence]) -> dict[Place, list[int]]:

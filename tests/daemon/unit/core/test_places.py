@@ -2,7 +2,7 @@
 
 import pytest
 
-from rendezvousd.common.model import UNNAMED, WorkerEvidence
+from rendezvousd.common.model import UNNAMED, Collective, WorkerEvidence
 from rendezvousd.common.stacks import recorded_in
 from rendezvousd.core import places
 
@@ -53,6 +53,25 @@ def test_a_usual_mistake_gets_its_cure(letters, cure):
 @pytest.mark.parametrize("letters", ["btbb", "ggbb", "rbbb", "gbb?", "bbbb", "t"])
 def test_other_places_get_no_cure(letters):
     assert described(letters)[2:] == []
+
+
+def after_call(rank, line, name):
+    pending = Collective(group="0", number=7, name=name, pending=True)
+    return WorkerEvidence(rank=rank, stack=(f"<module> (/me/train.py:{line})",), collectives=(pending,))
+
+
+@pytest.mark.parametrize(
+    ("of_rank_0", "cures"),
+    [
+        ("all_reduce [1]", []),
+        ("all_reduce [8]", [places.EITHER.format(rank=0)]),
+        ("all_gather [1]", [places.ONE_RANK.format(rank=0)]),
+    ],
+)
+def test_a_rank_that_waits_for_its_gpu_at_another_line_is_blamed_only_for_another_collective(of_rank_0, cures):
+    workers = [after_call(0, 51, of_rank_0), after_call(1, 47, "all_reduce [1]"), after_call(2, 47, "all_reduce [1]")]
+    assert places.describe(workers, 3).split("; ")[2:] == cures
+    assert places.differ(workers) == bool(cures)
 
 
 def test_the_watchdog_of_nccl_gives_the_line_of_the_call():
