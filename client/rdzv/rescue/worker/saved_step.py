@@ -94,6 +94,7 @@ class SavedStep:
     # The `RankRow.stored` of all ranks in a list. A shard has those of its ranks, by number.
     ranks: Sequence[Stored] | Mapping[int, Stored] = ()
     updated: bytes | None = None  # the captures of the optimizers, unless each row has them
+    read_updated: Callable[[], bytes] | None = None  # returns `updated`. No file has it: see `completed`
     shared: Any = None  # what the adapter knows for all ranks
     refreshes: int = 0  # how often the trainer's hooks had run since the update
     tensors: Mapping[Key, Tensor] | None = None  # in a file: the large ones. A snapshot has them in its shards
@@ -160,6 +161,13 @@ def with_more_rows(stored: Stored, more: Stored) -> Stored:
     """Return the record of a shard with the rows of other replicas. What they have not sent is as in its own row."""
     (own,) = stored["ranks"].values()
     return stored | {"ranks": stored["ranks"] | {rank: own | row for rank, row in more["ranks"].items()}}
+
+
+def completed(stored: Stored) -> Stored:
+    """Return a record that can be written. This may wait for the GPU, as for the numbers of a gradient scaler."""
+    rest = dict(stored)
+    read_updated = rest.pop("read_updated", None)
+    return rest if read_updated is None else rest | {"updated": read_updated()}
 
 
 def with_changed_rows(stored: Stored, change: Callable[[Stored], Stored]) -> Stored:

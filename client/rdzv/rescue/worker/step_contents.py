@@ -14,7 +14,7 @@ from rdzv.rescue.worker import job
 from rdzv.rescue.worker.files import reading
 from rdzv.rescue.worker.files.attachments import Attachments
 from rdzv.rescue.worker.files.writer import Contents
-from rdzv.rescue.worker.saved_step import RankRow, SavedStep, Stored
+from rdzv.rescue.worker.saved_step import RankRow, SavedStep, Stored, completed
 from rdzv.rescue.worker.tensor_keys import OTHER, Key
 from rdzv.state import exchange, values
 
@@ -45,7 +45,7 @@ class StepContents:
         return row.sent(with_packed=self.size > 1 and not self.is_apart, with_buffers=with_buffers)
 
     def of_shard(self, step: SavedStep, rows: Mapping[int, Stored]) -> Stored:
-        """Return the record of a shard with the rows of these ranks."""
+        """Return the record of a shard with the rows of these ranks. Its copier calls `completed`."""
         return replace(self._signed(step), ranks=dict(rows), copiers=self.copiers, placing=self.placing).stored()
 
     def of_file(
@@ -63,7 +63,7 @@ class StepContents:
             tensor_names=None if names is None else names.since(0),
         )
         finite = [tensor for (_, kind), tensor in large.items() if kind != OTHER]
-        return Contents({"": saved.stored()}, finite=finite, check=reading.check_file, spare=spare_bytes)
+        return Contents({"": completed(saved.stored())}, finite=finite, check=reading.check_file, spare=spare_bytes)
 
     def _signed(self, step: SavedStep) -> SavedStep:
         return replace(step, job=self.owner, place=self.place, writer=self.writer, round=os.environ[worker.ROUND_UID])

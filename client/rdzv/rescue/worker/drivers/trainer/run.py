@@ -723,7 +723,7 @@ class TrainerRun(Run):
                 is_final=self._stage is _Stage.ENDED,
                 refreshes=refreshes,
                 unsaved_steps=0 if self.store is None else self.store.unsaved_steps,
-                updated=values.encode(update.updated),
+                read_updated=partial(values.encode, update.updated),
                 shared=update.shared(is_copied=self.is_copied, is_dry_run=False),
             )
             return self._contents(step, lambda rank: update.own.filled(rows[rank]), large)

@@ -132,7 +132,7 @@ class Copier:
         Refused and OSError."""
         layout = mark.layout
         slot.erase()
-        with self.slots.lock, self._beside_training(mark), torch.no_grad():
+        with self.slots.lock, self.beside_training(mark), torch.no_grad():
             if self.slots.have_given_way:
                 return None
             self._parts.verify()
@@ -183,7 +183,8 @@ class Copier:
                 self._stream.synchronize()
         return not self.slots.have_given_way
 
-    def _beside_training(self, mark: Mark) -> AbstractContextManager[object]:
+    def beside_training(self, mark: Mark) -> AbstractContextManager[object]:
+        """Use the stream of the copies, which waits for the GPU's work until `mark` and for no later one."""
         if self._stream is None:
             return nullcontext()
         mapped.enter_gpu(self._stream.device.index)

@@ -16,6 +16,7 @@ from rdzv.rescue.storage.core.retention import Medium
 from rdzv.rescue.storage.mover_calls import NO_ROOM, key_of
 from rdzv.rescue.worker import job, launcher_link
 from rdzv.rescue.worker.files import attachments
+from rdzv.rescue.worker.saved_step import completed
 from rdzv.rescue.worker.stores.slots import image, pace
 from rdzv.rescue.worker.stores.slots.announcements import Announcer
 from rdzv.rescue.worker.stores.slots.copier import Mark
@@ -276,7 +277,9 @@ class Voter:
             return Reason.NOT_FINITE
         replicas = self._parts.replicas if seal is None else self._blank.ranks
         label = replace(self._blank, name=name, ranks=replicas, is_portable=self._parts.is_portable, seal=seal)
-        is_filled = self.shelf.fill(slot, mark, self._tail(name.step, small), label)
+        with self.shelf.copier.beside_training(mark):
+            record = completed(small)
+        is_filled = self.shelf.fill(slot, mark, self._tail(name.step, record), label)
         self.times.note_copy(name.number, began_at)
         if is_filled:
             return Reason.NONE
