@@ -122,7 +122,7 @@ def test_a_slot_that_changes_after_its_last_checksum_leaves_no_copy(pair, monkey
         return stock(*args)
 
     monkeypatch.setattr(os, "sendfile", overwrite_and_send)
-    with pytest.raises(Refused):
+    with pytest.raises(Refused, match="overwritten"):
         sender.send(label_of(1, size=30))
     assert partner.copied_steps() == []
 

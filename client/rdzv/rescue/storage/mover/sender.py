@@ -64,7 +64,8 @@ class Sender:
             if shard is not None:
                 is_unlimited = request.is_urgent and self._node.settings.bandwidth is None
                 push = self._push_at_full_speed if is_unlimited else self._push
-                push(connection, shard, wire.Push(shard.label, request.keep, request.from_file), on_progress)
+                with _blaming_changed_slot(shard):
+                    push(connection, shard, wire.Push(shard.label, request.keep, request.from_file), on_progress)
 
     def pledge(self, records: Iterable[RecordsLabel], size: int) -> None:
         """Send these last records, and let the other node wait for shards of this size. Raises Refused."""
@@ -86,7 +87,8 @@ class Sender:
             self._push_kept_records(connection, (label for label in records if label not in known))
             for shard in found:
                 push = wire.Push(shard.label, to_disk=self._node.copies.uses_disk)
-                self._push_at_full_speed(connection, shard, push, on_progress)
+                with _blaming_changed_slot(shard):
+                    self._push_at_full_speed(connection, shard, push, on_progress)
 
     def withdraw(self) -> None:
         """Let the other node wait no longer."""
@@ -244,6 +246,17 @@ class Sender:
         finally:
             if has_turn:
                 self._lock.release()
+
+
+@contextmanager
+def _blaming_changed_slot(shard: Shard) -> Iterator[None]:
+    """A partner closes the connection if a chunk has changed on its way out of a slot. That is no network fault."""
+    try:
+        yield
+    except OSError:
+        if isinstance(shard, InSlot) and not shard.has_label():
+            raise Refused(shards.SLOT_IS_GONE) from None
+        raise
 
 
 def _send_shard(connection: Connection, shard: Shard, chunks: range) -> Iterator[int]:

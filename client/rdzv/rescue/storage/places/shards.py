@@ -17,6 +17,7 @@ from rdzv.state.errors import Refused
 
 BYTES_MAX = 1 << 42
 CHECKED_CHUNKS = 16  # between two reads of a slot's label, so that the transfer of a freed slot soon ends
+SLOT_IS_GONE = "its slot has been overwritten or freed"
 
 Count: TypeAlias = Annotated[int, Meta(ge=0)]
 Chunk: TypeAlias = bytes | memoryview
@@ -84,11 +85,11 @@ class InSlot:
             chunk = buffer[: length_of(self.label, number)]
             is_whole = os.preadv(self.slot.fd, [chunk], HEAD + number * CHUNK_BYTES) == len(chunk)
             is_checked = number == chunks[-1] or number % CHECKED_CHUNKS == 0
-            if not is_whole or (is_checked and not self._has_label()):
-                raise Refused("its slot has been overwritten or freed")
+            if not is_whole or (is_checked and not self.has_label()):
+                raise Refused(SLOT_IS_GONE)
             yield chunk, checksum_of(chunk)
 
-    def _has_label(self) -> bool:
+    def has_label(self) -> bool:
         found = self.slot.label()
         return found is not None and keyed(found) == self.label
 
