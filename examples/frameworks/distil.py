@@ -57,8 +57,8 @@ def main() -> None:
             torch.save((step, student.state_dict()), new := options.checkpoint.with_suffix(".new"))
             new.rename(options.checkpoint)
             print(f"step {step}: loss {loss.item():.3f}", flush=True)
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     main()
+    dist.destroy_process_group()  # only after DDP is gone, whose destructor may deadlock if it ends the group

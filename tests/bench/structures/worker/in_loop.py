@@ -45,4 +45,5 @@ def train(cell, model, data, _folder):
             log.add(loss)
             if at + 1 == cell.steps:
                 break
+    del wrapped
     dist.destroy_process_group()

@@ -52,8 +52,8 @@ def main(name, checkpoint, steps, hold="0"):
     libraries = Path(os.environ["TORCHINDUCTOR_CACHE_DIR"]).rglob("*.so")
     built = sum(os.access(it, os.X_OK) for it in libraries)  # a linker sets this mode, and unpacking does not
     print(f"weights {digest} hits {hits} misses {misses} built {built}", flush=True)
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     main(*sys.argv[1:])
+    dist.destroy_process_group()

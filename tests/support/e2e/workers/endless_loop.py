@@ -64,7 +64,6 @@ def run_trainer(model):
     WithLoss(
         model, arguments, train_dataset=[{"input": row} for row in torch.rand(400, 64)], callbacks=[Notes()]
     ).train()
-    dist.destroy_process_group()
 
 
 def hold_start():
@@ -107,8 +106,8 @@ def main(kind="fsdp2", width="64"):
         time.sleep(0.2 if is_small else 20)  # as if a GPU worked
         optimizer.step()
         note(step + 1, model, optimizer, is_whole=is_small)
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     main(*sys.argv[1:])
+    dist.destroy_process_group()

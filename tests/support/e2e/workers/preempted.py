@@ -82,6 +82,7 @@ def with_loop():
             time.sleep(1000)
         if step == 2 and os.environ.get("SLURM_RESTART_COUNT"):
             break
+    del model
     torch.distributed.destroy_process_group()
 
 
