@@ -91,12 +91,16 @@ class Job:
         self.run("create", "--filename=-" if folder is None else f"--kustomize={folder}", text=json.dumps(job))
 
     def new_pods(self):
-        """Return the pods that have not ended, once each node has one."""
+        """Return the pods that have not ended, once each node has one and the controller has released the others.
+
+        It takes a node's count of failures from the latest pod that it still holds, and `end` dates pods back.
+        """
 
         def all_there():
             assert not self.conditions()
-            pods = json.loads(self.run("get", "pods", "--field-selector=status.phase=Pending", "-ojson"))["items"]
-            return len(pods) == self.nodes and pods
+            pods = json.loads(self.run("get", "pods", "-ojson"))["items"]
+            held = [pod for pod in pods if pod["metadata"].get("finalizers")]
+            return [pod["status"]["phase"] for pod in held] == ["Pending"] * self.nodes and held
 
         return poll(all_there, "each node has a new pod")
 
