@@ -46,16 +46,22 @@ def describe(workers: Sequence[WorkerEvidence], world_size: int) -> str:
 
 
 def differ(workers: Sequence[WorkerEvidence]) -> bool:
-    """Return whether workers are known to wait in different calls."""
+    """Return whether workers are known to wait at different places."""
     calls = {(place.call, place.line) for place in _by_place(workers) if place.waits and place.call and place.line}
-    return len(calls) > 1 and not _wait_for_same_call(workers)
+    return len(calls) > 1
+
+
+def show_different_calls(workers: Sequence[WorkerEvidence]) -> bool:
+    """Return whether the places show that workers have called different collectives."""
+    return differ(workers) and not _wait_for_same_call(workers)
 
 
 def _wait_for_same_call(workers: Sequence[WorkerEvidence]) -> bool:
     """Return whether all workers have the same pending collectives, and some wait for them after the call.
 
     NCCL's calls return at once. A worker then waits at its next use of the GPU, such as a `loss.item()` that only
-    rank 0 prints. So its line does not show that it has called another collective.
+    rank 0 prints. So its line does not show that it has called another collective. Nor does the number of its
+    last call, because the other ranks may have run ahead.
     """
     first, *others = map(_pending, workers)
     has_returned = any(worker.stack and not any(map(_is_collective, worker.stack)) for worker in workers)

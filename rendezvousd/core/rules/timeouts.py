@@ -56,7 +56,7 @@ def blame(job: Job) -> Job:
     workers = _with_victims(workers, round_)
     where = places.describe(workers, round_.world_size)
     if not culprit.workers:
-        unknown = "" if places.differ(workers) else "it is not known which worker is the reason"
+        unknown = "" if places.show_different_calls(workers) else "it is not known which worker is the reason"
         note = "; ".join(filter(None, (lasted, unknown, where)))
         return replace(job, round=replace(round_, causes=(replace(round_.causes[0], note=note), *round_.causes[1:])))
     if not culprit.workers[0].stack and culprit.workers[0].no_stack:

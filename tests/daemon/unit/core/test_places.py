@@ -71,7 +71,7 @@ def after_call(rank, line, name):
 def test_a_rank_that_waits_for_its_gpu_at_another_line_is_blamed_only_for_another_collective(of_rank_0, cures):
     workers = [after_call(0, 51, of_rank_0), after_call(1, 47, "all_reduce [1]"), after_call(2, 47, "all_reduce [1]")]
     assert places.describe(workers, 3).split("; ")[2:] == cures
-    assert places.differ(workers) == bool(cures)
+    assert places.show_different_calls(workers) == bool(cures)
 
 
 def test_the_watchdog_of_nccl_gives_the_line_of_the_call():

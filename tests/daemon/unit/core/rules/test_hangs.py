@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN
+from rendezvousd.common.model import Collective
 from rendezvousd.core.events import StacksRequested
 from rendezvousd.core.model import CauseKind
 from rendezvousd.core.rules.hangs import AGAIN_S, REPLIES_S, evidence
@@ -94,6 +95,22 @@ def test_without_a_culprit_no_node_is_to_blame() -> None:
     assert sim.ending.cause is not None
     assert sim.ending.cause.text == "no progress for 60 s: all workers are at step (train.py:31)"
     assert sim.ending.exit_code == RUN_AGAIN
+
+
+@pytest.mark.parametrize(
+    ("pending", "call"),
+    [
+        (Collective(group="0", number=7, name="all_reduce 1", pending=True), "all_reduce"),
+        (Collective(group="send or receive", number=0, name="send or receive", pending=True), "send"),
+    ],
+)
+def test_a_hang_without_a_culprit_has_the_line_at_which_each_rank_waits_for_its_gpu(pending, call) -> None:
+    sim = JobSim("2", max_restarts=0)
+    a, b = sim.run("a", "b", slots=1)
+    a.suspects(stack=("step (/home/me/train.py:51)",), collectives=(pending,))
+    b.suspects(stack=("step (/home/me/train.py:47)",), collectives=(pending,))
+    sim.exchange()
+    assert sim.ending.cause.note == f"rank 0 is in {call} at train.py:51; rank 1 is in {call} at train.py:47"
 
 
 def test_too_little_evidence_is_collected_again_once() -> None:
