@@ -15,8 +15,9 @@ from tests.support.slow import HUNT, SEED, slow
 pytestmark = pytest.mark.skipif(TORCH < (2, 7), reason="DDP has no init_sync, and dcp no process for saving")
 
 
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("seeds", [1, slow(200 if HUNT else 12)])
+@pytest.mark.parametrize(
+    "seeds", [1, pytest.param(200 if HUNT else 12, marks=[pytest.mark.slow, pytest.mark.timeout(3600)])]
+)
 def test_random_loops_with_faults_give_the_bits_of_torch_alone(seeds):
     first = SEED + 1  # 2 recovers inside the process, and 3 with new processes
     command = [sys.executable, "-m", "tests.inprocess.differential", f"--seeds={seeds}", f"--first={first}"]
