@@ -239,8 +239,10 @@ def progress(
     `step`: the number of the last finished step. `seconds`: how long this worker itself has worked on it, without the
     time that it waited for others (default: the time since the last call). `done`: this worker will report no more
     steps, for example because it waits for the others; this holds until another step, or `done=False`. `facts`:
-    short values to show, like `loss`. They are read at most once a second, so a tensor may be passed. `total`, the
-    number of all steps, ends the limit of `--hang-timeout` at the last step, and is also for Kubeflow Trainer.
+    short values to show, like `loss`. They are read at most once a second, so a tensor may be passed.
+
+    Pass the number of all steps as the fact `total`. After that step, `--hang-timeout` no longer applies. Kubeflow
+    Trainer shows the job's progress from it.
 
     Raises TypeError if `step` is not an integer. With `--on-step-loss=fail`, raises StateLostError if the first step of
     a round repeats earlier ones.
