@@ -209,6 +209,8 @@ def survivors_keep_their_processes(history: ChaosHistory) -> Iterator[str]:
             continue
         if not any("survivors" in event for event in before.resumes):
             continue
+        if len(after.starts) < after.starts[0]["world"]:
+            continue  # the round ended before each worker had recorded its process
         struck = [event for event in history.all("struck") if event["t"] < ended]
         excused = {event["node"] for event in struck if event["kind"] in ("spawner", "keeper") and event["t"] > began}
         excused |= {event["node"] for event in history.all("blocked") if began < event["t"] < ended}

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.chaos.checker import RULES, check, longest_pause
+from tests.chaos.checker import RULES, ChaosHistory, check, longest_pause, survivors_keep_their_processes
 
 pytestmark = pytest.mark.smoke
 
@@ -343,6 +343,14 @@ def test_survivors_go_on_from_the_step_that_they_have() -> None:
         if event["event"] == "resume" and event["round"] == 2:
             event["step"] = 8
     assert "nothing_saved_is_repeated" in {violation.rule for violation in check(events)}
+
+
+def test_a_round_may_end_before_each_survivor_has_recorded_its_start() -> None:
+    events = sound()
+    survive(events)
+    events[:] = [event for event in events if event.get("round") != 2 or event["event"] == "start"]
+    events.remove(pick(events, "start", round=2, rank=2))
+    assert list(survivors_keep_their_processes(ChaosHistory(events))) == []
 
 
 def test_an_unreachable_node_may_still_have_old_workers() -> None:
