@@ -139,7 +139,7 @@ def ranks_tile(history: ChaosHistory) -> Iterator[str]:
             yield f"round {each.number}: it trained with ranks {sorted(ranks)} of a world of {world}"
         for node, events in _grouped(each.starts, "node").items():
             mine = sorted(event["rank"] for event in events)
-            if mine[-1] - mine[0] != len(mine) - 1:
+            if any(mine[0] < rank < mine[-1] for rank in ranks.difference(mine)):
                 yield f"round {each.number}: node {node} has ranks {mine}"
 
 
@@ -209,16 +209,25 @@ def survivors_keep_their_processes(history: ChaosHistory) -> Iterator[str]:
             continue
         if not any("survivors" in event for event in before.resumes):
             continue
-        if len(after.starts) < after.starts[0]["world"]:
-            continue  # the round ended before each worker had recorded its process
         struck = [event for event in history.all("struck") if event["t"] < ended]
         excused = {event["node"] for event in struck if event["kind"] in ("spawner", "keeper") and event["t"] > began}
         excused |= {event["node"] for event in history.all("blocked") if began < event["t"] < ended}
-        launchers = {(event["node"], event["launcher"]) for event in after.starts if event["node"] not in excused}
-        live = {event["pid"] for event in after.starts} | {event["pid"] for event in struck}
-        for event in before.starts:
-            if (event["node"], event["launcher"]) in launchers and event["pid"] not in live:
-                yield f"round {after.number}: pid {event['pid']} on {event['node']} was replaced without a reason"
+        killed = {event["pid"] for event in struck}
+        later_pids = _pids_by_launcher(after)
+        for (node, launcher), pids in _pids_by_launcher(before).items():
+            # A round may end before a survivor has recorded its start, so only a new pid shows a replacement.
+            new = later_pids[node, launcher] - pids
+            missing = pids - later_pids[node, launcher]
+            if node not in excused and len(new) > len(missing & killed):
+                yield f"round {after.number}: {node} replaced one of the pids {sorted(missing - killed)} for no reason"
+
+
+def _pids_by_launcher(each: CheckedRound) -> defaultdict[tuple[str, int], set[int]]:
+    """Return the recorded workers of a round, by their node and the number of its launcher."""
+    pids: defaultdict[tuple[str, int], set[int]] = defaultdict(set)
+    for event in each.starts:
+        pids[event["node"], event["launcher"]].add(event["pid"])
+    return pids
 
 
 def _breaks_at_once(history: ChaosHistory, began: float, ended: float) -> bool:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.chaos.checker import RULES, ChaosHistory, check, longest_pause, survivors_keep_their_processes
+from tests.chaos.checker import RULES, ChaosHistory, check, longest_pause, ranks_tile, survivors_keep_their_processes
 
 pytestmark = pytest.mark.smoke
 
@@ -351,6 +351,15 @@ def test_a_round_may_end_before_each_survivor_has_recorded_its_start() -> None:
     events[:] = [event for event in events if event.get("round") != 2 or event["event"] == "start"]
     events.remove(pick(events, "start", round=2, rank=2))
     assert list(survivors_keep_their_processes(ChaosHistory(events))) == []
+    pick(events, "start", round=2, rank=1)["pid"] = 99
+    assert list(survivors_keep_their_processes(ChaosHistory(events))) == [
+        "round 2: n1 replaced one of the pids [11] for no reason"
+    ]
+
+
+def test_a_round_may_end_before_the_middle_rank_of_a_node_has_recorded_its_start() -> None:
+    starts = [{**who(1, rank), "node": "n0", "t": 1.0, "event": "start", "world": 3} for rank in (0, 2)]
+    assert list(ranks_tile(ChaosHistory(starts))) == []
 
 
 def test_an_unreachable_node_may_still_have_old_workers() -> None:
