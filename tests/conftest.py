@@ -24,7 +24,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
 if not HUNT:
-    os.environ["PYTHONPATH"] = python_path(Path(__file__).parent / "support/rare_collections")
+    os.environ["PYTHONPATH"] = python_path(Path(__file__).parent / "support/start_up")
 
 # hypothesis also draws constants that it finds in our imported modules. Without this, the values that a test tries
 # would depend on the tests that ran before it in the same process. (HUNT=20000 tries other values.)

@@ -14,6 +14,7 @@ script.py              runs a script like `python -u script.py`
 hooks.py               what the count of steps and --rescue add to a script
 lending.py             lets those hooks import rdzv in a Python that lacks it
 crashes.py             prints the stack of a worker that crashes
+gloo_threads.py        lets gloo's threads finish before a worker exits
 unlisted.py            hides the folder of rescues from a script's listings
 stale_keys.py          warns a script that makes its process group again
 own_port.py            warns a script that waits for a store at its own port

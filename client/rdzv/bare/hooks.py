@@ -14,7 +14,7 @@ The launcher names each hook as PLACE=MODULE:FUNCTION, in its worker_env.py and 
 `socket=VARIABLE` marks the descriptor in this variable as that of this process. For `unlisted=NAME`, see unlisted.py.
 `reader=PID` lets the children of that process read the stacks of this one and of its forks, which Yama would forbid.
 `stale_keys` adds the warnings of stale_keys.py and own_port.py.
-`crashes` adds nothing to crashes.py, which applies with any hook.
+`crashes` adds nothing to crashes.py and gloo_threads.py, which apply with any hook.
 
 The zygote calls `add_hooks` in the workers that it forks. For a new Python, the spawner puts this file in front of the
 worker's command:
@@ -28,6 +28,7 @@ leave the start of the script as it is.
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import functools
 import importlib.machinery
@@ -44,7 +45,7 @@ if __name__ == "__main__":  # run by path: see __init__.py
     if not getattr(sys.flags, "safe_path", False):
         del sys.path[0]
 
-from . import crashes, lending, own_port, proc_title, stale_keys, unlisted
+from . import crashes, gloo_threads, lending, own_port, proc_title, stale_keys, unlisted
 from .prctl import SET_PTRACER, prctl
 from .script import Command
 
@@ -267,6 +268,7 @@ if __name__ == "__main__":
         del sys.modules[_name]
     proc_title.show([os.fsencode(word) for word in sys.argv[2:]], dict(os.environb))
     crashes.print_stacks()
+    atexit.register(gloo_threads.wait_until_idle)
     COMMAND = Command(sys.argv[2:])
     add_hooks(sys.argv[1].split(","), sys.modules.get, COMMAND)
     call_start_hooks(sys.argv[1].split(","))

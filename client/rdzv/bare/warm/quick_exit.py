@@ -21,6 +21,7 @@ import os
 import sys
 from itertools import compress
 
+from .. import gloo_threads
 from .preload.hooks import is_standard
 from .preload.installed import is_installed_file
 from .preload.recorder import namespace
@@ -81,6 +82,8 @@ class Exit:
         return any(name in sys.modules for name in _SAVES_IN_C) or any(is_extension)
 
     def _at_exit(self) -> None:
+        if self._code is None:
+            gloo_threads.wait_until_idle()
         if os.getpid() != self._pid or not (self._is_stopped() or hasattr(sys, "last_value")):
             gc.unfreeze()  # otherwise the zygote's objects are not destroyed, and unclosed files would lose data
             return

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from rdzv.bare import proc_tree
+from rdzv.bare import gloo_threads, proc_tree
 from rdzv.compat.swallowed import suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent.alert_watch import Sample
@@ -33,7 +33,6 @@ from rdzv.page.motion import Line, Trail
 from rendezvousd.common import waits
 
 STACK_S = 3.0  # for py-spy
-GLOO_THREAD = "pt_gloo_runloop"  # it sleeps between two collectives, and in one that hangs
 _PROMPT = re.compile(r"(\(Pdb\S*\)|ipdb>) $")
 
 
@@ -196,8 +195,9 @@ class Sampler:
 def _gloo_wake_ups(pid: int) -> int:
     """Return a number that grows with the collectives of gloo."""
     with suppress(OSError):
-        tasks = [task for task in Path(f"/proc/{pid}/task").iterdir() if proc_tree.name(int(task.name)) == GLOO_THREAD]
-        return sum(_count(task / "status", "voluntary_ctxt_switches") for task in tasks)
+        tasks = Path(f"/proc/{pid}/task").iterdir()
+        of_gloo = [task for task in tasks if proc_tree.name(int(task.name)) == gloo_threads.NAME]
+        return sum(_count(task / "status", "voluntary_ctxt_switches") for task in of_gloo)
     return 0
 
 
