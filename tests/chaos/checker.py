@@ -59,6 +59,11 @@ class CheckedRound:
     resumes: list[Event]
     steps: list[Event]
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether each worker has recorded its start."""
+        return len(self.starts) >= self.starts[0]["world"]
+
 
 class ChaosHistory:
     """Events in the order of their time, and by what they are of."""
@@ -215,11 +220,13 @@ def survivors_keep_their_processes(history: ChaosHistory) -> Iterator[str]:
         killed = {event["pid"] for event in struck}
         later_pids = _pids_by_launcher(after)
         for (node, launcher), pids in _pids_by_launcher(before).items():
-            # A round may end before a survivor has recorded its start, so only a new pid shows a replacement.
-            new = later_pids[node, launcher] - pids
-            missing = pids - later_pids[node, launcher]
-            if node not in excused and len(new) > len(missing & killed):
-                yield f"round {after.number}: {node} replaced one of the pids {sorted(missing - killed)} for no reason"
+            later = later_pids[node, launcher]
+            missing = pids - later - killed
+            # A round may end before a survivor has recorded its start. Then only a surplus of new pids is a proof.
+            has_surplus = before.is_complete and len(later - pids) > len((pids - later) & killed)
+            is_proven = after.is_complete or has_surplus
+            if later and missing and is_proven and node not in excused:
+                yield f"round {after.number}: {node} replaced one of the pids {sorted(missing)} for no reason"
 
 
 def _pids_by_launcher(each: CheckedRound) -> defaultdict[tuple[str, int], set[int]]:

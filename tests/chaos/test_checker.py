@@ -357,6 +357,13 @@ def test_a_round_may_end_before_each_survivor_has_recorded_its_start() -> None:
     ]
 
 
+def test_a_survivor_may_have_no_record_of_the_round_before() -> None:
+    events = sound()
+    survive(events)
+    events.remove(pick(events, "start", round=1, rank=2))
+    assert list(survivors_keep_their_processes(ChaosHistory(events))) == []
+
+
 def test_a_round_may_end_before_the_middle_rank_of_a_node_has_recorded_its_start() -> None:
     starts = [{**who(1, rank), "node": "n0", "t": 1.0, "event": "start", "world": 3} for rank in (0, 2)]
     assert list(ranks_tile(ChaosHistory(starts))) == []
