@@ -144,7 +144,7 @@ def ranks_tile(history: ChaosHistory) -> Iterator[str]:
             yield f"round {each.number}: it trained with ranks {sorted(ranks)} of a world of {world}"
         for node, events in _grouped(each.starts, "node").items():
             mine = sorted(event["rank"] for event in events)
-            if any(mine[0] < rank < mine[-1] for rank in ranks.difference(mine)):
+            if mine[-1] - mine[0] != len(mine) - 1:
                 yield f"round {each.number}: node {node} has ranks {mine}"
 
 
@@ -222,7 +222,7 @@ def survivors_keep_their_processes(history: ChaosHistory) -> Iterator[str]:
         for (node, launcher), pids in _pids_by_launcher(before).items():
             later = later_pids[node, launcher]
             missing = pids - later - killed
-            # A round may end before a survivor has recorded its start. Then only a surplus of new pids is a proof.
+            # A round may end before a survivor has recorded its start. Then only a surplus of new pids is proof.
             has_surplus = before.is_complete and len(later - pids) > len((pids - later) & killed)
             is_proven = after.is_complete or has_surplus
             if later and missing and is_proven and node not in excused:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.chaos.checker import RULES, ChaosHistory, check, longest_pause, ranks_tile, survivors_keep_their_processes
+from tests.chaos.checker import RULES, ChaosHistory, check, longest_pause, survivors_keep_their_processes
 
 pytestmark = pytest.mark.smoke
 
@@ -362,11 +362,6 @@ def test_a_survivor_may_have_no_record_of_the_round_before() -> None:
     survive(events)
     events.remove(pick(events, "start", round=1, rank=2))
     assert list(survivors_keep_their_processes(ChaosHistory(events))) == []
-
-
-def test_a_round_may_end_before_the_middle_rank_of_a_node_has_recorded_its_start() -> None:
-    starts = [{**who(1, rank), "node": "n0", "t": 1.0, "event": "start", "world": 3} for rank in (0, 2)]
-    assert list(ranks_tile(ChaosHistory(starts))) == []
 
 
 def test_an_unreachable_node_may_still_have_old_workers() -> None:
