@@ -54,7 +54,8 @@ def summary(job: Job) -> list[str]:
     where = f"{job.trainer_count} of {span(job)} nodes"
     if job.state == "running":
         lasted = duration(job.round_age_s or 0)
-        where = f"round {job.round}, {job.round_nodes} of {span(job)} nodes, {job.ranks} ranks, for {lasted}"
+        ranks = "1 rank" if job.ranks == 1 else f"{job.ranks} ranks"
+        where = f"round {job.round}, {job.round_nodes} of {span(job)} nodes, {ranks}, for {lasted}"
     where += "".join(f", service {name}:{count}" for name, count in job.needs.items())
     goodput = f", goodput {_goodput(job)}" if job.goodput is not None else ""
     return [

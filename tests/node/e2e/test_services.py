@@ -156,7 +156,7 @@ def test_rdzvctl_shows_roles_and_services(jobs: JobHarness) -> None:
     jobs.world(1)
     serve(jobs, "z").prints("has all nodes of service gen")
     text, job = status(jobs), json.loads(status(jobs, "-o", "json"))
-    assert "round 1, 1 of 1 nodes, 1 ranks" in text
+    assert "round 1, 1 of 1 nodes, 1 rank, " in text
     assert re.search(
         r"a +learner +0 .*\nx +service gen 0 +- .*\ny +service gen 1 +- .*\nz +service gen +- +spare", text
     )
