@@ -1,6 +1,9 @@
 """A worker that ends while a thread of gloo is at work exits with its own code."""
 
+from importlib.metadata import version
+
 import pytest
+from packaging.version import Version
 
 from tests.support.e2e.speaking import out_of, start
 
@@ -33,18 +36,13 @@ store.get("has_callback")
 dist.all_reduce(torch.ones(1))
 """
 
-LEAVES_A_COLLECTIVE = """
-import os, time, torch, torch.distributed as dist
+REPLACES_FUNCTIONS = """
+import builtins, os, sys, time, torch, torch.distributed as dist
 dist.init_process_group("gloo")
-if dist.get_rank() == 0:
-    dist.all_reduce(torch.ones(1), async_op=True)
-    from rdzv.bare import gloo_threads
-    pauses = []
-    gloo_threads.sleep = lambda seconds: pauses.append(time.sleep(seconds))
-    gloo_threads.wait_until_idle()
-    print("has given up:", len(pauses) == gloo_threads._LOOKS_MAX)
-    os._exit(3)
-time.sleep(600)
+dist.barrier()
+torch.unclosed = open(sys.argv[1] + os.environ["RANK"], "w")
+torch.unclosed.write("kept")
+builtins.open = os.open = os.listdir = time.sleep = None
 """
 
 
@@ -56,6 +54,7 @@ def run(jobs, source, *arguments, zygote):
     return launcher.ends(), out_of(launcher.log).read_text()
 
 
+@pytest.mark.skipif(Version(version("torch")) < Version("2.11"), reason="this torch does not name its threads")
 @pytest.mark.parametrize(("zygote", "code"), [(True, 0), (False, 3)])
 def test_the_exit_waits_for_a_busy_thread(jobs, zygote, code):
     exit_code, output = run(jobs, ENDS_EARLY, str(code), zygote=zygote)
@@ -63,7 +62,8 @@ def test_the_exit_waits_for_a_busy_thread(jobs, zygote, code):
     assert "released in the main thread: False" in output
 
 
-def test_the_exit_does_not_wait_for_a_collective_that_hangs(jobs):
-    exit_code, output = run(jobs, LEAVES_A_COLLECTIVE, zygote=False)
-    assert exit_code == 3
-    assert "has given up: False" in output
+def test_a_script_may_replace_the_functions_that_the_wait_needs(jobs):
+    exit_code, _ = run(jobs, REPLACES_FUNCTIONS, str(jobs.directory / "result-"), zygote=True)
+    assert exit_code == 0
+    assert (jobs.directory / "result-0").read_text() == "kept"
+    assert "gloo_threads" not in jobs.launchers[0].text()

@@ -82,8 +82,13 @@ class Exit:
         return any(name in sys.modules for name in _SAVES_IN_C) or any(is_extension)
 
     def _at_exit(self) -> None:
-        if self._code is None:
-            gloo_threads.wait_until_idle()
+        try:
+            if self._code is None:
+                gloo_threads.wait_until_idle()
+        finally:  # a signal's handler may raise during the wait
+            self._tear_down()
+
+    def _tear_down(self) -> None:
         if os.getpid() != self._pid or not (self._is_stopped() or hasattr(sys, "last_value")):
             gc.unfreeze()  # otherwise the zygote's objects are not destroyed, and unclosed files would lose data
             return
