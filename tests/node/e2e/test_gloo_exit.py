@@ -1,11 +1,9 @@
 """A worker that ends while a thread of gloo is at work exits with its own code."""
 
-from importlib.metadata import version
-
 import pytest
-from packaging.version import Version
 
 from tests.support.e2e.speaking import out_of, start
+from tests.support.e2e.torch_version import TORCH
 
 # The callback stands in for the release of a collective's tensors on a busy host: it runs in gloo's thread after the
 # script has ended, and needs the GIL.
@@ -54,7 +52,7 @@ def run(jobs, source, *arguments, zygote):
     return launcher.ends(), out_of(launcher.log).read_text()
 
 
-@pytest.mark.skipif(Version(version("torch")) < Version("2.11"), reason="this torch does not name its threads")
+@pytest.mark.skipif(TORCH < (2, 11), reason="this torch does not name its threads")
 @pytest.mark.parametrize(("zygote", "code"), [(True, 0), (False, 3)])
 def test_the_exit_waits_for_a_busy_thread(jobs, zygote, code):
     exit_code, output = run(jobs, ENDS_EARLY, str(code), zygote=zygote)
