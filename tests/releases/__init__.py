@@ -42,6 +42,7 @@ COMMITS = {
     "0.9": "9451f126",
     "0.10": "0ae3c244",
     "0.11": "3379f7d7",
+    "0.12": "3b93aaad",
 }
 LAST = list(COMMITS)[-1]
 TRAININGS = HERE / "trainings.py"
