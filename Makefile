@@ -28,7 +28,7 @@ $(VENV)/.installed-demo: pyproject.toml constraints.txt | $(BIN)/pip
 	$(INSTALL) '$(TORCH)' --editable '.[torch,demo]'
 	@touch $@
 
-$(VENV)/.installed: pyproject.toml constraints.txt | $(BIN)/pip
+$(VENV)/.installed: pyproject.toml constraints.txt rendezvousd/common/releases.py | $(BIN)/pip
 	@echo "Installing rendezvousd, torch and the test tools in $(VENV). The first time, this takes a few minutes."
 	$(INSTALL) --quiet --no-compile '$(TORCH)' --editable '.[torch,demo,dev,docs,trainers]'
 	$(INSTALL) --quiet --no-compile --no-deps torchx

@@ -15,8 +15,3 @@ fi
 PATH="$venv/bin:$PATH" "$venv/bin/python" -m grpc_tools.protoc --proto_path=proto \
   --python_out=. --mypy_out=quiet:. proto/rendezvousd/*/*.proto
 touch rendezvousd/{v1,etcd_pb,standard_pb}/__init__.py
-cat >> rendezvousd/v1/rendezvous_pb2.py <<'END'
-
-from rendezvousd.legacy_proto import add_old_names as _add_old_names
-_add_old_names(globals())
-END

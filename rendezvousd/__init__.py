@@ -20,10 +20,7 @@ from typing import Any
 
 def __getattr__(name: str) -> Any:
     if name == "__version__":
-        from importlib.metadata import PackageNotFoundError, version  # slow to import
+        from rendezvousd.common.releases import VERSION
 
-        try:
-            return version("rendezvousd")
-        except PackageNotFoundError:
-            return "(not installed)"
+        return VERSION
     raise AttributeError(f"module 'rendezvousd' has no attribute {name!r}")

@@ -36,7 +36,7 @@ node/          runs in rdzvrun: one node with its workers
 bare/          runs by path, with the standard library alone: keeper, spawner, zygote and store server
 operator/      runs in rdzvctl
 net/           addresses, connections, blocking calls
-compat/        private names of torch and CPython, and the former names of our modules, such as reporting.py
+compat/        private names of torch and CPython
 
 Optional parts. A job that uses none of them runs without these:
 
@@ -44,6 +44,11 @@ rescue/        all of `--rescue`
 inprocess/     recovery inside the process: `rdzv.rounds()`
 state/         what these two know of a training's state
 declared.py    `rdzv.State`, by the name that pickles have
+
+No module imports these:
+
+worker.py, samples/  the places of classes in stored pickles
+reporting.py         an empty file, which a launcher of the oldest release looks for
 """
 
 from __future__ import annotations
@@ -52,7 +57,6 @@ import importlib
 import os
 from typing import TYPE_CHECKING, Any
 
-from rdzv.compat import former_names as _former_names
 from rdzv.page import sigterm as _sigterm
 
 if TYPE_CHECKING:
@@ -132,7 +136,14 @@ _HOMES = {
     "round": ("rdzv.api.worker", "current_round"),
 }
 
-__path__.append(_former_names.PLACE)
+# Only a launcher of the oldest release sets this. It does not notice that its installation has been replaced.
+if "RENDEZVOUSD_OLDEST_NODE" in os.environ:
+    from rendezvousd.common.releases import OLDEST, VERSION, MixedReleasesError
+
+    raise MixedReleasesError(
+        f"the workers have rendezvousd {VERSION}, and their launcher has {OLDEST} or earlier; "
+        f"start it again with {VERSION}"
+    )
 
 # Here, because a script starts its data loaders before it first calls should_stop().
 os.register_at_fork(after_in_child=_sigterm.after_fork)

@@ -1,10 +1,4 @@
-"""The former name of rdzv.api.reporting; rdzv.compat.former_names has all others.
+"""Under `--progress=optimizer`, a zygote of the oldest release imports this package only if it has this file.
 
-This one is a file, because a launcher looks for that before it calls the hook of `--progress=optimizer`.
+That import tells the launcher that its installation was replaced. Without it, the workers would report no steps.
 """
-
-import sys
-
-from rdzv.api import reporting
-
-sys.modules[__name__] = reporting

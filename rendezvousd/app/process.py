@@ -67,8 +67,6 @@ CONNECTIONS_MAX = 2**31 - 1
 async def serve(config: Config) -> None:
     """Serve until SIGTERM or SIGINT. SIGHUP lets it read its tokens again. Signals that were ignored at the start stay
     ignored. Raises ConfigError if an address cannot be listened on."""
-    for warning in config.warnings:
-        log.warning("%s", warning)
     connections = raise_descriptor_limit()
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()

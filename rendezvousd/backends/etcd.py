@@ -24,7 +24,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from rendezvousd import legacy
+from rendezvousd.backends import migrations
 from rendezvousd.backends.base import Stored
 from rendezvousd.backends.etcd_client import EtcdClient, prefix_end
 from rendezvousd.backends.etcd_errors import EtcdCompacted
@@ -142,8 +142,8 @@ class EtcdBackend:
             names = {name: _part_name(name, generation) for name, generation in generations.items()}
             parts = {name: values[within].value for name, within in names.items()}
             readable = parts
-            if line["format"] == legacy.FORMAT:
-                job_head, readable = legacy.job_record(job_head, parts)
+            if line["format"] == migrations.FORMAT:
+                job_head, readable = migrations.job_record(job_head, parts)
                 line["format"] = FORMAT
             job = record_reader.load(job_head, readable, seed=secrets.token_hex(16), now=now, overlap_s=overlap_s)
             if self._base(job.run_id) != base:
@@ -285,7 +285,7 @@ def _parse(value: bytes) -> tuple[dict[str, Any], bytes]:
     """Return the line about the record, and the job's head. Raises ValueError, records.RecordError."""
     line, _, head = value.partition(b"\n")
     parsed: dict[str, Any] = msgspec.json.decode(line, type=dict[str, Any])
-    if parsed.get("format") != legacy.FORMAT:
+    if parsed.get("format") != migrations.FORMAT:
         records.check_version("format", parsed.get("format"), FORMAT[0])
     return parsed, head
 

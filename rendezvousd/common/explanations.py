@@ -22,8 +22,6 @@ class About(enum.Enum):
     OWN_UNFIT = "own-unfit"  # a round runs, and this node is unfit
 
 
-def about(kind: str) -> About | None:
-    """Return the meaning of an `explain_kind`. None: the daemon sends none; see earlier_wording.py."""
-    if not kind:
-        return None
+def about(kind: str) -> About:
+    """Return the meaning of an `explain_kind`."""
     return next((known for known in About if known.value == kind), About.OTHER)

@@ -15,7 +15,7 @@ import re
 from dataclasses import dataclass
 
 VERSION = 1  # also of a file without a header
-HEADER = f"# rendezvousd tokens, version {VERSION}"  # a comment, so that release 0.2 reads the file
+HEADER = f"# rendezvousd tokens, version {VERSION}"
 ROLES = ("node", "operator", "reader")
 WORKER = "worker"  # the role of derived tokens, and their first part
 SECRET_MIN = 16  # characters

@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from rendezvousd import legacy
 from rendezvousd.common.command_line import ArgumentParser, OneLineError, closest
 from rendezvousd.common.manual import page_path
 from rendezvousd.common.services import HOSTS_PREFIX
@@ -68,7 +67,6 @@ class CannotListen(ConfigError):
 
 IGNORED = WORKER_VARIABLES | CLIENT_VARIABLES | {CONFIG_VARIABLE}
 _BY_NAME = {option.name: option for option in OPTIONS}
-_BY_NAME |= {old: replace(_BY_NAME[new], name=old) for old, new in legacy.OPTIONS.items()}
 
 
 # ------------------------------------------------------------------------------------------------ sources
@@ -85,7 +83,7 @@ def load(argv: Sequence[str], environ: Mapping[str, str]) -> Config:
     flags, path = _from_flags(argv)
     variables = _from_variables(environ)
     path = path or environ.get(CONFIG_VARIABLE, "")
-    given, warnings = _merged(_from_file(os.path.expanduser(path)) if path else {}, variables, flags)
+    given = (_from_file(os.path.expanduser(path)) if path else {}) | variables | flags
     values: dict[str, dict[str, Any]] = {"": {}, "timing": {}, "limits": {}, "etcd": {}}
     for name, found in given.items():
         option = _BY_NAME[name]
@@ -95,30 +93,11 @@ def load(argv: Sequence[str], environ: Mapping[str, str]) -> Config:
         timing=Timing(**values["timing"]),
         limits=Limits(**values["limits"]),
         etcd=EtcdOptions(**values["etcd"]),
-        warnings=tuple(warnings),
     )
     if "ended-job-ttl" in given:
         config = replace(config, account_s=config.timing.ended_job_ttl_s)
     _check(config, given)
     return _secured(config, environ) if config.secure else config
-
-
-def _merged(*sources: Mapping[str, _Given]) -> tuple[dict[str, _Given], list[str]]:
-    """Return the options of all sources under today's names, and a warning for each old name. A later source
-    overrides an earlier one. Within a source, today's name overrides the old one."""
-    given: dict[str, _Given] = {}
-    warnings = []
-    for source in sources:
-        for name, found in source.items():
-            option = _BY_NAME[legacy.OPTIONS.get(name, name)]
-            given[option.name] = source.get(option.name, found)
-            if name != option.name:
-                spellings = {_BY_NAME[name].flag: option.flag, _BY_NAME[name].variable: option.variable}
-                warnings.append(f"{found.source} is deprecated: use {spellings.get(found.source, option.name)}")
-            if name in legacy.IMPLIED:
-                other, text = legacy.IMPLIED[name]
-                given.setdefault(other, _Given((text,), other))
-    return given, warnings
 
 
 def _secured(config: Config, environ: Mapping[str, str]) -> Config:
@@ -399,8 +378,6 @@ def parser() -> argparse.ArgumentParser:
         else:
             kind = {"action": "append_const", "const": "yes"}
         titles[option.part].add_argument(option.flag, dest=option.name, help=help_text, **kind)  # type: ignore[arg-type]
-    for old in legacy.OPTIONS:
-        parser.add_argument(f"--{old}", dest=old, action="append", help=argparse.SUPPRESS)
     return parser
 
 

@@ -40,7 +40,6 @@ WORKER_VARIABLES = frozenset(
         "ROUND",
         "ROUND_UID",
         "STORE_GENERATION",
-        "OLDEST_NODE",
         "PAGE",
         "CHANNEL",
         "INHERITED",
@@ -118,7 +117,6 @@ class Config:
     account_s: float = ACCOUNT_S  # a given --ended-job-ttl sets this too
     timing: Timing = field(default_factory=Timing)
     limits: Limits = field(default_factory=Limits)
-    warnings: tuple[str, ...] = field(default=(), compare=False)  # about the options, for the log
 
     @property
     def is_protected(self) -> bool:

@@ -106,8 +106,7 @@ def add_tally(ledger: Ledger, tally: Tally, now: float) -> Ledger:
 
 
 def add_step(ledger: Ledger, step: int, now: float) -> Ledger:
-    """Return the ledger with a step of a node that has no tally, such as one of release 0.3. All time between two such
-    steps counts as work."""
+    """Return the ledger with a step of a client that sends no tally. All time between two such steps counts as work."""
     last = ledger.round
     if last is None or last.during is not None:
         return ledger

@@ -451,7 +451,6 @@ class Round(Struct, frozen=True, kw_only=True):
     # The group rank, plus 1, of the node that hosts this daemon; 0: none. Not stored, because such a daemon stores
     # nothing.
     host_seat: int = 0
-    oldest_node: str = ""  # see Assigned in rendezvous.proto. Not stored: workers read it only at their start
     ring: Ring = Ring()  # not stored: nodes check their paths when the round begins
     pairing: Pairing = Pairing()  # not stored: nodes keep their part, and the key is a secret
     hang_check: HangCheck = HangCheck()  # not stored: nodes report a hang again

@@ -25,7 +25,6 @@ from rendezvousd.core.records import (
     END_LETTERS,
     MAJOR,
     MINOR,
-    PLAIN_MINOR,
     StoredCause,
     StoredCauses,
     StoredCommand,
@@ -200,7 +199,7 @@ def _stubs_key(job: Job) -> str:
 def _head(job: Job) -> StoredHead:
     round_, ending, recovering = job.round, job.ending, job.recovering
     return StoredHead(
-        version=(MAJOR, PLAIN_MINOR if job.lineup == PLAIN else MINOR),
+        version=(MAJOR, MINOR),
         lineup=PLAIN if job.lineup == PLAIN else job.lineup,  # only the default itself is left out
         run_id=job.run_id,
         uid=job.uid,

@@ -33,7 +33,6 @@ from rendezvousd.core.model import (
 )
 
 MAJOR, MINOR = 1, 5
-PLAIN_MINOR = 4  # of a job with the default lineup, which has nothing of a later version
 
 
 class RecordError(Exception):

@@ -88,7 +88,7 @@ class Streak(Struct, frozen=True, kw_only=True, omit_defaults=True):
 class RoundEnd(Struct, frozen=True, kw_only=True):
     """How a round has ended, by its root cause and the recaps of all its nodes."""
 
-    has_recaps: bool  # of this round or an earlier one. Stock torchrun and launchers before 0.8 report none
+    has_recaps: bool  # of this round or an earlier one. Stock torchrun reports none
     ran_s: float
     reached: Position | None
     is_new: bool  # it has trained, and has not merely repeated steps

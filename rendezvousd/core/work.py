@@ -48,7 +48,6 @@ class Work(Struct, frozen=True, kw_only=True):
     rescue_from: str = ""
     continues: bool = False  # the scheduler may have run its lineage before
     rescued: Rescued = Rescued()
-    has_resumed: bool = False  # so a failure of its workers may be the fault of the rescue
     not_resumed: str = ""  # why its present round does not continue from the last rescue
     ended_round: int = 0  # the last one whose last step was the end of a training under `--rescue`
     alerts: tuple[Alert, ...] = ()
@@ -107,7 +106,6 @@ class JobWork(Struct, frozen=True, kw_only=True):
     rescued: Map[int, Rescued] = Map()  # by the number of the round; see rules.rescued
     not_resumed: tuple[int, str] = (0, "")  # the last round that did not continue from the last rescue, and why
     ended_round: int = 0  # as in Work
-    hangs: int = 0  # that have used a restart; launchers before 0.9 double their limit with each
     pauses: Pauses = NO_PAUSES  # see rules.pauses
     streak: Streak = Streak()  # see rules.verdicts
     streak_at: float | None = None  # when this daemon has made it; None: an earlier one has

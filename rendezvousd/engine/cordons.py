@@ -28,7 +28,7 @@ class Cordons:
 
     def __init__(self, records: Stores | None = None, formats: Stores | None = None) -> None:
         """`records`: where they outlive this daemon. None: they end with it. `formats`: where their version is. It
-        is apart from them, because release 0.2 takes each of the records for a host."""
+        is apart from them, because each of the records is a host."""
         self._formats = formats
         self._has_version = False
         self._unreadable = ""  # why the stored hosts are neither read nor changed

@@ -92,7 +92,7 @@ class Tenure:
         self._notes = {name: data.decode(errors="replace") for name, data in records.items()}
         self._former_host, self._handed_over = self._notes.get("host", ""), self._notes.get("handed-over", "")
         found = [Stored(self._with_witness(it.job), it.revision) for it in found]
-        # The address names its host, because a leader before 0.9 replaces only the host.
+        # The address names its host, because a stored one may be older than the host beside it.
         notes = {"version": str(VERSION), "host": self._host, "address": f"{self._address} {self._host}"}
         await self._records.write(RECORDS, {name: text.encode() for name, text in notes.items()})
         if (outcome := await self._storage.outcome()) is not None:

@@ -4,7 +4,7 @@
     points      the steps over time
     <number>    how this round began and ended
 
-They have their own store, because a daemon before 0.11 takes each further record of a history for events.
+They have their own store, because each further record of a history has events.
 """
 
 from __future__ import annotations

@@ -267,7 +267,6 @@ def _check_assignment(assigned: pb.Assigned, limits: Limits) -> None:
     check_name("worker_group.assignment.master_offer_id", assigned.master_offer_id, UID_BYTES)
     check_name("worker_group.assignment.store_generation", assigned.store_generation, UID_BYTES)
     check_name("worker_group.assignment.notice", assigned.notice, NOTICE_BYTES)
-    check_name("worker_group.assignment.oldest_node", assigned.oldest_node, NOTICE_BYTES)
     check_name("worker_group.assignment.service", assigned.service, limits.name_bytes)
     for each in assigned.services:
         check_name("worker_group.assignment.services.service", each.service, limits.name_bytes)
@@ -482,7 +481,6 @@ def _common_work(it: pb.Work) -> Work:
             was_tried=it.rescued.was_tried,
         ),
         not_resumed=cut(it.not_resumed, RESCUE_BYTES, one_line=True),
-        has_resumed=it.has_resumed,
         memo=from_memo(it.memo),
         begun_round=min(it.begun_round, NUMBER_MAX),
         duties=it.duties,

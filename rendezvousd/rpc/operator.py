@@ -50,9 +50,9 @@ class OperatorService:
 
     async def leave(self, request: pb.LeaveRequest, context: Context) -> pb.LeaveReply:
         async with refusals(context):
-            if not request.node_uid and not request.node_name:
+            if not request.node_uid:
                 raise BadRequest("node_uid is empty")
-            return pb.LeaveReply(removed=await self._remove(request, request.node_uid, request.node_name, context))
+            return pb.LeaveReply(removed=await self._remove(request, request.node_uid, "", context))
 
     async def remove_node(self, request: pb.RemoveNodeRequest, context: Context) -> pb.RemoveNodeReply:
         async with refusals(context):

@@ -11,7 +11,6 @@ from typing import Any, TypeAlias
 
 import grpc
 
-from rendezvousd import legacy
 from rendezvousd.common import presence
 from rendezvousd.common.addresses import is_ours
 from rendezvousd.common.calls import OPERATOR, RENDEZVOUS, STORE
@@ -120,15 +119,13 @@ def refusal_of_open_call() -> Refusal | None:
     return None if call is None else call.refusal
 
 
-def needed(method: str, request: Any = None) -> frozenset[str]:
-    """Return the roles that may call a method, given by its full name. Empty: everyone may. A request can only
-    narrow them."""
-    method = legacy.current_method(method, request)
-    if method == legacy.LEAVE:
-        return frozenset({"node", "operator"})
+def needed(method: str) -> frozenset[str]:
+    """Return the roles that may call a method, given by its full name. Empty: everyone may."""
     _, service, name = method.split("/")
     if service in OPEN:
         return frozenset()
+    if service == RENDEZVOUS and name == "Leave":
+        return frozenset({"node", "operator"})
     if service == RENDEZVOUS:
         return frozenset({"node", "reader", "operator"}) if name == "GetDaemon" else frozenset({"node"})
     if service == STORE:
@@ -190,7 +187,7 @@ class Permissions(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     @contextlib.asynccontextmanager
     async def _allowed(self, method: str, context: Context, request: Any = None) -> AsyncIterator[None]:
         """Refuse the call, or let it run as long as it is allowed."""
-        call = _OpenCall(self._tokens, needed(method, request), context)
+        call = _OpenCall(self._tokens, needed(method), context)
         if request is not None:
             call.run_id = _run_id(request)
         if refusal := call.check():
@@ -218,19 +215,19 @@ class LocalOperators(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
     ) -> Any:
         handler = await continuation(details)
-        if handler is None or not (details.method == legacy.LEAVE or _is_for_operators(details.method)):
+        if handler is None or not details.method.startswith(f"/{OPERATOR}/"):
             return handler
 
-        async def check(request: Any, context: Context) -> None:
-            if _is_for_operators(details.method, request) and not await self._is_local(context):
+        async def check(context: Context) -> None:
+            if not await self._is_local(context):
                 await context.abort(grpc.StatusCode.PERMISSION_DENIED, NOT_LOCAL)
 
         async def unary(request: Any, context: Context) -> Any:
-            await check(request, context)
+            await check(context)
             return await handler.unary_unary(request, context)
 
         async def stream(request: Any, context: Context) -> AsyncIterator[Any]:
-            await check(request, context)
+            await check(context)
             async for reply in handler.unary_stream(request, context):
                 yield reply
 
@@ -248,10 +245,6 @@ class LocalOperators(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
 def _header(context: Context, name: str) -> str:
     return str(next((value for key, value in context.invocation_metadata() or () if key == name), ""))
-
-
-def _is_for_operators(method: str, request: Any = None) -> bool:
-    return legacy.current_method(method, request).startswith(f"/{OPERATOR}/")
 
 
 def _certificate(context: Context) -> tuple[tuple[str, ...], str]:

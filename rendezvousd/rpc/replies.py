@@ -102,7 +102,6 @@ def _round_pb(round_: model.Round, max_restarts: int, generation: str) -> pb.Ass
         store_generation=generation,
         notice=round_.notice,
         host_seat=round_.host_seat,
-        oldest_node=round_.oldest_node,
         services=[
             pb.ServiceHosts(service=service, hosts=[seat.address for seat in seats])
             for service, seats in groupby(round_.services, lambda seat: seat.role)
@@ -137,8 +136,6 @@ def add_work(message: pb.DesiredState, job: model.Job) -> None:
         )
     if job.counts.armed or job.counts.rescuers:
         message.work.can_rescue = True
-    if job.work.hangs:
-        message.work.hangs = job.work.hangs
     if job.work.ended_round:
         message.work.ended_round = job.work.ended_round
     if job.trainings:

@@ -7,7 +7,6 @@ from typing import Any
 
 import grpc
 
-from rendezvousd import legacy
 from rendezvousd.common.calls import OPERATOR, RENDEZVOUS
 from rendezvousd.core.settings import Limits
 from rendezvousd.engine.node_leases import PING_TIMEOUT_S
@@ -93,7 +92,6 @@ def handlers(
             events.watch_events, pb.WatchEventsRequest.FromString, pb.JobEvent.SerializeToString
         ),
     }
-    rendezvous.update({name: operators[name] for name in legacy.MOVED_CALLS})
     return (
         grpc.method_handlers_generic_handler(RENDEZVOUS, rendezvous),
         grpc.method_handlers_generic_handler(OPERATOR, operators),

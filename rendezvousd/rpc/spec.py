@@ -9,7 +9,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rendezvousd.common.model import OnDaemonLoss
-from rendezvousd.common.releases import release_of
 from rendezvousd.common.services import Need, as_service, checked_needs
 from rendezvousd.common.text import one_line
 from rendezvousd.common.values import HEARTBEAT_MIN_S, LEASE_INTERVALS_MIN
@@ -19,7 +18,7 @@ from rendezvousd.core.errors import BadRequest
 from rendezvousd.core.lease_math import LEASE_MAX_S, timing_with_worker_lease, worker_lease_min_s
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.rpc.bounds import COUNT_MAX, DURATION_MAX_S, SLOTS_MAX, check_name, check_number, choice
-from rendezvousd.rpc.version_skew import VERSION_MAX, check_options
+from rendezvousd.rpc.version_skew import VERSION_MAX, check_options, check_release
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import DAEMON_LOSSES, GROWS
 
@@ -86,6 +85,8 @@ def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float =
 def _shared(data: bytes, timing: Timing, limits: Limits, takeover_s: float) -> Specs:
     """Return the options in a serialised Spec that most nodes of a job share. Raises BadRequest."""
     spec = pb.Spec.FromString(data)
+    release = one_line(spec.version[:VERSION_MAX])
+    check_release(release)
     check_options(spec)
     if not 1 <= spec.min_nodes <= spec.max_nodes:
         raise BadRequest(f"spec: need 1 <= min_nodes <= max_nodes, got {spec.min_nodes} and {spec.max_nodes}")
@@ -107,7 +108,7 @@ def _shared(data: bytes, timing: Timing, limits: Limits, takeover_s: float) -> S
     needs = _needs(spec)
     if spec.service:
         node = replace(node, role=spec.service, is_service=True)
-    entry, release = spec.entry_digest[:ENTRY_BYTES].hex(), one_line(release_of(spec.version[:VERSION_MAX]))
+    entry = spec.entry_digest[:ENTRY_BYTES].hex()
     return Specs(job, node, entry, "", unfit, None, release, spec.rescue_wire, in_process=spec.in_process, needs=needs)
 
 

@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 
 import grpc
 
-from rendezvousd import legacy
+from rendezvousd.backends import migrations
 from rendezvousd.backends.base import Stores
 from rendezvousd.common import aio
 from rendezvousd.common.calls import POSITION_KEY, STORE, serialize
@@ -183,7 +183,7 @@ class StoreService:
             if stores is not self._stores:
                 raise NotLeader("another daemon has taken over")
             try:
-                kv = Namespace(self._limits, legacy.store_records(records))
+                kv = Namespace(self._limits, migrations.store_records(records))
                 writes = StoreWrites(stores, scope.run_id, job_uid, records, self._limits)
             except ValueError as error:
                 text = f"the store of job {scope.run_id!r} cannot be read, and stays unchanged: {error}"

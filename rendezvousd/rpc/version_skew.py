@@ -1,4 +1,4 @@
-"""Launchers and daemons of different versions.
+"""Refuse a launcher that is too old for this daemon, or too new.
 
 An older daemon ignores fields that it does not know. For most of them this is right. But a launcher whose option needs
 the daemon must not run without it, so it names such options in its Spec.
@@ -6,7 +6,9 @@ the daemon must not run without it, so it names such options in its Spec.
 
 from __future__ import annotations
 
-import rendezvousd
+from packaging.version import InvalidVersion, Version
+
+from rendezvousd.common.releases import OLDEST, VERSION
 from rendezvousd.core.errors import BadRequest
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
@@ -27,10 +29,21 @@ KNOWN_OPTIONS = frozenset(
         "--segment-size",
         "--service",
         "--needs",
-        "--rescue",  # only launchers of 0.5 name it
     }
 )
 VERSION_MAX, OPTION_MAX = 50, 100  # characters of them in a text
+
+
+def check_release(release: str) -> None:
+    """Raises BadRequest for a release before OLDEST. A client that names no release is served."""
+    try:
+        is_too_old = Version(release).release < Version(OLDEST).release
+    except InvalidVersion:
+        return
+    if is_too_old:
+        raise BadRequest(
+            f"this node has release {release}, and rendezvousd {VERSION} serves {OLDEST} and later: upgrade the node"
+        )
 
 
 def check_options(spec: pb.Spec) -> None:
@@ -38,5 +51,5 @@ def check_options(spec: pb.Spec) -> None:
     if unknown := sorted(set(spec.options) - KNOWN_OPTIONS):
         raise BadRequest(
             f"this node has version {spec.version[:VERSION_MAX]} and uses {unknown[0][:OPTION_MAX]}, which rendezvousd "
-            f"{rendezvousd.__version__} does not know: upgrade the daemon first, or do not use the option"
+            f"{VERSION} does not know: upgrade the daemon first, or do not use the option"
         )

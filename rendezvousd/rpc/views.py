@@ -46,7 +46,7 @@ REST = 4.0
 # Nodes in the view of a job that is over, which is made without a pause.
 LAST_NODES_MAX = 256
 
-# An rdzvctl before 0.8 fails on a new value of JobWait, so an outage has its own field.
+# JobWait has no value for an outage, which has its own field.
 WAIT_NUMBERS = {
     reason: pb.JOB_WAIT_READY if reason is WaitsFor.OUTAGE else pb.JobWait.Value(f"JOB_WAIT_{reason.name}")
     for reason in WaitsFor

@@ -1169,7 +1169,6 @@ class Work(google.protobuf.message.Message):
     RESCUED_FIELD_NUMBER: builtins.int
     NOT_RESUMED_FIELD_NUMBER: builtins.int
     ENDED_ROUND_FIELD_NUMBER: builtins.int
-    HAS_RESUMED_FIELD_NUMBER: builtins.int
     RECAP_FIELD_NUMBER: builtins.int
     MEMO_FIELD_NUMBER: builtins.int
     BEGUN_ROUND_FIELD_NUMBER: builtins.int
@@ -1203,10 +1202,6 @@ class Work(google.protobuf.message.Message):
     """why they do not continue from the last rescue, for people; empty: they do, or there is none"""
     ended_round: builtins.int
     """the last round whose last step was the end of a training under --rescue; 0: none"""
-    has_resumed: builtins.bool
-    """They have resumed from a rescue, which may be the reason if one of them fails by itself. That uses no restart.
-    A daemon that reads `recap` ignores this.
-    """
     memo: builtins.bytes
     """that of the newest Verdict, unless this daemon has sent it"""
     begun_round: builtins.int
@@ -1269,7 +1264,7 @@ class Work(google.protobuf.message.Message):
 
     @property
     def service(self) -> global___ServiceState:
-        """absent: the node trains, or is older than 0.12"""
+        """absent: the node trains"""
 
     def __init__(
         self,
@@ -1289,7 +1284,6 @@ class Work(google.protobuf.message.Message):
         rescued: global___Rescued | None = ...,
         not_resumed: builtins.str = ...,
         ended_round: builtins.int = ...,
-        has_resumed: builtins.bool = ...,
         recap: global___Recap | None = ...,
         memo: builtins.bytes = ...,
         begun_round: builtins.int = ...,
@@ -1305,7 +1299,7 @@ class Work(google.protobuf.message.Message):
         service: global___ServiceState | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["decisions", b"decisions", "late_seat", b"late_seat", "pauses", b"pauses", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescued", b"rescued", "service", b"service", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "has_resumed", b"has_resumed", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "pauses", b"pauses", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescue_from", b"rescue_from", "rescued", b"rescued", "saves", b"saves", "service", b"service", "snapshot_nodes", b"snapshot_nodes", "started_nodes", b"started_nodes", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "begun_round", b"begun_round", "busy", b"busy", "continues", b"continues", "decisions", b"decisions", "duties", b"duties", "ended_round", b"ended_round", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_seat", b"late_seat", "lineage", b"lineage", "memo", b"memo", "not_resumed", b"not_resumed", "pauses", b"pauses", "reached", b"reached", "recap", b"recap", "rescue", b"rescue", "rescue_from", b"rescue_from", "rescued", b"rescued", "saves", b"saves", "service", b"service", "snapshot_nodes", b"snapshot_nodes", "started_nodes", b"started_nodes", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
 
@@ -2070,14 +2064,14 @@ class Spec(google.protobuf.message.Message):
     machine: builtins.str
     """the name of the host for its scheduler, also in a pod; empty: the same as `host`"""
     version: builtins.str
-    """of rendezvousd on this node; may differ"""
+    """The release of rendezvousd on this node. The daemon refuses one that is too old. Other clients leave it empty."""
     host_command: builtins.str
     """DesiredState.host_command of the last daemon that served this node. A daemon with another one does not admit it.
     Empty: there was none, or the user has named the job.
     """
     rescue_wire: builtins.int
-    """The version of the messages between its workers under --rescue. 0: it has no --rescue, or a release before 0.5.
-    Nodes with different values above 0 cannot share a job, nor can one of them with a node whose `version` is before 0.5.
+    """The version of the messages between its workers under --rescue. 0: it has no --rescue.
+    Nodes with different values above 0 cannot share a job.
     """
     in_process: builtins.bool
     """its workers survive a round, so a break costs little; may differ"""
@@ -2753,7 +2747,7 @@ class DesiredState(google.protobuf.message.Message):
     """one line for people: why the job is in its state and what it waits for"""
     explain_kind: builtins.str
     """What `explain` is about: "routine", "all-lost", "outage", "alone", "no-segment", "lacks-part", "no-room",
-    "behind-job", "own-unfit" or "other". Take an unknown value for "other". Empty: the daemon is older than 0.12.
+    "behind-job", "own-unfit" or "other". Take an unknown value for "other". Empty only beside `removed`.
     """
     explain_cause_at: builtins.int
     """the character at which `explain` begins to repeat `break_cause`; 0: nowhere"""
@@ -2954,7 +2948,6 @@ class JobWork(google.protobuf.message.Message):
     WENT_BACK_FIELD_NUMBER: builtins.int
     RESCUE_FIELD_NUMBER: builtins.int
     CAN_RESCUE_FIELD_NUMBER: builtins.int
-    HANGS_FIELD_NUMBER: builtins.int
     PAUSES_FIELD_NUMBER: builtins.int
     TRAININGS_FIELD_NUMBER: builtins.int
     ENDED_ROUND_FIELD_NUMBER: builtins.int
@@ -2973,9 +2966,7 @@ class JobWork(google.protobuf.message.Message):
     went_back: builtins.str
     """one line for people, if the last round began at an earlier step"""
     can_rescue: builtins.bool
-    """this daemon names a writer. Set only while a node reports a Rescue"""
-    hangs: builtins.int
-    """rounds that have used a restart because of a hang. Only nodes before 0.9 read it"""
+    """the daemon will name a writer, because a node reports a Rescue"""
     ended_round: builtins.int
     """the greatest `Work.ended_round`. The steps of the next training begin at 0 again"""
     has_finished_node: builtins.bool
@@ -3021,7 +3012,6 @@ class JobWork(google.protobuf.message.Message):
         went_back: builtins.str = ...,
         rescue: global___RescuePlan | None = ...,
         can_rescue: builtins.bool = ...,
-        hangs: builtins.int = ...,
         pauses: global___Pauses | None = ...,
         trainings: collections.abc.Iterable[builtins.str] | None = ...,
         ended_round: builtins.int = ...,
@@ -3035,7 +3025,7 @@ class JobWork(google.protobuf.message.Message):
         awaited_services: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["decisions", b"decisions", "hosts", b"hosts", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "verdict", b"verdict"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "awaited_services", b"awaited_services", "can_rescue", b"can_rescue", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "hangs", b"hangs", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "awaited_services", b"awaited_services", "can_rescue", b"can_rescue", "decisions", b"decisions", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "has_finished_node", b"has_finished_node", "hosts", b"hosts", "lacks_nodes", b"lacks_nodes", "pauses", b"pauses", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "verdict", b"verdict", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
 
@@ -3374,7 +3364,6 @@ class Assigned(google.protobuf.message.Message):
     STORE_GENERATION_FIELD_NUMBER: builtins.int
     NOTICE_FIELD_NUMBER: builtins.int
     HOST_SEAT_FIELD_NUMBER: builtins.int
-    OLDEST_NODE_FIELD_NUMBER: builtins.int
     SERVICE_FIELD_NUMBER: builtins.int
     SERVICES_FIELD_NUMBER: builtins.int
     round: builtins.int
@@ -3408,10 +3397,6 @@ class Assigned(google.protobuf.message.Message):
     """The group rank of the node whose launcher hosts the daemon, plus 1. 0: that node is not in this round, or the daemon
     is a standing one. If the host is lost, the next daemon learns from the other nodes which seat was its own.
     """
-    oldest_node: builtins.str
-    """"RELEASE NAME" of a node with the oldest release in this round, for the workers of newer ones. Empty: unknown. A node
-    need not return it.
-    """
     service: builtins.str
     """Set if this seat is one of a service. Its `role_first_rank` is then its index. Its `group_rank` and `first_rank`
     continue those of the nodes that train, and only identify it. Its `group_size` counts all members. A node need not
@@ -3439,11 +3424,10 @@ class Assigned(google.protobuf.message.Message):
         store_generation: builtins.str = ...,
         notice: builtins.str = ...,
         host_seat: builtins.int = ...,
-        oldest_node: builtins.str = ...,
         service: builtins.str = ...,
         services: collections.abc.Iterable[global___ServiceHosts] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["first_rank", b"first_rank", "group_rank", b"group_rank", "group_size", b"group_size", "host_seat", b"host_seat", "master_addr", b"master_addr", "master_offer_id", b"master_offer_id", "master_port", b"master_port", "max_restarts", b"max_restarts", "notice", b"notice", "oldest_node", b"oldest_node", "restart_count", b"restart_count", "role_first_rank", b"role_first_rank", "role_world_size", b"role_world_size", "round", b"round", "round_uid", b"round_uid", "service", b"service", "services", b"services", "slots", b"slots", "store_generation", b"store_generation", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["first_rank", b"first_rank", "group_rank", b"group_rank", "group_size", b"group_size", "host_seat", b"host_seat", "master_addr", b"master_addr", "master_offer_id", b"master_offer_id", "master_port", b"master_port", "max_restarts", b"max_restarts", "notice", b"notice", "restart_count", b"restart_count", "role_first_rank", b"role_first_rank", "role_world_size", b"role_world_size", "round", b"round", "round_uid", b"round_uid", "service", b"service", "services", b"services", "slots", b"slots", "store_generation", b"store_generation", "world_size", b"world_size"]) -> None: ...
 
 global___Assigned = Assigned
 
@@ -3591,22 +3575,18 @@ class LeaveRequest(google.protobuf.message.Message):
 
     RUN_ID_FIELD_NUMBER: builtins.int
     NODE_UID_FIELD_NUMBER: builtins.int
-    NODE_NAME_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     node_uid: builtins.str
-    node_name: builtins.str
-    """for clients of release 0.1: without node_uid, the call is an Operator.RemoveNode"""
     reason: builtins.str
     def __init__(
         self,
         *,
         run_id: builtins.str = ...,
         node_uid: builtins.str = ...,
-        node_name: builtins.str = ...,
         reason: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["node_name", b"node_name", "node_uid", b"node_uid", "reason", b"reason", "run_id", b"run_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["node_uid", b"node_uid", "reason", b"reason", "run_id", b"run_id"]) -> None: ...
 
 global___LeaveRequest = LeaveRequest
 

@@ -75,7 +75,7 @@ benchmarks:
   slow_script the same with a script that needs 5 s to its first step; also launcher SIGKILL, 2:3
   late_seats  worker SIGKILL with a long set-up -> the survivors' pause; with --late-seats, torchrun and torchft
   join        a third node joins a job on two nodes (1:3) -> first all-reduce of three
-  scale       N simulated nodes on real streams against a real daemon, and against a bare echo server or release 0.10
+  scale       N simulated nodes on real streams against a real daemon, and against a bare echo server or release 0.12
   watch       what 200 watchers and the page add to the CPU of the daemon of a large job
   takeover    the leader of two daemons on etcd SIGKILL -> 8 nodes attended by the next one
   adopt       a memory daemon SIGKILL and started again -> 8 nodes attended

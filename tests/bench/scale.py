@@ -9,12 +9,12 @@ from collections.abc import Sequence
 
 from tests.bench.harness import BenchFailed, scenario, start_daemon, start_server
 from tests.bench.report import median
-from tests.releases import check_out
+from tests.releases import LAST, check_out
 from tests.support.paths import ROOT
 from tests.support.ports import free_port
 
 SWARM_BOUND_S = 600.0
-RELEASE = "0.10"  # measured only if --side names it
+RELEASE = LAST  # measured only if --side names it
 
 Figures = dict[str, float]  # swarm.Figures
 

@@ -1,4 +1,6 @@
-"""What each release offered and stored. `python -m tests.releases.record VERSION` writes its folder, once.
+"""What each release has stored, and what the last one has promised.
+
+`python -m tests.releases.record VERSION` writes the folder of a release, once.
 
 Each stored format has its version in one place. Data without one has version 1.
 
@@ -20,7 +22,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import socket
 import subprocess
 import sys
@@ -30,21 +31,10 @@ from pathlib import Path
 from rdzv.node.cli.command import Entry
 
 HERE = Path(__file__).parent
-COMMITS = {
-    "0.1": "5330021",
-    "0.2": "1c8a458",
-    "0.3": "a6814b5",
-    "0.4": "e3e1c90",
-    "0.5": "11ecb4a1",
-    "0.6": "2a3d104a",
-    "0.7": "a17ba9b4",
-    "0.8": "29626d0e",
-    "0.9": "9451f126",
-    "0.10": "0ae3c244",
-    "0.11": "3379f7d7",
-    "0.12": "3b93aaad",
-}
-LAST = list(COMMITS)[-1]
+RELEASES = [f"0.{number}" for number in range(1, 13)]
+LAST = RELEASES[-1]
+# Of the releases whose programs the tests run: the oldest one that is served, and the last one.
+COMMITS = {"0.12": "3b93aaad"}
 TRAININGS = HERE / "trainings.py"
 # Stands for the folder of the recording in the JSON files of a training.
 FOLDER = b"@FOLDER@"
@@ -52,7 +42,6 @@ FOLDER = b"@FOLDER@"
 REQUEUED = ("loop_before", "loop_tail", "loop_epoch", "loop_sharded", "point_sharded", "lightning_sharded")
 SINCE_0_9 = ("loop_stream", "loop_gap", "trainer_gap")  # further kinds of requeued.py
 SINCE_0_10 = ("folds_apart",)
-ONLY_0_10 = ("folds_shared",)  # later releases do not resume it
 JOB = "released"
 LINEAGE = "@LINEAGE@"  # stands for `lineage_of` in JSON files and their names
 
@@ -62,10 +51,9 @@ def check_out(version, directory):
     directory.mkdir(exist_ok=True)
     archive = subprocess.run(["git", "archive", COMMITS[version]], cwd=HERE.parents[1], capture_output=True, check=True)
     subprocess.run(["tar", "--extract", f"--directory={directory}"], input=archive.stdout, check=True)
-    # The programs read their version from the metadata, and would find that of the installed package.
-    number = re.findall('^version = "(.*)"', (directory / "pyproject.toml").read_text(), re.MULTILINE)[0]
-    (metadata := directory / f"rendezvousd-{number}.dist-info").mkdir(exist_ok=True)
-    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: rendezvousd\nVersion: {number}\n")
+    # Release 0.12 reads its version from the metadata, and would find that of the installed package.
+    (metadata := directory / f"rendezvousd-{version}.0.dist-info").mkdir(exist_ok=True)
+    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: rendezvousd\nVersion: {version}.0\n")
     return {"PYTHONPATH": f"{directory}:{directory / 'client'}", "PYTHONSAFEPATH": "1"}
 
 

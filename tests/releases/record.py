@@ -2,14 +2,15 @@
 
 etcd.json      all keys after the daemon was killed
 jobs.json      its last replies to GetJob, and the scope of the store that was filled
-events.jsonl   its --event-log (since 0.2)
-tokens         the file of its `rdzvctl token create` (since 0.2); these secrets were never in use
-folder.json    the same for --backend=folder: its entries, and the replies (since 0.3)
-state.pt       a file of `State.save` (since 0.3)
-trainings/     the output folder of each kind in trainings.py, and what the release makes of it (since 0.4);
-               also those of requeued.py, and how the recording machine rounds (since 0.5)
-bucket.tar.xz  see chains.py, also for finished.tar.xz and bad-hosts (since 0.8); this needs root and bindfs
-surface.txt    see surface.py
+events.jsonl   its --event-log
+tokens         the file of its `rdzvctl token create`; these secrets were never in use
+folder.json    the same for --backend=folder: its entries, and the replies
+state.pt       a file of `State.save`
+trainings/     the output folder of each kind in trainings.py, and what the release makes of it;
+               also those of requeued.py, and how the recording machine rounds
+bucket.tar.xz  see chains.py, also for finished.tar.xz and bad-hosts; this needs root and bindfs
+
+It also replaces surface.txt and formats.txt beside this file; see surface.py and formats.py.
 """
 
 from __future__ import annotations
@@ -29,14 +30,12 @@ from google.protobuf.json_format import MessageToDict
 
 from rendezvousd.backends.etcd_client import prefix_end
 from rendezvousd.common import aio
-from rendezvousd.common.releases import is_before
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
 from tests.releases import (
     FOLDER,
     HERE,
     LINEAGE,
-    ONLY_0_10,
     REQUEUED,
     SINCE_0_9,
     SINCE_0_10,
@@ -63,7 +62,7 @@ ALL_BYTES = bytes(range(256))
 RECORDING = Path("/tmp/rdzv-release")
 
 
-async def make_jobs(make, endpoint, version):
+async def make_jobs(make, endpoint):
     """Bring jobs into states that use each kind of part. Return the scope of a store."""
     timeouts = pb.Timeouts(last_call_ms=7000, last_call_max_ms=8000, growth_delay_ms=9000, growth_delay_max_ms=11000)
     a, b, spare, removed = (
@@ -78,8 +77,7 @@ async def make_jobs(make, endpoint, version):
     for node in (spare, removed, waiting):
         await node.open()
         await node.until(lambda state: state.HasField("waiting"))
-    method = "Rendezvous/Leave" if version == "0.1" else "Operator/RemoveNode"
-    call(endpoint, method, run_id="running", node_name="removed", reason="bad disk")
+    call(endpoint, "Operator/RemoveNode", run_id="running", node_name="removed", reason="bad disk")
 
     failed = make("failed", "a", "1", slots=2)
     await started(failed)
@@ -118,35 +116,34 @@ rdzv.State(model=model, optimizer=optimizer, step=7, seen=rdzv.PerRank([3])).sav
 """
 
 
-async def record_jobs(served, version):
+async def record_jobs(served):
     """Return the replies of a daemon about its jobs, and kill it."""
-    endpoint, service = served.endpoint, "Rendezvous" if version == "0.1" else "Operator"
+    endpoint = served.endpoint
     await until(lambda: call(endpoint, "Rendezvous/GetDaemon").leads)
     async with cast(endpoint) as make:
-        scope = await make_jobs(make, endpoint, version)
+        scope = await make_jobs(make, endpoint)
         fill_store(endpoint, scope)
-        if version != "0.1":
-            call(endpoint, "Operator/Cordon", host="gpu-7", reason="Xid 79")
-        await until(lambda: len(call(endpoint, f"{service}/GetJob", run_id="broken").nodes) == 2)
+        call(endpoint, "Operator/Cordon", host="gpu-7", reason="Xid 79")
+        await until(lambda: len(call(endpoint, "Operator/GetJob", run_id="broken").nodes) == 2)
         await asyncio.sleep(3)  # histories are written once a second
-        run_ids = [job.run_id for job in call(endpoint, f"{service}/ListJobs").jobs]
-        views = [call(endpoint, f"{service}/GetJob", run_id=run_id) for run_id in run_ids]
+        run_ids = [job.run_id for job in call(endpoint, "Operator/ListJobs").jobs]
+        views = [call(endpoint, "Operator/GetJob", run_id=run_id) for run_id in run_ids]
         served.process.kill()
     return {"scope": MessageToDict(scope), "jobs": list(map(MessageToDict, views))}
 
 
-async def record_state(served, cluster, version):
-    jobs = await record_jobs(served, version)
+async def record_state(served, cluster):
+    jobs = await record_jobs(served)
     async with connected(cluster.access()) as client:
         found = (await client.range(b"/", prefix_end(b"/"))).kvs
     keys = {kv.key.decode("latin-1"): kv.value.decode("latin-1") for kv in found if not kv.key.endswith(b"/leader")}
     return {"etcd.json": keys, "jobs.json": jobs}
 
 
-def record_folder(directory, version):
+def record_folder(directory):
     root = directory / "folder"
     with daemon(directory, "--backend=folder", f"--folder={root}", forked=False) as served:
-        jobs = aio.run(record_jobs(served, version))
+        jobs = aio.run(record_jobs(served))
     paths = sorted(root.rglob("*"))
     entries = {str(it.relative_to(root)): None if it.is_dir() else it.read_bytes().decode("latin-1") for it in paths}
     return {"entries": entries, **jobs}
@@ -206,30 +203,25 @@ def main(version):
     with tempfile.TemporaryDirectory() as name, etcd(Path(name)) as cluster:
         source = Path(name) / "source"
         os.environ.update(check_out(version, source))
-        options = ["--backend=etcd", f"--etcd-endpoints={cluster.endpoints[0]}"]
-        if version != "0.1":
-            options.append(f"--event-log={folder / 'events.jsonl'}")
-            for token in (["alice", "--roles=operator,reader"], ["team b", "--jobs=run #b-*"]):
-                create = ["token", "create", *token, f"--file={folder / 'tokens'}"]
-                subprocess.run([sys.executable, "-m", "rdzv.ctl", *create], check=True, stdout=subprocess.DEVNULL)
+        for token in (["alice", "--roles=operator,reader"], ["team b", "--jobs=run #b-*"]):
+            create = ["token", "create", *token, f"--file={folder / 'tokens'}"]
+            subprocess.run([sys.executable, "-m", "rdzv.ctl", *create], check=True, stdout=subprocess.DEVNULL)
+        options = [
+            "--backend=etcd",
+            f"--etcd-endpoints={cluster.endpoints[0]}",
+            f"--event-log={folder / 'events.jsonl'}",
+        ]
         with daemon(Path(name), *options, forked=False) as served:
-            for file, content in aio.run(record_state(served, cluster, version)).items():
+            for file, content in aio.run(record_state(served, cluster)).items():
                 (folder / file).write_text(json.dumps(content, indent=1) + "\n")
-        if version not in ("0.1", "0.2"):
-            (folder / "folder.json").write_text(json.dumps(record_folder(Path(name), version), indent=1) + "\n")
-            subprocess.run([sys.executable, "-c", SAVE_STATE, folder / "state.pt"], check=True)
-        if version not in ("0.1", "0.2", "0.3"):
-            for kind in (*KINDS, *(REQUEUED if version != "0.4" else ())):
-                record_training(version, kind)
-            (folder / "arithmetic.json").write_text(json.dumps(arithmetic()) + "\n")
-        if not is_before(version, (0, 8)):
-            chains.record(version)
-        later = {(0, 9): SINCE_0_9, (0, 10): SINCE_0_10}
-        for kind in (kind for since, kinds in later.items() if not is_before(version, since) for kind in kinds):
+        (folder / "folder.json").write_text(json.dumps(record_folder(Path(name)), indent=1) + "\n")
+        subprocess.run([sys.executable, "-c", SAVE_STATE, folder / "state.pt"], check=True)
+        for kind in (*KINDS, *REQUEUED, *SINCE_0_9, *SINCE_0_10):
             record_training(version, kind)
-        for kind in ONLY_0_10 if version == "0.10" else ():
-            record_training(version, kind)
-        (folder / "surface.txt").write_bytes(subprocess.check_output([sys.executable, HERE / "surface.py"]))
+        (folder / "arithmetic.json").write_text(json.dumps(arithmetic()) + "\n")
+        chains.record(version)
+        for facts in ("surface", "formats"):
+            (HERE / f"{facts}.txt").write_bytes(subprocess.check_output([sys.executable, HERE / f"{facts}.py"]))
 
 
 if __name__ == "__main__":

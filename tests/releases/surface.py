@@ -1,6 +1,7 @@
-"""The public surface of the importable rendezvousd, one fact on each line. It also runs on the source of a release.
+"""The names that the manual and the three `--help` texts show, one fact on each line. It also runs on a release.
 
-Each fact stays true when something is added, so a release's lines must be a subset of today's.
+Each fact stays true when something is added, so the lines of a release must be a subset of today's. The files that the
+manual gives as references count too: the .proto files and the schema of rdzvctl.
 """
 
 from __future__ import annotations
@@ -13,39 +14,54 @@ from importlib import import_module
 from pathlib import Path
 
 import griffe
-import msgspec
 
 import rdzv
+from rdzv.node.cli import arguments, rdzv_conf
+from rdzv.operator import command_line
+from rdzv.operator.failures import ExitCode
+from rdzv.torchrun.parameters import OWN_KEYS
+from rendezvousd.config import load
+from rendezvousd.config.options import OPTIONS, WORKER_VARIABLES
+from rendezvousd.engine.leader_gate import LeaderGate
+from rendezvousd.http.metrics import Metrics
+from rendezvousd.http.server import Pages
+from rendezvousd.rpc.tokens import Tokens
 from rendezvousd.v1 import rendezvous_pb2, store_pb2
 
 ROOT = Path(rdzv.__file__).parents[2]
-IS_FIRST = not (ROOT / "client/rdzv/ctl.py").exists()  # release 0.1 had other modules, and no tools for operators
-NODE = "rdzv.node" if (ROOT / "client/rdzv/node").is_dir() else "rdzv"  # since 0.4
-VARIABLE = re.compile(r"\b(?:[A-Z]+(?:_[A-Z]+)+|RANK)\b")
+PARSERS = {"rendezvousd": load.parser(), "rdzvrun": arguments.parser(), "rdzvctl": command_line.parser()}
+# The page on upgrades also names what a release no longer has.
+PAGES = [ROOT / "README.md", *(page for page in (ROOT / "docs").rglob("*.md") if page.name != "upgrading.md")]
+MANUAL = "".join([*map(Path.read_text, PAGES), *(parser.format_help() for parser in PARSERS.values())])
+API_PAGE = (ROOT / "docs/reference/python-api.md").read_text()
+WITHOUT_API = MANUAL.replace(API_PAGE, "")
+# Most keys of --rdzv-conf are also common words, so they count only where the manual shows a key.
+KEYS_SHOWN = " ".join(re.findall(r"(?<=`)\w+(?=[`=])|(?<=[=,])\w+(?==)|^ +\w+(?=  )", WITHOUT_API, re.MULTILINE))
 
 
-def daemon_module(today, released):
-    """Import a module of the daemon. Releases 0.1 and 0.2 had it under another name."""
-    return import_module(f"rendezvousd.{today if (ROOT / 'rendezvousd/engine').is_dir() else released}")
+def shows(text, name):
+    return re.search(rf"(?<![\w-]){re.escape(name)}(?![\w-])", text) is not None
 
 
-def python_api():
+def python_api(is_kept):
     package = griffe.load("rdzv", search_paths=[ROOT / "client"], allow_inspection=False)
-    names = [*rdzv.__all__, "run.main", "torchrun.get_handler"]
-    for module in () if IS_FIRST else ("torchx", "integrations.lightning", "integrations.transformers"):
-        members = {name: it for name, it in package[module].members.items() if not it.is_alias and it.is_public}
-        names += [f"{module}.{name}" for name, it in members.items() if it.is_class or it.is_function]
-    for name in names:
-        yield from _object(f"python rdzv.{name}", package[name])
+    callbacks = (f"integrations.{name}.RendezvousCallback" for name in ("lightning", "transformers"))
+    for name in (*rdzv.__all__, "torchrun.register", "torchx.ddp", *callbacks):
+        if is_kept(MANUAL, name.rpartition(".")[2]):
+            yield from _object(f"python rdzv.{name}", package[name], is_kept)
+    yield from _object("python SampledStep", package["api.samples.sampler.SampledStep"], is_kept)
 
 
-def _object(path, it):
+def _object(path, it, is_kept):
     yield path
     if it.is_class:
         yield from (f"{path} is {base}" for base in it.bases if str(base).endswith(("Error", "Exception", "Store")))
+        heading = re.escape(path.removeprefix("python "))
+        section = "".join(re.findall(rf"^### {heading}\n.*?(?=^##?#? |\Z)", API_PAGE, re.MULTILINE | re.DOTALL))
+        code = " ".join(re.findall(r"`[^`\n]+`|^#### .*", section, re.MULTILINE))
         for name, member in it.all_members.items():
-            if not name.startswith("_") or name.endswith("__"):
-                yield from _object(f"{path}.{name}", member)
+            if is_kept(section, f"class {it.name}") if name == "__init__" else is_kept(code, name):
+                yield from _object(f"{path}.{name}", member, is_kept)
     elif it.is_function:
         parameters = [each for each in it.parameters if each.name not in ("self", "cls")]
         yield f"{path} requires ({', '.join(each.name for each in parameters if each.required)})"
@@ -59,135 +75,93 @@ def _object(path, it):
                 yield f"{path} takes {each.name}="
 
 
-def options():
-    cli = "rdzv" if IS_FIRST else f"{NODE}.cli"
-    arguments = import_module(f"{cli}.arguments")
-    config = daemon_module("config.load", "config")
-    yield from _parser("rendezvousd", config._parser() if IS_FIRST else config.parser())
-    yield from _parser("rdzvrun", arguments._parser() if IS_FIRST else arguments.parser())
-    if not IS_FIRST:
-        yield from _parser("rdzvctl", import_module("rdzv.operator.command_line").parser())
-    for option in config._BY_NAME.values():
-        yield f"variable {option.variable}"
-        if option.in_file:
-            yield f"toml {option.name}"
-    yield from (f"variable {it.environment}" for it in arguments.ARGUMENTS.values() if it.variable)
+def options(is_kept):
+    for command, parser in PARSERS.items():
+        yield from _parser(command, parser, is_kept)
+    for option in OPTIONS:
+        if is_kept(PARSERS["rendezvousd"].format_help(), option.flag):
+            yield f"variable {option.variable}"
+            if option.in_file:
+                yield f"toml {option.name}"
     for it in arguments.ARGUMENTS.values():
-        yield from (f"option rdzvrun --{it.name}={word}" for word in (it.value or "").split("|") if word.islower())
-    conf = import_module(f"{cli}.rdzv_conf")
-    yield from (
-        f"rdzv-conf {key}" for key in (*conf.known_keys(), *(conf.legacy.KEYS if "legacy" in vars(conf) else ()))
-    )
+        if is_kept(MANUAL, f"--{it.name.replace('_', '-')}"):
+            yield from (f"option rdzvrun --{it.name}={word}" for word in (it.value or "").split("|") if word.islower())
+            if it.variable:
+                yield f"variable {it.environment}"
+    of_torchrun = (set(rdzv_conf.known_keys()) - rdzv_conf.KEYS.keys()) | {"is_host"}
+    yield from (f"rdzv-conf {key}" for key in rdzv_conf.known_keys() if key in of_torchrun or is_kept(KEYS_SHOWN, key))
+    yield from (f"rdzv-conf of torchrun {key}" for key in OWN_KEYS if is_kept(KEYS_SHOWN, key))
 
 
-def _parser(command, parser):
+def _parser(command, parser, is_kept):
+    text = parser.format_help()
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for name, inner in action.choices.items():
-                yield from _parser(f"{command} {name}", inner)
+                yield from _parser(f"{command} {name}", inner, is_kept)
             continue
-        for name in action.option_strings or [action.dest]:
-            yield f"option {command} {name}"
-            yield from (f"option {command} {name}={choice}" for choice in action.choices or ())
+        for name in action.option_strings or [f"argument {parser._get_positional_actions().index(action)}"]:
+            # The manual promises torchrun's spelling with underscores for each option.
+            if not action.option_strings or is_kept(text, name.replace("_", "-")):
+                yield f"option {command} {name}"
+                yield from (f"option {command} {name}={choice}" for choice in action.choices or ())
 
 
-def variables(*, documented):
-    """Yield the variables that the client reads or sets: all, or those that the manual names."""
+def variables(is_kept):
     source = "".join(path.read_text() for path in (ROOT / "client").rglob("*.py"))
-    found = set(re.findall(f'"({VARIABLE.pattern})"', source))
-    found |= set(daemon_module("config.options", "options").WORKER_VARIABLES)
-    if documented:
-        found &= set(VARIABLE.findall("".join(path.read_text() for path in (ROOT / "docs").rglob("*.md"))))
-    yield from (f"variable {name}" for name in found)
+    found = {*re.findall(r'"([A-Z]+(?:_[A-Z]+)+|RANK)"', source), *WORKER_VARIABLES}
+    yield from (f"variable {name}" for name in found if is_kept(MANUAL, name))
 
 
 def protocol():
-    getattr(rendezvous_pb2, "NodeState", None)  # old names of types appear at their first use
-    for module in (rendezvous_pb2, store_pb2):
-        for service in module.DESCRIPTOR.services_by_name.values():
+    for file in (rendezvous_pb2.DESCRIPTOR, store_pb2.DESCRIPTOR):
+        for service in file.services_by_name.values():
             yield from (f"route /{service.full_name}/{method.name}" for method in service.methods)
-        for name, it in vars(module).items():
-            if isinstance(it, int):
-                yield f"proto {name} = {it}"
-            elif hasattr(it, "DESCRIPTOR") and not name.startswith("_"):
-                yield f"proto {name}"
-                if isinstance(it, type):
-                    yield from _fields(name, it)
+        for name, enum in file.enum_types_by_name.items():
+            yield from (f"proto {name}.{value.name} = {value.number}" for value in enum.values)
+        for name, message in file.message_types_by_name.items():
+            for field in message.fields:
+                repeated = field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED
+                yield f"proto {name}.{field.name} = {field.number}, type {field.type}{', repeated' if repeated else ''}"
 
 
-def _fields(name, message):
-    fields = dict(message.DESCRIPTOR.fields_by_name)
-    described = argparse.Namespace(**fields)
-    fields |= {old: it.fget(described) for old, it in vars(message).items() if isinstance(it, property)}
-    for spelling, field in fields.items():
-        repeated = field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED
-        yield f"proto {name}.{spelling} = {field.number}, type {field.type}{', repeated' if repeated else ''}"
-
-
-def http():
-    from rendezvousd.http.metrics import Metrics
-    from rendezvousd.http.server import Pages
-
-    gate = daemon_module("engine.leader_gate", "leader_gate").LeaderGate()
-    tokens = daemon_module("rpc.tokens", "tokens").Tokens("")
+def http(is_kept):
+    gate = LeaderGate()
     metrics = Metrics(gate, lambda: 0)
     for calls in (metrics.rpc, metrics.etcd):
         calls.observe("method", "OK", 0.0)
     metrics.count_refusal("UNAVAILABLE")
     for family in metrics._registry.collect():
-        if family.name.startswith("rendezvousd"):
+        if family.name.startswith("rendezvousd") and any(is_kept(MANUAL, family.name + end) for end in ("", "_total")):
             yield f"metric {family.name} {family.type}"
             yield from (f"metric {family.name}{{{label}}}" for sample in family.samples for label in sample.labels)
-    for route in Pages(gate, metrics, tokens).app().router.routes():
-        yield f"route {route.method} {route.resource.canonical}"
+    for route in Pages(gate, metrics, Tokens("")).app().router.routes():
+        if is_kept(MANUAL, route.resource.canonical):
+            yield f"route {route.method} {route.resource.canonical}"
 
 
-def exit_codes():
-    released = ("rendezvousd.core.exit_codes", "rdzv.agent.exit_codes")  # up to 0.3
-    for name in (*(released if NODE == "rdzv" else ("rendezvousd.common.exit_codes",)), "rendezvousd.cli"):
-        yield from (f"exit {key} = {it}" for key, it in vars(import_module(name)).items() if type(it) is int)
-    yield from (f"exit rdzvctl {it.name} = {it.value}" for it in import_module("rdzv.operator.failures").ExitCode)
+def exit_codes(is_kept):
+    codes = vars(import_module("rendezvousd.common.exit_codes")).values()
+    yield from (f"exit rdzvrun {code}" for code in codes if type(code) is int and is_kept(MANUAL, str(code)))
+    yield from (f"exit rdzvctl {code.value}" for code in ExitCode)
 
 
-def json_output():
-    yield from _schema("json rdzvctl", json.loads((ROOT / "docs/rdzvctl.schema.json").read_text())["$defs"])
-    for what, module in (
-        ("event-log", daemon_module("app.event_log", "event_log")),
-        ("log", import_module("rendezvousd.logging_setup")),
-        ("/api/job", import_module("rendezvousd.http.shown")),
-    ):
-        tree = ast.parse(Path(module.__file__).read_text())
+def json_output(is_kept):
+    for name, it in json.loads((ROOT / "docs/rdzvctl.schema.json").read_text())["$defs"].items():
+        yield from (f"json rdzvctl {name}.{key}" for key in (*it.get("properties", ()), *it.get("enum", ())))
+    for what, module in (("event-log", "app/event_log.py"), ("log", "logging_setup.py")):
+        tree = ast.parse((ROOT / "rendezvousd" / module).read_text())
         keys = (key for node in ast.walk(tree) if isinstance(node, ast.Dict) for key in node.keys)
-        yield from (f"json {what} {key.value}" for key in keys if isinstance(key, ast.Constant))
+        names = (key.value for key in keys if isinstance(key, ast.Constant))
+        yield from (
+            f"json {what} {name}" for name in names if is_kept(MANUAL, f'"{name}"') or is_kept(MANUAL, f"`{name}`")
+        )
 
 
-def stored():
-    from rendezvousd.core import records
-
-    kept_history = daemon_module("leader.kept_history", "kept_history")
-    of_records = [records.StoredHead, *records.LISTS.values(), *records.SINGLES.values()]
-    formats = [
-        ("record", of_records, (records.MAJOR, records.MINOR)),
-        ("history", [kept_history.State, kept_history.Events], getattr(kept_history, "VERSION", (1, 0))),
-    ]
-    if timeline := getattr(kept_history, "timeline_records", None):  # since 0.11
-        formats.append(("timeline", [timeline.State, timeline.Points, timeline.RoundRecord], timeline.VERSION))
-    for what, types, version in formats:
-        yield from (f"version {what} {version[0]}.{minor}" for minor in range(version[1] + 1))
-        definitions = msgspec.json.schema_components(types)[1]
-        yield from _schema(f"stored {what}", definitions)
-        for name, it in definitions.items():
-            yield f"stored {what} {name} requires ({', '.join(it.get('required', ()))})"
-
-
-def _schema(what, definitions):
-    for name, it in definitions.items():
-        yield from (f"{what} {name}.{key}" for key in (*it.get("properties", ()), *it.get("enum", ())))
-
-
-def surface(*, documented=False):
-    later = () if IS_FIRST else (*http(), *exit_codes(), *json_output(), *stored())
-    return {*python_api(), *options(), *variables(documented=documented), *protocol(), *later}
+def surface(is_kept=lambda text, name: True):
+    """Return all that the programs have. With `shows`, return only what their users are shown."""
+    parts = (python_api, options, variables, http, exit_codes, json_output)
+    return {*protocol(), *(fact for part in parts for fact in part(is_kept))}
 
 
 def gone(released, today):
@@ -203,4 +177,4 @@ def gone(released, today):
 
 
 if __name__ == "__main__":
-    print(*sorted(surface(documented=True)), sep="\n")
+    print(*sorted(surface(shows)), sep="\n")

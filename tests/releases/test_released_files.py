@@ -9,10 +9,9 @@ import pytest
 from rdzv.node.launcher.events import hosts_file
 from rdzv.rescue.saved import listing
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
-from rendezvousd.common.releases import is_before
 from tests.releases import (
-    COMMITS,
     HERE,
+    RELEASES,
     REQUEUED,
     SINCE_0_9,
     TRAININGS,
@@ -27,9 +26,9 @@ from tests.support.e2e.harness import RDZVRUN
 from tests.support.exclusive import exclusive
 from tests.support.slow import slow
 
-RELEASES = [version for version in COMMITS if (HERE / version / "trainings").exists()]
-WITH_CHAINS = [version for version in COMMITS if (HERE / version / "bucket.tar.xz").exists()]
-WITH_GAPS = [version for version in COMMITS if (HERE / version / "trainings/loop_gap.json").exists()]
+WITH_TRAININGS = [version for version in RELEASES if (HERE / version / "trainings").exists()]
+WITH_CHAINS = [version for version in RELEASES if (HERE / version / "bucket.tar.xz").exists()]
+WITH_GAPS = [version for version in RELEASES if (HERE / version / "trainings/loop_gap.json").exists()]
 # The files have step 6 of 12. A trainer repeats the step of its rescue.
 FIRST_STEPS = {"dictionary": 7, "state": 7, "saved": 7, "accelerator": 7, "trainer": 6, "ended": 12, "lightning": 6}
 
@@ -42,7 +41,7 @@ def expected(version, values):
     return {name: pytest.approx(it, abs=1e-5) for name, it in values.items()}
 
 
-@pytest.mark.parametrize("version", [*map(slow, RELEASES[:-1]), RELEASES[-1]])
+@pytest.mark.parametrize("version", [*map(slow, WITH_TRAININGS[:-1]), WITH_TRAININGS[-1]])
 @pytest.mark.parametrize("kinds", [",".join(it for it in FIRST_STEPS if it != "ended"), slow("ended")])
 def test_a_job_resumes_from_the_files_of_a_release(jobs, version, kinds):
     """The kinds share one job, so that the imports happen once. "ended" must be the first training of its model."""
@@ -59,7 +58,7 @@ def test_a_job_resumes_from_the_files_of_a_release(jobs, version, kinds):
 
 
 @pytest.mark.xdist_group("requeued")  # the rescue points of all releases have one path
-@pytest.mark.parametrize("version", [*map(slow, RELEASES[1:-1]), RELEASES[-1]])
+@pytest.mark.parametrize("version", [*map(slow, WITH_TRAININGS[1:-1]), WITH_TRAININGS[-1]])
 @pytest.mark.parametrize("kind", [it if it == "loop_tail" else slow(it) for it in REQUEUED])
 def test_a_requeued_job_resumes_from_the_files_of_a_release(jobs, version, kind):
     """The recorded result is also that of a run without a fault."""
@@ -76,7 +75,7 @@ def test_a_requeued_job_resumes_from_the_files_of_a_release(jobs, version, kind)
 def test_a_requeued_job_resumes_a_snapshot_of_a_release_with_side_files_or_unsaved_steps(jobs, version, kind):
     unpack_training(version, kind, jobs.directory)
     assert list(jobs.directory.glob(f"{kind}/run/.rdzv-runs/*.json"))
-    if kind == "loop_stream" and is_before(version, (0, 10)):
+    if kind == "loop_stream" and version == "0.9":
         assert list(jobs.directory.rglob("*.side/draws-1-e1-"))
     step = {"loop_stream": 6, "loop_gap": 24, "trainer_gap": 25}[kind]
     assert f"resuming from the snapshot of step {step} " in requeue_as_released(jobs, version, kind)
@@ -100,7 +99,7 @@ def test_those_that_have_shared_a_path_step_aside(jobs):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", RELEASES)
+@pytest.mark.parametrize("version", WITH_TRAININGS)
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])
 def test_the_rescue_of_a_release_is_listed_and_exported(jobs, version, kind):
     unpack_training(version, kind, jobs.directory)

@@ -1,4 +1,4 @@
-"""A launcher of an earlier release restarts its workers after its installation was replaced with this version."""
+"""A launcher starts no worker of another release (One release), and a hook that is missing is an error."""
 
 import shutil
 import subprocess
@@ -6,61 +6,116 @@ import sys
 
 import pytest
 
-from tests.releases import HERE, check_out
+from rdzv.bare import hooks
+from rdzv.node.launcher import worker_env
+from rdzv.rescue.node.hooks import REHEARSAL_HOOKS, RESCUE_HOOKS
+from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
+from rendezvousd.common.releases import OLDEST, VERSION
+from tests.releases import HERE
 from tests.support.e2e.versioned import LAUNCHER
 from tests.support.paths import ROOT
 from tests.support.slow import slow
 
-
-def replace_folder(target, source):
-    """Running processes write bytecode into both folders, so a complete copy takes the target's place by a rename."""
-    copy = shutil.copytree(source, target.with_suffix(".new"), ignore=shutil.ignore_patterns("*.pyc.*"))
-    target.rename(target.with_suffix(".old"))
-    copy.rename(target)
+PACKAGES = ("client/rdzv", "rendezvousd")
 
 
-@pytest.fixture
-def upgraded_job(jobs, version, tmp_path):
-    """Return a function that runs upgraded.py to its end, and returns the console of its second round."""
-    if sys.version_info < (3, 11):
-        pytest.skip("the releases need Python 3.11")
-    installation = tmp_path / "release"
-    try:
-        env = check_out(version, installation)
-    except subprocess.CalledProcessError:
-        pytest.skip("this checkout does not have the release")
+def install(folder, version=VERSION):
+    """Put this checkout into a folder, and return the environment that runs it.
 
-    def run(kind, *options):
-        script = shutil.copy(HERE / "upgraded.py", jobs.directory)
-        words = ("--standalone", "--nproc-per-node=2", "--max-restarts=1", *options, script, kind)
-        node = jobs.start("a", *LAUNCHER, *words, env=env, directory=jobs.directory)
-        jobs.until(lambda: "waiting for the upgrade" in node.text(), "step 4")
-        for package in ("client/rdzv", "rendezvousd"):
-            replace_folder(installation / package, ROOT / package)
-        (jobs.directory / "upgraded").touch()
-        assert node.ends() == 0
-        return node.text().partition("round 2:")[2]
-
-    return run
+    Running processes write bytecode into the old packages, so a complete copy takes their place by a rename.
+    """
+    for package in PACKAGES:
+        target = folder / package
+        copy = shutil.copytree(ROOT / package, target.with_suffix(".new"), ignore=shutil.ignore_patterns("*.pyc.*"))
+        if (releases := copy / "common/releases.py").exists():
+            releases.write_text(releases.read_text().replace(f'"{VERSION}"', f'"{version}"'))
+        if target.exists():
+            target.rename(target.with_suffix(".old"))
+        copy.rename(target)
+    return {"PYTHONPATH": f"{folder}:{folder / 'client'}", "PYTHONSAFEPATH": "1"}
 
 
-@pytest.mark.parametrize("version", ["0.11"])
+def replace_in_step_4(jobs, env, replace, *options):
+    """Return the launcher of upgraded.py, whose worker dies after `replace` has run."""
+    script = shutil.copy(HERE / "upgraded.py", jobs.directory)
+    kind = "rescued" if "--rescue" in options else "plain"
+    words = ("--standalone", "--nproc-per-node=2", "--max-restarts=3", *options, script, kind)
+    node = jobs.start("a", *LAUNCHER, *words, env=env, directory=jobs.directory)
+    jobs.until(lambda: "waiting for the upgrade" in node.text(), "step 4")
+    replace()
+    (jobs.directory / "upgraded").touch()
+    return node
+
+
 @pytest.mark.parametrize(
-    ("option", "hook"),
+    "options",
     [
-        ("--start-method=zygote", "rdzv.page.counting"),
-        slow("--start-method=exec", "rdzv.page.counting"),
-        ("--progress=optimizer", "rdzv.api.reporting"),
+        "--start-method=zygote",
+        "--rescue",
+        slow("--start-method=exec"),
+        slow("--progress=optimizer"),
+        slow("--rescue --start-method=exec"),
     ],
 )
-def test_the_new_workers_report_their_steps(upgraded_job, option, hook):
-    last_lines = [line for line in upgraded_job("plain", option).splitlines() if "trained with" in line]
-    assert [hook in line for line in last_lines] == [True, True]
+def test_the_launcher_of_a_release_ends_with_a_line_after_an_upgrade(jobs, released, tmp_path, options):
+    node = replace_in_step_4(jobs, released, lambda: install(tmp_path / "release"), *options.split())
+    assert node.ends() == USAGE
+    assert f"left the job: the workers have rendezvousd {VERSION}, and their launcher has {OLDEST}" in node.text()
+    assert "round 3" not in node.text()
 
 
-@pytest.mark.parametrize("version", ["0.11"])
-def test_the_new_workers_resume_from_the_snapshot_of_the_old_ones(upgraded_job):
-    console = upgraded_job("rescued", "--rescue")
-    assert "resuming from the snapshot of step 3" in console
-    assert "step 4 is the same as before the failure" in console
-    assert console.count("trained with 1 samplers") == 2
+@pytest.mark.parametrize("options", ["--start-method=zygote", slow("--rescue")])
+def test_one_release_a_launcher_leaves_after_an_upgrade(jobs, tmp_path, options):
+    env = install(tmp_path)
+    node = replace_in_step_4(jobs, env, lambda: install(tmp_path, "9.0.0"), options)
+    assert node.ends() == RUN_AGAIN
+    assert f"this launcher has release {VERSION}, and its workers would have 9.0.0" in node.text()
+    assert node.text().count("step 1\n") == 2, "no worker has started again"
+
+
+def test_a_job_restarts_after_the_same_release_was_installed_again(jobs, tmp_path):
+    node = replace_in_step_4(jobs, install(tmp_path), lambda: install(tmp_path), "--rescue")
+    assert node.ends() == 0
+    assert "resuming from the snapshot of step 3" in node.text()
+
+
+@pytest.mark.parametrize("version", ["9.0.0", VERSION])
+def test_a_start_is_refused_if_the_python_of_the_workers_has_another_release(jobs, tmp_path, version):
+    path = install(tmp_path / "with space", version)["PYTHONPATH"]
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\nPYTHONPATH="{path}" exec {sys.executable} "$@"\n')
+    python.chmod(0o755)
+    (tmp_path / "train.py").write_text("print('trained')")
+    words = ("--standalone", "--start-method=exec", str(tmp_path / "train.py"))
+    node = jobs.start("a", *LAUNCHER, *words, env={"PYTHON_EXEC": str(python)}, directory=ROOT)
+    if version == VERSION:
+        assert (node.ends(), "trained" in node.text()) == (0, True)
+    else:
+        assert node.ends() == USAGE
+        assert f"{python} has rendezvousd 9.0.0, and needs the {VERSION} of rdzvrun: " in node.text()
+
+
+def test_each_hook_names_a_function():
+    """The source is read, because the adapters need their frameworks."""
+    of_options = (*worker_env.STEP_HOOKS, *worker_env.COUNT_HOOKS, *worker_env.END_HOOKS, *worker_env.DRAIN_HOOKS)
+    targets = {hook.partition("=")[2] for hook in (*of_options, *RESCUE_HOOKS, *REHEARSAL_HOOKS) if "=rdzv." in hook}
+    assert len(targets) > 20
+    for module, _, function in (target.partition(":") for target in targets):
+        assert f"\ndef {function}(" in (ROOT / "client" / f"{module.replace('.', '/')}.py").read_text()
+
+
+@pytest.mark.parametrize("place", ["start", "json:dumps", "step"])
+@pytest.mark.parametrize("target", ["rdzv.missing:hook", "rdzv.page.counting:missing"])
+def test_a_missing_hook_fails_the_worker(tmp_path, place, target):
+    (tmp_path / "torch/optim").mkdir(parents=True)
+    (tmp_path / "torch/optim/optimizer.py").write_text(
+        "import torch\nhooks = []\nregister_optimizer_step_post_hook = hooks.append"
+    )
+    (tmp_path / "torch/__init__.py").touch()
+    (tmp_path / "train.py").write_text(
+        "import json\nfrom torch.optim import optimizer\njson.dumps([hook(None) for hook in optimizer.hooks])"
+    )
+    command = [sys.executable, "-u", hooks.__file__, f"{place}={target}", sys.executable, "-u", "train.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "missing'" in done.stderr.splitlines()[-1]

@@ -1,4 +1,4 @@
-"""What the releases stored opens whole, and their routes answer."""
+"""What the releases stored opens whole."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from rendezvousd.core.model import CauseKind, MembershipEnd
 from rendezvousd.etcd_pb import etcd_pb2
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
-from tests.releases import COMMITS, HERE, etcd_keys, restore_folder
+from tests.releases import HERE, RELEASES, etcd_keys, restore_folder
 from tests.support.daemon import daemon
 from tests.support.e2e.harness import until
 from tests.support.etcd import connected, etcd
 from tests.support.wire.calls import call, status
-from tests.support.wire.ctl import Rdzvctl, play, started
+from tests.support.wire.ctl import Rdzvctl
 from tests.support.wire.etcd_records import lead, stored
 
 
@@ -58,7 +58,7 @@ def lines(path):
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-@pytest.mark.parametrize("version", COMMITS)
+@pytest.mark.parametrize("version", RELEASES)
 def test_a_daemon_serves_what_a_release_stored(cluster, tmp_path, version):
     aio.run(restore(cluster, etcd_keys(version)))
     before = json.loads((HERE / version / "jobs.json").read_text())
@@ -95,7 +95,7 @@ def test_a_daemon_serves_what_a_release_stored(cluster, tmp_path, version):
         assert {key: type(written[key]) for key in logged[0]} == {key: type(it) for key, it in logged[0].items()}
 
 
-@pytest.mark.parametrize("version", list(COMMITS)[2:])
+@pytest.mark.parametrize("version", RELEASES[2:])
 def test_a_daemon_serves_the_folder_of_a_release(tmp_path, version):
     restore_folder(version, tmp_path / "folder")
     before = json.loads((HERE / version / "folder.json").read_text())
@@ -174,31 +174,3 @@ def test_cordons_and_histories_of_a_newer_version_stay_unchanged(cluster, tmp_pa
     assert "the history cannot be read: its version is 2.0" in served.text()
     after = aio.run(content(cluster))
     assert [key for key, value in keys.items() if b"/jobs/" not in key and after[key] != value] == []
-
-
-def test_the_old_routes_answer_with_the_permissions_of_the_new_ones(tmp_path, monkeypatch):
-    secrets = {role: role * 4 for role in ("node", "reader", "operator")}
-    text = "".join(f"{role}:{role}:*:{secret}\n" for role, secret in secrets.items())
-    (tmp_path / "tokens").write_text(f"{text}other:operator:other-*:{'other' * 4}\n")
-
-    async def story(rdzvctl, make):
-        def allowed(method, **fields):
-            codes = {
-                it: status(rdzvctl.endpoint, f"Rendezvous/{method}", secret=it * 4, **fields)
-                for it in (*secrets, "other")
-            }
-            assert set(codes.values()) == {"OK", "PERMISSION_DENIED"}
-            return [role for role, code in codes.items() if code == "OK"]
-
-        await started(*(make("job", name, "3") for name in "abb"))
-        assert allowed("GetJob", run_id="job") == allowed("WatchJob", run_id="job") == ["reader", "operator"]
-        assert allowed("ListJobs")[:2] == ["reader", "operator"]
-        assert allowed("Restart", run_id="job") == allowed("Leave", run_id="job", node_name="a") == ["operator"]
-        left = call(rdzvctl.endpoint, "Rendezvous/Leave", secret=secrets["operator"], run_id="job", node_name="b")
-        assert left.removed == 2
-        assert allowed("Close", run_id="job") == ["operator"]
-
-    with daemon(tmp_path, f"--token-file={tmp_path / 'tokens'}", "--settle=1") as served:
-        monkeypatch.setenv("RENDEZVOUSD_TOKEN", secrets["node"])
-        play(served, story)
-    assert served.text().count("--settle is deprecated: use --last-call-timeout") == 1

@@ -1,41 +1,55 @@
-"""Nothing that a release offered is gone. Additions pass."""
+"""A program that follows the manual of the last release keeps working, and its stored formats keep their fields."""
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
-from rdzv.compat import former_names
-from tests.releases import COMMITS, HERE
-from tests.releases.surface import gone, surface
+from tests.releases import HERE, LAST
+from tests.releases.formats import FORMATS, stored
+from tests.releases.surface import gone, shows, surface
 from tests.support.paths import ROOT
 
-
-@pytest.fixture(scope="module")
-def today():
-    return surface()
-
-
-def released(version):
-    return set((HERE / version / "surface.txt").read_text().splitlines())
-
-
-def is_module(fact):
-    """Releases up to 0.10 have also recorded the private modules beside the callbacks."""
-    name = fact.removeprefix("python ")
-    is_in_place = (ROOT / "client" / f"{name.replace('.', '/')}.py").is_file()
-    return name != fact and (is_in_place or bool(former_names.present_name(name)))
+# Each fact of surface.txt that is gone, and a name that its upgrade step in CHANGELOG.md has. Empty it at a release.
+REMOVED = {
+    **{
+        f"route /rendezvousd.v1.Rendezvous/{call}": call
+        for call in ("Close", "GetJob", "ListJobs", "Restart", "WatchJob")
+    },
+    "rdzv-conf node_name": "--node-name",
+    "proto LeaveRequest.node_name = 3, type 9": "LeaveRequest.node_name",
+    "proto Assigned.oldest_node = 18, type 9": "Assigned.oldest_node",
+    "proto JobWork.hangs = 7, type 13": "JobWork.hangs",
+    "proto Work.has_resumed = 50, type 8": "Work.has_resumed",
+}
 
 
-@pytest.mark.parametrize("version", COMMITS)
-def test_nothing_is_gone(today, version):
-    missing = [fact for fact in gone(released(version), today) if not is_module(fact)]
-    assert missing == [], "keep the old name beside the new one"
+def released(name):
+    return set((HERE / name).read_text().splitlines())
 
 
-@pytest.mark.parametrize("what", ["record", "history", "timeline"])
-def test_a_stored_format_that_has_changed_has_a_new_version(today, what):
-    assert f"version {what} 1.0" in today
-    added = today - released(list(COMMITS)[-1])
+def test_each_name_of_the_last_manual_stays_or_has_an_upgrade_step():
+    assert gone(released("surface.txt"), surface()) == sorted(REMOVED), "keep the name, or add it to REMOVED"
+    changelog = (ROOT / "CHANGELOG.md").read_text()
+    steps = "".join(re.findall(rf"^### Upgrade from {re.escape(LAST)}\n(.*?)^## ", changelog, re.MULTILINE | re.DOTALL))
+    assert [name for name in REMOVED.values() if not shows(steps, name)] == [], "add its step to CHANGELOG.md"
+
+
+def test_only_names_that_users_are_shown_are_promised():
+    private = {"option rendezvousd --control-fd", "variable RENDEZVOUSD_PAGE", "route GET /api/job"}
+    private.add("python rdzv.integrations.transformers.RendezvousCallback.numbers_steps")
+    public = {"option rendezvousd --secure", "variable RENDEZVOUSD_ROUND", "route GET /metrics"}
+    public.add("python rdzv.State.save")
+    assert surface() >= private | public
+    assert surface(shows) & (private | public) == public
+
+
+@pytest.mark.parametrize("what", FORMATS)
+def test_a_stored_format_loses_nothing_and_has_a_new_version_if_it_has_changed(what):
+    before, today = released("formats.txt"), set(stored())
+    assert [line for line in gone(before, today) if line.split()[1] == what] == []
+    added = today - before
     changes = sorted(line for line in added if line.startswith(f"stored {what} "))
     assert not changes or any(line.startswith(f"version {what} ") for line in added), f"raise its version: {changes}"
 

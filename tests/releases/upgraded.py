@@ -1,7 +1,4 @@
-"""A training whose installation is replaced in step 4, after which a worker dies: `upgraded.py plain|rescued`.
-
-A plain one does not import rdzv. Its last line names the hooks' modules that the worker has.
-"""
+"""A training whose installation is replaced in step 4, after which a worker dies: `upgraded.py plain|rescued`."""
 
 import os
 import signal
@@ -19,16 +16,12 @@ model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
 wrapped = torch.nn.parallel.DistributedDataParallel(model)
 steps = enumerate(range(1, 9))
-samplers = []
 if sys.argv[1] == "rescued":
     import rdzv
-    from rdzv import StepSampler
 
     steps = rdzv.batches(rdzv.State(model=model, optimizer=optimizer), range(1, 9))
 
 for _, step in steps:
-    if sys.argv[1] == "rescued" and step == 2:
-        samplers.append(StepSampler(range(32), global_batch=4))  # a snapshot names the module of its class
     print(f"step {step}", flush=True)
     optimizer.zero_grad()
     wrapped(rows[step + dist.get_rank() :: 8]).square().mean().backward()
@@ -40,6 +33,5 @@ for _, step in steps:
         os.kill(os.getpid(), signal.SIGKILL)
     dist.barrier()
 
-hooks = [name for name in ("rdzv.page.counting", "rdzv.api.reporting") if name in sys.modules]
-print(f"trained with {len(samplers)} samplers and {hooks}", flush=True)
+print("trained", flush=True)
 dist.destroy_process_group()

@@ -429,9 +429,7 @@ class InvariantChecker(ReportRecords):
             assert after.ending is None or (why is not None and not why.kind.is_failure)
             assert first.uid not in after.nodes or after.nodes[first.uid].cooling_until_at is not None
             fault = False
-        elif (fault := fault and not self._has_resumed(after, first, cause)) and (
-            first.hopeless or before.watermark.restarts_used == after.spec.max_restarts
-        ):
+        elif fault and (first.hopeless or before.watermark.restarts_used == after.spec.max_restarts):
             assert after.ending is not None
             assert after.ending.outcome is Outcome.FAILED
             fault = False
@@ -439,12 +437,6 @@ class InvariantChecker(ReportRecords):
         if charged:
             assert broken.uid not in self.charged
             self.charged.add(broken.uid)
-
-    def _has_resumed(self, job: Job, first, cause) -> bool:
-        """Return whether a worker has failed by itself after a resume."""
-        node, failure = job.nodes.get(first.uid or job.round.master.uid), cause and cause.failure
-        is_own = failure is None or failure.kind == "oom" or (failure.signal not in (9, 15) and not first.hopeless)
-        return bool(is_own and node is not None and node.work is not None and node.work.has_resumed)
 
     def _suspended(self, before: Job, after: Job, record: RoundRecord, first: Evidence, now: float) -> set[NodeUid]:
         """Return the nodes that must sit out because only their own workers keep failing, and update the records."""

@@ -23,7 +23,7 @@ TESTS = {
         "tests/daemon/wire/test_daemon.py",
         "tests/daemon/wire/test_tls_problems.py",
     ),
-    "protobuf, msgspec, immutables": ("tests/daemon/unit/rpc/test_convert.py", "tests/daemon/unit/test_legacy.py"),
+    "protobuf, msgspec, immutables": ("tests/daemon/unit/rpc/test_convert.py", "tests/releases/test_stored_names.py"),
     "aiohttp, prometheus-client, opentelemetry": ("tests/daemon/wire/test_http.py", "tests/daemon/wire/test_traces.py"),
     "rich, pyyaml, shtab": ("tests/daemon/unit/operator/test_ctl.py", "tests/node/unit/output/test_terminal.py"),
     "nvidia-ml-py": ("tests/node/unit/launcher/test_hardware.py",),

@@ -23,7 +23,7 @@ worker's command:
 
 It runs the script in the same process as script.py does in a forked one. (A sitecustomize module could hide that of the
 user, and would be loaded by all children of the worker.) Each hook imports its module only at its first call, to
-leave the start of the script as it is.
+leave the start of the script as it is. A hook that is missing then fails the worker.
 """
 
 from __future__ import annotations
@@ -93,8 +93,8 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
 def call_start_hooks(wanted: Collection[str]) -> None:
     """They import modules, so a forked worker calls them only when it gets the preloaded ones."""
     for place, _, target in (it.partition("=") for it in wanted):
-        if place == "start" and (hook := _function_if_any(target)) is not None:
-            hook()
+        if place == "start":
+            _function(target)()
 
 
 def _add_to_modules(hooks: list[tuple[str, Hook]], preloaded: Callable[[str], ModuleType | None]) -> None:
@@ -109,18 +109,6 @@ def _add_to_modules(hooks: list[tuple[str, Hook]], preloaded: Callable[[str], Mo
 def _function(target: str) -> Any:
     module, _, name = target.partition(":")
     return getattr(importlib.import_module(module), name)
-
-
-def _function_if_any(target: str) -> Any:
-    """Return None if the workers' Python has an earlier release, which lacks the hook."""
-    try:
-        return _function(target)
-    except AttributeError:
-        return None
-    except ModuleNotFoundError as error:
-        if target.startswith(str(error.name)):
-            return None
-        raise
 
 
 def _call_if_imported(
@@ -184,18 +172,11 @@ def _while_traced(hook: Callable[..., None], torch: ModuleType) -> Callable[...,
     return at_step
 
 
-def _is_in_package(target: str) -> bool:
-    """Return whether the package of this hook has its module. Nothing is imported.
-
-    The user's own rdzv.py may hide our package, and an import would run it.
-    """
-    package, module, *_ = target.partition(":")[0].split(".")
-    if package in sys.modules:
-        return True
-    spec = importlib.util.find_spec(package)
-    if spec is None or not (folders := spec.submodule_search_locations):
-        return False
-    return importlib.machinery.PathFinder.find_spec(module, folders) is not None
+def _is_hidden() -> bool:
+    """Return whether the user's own rdzv.py or rdzv/ hides our package. An import would run it."""
+    spec = importlib.util.find_spec("rdzv")
+    folders = spec.submodule_search_locations if spec is not None else None
+    return not any(os.path.isfile(os.path.join(folder, "bare", "hooks.py")) for folder in folders or ())
 
 
 def _step_hook(target: str) -> Callable[..., None]:
@@ -203,13 +184,10 @@ def _step_hook(target: str) -> Callable[..., None]:
 
     def at_step(optimizer: object, *_: object) -> None:
         if not found:
-            try:
-                lending.lend_if_missing()
-                found.append(_function(target) if _is_in_package(target) else id)
-                if dynamo := sys.modules.get("torch._dynamo"):  # in a compiled step, it would trace the function
-                    found[0] = dynamo.disable(found[0])
-            except (ImportError, AttributeError):  # the workers' Python has an earlier release
-                found.append(id)
+            lending.lend_if_missing()
+            hook = id if _is_hidden() else _function(target)
+            dynamo = sys.modules.get("torch._dynamo")  # in a compiled step, it would trace the function
+            found.append(dynamo.disable(hook) if dynamo else hook)
         found[0](optimizer)
 
     vars(at_step)["_torchdynamo_disable"] = True  # torch.compile would warn that it cannot compile this
@@ -224,8 +202,7 @@ def _wrap(path: str, target: str, module: ModuleType) -> None:
 
     @functools.wraps(stock)
     def wrapper(*args: Any, **named: Any) -> Any:
-        hook = _function_if_any(target)
-        return stock(*args, **named) if hook is None else hook(stock, *args, **named)
+        return _function(target)(stock, *args, **named)
 
     vars(wrapper)["rdzv_hook"] = True
     setattr(owner, name, wrapper)

@@ -26,7 +26,6 @@ audit.py            an audit hook that can be switched off
 signals.py          a quick look at the handler of a signal
 patching.py         replaces a method, and takes that back
 debug_log.py        the loggers that --log-level=debug turns on
-former_names.py     the names that our own modules had in earlier releases
 swallowed.py        logs the errors that a process ignores, with their places
 
 The private names of a framework are in the private.py of its folder in rdzv.integrations or rdzv.rescue.frameworks.

@@ -6,12 +6,7 @@ transformers/     the callback for `Trainer(callbacks=[...])` of Hugging Face Tr
 In both, batch.py keeps the global batch, and private.py lists the names of the framework that we replace or read.
 
 private_names.py  checks such names, and replaces only those that are listed
-peers.py          refuses nodes of a release whose callbacks send other messages
 phases.py         a phase between two callbacks
 global_batch.py   the numbers that keep the global batch at another world size
 world_size.py     asks the daemon for sizes that have such numbers
 """
-
-from rdzv.compat import former_names
-
-__path__.append(former_names.PLACE)

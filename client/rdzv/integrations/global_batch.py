@@ -20,7 +20,7 @@ class WorldSizeError(RuntimeError):
 class Batch:
     """How a trainer makes up the samples of one optimizer step. Checkpoints have these fields.
 
-    Rank 0 pickles it to workers that may have release 0.4, so keep its module, its name and the order of its fields.
+    Rank 0 pickles it to workers of other releases too, so keep its module, its name and the order of its fields.
     """
 
     workers: int  # that train different samples

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
+
+from packaging.version import Version
 
 from rdzv.compat import patching
 
@@ -47,5 +48,5 @@ class PrivateNames:
         self.replace(stack, target, name, partial(method, getattr(target, name)))
 
 
-def _numbers(version: str) -> list[int]:
-    return [int(it) for it in re.findall(r"\d+", version)[:2]]
+def _numbers(version: str) -> tuple[int, ...]:
+    return Version(version).release[:2]

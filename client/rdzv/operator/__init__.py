@@ -20,7 +20,3 @@ durations.py     durations for people
 
 `rdzvctl rescues` is in rdzv.rescue.saved.
 """
-
-from rdzv.compat import former_names
-
-__path__.append(former_names.PLACE)

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from rdzv.operator import records
 from rdzv.operator.client import Client
-from rdzv.operator.failures import Denied, TooOld
+from rdzv.operator.failures import Denied
 from rdzv.operator.records import Event, Job
 from rendezvousd.common.text import age_text, headline
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -34,12 +34,10 @@ def outcome_of(job: Job) -> str:
 
 
 def all_accounts(client: Client) -> list[Account]:
-    """Return all accounts that the token may see, the newest first. A daemon before 0.12 has only the first page."""
-    found: dict[str, Account] = {}
+    """Return all accounts that the token may see, the newest first."""
+    found: dict[str, Account] = {}  # a job that ends meanwhile moves the others to a later page
     skip = 0
     while page := read_accounts(client, skip=skip):
-        if all(account.job.uid in found for account in page):
-            break
         found |= {account.job.uid: account for account in page}
         skip += len(page)
     return list(found.values())
@@ -49,7 +47,7 @@ def read_accounts(client: Client, run_id: str = "", skip: int = 0) -> list[Accou
     """Return the accounts with this run id, the newest first. Without one, return a page of summaries."""
     try:
         reply = client.call("GetAccounts", pb.GetAccountsRequest(run_id=run_id, skip=skip), pb.GetAccountsReply)
-    except (TooOld, Denied):  # a daemon before 0.9 may ask for the role operator before it finds no such call
+    except Denied:
         return []
     return [_account(account) for account in reply.accounts]
 

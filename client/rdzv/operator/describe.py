@@ -25,7 +25,7 @@ def describe(client: Client, options: Namespace, printer: Printer) -> None:
         printer.value(found)
         return
     if not found:
-        printer.text(f"No node of {job.id} has reported a description. It needs rdzvrun and a daemon of 0.7.")
+        printer.text(f"No node of {job.id} has reported a description. Only rdzvrun sends one.")
         return
     shown = found[:COLUMNS_MAX]
     rows = []

@@ -7,7 +7,7 @@ import time
 from argparse import Namespace
 
 from rdzv.operator.client import Client
-from rdzv.operator.failures import ExitCode, Failure, TooOld
+from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer
 from rdzv.operator.show import last_job
 from rendezvousd.common.text import exception_at, headline, one_line
@@ -57,17 +57,14 @@ class _Reader:
     def read(self) -> list[pb.NodeLogs]:
         after = [cursor for cursors in self._cursors.values() for cursor in cursors]
         request = pb.GetLogsRequest(run_id=self._run_id, rank=self._rank, after=after)
-        try:
-            nodes = list(self._client.call("GetLogs", request, pb.GetLogsReply).nodes)
-        except TooOld:
-            raise TooOld("this daemon cannot pass on logs; it needs release 0.11") from None
+        nodes = list(self._client.call("GetLogs", request, pb.GetLogsReply).nodes)
         replied = [node for node in nodes if node.has_replied]
         self._cursors |= {node.node_name: [] for node in replied}
         for node in replied:
             self._cursors[node.node_name] += [pb.LogCursor(id=worker.id, end=worker.end) for worker in node.workers]
         for node in nodes:
             if not node.has_replied:
-                self._note(f"node {node.node_name} has not replied; it is silent, or has a release before 0.11")
+                self._note(f"node {node.node_name} has not replied; it is silent, or is no rdzvrun")
         return nodes
 
     def read_on(self) -> list[pb.NodeLogs]:

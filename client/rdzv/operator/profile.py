@@ -16,7 +16,7 @@ from rdzv.operator.show import get_job
 from rendezvousd.common.text import first_few, listed, one_line
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
-NO_REPLY = "the launcher did not reply in time, or is older than release 0.12"
+NO_REPLY = "the launcher did not reply in time"
 
 
 def profile(client: Client, options: Namespace, printer: Printer) -> None:

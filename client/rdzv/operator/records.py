@@ -10,7 +10,6 @@ from typing import Any
 from msgspec import Struct
 
 from rdzv.operator.bottlenecks import RankTime
-from rendezvousd.common import earlier_wording
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import OUTCOME_NAMES
 
@@ -85,7 +84,7 @@ class Node(Struct, kw_only=True):
     domain: str = ""  # its topology label or its NVLink domain
     oddity: str = ""  # it is slow, has computed bad numbers, or differs from the others
     description: dict[str, str] = {}  # its script, versions and variables; empty: unknown
-    role: str = ""  # empty: it is a service, or the daemon is older than 0.11
+    role: str = ""  # empty: it is a service
     service: str = ""  # empty: it trains
     service_index: int | None = None  # null: it is no service of a running round
 
@@ -187,7 +186,7 @@ class Job(Struct, kw_only=True):
     service_count: int = 0  # the part of `node_count` that runs a service
     explain_kind: str = "other"  # what `explain` is about, as in the protocol
     growth_needs: str = ""  # what spares lack to join the round
-    ended_unix_s: float | None = None  # null: it has not ended, or its daemon is older than 0.12
+    ended_unix_s: float | None = None  # null: it has not ended
 
     @property
     def trainer_count(self) -> int:
@@ -281,8 +280,8 @@ def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
         waits_for=WAITS[view.waits_for] if view.waits_for else "",
         left_s=view.left_ms / 1000 if view.left_ms else None,
         spares_explain=view.spares_explain,
-        explain_kind=view.explain_kind or earlier_wording.about_job(view.explain).value,
-        growth_needs=view.growth_needs if view.explain_kind else earlier_wording.growth_needs(view.spares_explain),
+        explain_kind=view.explain_kind,
+        growth_needs=view.growth_needs,
         kept_out=list(view.kept_out),
         cordoned_hosts=dict(view.cordoned_hosts),
         round=view.watermark.round,

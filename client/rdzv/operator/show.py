@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from argparse import Namespace
 from collections.abc import Sequence
@@ -120,10 +119,9 @@ def _diagnosis(client: Client, name: str | None) -> Diagnosis:
         refused = next((job for job in visible_jobs(client) if name in job.cordoned_hosts), None)
         if refused is not None:  # a node mostly has the name of its host
             return why_job(facts(client, get_job(client, refused.id)))
-        with contextlib.suppress(Denied):  # by a daemon of release 0.2, if the token is only for some jobs
-            last = next((it for it in reversed(read_events(client, "")) if it.node == name), None)
-            if last is not None:
-                return why_node(facts(client, get_job(client, last.job)), name)
+        last = next((it for it in reversed(read_events(client, "")) if it.node == name), None)
+        if last is not None:
+            return why_node(facts(client, get_job(client, last.job)), name)
         if isinstance(failure, Denied):
             raise
         raise _neither_job_nor_node(client, name) from None

@@ -91,7 +91,7 @@ def set_option(client: Client, options: Namespace, printer: Printer) -> None:
 
 def _say_if_lost(reply: pb.SetOptionsReply) -> None:
     if reply.ends_with_daemon:
-        sys.stderr.write("A restart of the daemon undoes this, because no node of the job has rdzvrun 0.8 or later.\n")
+        sys.stderr.write("A restart of the daemon undoes this, because no node of the job runs rdzvrun.\n")
 
 
 def cordon(client: Client, options: Namespace, printer: Printer) -> None:

@@ -10,7 +10,3 @@ storage/     for workers, rdzvrun and its mover: the catalogue of saved steps, a
 saved/       runs in rdzvctl: lists, exports and removes saved steps
 self_test/   the kills of `rdzvrun --self-test`
 """
-
-from rdzv.compat import former_names
-
-__path__.append(former_names.PLACE)

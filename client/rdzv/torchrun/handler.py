@@ -129,7 +129,6 @@ class Handler(RendezvousHandler):  # type: ignore[misc]  # torch is not typed he
                 worker.ROUND: str(seat.round),
                 worker.ROUND_UID: seat.round_uid,
                 worker.STORE_GENERATION: seat.store_generation,
-                worker.OLDEST_NODE: seat.oldest_node,
             }
         )
 

@@ -18,7 +18,7 @@ from rdzv.node.cli.command import Entry
 from rdzv.node.cli.node_options import SHUTDOWN_TIMEOUT_S, NodeOptions, complete, with_node_name
 from rdzv.node.cli.rdzv_conf import RdzvConf, parse_rdzv_conf
 from rdzv.node.cli.rendezvous import NO_RUN_ID
-from rdzv.node.cli.values import NAME_MAX_BYTES, quoting
+from rdzv.node.cli.values import NAME_MAX_BYTES, as_name, quoting
 from rdzv.node.hosting.host_plan import needs_host_address
 from rdzv.node.hosting.meeting import meet
 from rdzv.node.hosting.moving import Meeting
@@ -34,6 +34,7 @@ OWN_KEYS: dict[str, tuple[str, Callable[[str], Any]]] = {
     "slots": ("nproc_per_node", whole(1)),
     "max_restarts": ("max_restarts", whole(0)),
     "role": ("role", str),
+    "node_name": ("node_name", as_name),
     "node_multiple": ("node_multiple", whole(1)),
     "segment_size": ("segment_size", whole(1)),
 }

@@ -9,7 +9,7 @@ resources:
 images:
   - name: rendezvousd
     newName: registry.example.com/rendezvousd
-    newTag: 0.12.0
+    newTag: 0.13.0
 # The file `tokens` has your secrets. docs/clusters/kubernetes.md shows how to make it.
 secretGenerator:
   - name: rendezvousd-tokens

@@ -12,7 +12,7 @@ from rendezvousd.common.model import Outcome
 from rendezvousd.common.text import one_line
 from rendezvousd.common.verdicts import LONG_ROUND_S
 from rendezvousd.common.vitals import BAD_NODE
-from rendezvousd.core import memo, shape
+from rendezvousd.core import shape
 from rendezvousd.core.counts import update_node
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.ledger import Fault, Host, Kind, Ledger, Outlasted, Standing
@@ -150,7 +150,7 @@ def inherit(job: Job, node: Node, now: float) -> Job:
 
 def _is_heir(job: Job, node: Node, last: Fault) -> bool:
     if not last.host.machine:
-        return last.host.name == node.name or last.host == memo.alias(node.key)
+        return last.host.name == node.name
     if node.started_at is None or job.recovering is not None:
         return False
     has_come_later = node.started_at >= job.hosts.at - last.age_s

@@ -5,11 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rendezvousd.common.decisions import REMOVALS_KEPT, Decisions, Removal, Steered
-from rendezvousd.common.releases import is_before
 from rendezvousd.core.model import CauseKind, Job, Node, NodeReport
 from rendezvousd.core.settings import Limits
-
-KEPT_SINCE = (0, 8)  # by launchers
 
 
 def note_options(job: Job) -> Job:
@@ -62,7 +59,7 @@ def adopt(job: Job, report: NodeReport, limits: Limits) -> Job:
 
 def are_kept(job: Job) -> bool:
     """Return whether a node of this job would return the decisions to the next daemon."""
-    return any(node.work is not None and not is_before(node.release, KEPT_SINCE) for node in job.nodes.values())
+    return any(node.work is not None for node in job.nodes.values())
 
 
 def _fits(job: Job, steered: Steered, limits: Limits) -> bool:

@@ -6,10 +6,9 @@ job continues with a new release as soon as all nodes of the old one have left.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from rendezvousd.common.exit_codes import USAGE
-from rendezvousd.common.releases import REPORTS_WIRE, cannot_mix, is_before, numbers
 from rendezvousd.core.model import Departure, Job, Node, NodeReport, NodeUid
 from rendezvousd.core.rules.admit import DAEMON
 
@@ -22,7 +21,7 @@ def refusals(job: Job, report: NodeReport) -> dict[NodeUid, Departure]:
     """
     node = job.nodes.get(report.uid)
     is_first_report = node is None or node.inherited
-    if not is_first_report or job.ending is not None or report.leaving is not None or not _may_rescue(report):
+    if not is_first_report or job.ending is not None or report.leaving is not None or not report.rescue_wire:
         return {}
     first = next(_known(job), None)  # all of them agree
     if first is None or first.rescue_wire == report.rescue_wire:
@@ -33,22 +32,12 @@ def refusals(job: Job, report: NodeReport) -> dict[NodeUid, Departure]:
 
 
 def _known(job: Job) -> Iterator[Node]:
-    return (it for it in job.nodes.values() if not it.inherited and it.leaving is None and _may_rescue(it))
-
-
-def _may_rescue(node: Node | NodeReport) -> bool:
-    """Return whether the node has --rescue, or is too old to report that it has not."""
-    return bool(node.rescue_wire) or is_before(node.release, REPORTS_WIRE)
+    return (it for it in job.nodes.values() if not it.inherited and it.leaving is None and it.rescue_wire)
 
 
 def _refusal(odd: Node | NodeReport, other: Node | NodeReport) -> Departure:
-    reason = cannot_mix(odd.release, f"node {other.name}", other.release, "--rescue")
+    reason = (
+        f"this node has release {odd.release}, and node {other.name} has release {other.release}; with --rescue, "
+        "they cannot share a job: stop all its nodes, and start them with the same release"
+    )
     return Departure(by=DAEMON, reason=reason, exit_code=USAGE)
-
-
-def oldest(members: Sequence[Node]) -> str:
-    """Return `Assigned.oldest_node` for a round of these nodes."""
-    by_release = {it.release: it for it in reversed(members)}
-    known = {found: node for release, node in by_release.items() if (found := numbers(release)) is not None}
-    node = known[min(known)] if known else None
-    return "" if node is None else f"{node.release} {node.name}"

@@ -101,7 +101,6 @@ def _admitted(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple
     """Return the job and the reporting node, which may be new. None: it is refused."""
     before, job = job, services.take_options(job, report, now)
     refusals = releases.refusals(job, report) | services.refusals(job, report, has_new_options=job is not before)
-    refusals = services.too_old(job, report) | refusals
     for uid, refusal in refusals.items():
         job = leave(job, uid, refusal, limits, now) if uid in job.nodes else block(job, uid, refusal, limits)
     if report.uid in job.nodes or report.uid in refusals:

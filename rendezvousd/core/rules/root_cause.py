@@ -137,7 +137,7 @@ def _apply(job: Job, round_: Round, ruling: Ruling, now: float) -> Job:
         job = replace(job, work=replace(job.work, has_excused_slots=True))
     if ruling.ending is not None:
         return end_failed(job, ruling.ending, now)
-    return _charge(job, round_, cause) if ruling.why is Why.FAILURE else job
+    return _charge(job, round_) if ruling.why is Why.FAILURE else job
 
 
 def _apart_at(job: Job, round_: Round) -> float | None:
@@ -157,14 +157,13 @@ def _order(cause: Cause) -> tuple[bool, bool, bool, float]:
     return (not hopeless(cause), victim is not None, victim is not None and not timeout_in(victim.text), cause.at)
 
 
-def _charge(job: Job, round_: Round, cause: Cause) -> Job:
+def _charge(job: Job, round_: Round) -> Job:
     watermark = job.watermark
     watermark = replace(
         watermark, restarts_used=watermark.restarts_used + 1, charged_round=round_.number, charged_round_uid=round_.uid
     )
     job = pauses.note_charge(job, round_)
-    hangs = job.work.hangs + (cause.kind is CauseKind.WORKER_HUNG)
-    return replace(job, watermark=watermark, work=replace(job.work, hangs=hangs))
+    return replace(job, watermark=watermark)
 
 
 def end_failed(job: Job, cause: Cause, now: float) -> Job:

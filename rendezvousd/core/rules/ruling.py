@@ -8,7 +8,6 @@ import math
 from msgspec import Struct
 from msgspec.structs import replace
 
-from rendezvousd.common.resumes import may_follow_from_resume
 from rendezvousd.common.text import NAMES_MAX
 from rendezvousd.core import culprits, shape
 from rendezvousd.core.lease_math import pause_s
@@ -111,7 +110,7 @@ def _why(job: Job, round_: Round, entry: breaks.Entry, *, is_excused: bool, sits
         return Why.NO_FAILURE
     if culprits.has_own_rule(job, round_):
         return Why.OWN_RULE
-    if is_excused or _follows_old_resume(job, round_, cause):
+    if is_excused:
         return Why.OUTAGE_OR_RESCUE
     recap = culprits.recap_of(job, round_, cause.uid)
     if recap is not None and recap.blames_slots and not job.work.has_excused_slots:
@@ -190,15 +189,6 @@ def _is_replaced(job: Job, entry: breaks.Entry, uid: NodeUid) -> bool:
     if node is None or fault is None or fault.follows_ranks or not job.spec.max_restarts:
         return False
     return standing(entry.ledger.of(fault.host)) is not None and health.has_spare_for(job, node)
-
-
-def _follows_old_resume(job: Job, round_: Round, cause: Cause) -> bool:
-    """Return whether a launcher before 0.8 suspects its rescue of a failure. It limits these rounds by itself."""
-    node = job.nodes.get(cause.uid or round_.master.uid)
-    if node is None or node.work is None or node.worker_group is None or node.worker_group.round_uid != round_.uid:
-        return False
-    is_suspected = node.work.has_resumed and node.work.recap is None
-    return is_suspected and (cause.failure is None or may_follow_from_resume(cause.failure.kind, cause.failure.signal))
 
 
 def _unreachable(job: Job, round_: Round) -> tuple[Pause, ...]:

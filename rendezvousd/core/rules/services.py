@@ -10,7 +10,6 @@ from itertools import islice
 from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import USAGE
-from rendezvousd.common.releases import is_before
 from rendezvousd.common.text import listed
 from rendezvousd.common.vitals import SERVICE_ENDED
 from rendezvousd.core import readiness
@@ -33,7 +32,6 @@ from rendezvousd.core.rules import alerts
 from rendezvousd.core.rules.admit import DAEMON
 
 SIDES_MAX = 3  # services that one cause describes
-WAITS_SINCE = (0, 12)  # earlier launchers know no --ready-command
 
 
 def take_options(job: Job, report: NodeReport, now: float) -> Job:
@@ -71,37 +69,6 @@ def refusals(job: Job, report: NodeReport, *, has_new_options: bool) -> dict[Nod
 def _refusal(job: Job, service: str, needed: list[str]) -> Departure:
     others = f"it needs {listed(needed)}" if needed else f"give the nodes that train --needs={service}"
     return Departure(by=DAEMON, reason=f"job {job.run_id!r} does not need service {service}; {others}", exit_code=USAGE)
-
-
-def too_old(job: Job, report: NodeReport) -> dict[NodeUid, Departure]:
-    """Return the launchers of earlier releases in a job with a --ready-command. A running round keeps its members, so
-    a service that comes later leaves instead."""
-    node = job.nodes.get(report.uid)
-    if job.ending is not None or (node is not None and not node.inherited):
-        return {}
-    if _has_check(report):
-        old = [other for other in job.nodes.values() if _is_old(other) and other.leaving is None]
-        if members := [other for other in old if other.member and job.running is not None]:
-            return {report.uid: _needs_upgrade(members[0], report)}
-        return {other.uid: _needs_upgrade(other, report) for other in old}
-    if not _is_old(report) or not (report.needs or report.spec.is_service):
-        return {}
-    checked = next(filter(_has_check, job.nodes.values()), None)
-    return {} if checked is None else {report.uid: _needs_upgrade(report, checked)}
-
-
-def _has_check(node: Node | NodeReport) -> bool:
-    return node.work is not None and node.work.service is not None and node.work.service.has_check
-
-
-def _is_old(node: Node | NodeReport) -> bool:
-    return bool(node.release) and is_before(node.release, WAITS_SINCE)
-
-
-def _needs_upgrade(old: Node | NodeReport, checked: Node | NodeReport) -> Departure:
-    has_check = f"service {checked.spec.role} on {checked.name} has --ready-command"
-    reason = f"{has_check}, which release {old.release} on {old.name} does not know: upgrade that launcher"
-    return Departure(by=DAEMON, reason=reason, exit_code=USAGE)
 
 
 def note_exit(job: Job, uid: NodeUid) -> Job:

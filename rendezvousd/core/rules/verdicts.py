@@ -1,6 +1,6 @@
 """Apply the rules about outages and rescues to a round whose root cause is known (Outage, Suspected rescue).
 
-Nodes before 0.8, and those of stock torchrun, report no recap. Their jobs get no verdict.
+Nodes of stock torchrun report no recap. Their jobs get no verdict.
 """
 
 from __future__ import annotations

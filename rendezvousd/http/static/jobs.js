@@ -6,8 +6,7 @@ const PAGE_ROWS = 50;
 const ORDER = { waiting: 0, running: 1 };
 const TONES = { running: "good", succeeded: "good", waiting: "wait", failed: "bad", "not served": "bad" };
 export const tone = (phase) => TONES[phase] ?? "idle";
-// An open page may reach a daemon of an earlier release, which sends no alerts.
-export const alertItems = (job) => (job.alerts ?? []).map(([kind, text]) => element("li", text, kind === "healed" ? "" : "bad"));
+export const alertItems = (job) => job.alerts.map(([kind, text]) => element("li", text, kind === "healed" ? "" : "bad"));
 
 let served = [];
 let ended = new Map(); // by uid

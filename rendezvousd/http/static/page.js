@@ -53,7 +53,7 @@ function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, 
   if ($("explain").textContent !== job.explain) $("explain").textContent = job.explain;
   if (isNew("to-continue", job.toContinue ?? "")) $("to-continue").textContent = job.toContinue ?? "";
   $("to-continue").hidden = !job.toContinue;
-  if (isNew("alerts", job.alerts ?? [])) $("alerts").replaceChildren(...alertItems(job));
+  if (isNew("alerts", job.alerts)) $("alerts").replaceChildren(...alertItems(job));
   $("alerts").hidden = !$("alerts").children.length;
   const isLive = ["waiting", "running"].includes(job.phase);
   const trainers = rows.filter((_, at) => !roles[at]?.startsWith("service "));

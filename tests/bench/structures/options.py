@@ -8,11 +8,10 @@ from pathlib import Path
 
 from tests.bench.structures.cells import CELLS
 from tests.bench.structures.measure import SIDES, Settings
-from tests.releases import COMMITS
+from tests.releases import LAST
 
 GPT2 = "gpt2"  # the figures of GPT-2 124M, which are selected as a cell is
 NAMES = (*CELLS, GPT2)
-RELEASES = list(COMMITS)[list(COMMITS).index("0.7") :]  # earlier ones have no budget
 
 
 def _matching(pattern: str) -> list[str]:
@@ -38,7 +37,7 @@ def add_to(parser: argparse.ArgumentParser) -> None:
     add("--steps", type=_above(2, int), metavar="N", help="steps in an epoch (6 to 200, by the cell)")
     add("--ranks", type=_above(0, int), default=1, metavar="N", help="workers (1)")
     add("--bound", type=_above(0, float), default=400.0, metavar="S", help="end a side after this many seconds (400)")
-    add("--release", choices=RELEASES, help="also measure --rescue of this release, and print the ratios")
+    add("--release", choices=[LAST], help="also measure --rescue of this release, and print the ratios")
     add("--profile", type=Path, metavar="DIR", help="measure nothing; write cProfile's files of rank 0 to DIR")
 
 

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import torch
 import transformers
-from rdzv.publishing import flush
+
+from rdzv.api.publishing import flush
 
 FOLDER = Path(sys.argv[1]).parent
 REAL, STEPS, SAVES = 2, 10, 3

@@ -14,8 +14,8 @@ import torch.distributed.checkpoint as dcp
 import transformers
 from rdzv.rescue.drivers.trainer.run import TrainerRun
 from rdzv.rescue.stores.slots import copier, keeper
-from rdzv.storage.places import slots
 
+from rdzv.rescue.storage.places import slots
 from tests.support.e2e.workers import sharding_on_cpu
 
 SHARDING, MODEL, FOLDER = sys.argv[1], sys.argv[2], Path(sys.argv[3]).parent

@@ -13,7 +13,6 @@ import pytest
 import rdzv
 from rdzv.node.cli.rdzv_conf import KEYS
 from rdzv.operator import command_line
-from rendezvousd import legacy
 from tests.chaos import sandbox
 from tests.project.docs import fragments, reference, stories
 from tests.project.docs.excerpts import first_missing
@@ -157,7 +156,7 @@ def test_every_option_that_is_named_exists(monkeypatch: pytest.MonkeyPatch) -> N
     from torch.distributed.run import get_args_parser
 
     monkeypatch.setattr(sys, "argv", ["accelerate"])  # with arguments, its help hides most options
-    known = {*OTHERS, *legacy.OPTIONS}
+    known = set(OTHERS)
     ctl = command_line.parser()
     commands = next(it.choices for it in ctl._actions if it.dest == "command")
     actions = next(it.choices for it in commands["rescues"]._actions if it.dest == "action")

@@ -209,7 +209,7 @@ def story(report: Report, lines: int = 60) -> str:
 def _patched(plan: Plan, directory: str) -> Iterator[None]:
     """Replace the functions with which our code uses the machine. Launchers write their index to `directory`."""
     made = [*nodes.patches(), *daemons.patches(plan.wide), *hosting.patches(), *pages.patches()]
-    made += [*shapes.patches(plan), *rescuers.patches(plan.wide)]
+    made += [*shapes.patches(plan), *rescuers.patches()]
     made += [*hangs.patches(), *inprocess.patches(), *workers.patches(), (grpc.aio, "insecure_channel", _channel)]
     made.append((MoverProcess, "start", lambda *_: None))  # a mover is a real process
     made.append((job_trainings, "working_directory", lambda: directory))

@@ -51,8 +51,7 @@ class OneWriter:
         self._world.log(f"{worker} writes step {step}")
         for other in self._writers():
             are_known = self._is_reachable(other.node) and self._is_reachable(worker.node)
-            is_planned = not self._checker.cluster.plan.wide.old_daemon
-            if other.node is worker.node or (other.round_uid == worker.round_uid and are_known and is_planned):
+            if other.node is worker.node or (other.round_uid == worker.round_uid and are_known):
                 self._world.fail("One writer", f"{worker} writes while {other} does")
         self._writing.append(worker)
         self._rescue(worker).writers.append(worker)
@@ -90,9 +89,9 @@ class OneWriter:
 
     def stopped(self, worker: Worker) -> None:
         """Check that a worker with a step is stopped only after the rescue, or because its node cannot take part."""
-        checker, node, rescue = self._checker, worker.node, self._rescue(worker)
+        node, rescue = worker.node, self._rescue(worker)
         step = worker.rescuer.step if worker.rescuer is not None else None
-        if step is None or step <= rescue.saved or rescue.has_failed or checker.cluster.plan.wide.old_daemon:
+        if step is None or step <= rescue.saved or rescue.has_failed:
             return
         if rescue.saved == step - 1 and rescue.began_at < worker.rescuer.armed_at + REPORTED_S:
             return

@@ -65,7 +65,6 @@ class Wide:
     late_seats: bool = False  # most of these have --late-seats too
     opaque: bool = False  # survivors fail at once, and with errors that no launcher recognises
     rescue: float = 0.0  # the share of nodes with --rescue
-    old_daemon: bool = False  # it ignores what nodes report of a rescue
     shape: Shape | None = None
     services: int = 0  # the nodes of a service that each round needs
     service_arrivals_s: tuple[float, ...] = ()  # of these and of spares

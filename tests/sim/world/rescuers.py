@@ -8,14 +8,12 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from rendezvousd.common.model import Rescue
 from tests.sim.world import inprocess
 from tests.sim.world.nodes import run_blocking
 from tests.sim.world.training import BEHIND, STEP_S, Group, Worker
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
-    from tests.sim.world.plan import Wide
 
 TRAINING = "out/.rescue/training"
 ANSWER_S = (0.01, 0.01, 0.5, 3.0, 8.0)  # the longest ones of a worker that finishes its step first
@@ -129,13 +127,11 @@ class Rescuer:
             self._socket.to_launcher({"is": word, "number": number, "text": text})
 
 
-def patches(wide: Wide) -> list[tuple[Any, str, Any]]:
+def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
     from rdzv.rescue.node import active
-    from rendezvousd.rpc import convert
 
     return [
         (active, "run_blocking", run_blocking),
         (active, "Folder", lambda _: SimpleNamespace(drop=lambda: None)),
-        *([(convert, "Rescue", lambda **_: Rescue())] if wide.old_daemon else []),
     ]

@@ -86,7 +86,8 @@ def _rescued(plan: Plan, chance: random.Random) -> Plan:
         if what:
             who = daemon if what.startswith("daemon-") else _node(plan, chance)
             faults.append(Fault(at, what, who, daemon if what == "cut" else "", for_s))
-    wide = replace(plan.wide, rescue=chance.choice((1.0, 1.0, 1.0, 0.5)), old_daemon=chance.random() < 0.05)
+    wide = replace(plan.wide, rescue=chance.choice((1.0, 1.0, 1.0, 0.5)))
+    chance.random()  # fixed seeds rely on the place of each later draw
     plan = _with_faults(replace(plan, faults=(), max_restarts=chance.choice((0, 3, 10, 10)), wide=wide), faults)
     return _with_leases(plan) if chance.random() < 0.15 else plan
 

@@ -15,12 +15,10 @@ from typing import TYPE_CHECKING, Any
 
 from rdzv.api.reporting import progress
 from rdzv.api.stopping import leave, should_stop
-from rdzv.compat import former_names
 from rdzv.compat.swallowed import suppress
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.batch import FitBatch
 from rdzv.integrations.lightning.loop import FitSteps
-from rdzv.integrations.peers import check_peers
 from rdzv.integrations.phases import CurrentPhase
 
 # Both names are in use, and a trainer of one package accepts only its own callbacks.
@@ -29,7 +27,6 @@ if TYPE_CHECKING or "lightning.pytorch" in sys.modules or "pytorch_lightning" no
 else:
     from pytorch_lightning.callbacks import Callback
 
-__path__.append(former_names.PLACE)
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +37,6 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
     def __init__(self, checkpoint: str | None = None) -> None:
         """`checkpoint`: where the state is saved when this node or another one is drained. All nodes must see this
         path. None: the workers do not save their state then, and are stopped at once."""
-        check_peers()
         self.checkpoint = checkpoint
         self.numbers_steps = True  # False: --rescue repeats the last step of a training that had ended
         self.puts_off_stop: Callable[[], bool] = bool  # True: --rescue needs one more step before a stop

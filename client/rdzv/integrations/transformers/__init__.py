@@ -19,9 +19,8 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from rdzv.api.reporting import progress
 from rdzv.api.stopping import leave, should_stop
-from rdzv.compat import former_names, patching
+from rdzv.compat import patching
 from rdzv.compat.swallowed import suppress
-from rdzv.integrations.peers import check_peers
 from rdzv.integrations.phases import CurrentPhase
 from rdzv.integrations.transformers.batch import RECORD, RECORD_VERSION, GlobalBatch, keeping
 from rdzv.page import mine, sigterm
@@ -29,7 +28,6 @@ from rdzv.page.layout import Word
 
 __all__ = ["RECORD", "RECORD_VERSION", "RendezvousCallback"]
 
-__path__.append(former_names.PLACE)
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +36,6 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc]  # it has no ty
     """Reports steps, evaluations and checkpoints, saves and stops in a drain, and keeps the global batch."""
 
     def __init__(self) -> None:
-        check_peers()
         self.numbers_steps = True  # False: --rescue repeats the last step of a training that had ended
         self.puts_off_stop: Callable[[], bool] = bool  # True: --rescue needs one more step before a stop
         self._phase = CurrentPhase()

@@ -17,13 +17,13 @@ from typing import Any
 
 import torch.distributed as dist
 import transformers
+from packaging.version import Version
 
 from rdzv.api import worker
 from rdzv.api.checkpoints import files
 from rdzv.api.reporting import note_world_sizes
 from rdzv.compat.swallowed import suppress
 from rdzv.integrations.global_batch import Batch, Fixed, describe, is_one_step_longer, single_sample_obstacle
-from rdzv.integrations.peers import batch_to_send, received_batch
 from rdzv.integrations.transformers.private import NAMES
 from rdzv.integrations.world_size import keep
 from rendezvousd.common.whole_files import write_whole
@@ -162,7 +162,7 @@ def fixed_in(trainer: Any) -> Fixed:
         workers = "auto_find_batch_size may have changed it"
     if args.n_gpu > 1:
         micro_batch = "the trainer divides its batch among several GPUs"
-    if int(transformers.__version__.split(".")[0]) < 5:
+    if Version(transformers.__version__).major < 5:
         accumulation = "Transformers before version 5 cannot change its accumulation"
     if trainer.is_deepspeed_enabled:
         micro_batch = accumulation = "DeepSpeed has fixed its batch"
@@ -177,8 +177,8 @@ def _from_rank_0(args: Any, batch: Batch | None) -> Batch | None:
     """Ranks with different accumulations would deadlock, and a file server may show them different files."""
     if args.world_size == 1 or not dist.is_initialized():
         return batch
-    dist.broadcast_object_list(parcel := [batch_to_send(batch)], src=0)
-    return batch if dist.get_rank() == 0 else received_batch(parcel[0])
+    dist.broadcast_object_list(parcel := [batch], src=0)
+    return parcel[0]
 
 
 def _last_batch(args: Any, checkpoint: str | None) -> Batch | None:
@@ -190,7 +190,7 @@ def _last_batch(args: Any, checkpoint: str | None) -> Batch | None:
             return Batch.from_json(record["batch"]) if is_same_job else None
         folder = Path(checkpoint)
         record = _read_json(folder / "trainer_state.json").get("stateful_callbacks", {}).get(KEY)
-        record = record or _read_json(folder.parent / RECORD)  # as release 0.3 has it
+        record = record or _read_json(folder.parent / RECORD)  # an old checkpoint has only this file
         return Batch.from_json(record["batch"]) if record else _of_arguments(folder / "training_args.bin")
     except (OSError, ValueError, KeyError, TypeError, AttributeError, files.Incomplete) as error:
         log.warning("rdzv: the last global batch is unknown, so another number of workers would change it: %r", error)

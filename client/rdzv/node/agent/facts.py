@@ -308,7 +308,7 @@ class LeaveRequested(Struct, frozen=True, kw_only=True):
     reason: str
     drained: bool = False  # after a DrainRequested, without an agreement
     succeeded: bool = False  # its workers have, and it waits no longer for the others
-    refused: bool = False  # its workers cannot train with those of another node, so another start would not help
+    refused: bool = False  # another start would not help
 
 
 class DrainRequested(Struct, frozen=True, kw_only=True):

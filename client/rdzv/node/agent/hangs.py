@@ -11,7 +11,6 @@ from rdzv.node.agent.model import WORKER_HUNG, Assignment, DesiredState, WorkerG
 from rdzv.node.agent.orders import CollectEvidence, Order
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.model import Hang
-from rendezvousd.common.pauses import Pauses, stopped_in
 
 # To stop workers that hang. A Python signal handler never runs inside a collective, so more time does not help.
 HUNG_GRACE_S = 1.0
@@ -48,17 +47,6 @@ def received(agent: Agent, desired: DesiredState) -> Agent:
     is_other_job = bool(desired.job_uid) and desired.job_uid != agent.watermark.job_uid
     pauses = desired.work.pauses if is_other_job else agent.pauses.merge(desired.work.pauses)
     return agent if pauses == agent.pauses else replace(agent, pauses=pauses)
-
-
-def note_hang(agent: Agent, desired: DesiredState) -> Agent:
-    """Return the agent for a new round. A daemon before 0.9 remembers no hang, so the node notes its own part."""
-    last = agent.worker_group
-    if last is None or last.hang is None or desired.cause is None or desired.cause.kind != WORKER_HUNG:
-        return agent
-    if desired.work.pauses.stopped is not None:
-        return agent
-    stopped = stopped_in(last.assignment.round, (worker.pause for worker in last.hang.workers))
-    return replace(agent, pauses=agent.pauses.merge(Pauses(stopped=stopped)))
 
 
 def latest_seat(agent: Agent, group: WorkerGroup) -> Assignment:

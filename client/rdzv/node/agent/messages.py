@@ -13,7 +13,7 @@ from rdzv.node.agent.orders import Exit
 from rdzv.node.processes.facts import NotPreloaded, SlowImport
 from rendezvousd.common.exit_codes import RUN_AGAIN
 from rendezvousd.common.model import COLLECTIVE, NOT_FINITE, PROBED, SPAWN, Outcome
-from rendezvousd.common.releases import REPORTS_WIRE, cannot_mix, is_before
+from rendezvousd.common.releases import OLDEST, VERSION
 from rendezvousd.common.text import headline, listed, one_line, size_text
 from rendezvousd.common.verdicts import Resume, Verdict
 
@@ -472,14 +472,13 @@ def _gave_up(text: str, worker_group: WorkerGroup | None) -> Exit:
     return Exit(code=code, text=f"{text}\n{cause.text}", cause=cause)
 
 
-NO_SERVICES = "this daemon does not know services: upgrade the daemon first"
 NO_RESTART = "a failed worker will end this job after its rescue; with --max-restarts=N the job resumes by itself"
 NO_CRASH_STACK = "with --no-python, set PYTHONFAULTHANDLER=1 to see the Python stack of a crash"
 NO_ANSWER = "a worker did not answer"
 NO_NEW_STEP = "the workers had made no step since their last save"
 LEFT_AT_ONCE = "a node with the state had to stop its workers at once"
 STALLED = "the write has stalled"
-NO_WRITER = "no daemon has named a writer (one before 0.4 cannot)"
+NO_WRITER = "no daemon has named a writer"
 
 
 def not_rescued(why: str) -> str:
@@ -509,29 +508,15 @@ def changed(what: str, since_round: int) -> str:
     return f"{what} has changed since round {since_round}; the new workers run the new code"
 
 
-def old_daemon(release: str) -> str:
-    """Return what `--rescue` lacks at a daemon before 0.5."""
-    if is_before(release, (0, 4)):
-        lacks = (
-            "it cannot choose a survivor to write a rescue; a failure may repeat the steps since the last checkpoint"
-        )
-    else:
-        lacks = (
-            "it cannot show rescues, or keep ranks with their shards; "
-            "it cannot pass the folder of the rescues to a new node; "
-            "sharded rescue points of several nodes are not resumed"
-        )
-    return f"the daemon has release {release}; {lacks}; it does not check that all nodes have one release"
+def old_daemon(endpoint: str) -> str:
+    return f"the daemon at {endpoint} has a release before {OLDEST}: upgrade the daemon first"
 
 
-def no_retries(release: str) -> str:
-    return f"a daemon of {release} cannot retry a bad update; this job has --bad-numbers=warn"
-
-
-def mixed_rescue(own: str, oldest_node: str) -> str:
-    """Return why this node cannot be in a round with `--rescue` beside that one. Empty: it can."""
-    release, _, name = oldest_node.partition(" ")
-    return cannot_mix(own, f"node {name}", release, "--rescue") if is_before(release, REPORTS_WIRE) else ""
+def replaced(release: str) -> str:
+    return (
+        "the installation of rendezvousd was replaced; "
+        f"this launcher has release {VERSION}, and its workers would have {release}; start the launcher again"
+    )
 
 
 def shards_written(step: int, size: int, took_s: float, path: str, *, is_whole: bool = True) -> str:

@@ -71,7 +71,6 @@ class Assignment(Struct, frozen=True, kw_only=True):
     store_generation: str = ""
     notice: str = ""  # warnings about the nodes of this round, one per line
     host_seat: int = 0  # of the node that hosts the daemon, for the next daemon
-    oldest_node: str = ""  # "RELEASE NAME"; empty: unknown
     service: str = ""  # that this node runs, with `role_first_rank` as its index; empty: it trains
     services: tuple[ServiceHosts, ...] = ()
 
@@ -199,8 +198,8 @@ class DesiredState(Struct, frozen=True, kw_only=True):
     daemon_id: str = ""
     cause: Cause | None = None
     explain: str = ""
-    about: About | None = None  # what `explain` is about; None: the daemon does not send it
-    cause_at: int = 0  # with `about`: where `explain` begins to repeat `cause`; 0: nowhere
+    about: About = About.OTHER  # what `explain` is about
+    cause_at: int = 0  # where `explain` begins to repeat `cause`; 0: nowhere
     write_trouble: str = ""  # why the daemon cannot store a change of the job
     run_id: str = ""  # of a hosted daemon's only job, or the command's own one; empty: as in the options
     hosted_by: str = ""  # the node of that launcher
@@ -256,7 +255,6 @@ class Work(Struct, frozen=True, kw_only=True):
     continues: bool = False
     rescued: Rescued = Rescued()
     not_resumed: str = ""
-    has_resumed: bool = False
     ended_round: int = 0  # the last one whose last step was the end of a training under --rescue
     alerts: tuple[Alert, ...] = ()
     vitals: Vitals = Vitals()

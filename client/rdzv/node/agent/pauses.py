@@ -38,7 +38,7 @@ class Look(Struct, frozen=True, kw_only=True):
     moved_bytes: int = 0
     collectives: Mapping[str, int] = field(default_factory=dict)  # by group; a group may be missing
     new_places: int = 0
-    moves: int = 0  # also back to an earlier place. Workers before 0.10 count none
+    moves: int = 0  # also back to an earlier place
     place: int = 0  # as in Pause
     saves: bool = False  # it is inside a library's function that writes a checkpoint
     group_timeout_s: float = 0.0
@@ -52,7 +52,7 @@ class Look(Struct, frozen=True, kw_only=True):
             signs |= Sign.DATA if moved >= DATA_BYTES else Sign.FEW_BYTES
         if self.new_places > before.new_places:
             signs |= Sign.NEW_PLACE
-        if self.new_places and (self.moves > before.moves or not self.moves):
+        if self.new_places and self.moves > before.moves:
             signs |= Sign.OLD_PLACE
         return signs
 

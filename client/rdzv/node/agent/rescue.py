@@ -34,7 +34,7 @@ from rendezvousd.common.verdicts import STEPPING_ASIDE
 
 ANSWER_S = 10.0  # a worker first finishes the update that it is in
 HUNG_ANSWER_S = 2.0  # these have been idle for long, so only a halted one is silent
-PLAN_S = 5.0  # after the answers; an older daemon never has a plan
+PLAN_S = 5.0  # after the answers, if the daemon does not know that this node can rescue
 STALL_S = 60.0  # without progress of a write
 FLUSH_BYTES_A_S = 50e6  # what it has written may still be in the page cache, so this extends the limit
 PRINT_S = 5.0
@@ -172,7 +172,7 @@ def due_at(agent: Agent) -> float | None:
         case _Wait.DAEMON:
             away = agent.away or agent.unstored
             return max(it.asked_at, away.since if away is not None else 0.0) + agent.config.join_timeout_s
-        case _Wait.PLAN:  # an older daemon goes on without this node soon after the grace of its workers
+        case _Wait.PLAN:  # the daemon goes on without this node soon after the grace of its workers
             return it.asked_at + min(ANSWER_S + PLAN_S, max(PLAN_S, agent.config.stop_grace_s))
         case _:
             return None

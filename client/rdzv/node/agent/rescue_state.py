@@ -31,7 +31,6 @@ class RoundRescue(Struct, frozen=True, kw_only=True):
     result: Rescue | None = None  # of the write
     rescued: Rescued = Rescued()
     resumed: frozenset[str] = frozenset()  # the trainings that have resumed from a rescue, and those that follow them
-    is_on_trial: bool = False  # see old_resumes.py
     unfit: str = ""  # why a worker cannot go on from its rescue
     has_advanced: bool = False  # the workers have made a new step in a training that can be rescued
     was_interrupted: bool = False  # an exception has left that training
@@ -72,28 +71,3 @@ class Trials(Struct, frozen=True, kw_only=True):
     saved: frozenset[str] = frozenset()  # trainings that have a rescue
     dropped: frozenset[str] = frozenset()  # trainings whose rescue has been set aside
     announced: frozenset[str] = frozenset()  # trainings whose workers report that they resume
-
-
-class FailedAt(Struct, frozen=True, kw_only=True):
-    """Where and how a round has ended."""
-
-    training: str
-    step: int | None  # the last one that this node has finished in that round
-    symptom: str  # empty: no worker has failed
-
-    def is_after(self, other: FailedAt) -> bool:
-        is_further = self.step is not None and (other.step is None or self.step > other.step)
-        return is_further or self.training != other.training
-
-    def repeats(self, other: FailedAt) -> bool:
-        return self.symptom == other.symptom and not self.is_after(other)
-
-
-class Resumes(Struct, frozen=True, kw_only=True):
-    """The last rounds, if workers have failed by themselves in all of them. old_resumes.py changes it."""
-
-    failures: int = 0  # of resumed rounds, since the rescue was last set aside
-    stalls: int = 0  # those of them in a row that have made no new step
-    failed: FailedAt | None = None  # the last round
-    asides: int = 0
-    is_bug: bool = False  # `failed` has also come without a resume

@@ -22,7 +22,6 @@ from rdzv.node.agent.facts import (
     CollectiveFailed,
     EvidenceCollected,
     HangSuspected,
-    LeaveRequested,
     MasterReached,
     MasterUnreachable,
     Measured,
@@ -65,8 +64,7 @@ from rendezvousd.common.model import (
     WENT_BACK,
     WorkerGroupPhase,
 )
-from rendezvousd.common.releases import MIXED_RELEASES
-from rendezvousd.common.text import cut, exception_at, headline
+from rendezvousd.common.text import cut, exception_at
 from rendezvousd.common.verdicts import STEPPING_ASIDE, error_of
 from rendezvousd.common.vitals import RefusedUpdate
 
@@ -130,11 +128,6 @@ def _rescue_news(agent: Agent, group: WorkerGroup, fact: RescueNews, now: float)
 
 
 def _after_worker(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) -> Step:
-    if fact.exit_code and (reason := headline(fact.text).partition(f"{MIXED_RELEASES}: ")[2]):
-        # The node leaves and reports no failure, so the job can go on without it.
-        leaving = agent.leaving or LeaveRequested(signal=0, reason=reason, refused=True)
-        worker_group = replace(worker_group, ended=worker_group.ended | {fact.local_rank})
-        return replace(agent, worker_group=worker_group, leaving=leaving), []
     orders = [] if fact.exit_code or fact.signal else survivors.peer_finished(agent)
     if _has_used_up_grace(agent, worker_group, fact):
         who = worker_group.assignment.who(fact.local_rank)

@@ -17,7 +17,6 @@ from rdzv.node.agent import (
     gate,
     late_seats,
     messages,
-    old_resumes,
     peers,
     rescue,
     services,
@@ -27,7 +26,7 @@ from rdzv.node.agent import (
     work,
 )
 from rdzv.node.agent.facts import LeaseEnds, LeaveRequested
-from rdzv.node.agent.hangs import collect_evidence, note_hang, stop_grace_s
+from rdzv.node.agent.hangs import collect_evidence, stop_grace_s
 from rdzv.node.agent.lease import WorkerLease
 from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.agent.model import RESTART_REQUESTED, UNSERVED, Assignment, Ended, Offer, Removed, Waiting, WorkerGroup
@@ -67,7 +66,6 @@ def settle(agent: Agent, now: float) -> Step:
         vitals.follow,
         _stop_workers,
         rescue.follow,
-        old_resumes.follow,
         survivors.release_stop,
         _drop_hosted,
         _fall_back,
@@ -229,14 +227,12 @@ def _take_seat(agent: Agent, now: float) -> Step:
     # Round numbers only grow, so this seat was taken before if its number is not greater than the last one.
     if seat.round_uid != desired_state.active_round_uid or (last is not None and seat.round <= last.assignment.round):
         return agent, []
-    if agent.config.has_services and not seat.services:  # release 0.1 ignores options that it does not know
-        return replace(agent, refused=messages.NO_SERVICES), []
     offer = agent.offer
     worker_group = WorkerGroup(assignment=seat, verdict=verdicts.before(agent, seat))
     if not worker_group.is_probe and not seat.service:  # these lose no step
         worker_group = replace(worker_group, after_step=work.step_before(agent, seat))
     agent, noticed = verdicts.begin_round(agent, seat, desired_state.cause)
-    agent = note_hang(rescue.begin_round(late_seats.seated(agent)), desired_state)
+    agent = rescue.begin_round(late_seats.seated(agent))
     if agent.config.has_worker_lease:
         lease = WorkerLease(round_uid=seat.round_uid)
         sent_at = desired_state.sent_at if desired_state.sent_at is not None else 0.0

@@ -16,7 +16,7 @@ from rdzv.node.agent.lease import WorkerLease
 from rdzv.node.agent.model import DesiredState, Ended, LoopPhase, NodeReport, Offer, Removed, Watch, Work, WorkerGroup
 from rdzv.node.agent.no_progress import Steps
 from rdzv.node.agent.orders import Stop
-from rdzv.node.agent.rescue_state import Resumes, RoundRescue, Trials
+from rdzv.node.agent.rescue_state import RoundRescue, Trials
 from rdzv.node.agent.set_up_state import SetUp
 from rdzv.node.agent.starts import Starts
 from rdzv.node.agent.taken_files import TakenFiles
@@ -130,7 +130,6 @@ class Agent(Struct, frozen=True, kw_only=True):
     set_up: SetUp = SetUp()
     rescue: RoundRescue = RoundRescue()  # of `worker_group`
     trials: Trials = Trials()
-    resumes: Resumes = Resumes()
     verdict: Verdict = Verdict()  # the newest one of the job
     decisions: Decisions = Decisions()
     starts: Starts = Starts()
@@ -313,7 +312,6 @@ def _work(agent: Agent) -> Work:
         has_shards=agent.trials.has_shards,
         rescued=agent.rescue.rescued,
         not_resumed=agent.rescue.not_resumed,
-        has_resumed=agent.rescue.is_on_trial,
         rescue_from="" if group.assignment.group_rank else agent.rescue_from,
         ended_round=agent.ended_round,
         vitals=group.vitals,

@@ -6,7 +6,6 @@ import re
 import signal
 from collections.abc import Mapping, Sequence
 
-from rdzv.node.agent import waits
 from rdzv.node.agent.facts import Alerted, WorkerEnded
 from rdzv.node.agent.model import Assignment, DesiredState
 from rendezvousd.common.explanations import About
@@ -127,7 +126,7 @@ def is_alone(desired: DesiredState | None) -> bool:
         return True
     if isinstance(desired.status, Assignment):
         return desired.status.round == desired.status.group_size == 1
-    return not desired.watermark.round and waits.about(desired) is About.ALONE
+    return not desired.watermark.round and desired.about is About.ALONE
 
 
 def _place(output: str) -> str:

@@ -145,7 +145,6 @@ def _rest_of_work(work: Work) -> Work:
         has_shards=False,
         trainings=(),
         rescued=Rescued(),
-        has_resumed=False,
         ended_round=0,
         vitals=replace(work.vitals, sums=()),
         recap=None,

@@ -1,13 +1,10 @@
-"""The node's part in outages and in the trial of a rescue. rendezvousd.core.rules.verdicts has the decisions.
-
-A daemon before 0.8 gives no verdict. The node then decides about its rescue by itself, in old_resumes.py.
-"""
+"""The node's part in outages and in the trial of a rescue. rendezvousd.core.rules.verdicts has the decisions."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import messages, old_resumes, rescue
+from rdzv.node.agent import messages, rescue
 from rdzv.node.agent.facts import LeaveRequested
 from rdzv.node.agent.model import Assignment, Cause, DesiredState, Failure, WorkerGroup
 from rdzv.node.agent.orders import LogLine, Order, TakeBackRescue, Topic
@@ -45,12 +42,10 @@ def before(agent: Agent, seat: Assignment) -> Verdict:
 def begin_round(agent: Agent, seat: Assignment, cause: Cause | None) -> tuple[Agent, list[Order]]:
     """Count the end of the last round and follow the verdict, before the workers of this seat start."""
     verdict = before(agent, seat)
-    if not verdict.round:
-        return old_resumes.after_round(agent, seat, cause)
-    if agent.worker_group is not None:
+    if agent.worker_group is not None and verdict.round:
         agent = replace(agent, starts=agent.starts.after(agent.worker_group, verdict))
     if (last := agent.worker_group) is not None and not last.is_probe:
-        counts = last.assignment.round == verdict.round and not verdict.was_free
+        counts = last.assignment.round == seat.round - 1 and not verdict.was_free
         last = replace(last, step=_step_of(agent, last.step))
         agent = replace(agent, steps=agent.steps.after(last, cause if counts else None))
     if verdict.resume is Resume.SET_ASIDE:
@@ -66,9 +61,7 @@ def begin_round(agent: Agent, seat: Assignment, cause: Cause | None) -> tuple[Ag
 def is_stuck(agent: Agent, step: int | None, failure: Failure | None = None) -> bool:
     """Return whether this failure is the last one that --no-progress-restarts allows. None: the workers hang."""
     group = agent.worker_group
-    if group is None or not group.verdict.round:
-        return old_resumes.is_stuck(agent, step, failure)
-    if _may_be_free(agent, group, failure):
+    if group is not None and _may_be_free(agent, group, failure):
         return False
     return agent.steps.are_stuck(_step_of(agent, step), agent.config.no_progress_restarts)
 

@@ -10,7 +10,6 @@ from rdzv.node.agent.line_kinds import LineKind
 from rdzv.node.agent.model import Assignment, DesiredState, Waiting
 from rdzv.node.agent.orders import LogLine, Topic
 from rdzv.node.agent.state import Agent
-from rendezvousd.common import earlier_wording
 from rendezvousd.common.explanations import About
 from rendezvousd.common.model import WaitReason
 
@@ -20,26 +19,17 @@ BYSTANDER_S = 60.0  # for what a spare sees of the job's faults
 _SPARE = "this node waits as a spare"
 
 
-def about(desired: DesiredState, node_name: str = "") -> About:
-    """Return what the daemon's explanation is about."""
-    is_spare = isinstance(desired.status, Waiting) and desired.status.reason is WaitReason.SPARE
-    return desired.about or earlier_wording.about_node(desired.explain, node_name, is_spare=is_spare)
-
-
 def without_cause(desired: DesiredState, *, is_known: bool) -> str:
     """Return the explanation without why the last round broke, if this node has printed that. A cause that is not final
     is left out too, because it may name a victim."""
     at = desired.cause_at
     is_final = desired.cause is None or desired.cause.final
-    if desired.about is None:
-        at = earlier_wording.cause_at(desired.explain)
-        is_final = earlier_wording.is_final(desired.explain)
     return desired.explain[:at] if at and (is_known or not is_final) else desired.explain
 
 
 def stands_by(agent: Agent, desired: DesiredState) -> bool:
     """Return the value of `Agent.stands_by` after this desired state."""
-    if isinstance(desired.status, Waiting) and about(desired) is About.NO_ROOM:
+    if isinstance(desired.status, Waiting) and desired.about is About.NO_ROOM:
         return True
     return agent.stands_by and not isinstance(desired.status, Assignment)
 
@@ -73,7 +63,7 @@ def for_seat(agent: Agent, status: Waiting, desired: DesiredState, now: float) -
     group = agent.worker_group
     cause_known = group is not None and agent.cause_printed[0] == group.round_uid
     text = messages.waiting(status, without_cause(desired, is_known=cause_known))
-    kind = about(desired, agent.config.node_name)
+    kind = desired.about
     if agent.worker_group is None and kind in (About.NO_ROOM, About.BEHIND_JOB):
         text += _how_to_end_job(agent)
     if kind is About.NO_ROOM:

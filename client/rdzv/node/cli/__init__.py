@@ -1,7 +1,7 @@
 """The command line of rdzvrun, and the description of a node that it shares with the torchrun backend.
 
 option_table.py  one row for each option: name, help text and reader
-rdzv_conf.py     one row for each key of --rdzv-conf; legacy.py has their old names
+rdzv_conf.py     one row for each key of --rdzv-conf
 values.py        the readers of single values
 arguments.py     finds the options and the script in the command line
 options.py       Options: all options of rdzvrun, parsed and checked

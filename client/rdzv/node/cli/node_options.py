@@ -131,7 +131,6 @@ def complete(given: Described, entry: Entry | None, environ: Mapping[str, str]) 
         min_nodes=min_nodes,
         max_nodes=max_nodes,
         role=given.role or "default",
-        node_name=given.node_name or conf.node_name or "",
         run_id=given.run_id or (scheduler_job(environ) if given.place else _random_id()),
         run_id_given=bool(given.run_id),
         host_daemon=given.host_daemon if conf.is_host is None else "always" if conf.is_host else "never",

@@ -211,8 +211,6 @@ def _with_rendezvous(options: Options, line: CommandLine, environ: Mapping[str, 
     least, most = line.take("nnodes", (1, 1), as_nnodes)
     options = with_place(replace(options, min_nodes=least, max_nodes=most), line, environ, notes)
     backend = line.take("rdzv_backend", "rendezvousd", choice("rendezvousd", *_HOSTED_BACKENDS, *ETCD_BACKENDS))
-    if conf.node_name is not None:
-        notes.append("--rdzv-conf: node_name is deprecated here: use --node-name")
     meant = "always" if conf.is_host else "never"
     if conf.is_host is not None and "host_daemon" in line.given and options.host_daemon != meant:
         why = f"--rdzv-conf has is_host={conf.is_host}, which means {meant}: give one of them"

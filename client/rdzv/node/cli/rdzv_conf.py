@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 
 from rdzv.net.credentials import CONF
-from rdzv.node.cli import legacy
 from rdzv.node.cli.values import as_file, as_name, as_port_range
 from rendezvousd.common.command_line import closest
 from rendezvousd.common.values import LEASE_INTERVALS_MIN, SECONDS_MAX, boolean, choice, number, whole
@@ -50,7 +49,6 @@ class RdzvConf:
     spare_timeout_s: float | None = None  # None: never
     submission: str | None = None
     topology: str = ""
-    node_name: str | None = None
     master_port_range: tuple[int, int] | None = None
     is_host: bool | None = None  # whether this node hosts the daemon; None: see --host-daemon
     credentials: Mapping[str, str] = field(default_factory=dict)  # paths by key, see net/credentials.py
@@ -106,7 +104,6 @@ _ROWS = (
     Key("spare_timeout", "spare_timeout_s", _seconds, "end a node that waits as a spare for this time"),
     Key("submission", "submission", as_name, "label that separates jobs with the same id (text)"),
     Key("topology", "topology", as_name, "label that sorts the nodes, such as a rack (text)"),
-    Key("node_name", "node_name", as_name),
     Key("is_host", "is_host", boolean),
     Key("token_file", "", as_file, "file with the token that the daemon requires"),
     Key("tls_ca", "", as_file, "CA certificate of the daemon; turns on TLS"),
@@ -143,7 +140,8 @@ _WITHOUT_EFFECT = {
 def parse_rdzv_conf(text: str) -> RdzvConf:
     """Parse `key=value,...`; empty: all defaults. Raises ValueError with a text that names the key and the value."""
     values: dict[str, Any] = {}
-    pairs, notes = legacy.renamed(split_pairs(text))
+    pairs = split_pairs(text)
+    notes = []
     for name, raw in pairs:
         if name in _WITHOUT_EFFECT:
             notes.append(f"{name} has no effect: {_WITHOUT_EFFECT[name]}")

@@ -92,7 +92,7 @@ def _shared(
 
 _assignment_fields = _shared(Assignment, pb.Assigned, without=("services",))
 # No daemon needs the other fields back.
-_returned_fields = _shared(Assignment, pb.Assigned, without=("notice", "oldest_node", "service", "services"))
+_returned_fields = _shared(Assignment, pb.Assigned, without=("notice", "service", "services"))
 _watermark_fields = _shared(JobWatermark, pb.JobWatermark)
 _failure_fields = _shared(Failure, pb.Failure)
 _bad_host_fields = _shared(BadHost, pb.BadHost)
@@ -164,7 +164,7 @@ def with_own_run_id(identity: Identity) -> Identity:
 def _needs_daemon(options: NodeOptions) -> list[str]:
     """Return the options that an older daemon may not know, and that do less without it.
 
-    An option that a release has sent to older daemons must stay out: users cannot upgrade a standing daemon.
+    Add only a new option. With a released one, launchers would be refused by daemons that have served them.
     """
     found = {
         "--drain-grace": bool(options.drain_signals),
@@ -304,7 +304,6 @@ def _work_pb(work: Work) -> pb.Work:
         continues=work.continues,
         rescued=None if work.rescued == Rescued() else pb.Rescued(**msgspec.structs.asdict(work.rescued)),
         not_resumed=work.not_resumed,
-        has_resumed=work.has_resumed,
         recap=None if work.recap is None else _recap_pb(work.recap),
         memo=work.memo,
         pauses=None if work.pauses == NO_PAUSES else pauses_pb(work.pauses),

@@ -19,7 +19,6 @@ from dataclasses import replace
 from typing import Any
 
 import grpc
-from msgspec import structs
 
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net import channels, credentials
@@ -30,19 +29,18 @@ from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.node.agent.lease import SentHeartbeats
-from rdzv.node.agent.model import Assignment, DesiredState, Failure, NodeReport, Startup
+from rdzv.node.agent.model import DesiredState, Failure, NodeReport, Startup
 from rdzv.node.agent.urgency import victim_wait_s
 from rdzv.node.connection import convert
 from rdzv.node.connection.convert import Identity
 from rdzv.node.connection.leader_watch import LeaderWatch
-from rdzv.node.connection.split_brain import LeaderIdentity, foreign_daemon, get_daemon
+from rdzv.node.connection.split_brain import LeaderIdentity, foreign_daemon
 from rdzv.node.connection.tls_check import find_tls_problem
 from rdzv.node.connection.tracebacks import SentTracebacks
 from rendezvousd.common import aio
 from rendezvousd.common.calls import CLAIM_REPORT, JOIN, connection_error, serialize
 from rendezvousd.common.clock import boottime
 from rendezvousd.common.model import Progress, Tally
-from rendezvousd.common.releases import RETRIES_SINCE, is_before, release_of
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import progress_pb, tally_pb
 
@@ -144,7 +142,6 @@ class Session:
         self._own_run_id = ""  # set if another command has the run id of `identity`
         self._report = report
         self._began_at = began_at
-        self._release = ""  # of the daemon
         self._on_desired_state, self._on_away, self._on_refused = on_desired_state, on_away, on_refused
         self._read_progress, self._read_startup, self._read_tally = progress, startup, tally
         self._sent_startup: Startup | None = None  # on this stream
@@ -426,6 +423,8 @@ class Session:
 
     async def _receive(self, raw: bytes, channel: Any, endpoint: Endpoint) -> None:
         message = pb.DesiredState.FromString(raw)
+        if not message.explain_kind and not message.HasField("removed"):  # each daemon since OLDEST sends it
+            raise (_Left if self._leader.daemon_id else _Refused)(messages.old_daemon(str(endpoint)))
         self._follow_run_id(message)
         sent_at = self._sent_heartbeats.answered(message.ack_seq)
         if problem := self._leader.check(endpoint, message.daemon_id, message.up_ms / 1000, boottime(), sent_at):
@@ -473,22 +472,6 @@ class Session:
             raise _Left(message.removed.reason)
         if self._own_run_id:
             message.run_id = self._own_run_id
-
-    async def with_oldest_node(self, seat: Assignment) -> Assignment:
-        """Return the seat with an `oldest_node`, as far as it can be known. A daemon before 0.5 names none, but if a
-        node of the round hosts it, that node has its release."""
-        if seat.oldest_node or seat.host_seat in (0, seat.group_rank + 1) or self._leader.endpoint is None:
-            return seat
-        if (view := await get_daemon(self._leader.endpoint)) is None or not view.hosted_by:
-            return seat
-        return structs.replace(seat, oldest_node=f"{release_of(view.version)} {view.hosted_by}")
-
-    async def daemon_release(self) -> str:
-        """Return the release of the daemon. Empty: it is unknown. Only an old one is asked again."""
-        if not self._release or is_before(self._release, RETRIES_SINCE):
-            view = None if self._leader.endpoint is None else await get_daemon(self._leader.endpoint)
-            self._release = "" if view is None else release_of(view.version)
-        return self._release
 
     async def _look_for_other_daemons(self, daemon_id: str) -> None:
         if problem := await foreign_daemon(self._endpoints, daemon_id):

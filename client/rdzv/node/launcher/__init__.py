@@ -2,7 +2,3 @@
 
 Start reading at `launcher.Launcher`, which `rdzv.run` creates. The first line of each module names its topic.
 """
-
-from rdzv.compat import former_names
-
-__path__.append(former_names.PLACE)

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-import rdzv
 from rdzv.bare import proc_tree
 from rdzv.compat import debug_log
 from rdzv.compat.swallowed import suppress
@@ -80,6 +79,7 @@ from rdzv.page.layout import Sigterm
 from rendezvousd.common import aio
 from rendezvousd.common.clock import boottime
 from rendezvousd.common.model import MISTAKE, WaitReason
+from rendezvousd.common.releases import MixedReleasesError
 from rendezvousd.common.vitals import JOB_SIZE
 
 if TYPE_CHECKING:
@@ -688,15 +688,7 @@ class Launcher(NodeDriver):
             try:
                 if seat.round > 1:
                     await self._surroundings.reopen(self._supervisor, cannot_start=bad_host.cannot_start(self._agent))
-                known = await self._session.with_oldest_node(seat)
-                if self._options.rescue:
-                    self._workers.rescues.served_by(release := await self._session.daemon_release())
-                    if self._workers.pages.served_by(release):
-                        self._watcher.warn_once("retries", messages.no_retries(release))
-                    if why := messages.mixed_rescue(rdzv.__version__, known.oldest_node):
-                        self._apply(facts.LeaveRequested(signal=0, reason=why, refused=True))
-                        return
-                commands = await self._commands(self._workers, replace(order, assignment=known))
+                commands = await self._commands(self._workers, order)
                 if commands is None or not agents.may_start(self._agent, boottime()):
                     return  # the reason has its own fact
                 self._stores.begin_round(seat.master_offer_id)
@@ -739,13 +731,17 @@ class Launcher(NodeDriver):
         desired_state = self._agent.desired_state
         if (group := self._agent.worker_group) is not None:
             workers.expect(group.verdict)
-        commands = await workers.commands(
-            order,
-            run_id=(desired_state.run_id if desired_state is not None else "") or self._options.run_id,
-            endpoint=format_place(self._options.arbiter or self._endpoints),
-            job_uid=self._agent.watermark.job_uid,
-            address=self._session.address,
-        )
+        try:
+            commands = await workers.commands(
+                order,
+                run_id=(desired_state.run_id if desired_state is not None else "") or self._options.run_id,
+                endpoint=format_place(self._options.arbiter or self._endpoints),
+                job_uid=self._agent.watermark.job_uid,
+                address=self._session.address,
+            )
+        except MixedReleasesError as error:
+            self._apply(facts.LeaveRequested(signal=0, reason=str(error)))
+            return None
         self._print_log_dir(workers.log_dir)
         return commands
 

@@ -37,10 +37,6 @@ class Rescues(Protocol):
         """Note the state of the agent, after each of its steps."""
         return
 
-    def served_by(self, release: str) -> None:
-        """Note the release of the daemon before a round. Empty: it is not an old one."""
-        return
-
     def expect(self, verdict: Verdict) -> None:
         """Note the verdict about the last round, before `prepare_round`."""
         return

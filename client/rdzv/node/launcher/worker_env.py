@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from rdzv.api.worker import OF_ROUND, OLDEST_NODE, RESCUE_JOB
+from rdzv.api.worker import OF_ROUND, RESCUE_JOB
 from rdzv.bare import crashes
 from rdzv.bare.wire import RESCUE_MOVER, RESCUE_RECORDS, RESCUE_SLOTS, RESCUE_SOCKET
 from rdzv.bare.wrapped.variables import ASKED_NODES
@@ -77,7 +77,6 @@ def worker_environment(
         "RENDEZVOUSD_ROUND": str(assignment.round),
         "RENDEZVOUSD_ROUND_UID": assignment.round_uid,
         "RENDEZVOUSD_STORE_GENERATION": assignment.store_generation,
-        OLDEST_NODE: assignment.oldest_node,
         PATH: page,  # also if it is empty: this launcher may itself be a worker's child
         **service_variables(assignment),
     }
@@ -117,8 +116,8 @@ def worker_argv(
     return (python, "-u", *module, _with_local_rank(options.training_script, local_rank), *args)
 
 
-# See rdzv.bare.hooks. Hooks keep their released names, which rdzv.compat.former_names translates.
-STEP_HOOKS = ("step=rdzv.reporting:report_optimizer_step",)
+# See rdzv.bare.hooks.
+STEP_HOOKS = ("step=rdzv.api.reporting:report_optimizer_step",)
 COUNT_HOOKS = (
     "count=rdzv.page.counting:count_step",
     "traced=rdzv.page.counting:note_traced_update",
@@ -182,7 +181,7 @@ VARIES = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK", "ROLE_WORLD_SIZE"),
     *("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS", _ERROR_FILE),
     *("RENDEZVOUSD_ROUND", "RENDEZVOUSD_ROUND_UID", "RENDEZVOUSD_STORE_GENERATION", PATH, RESCUE_SOCKET),
-    *(OLDEST_NODE, RESCUE_JOB, RESCUE_SLOTS, RESCUE_RECORDS, RESCUE_MOVER),
+    *(RESCUE_JOB, RESCUE_SLOTS, RESCUE_RECORDS, RESCUE_MOVER),
 )
 # The nodes of a job begin to learn within this time for each node, because they may read from one file server.
 STAGGER_S, STAGGER_MAX_S = 0.05, 20.0

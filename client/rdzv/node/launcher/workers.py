@@ -9,6 +9,7 @@ import shutil
 import signal
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 
 from rdzv.api.secondary import looks_like_victim
 from rdzv.compat.swallowed import suppress
@@ -46,10 +47,11 @@ from rdzv.node.output.relay import Stream, columns_variable
 from rdzv.node.output.stdio import Files, Stdio
 from rdzv.node.output.writer import Writer
 from rdzv.node.processes.facts import WorkerCommand, WorkerExited
-from rdzv.node.processes.interpreter import is_recent
+from rdzv.node.processes.interpreter import is_recent, other_release
 from rdzv.node.processes.scratch import Scratch, location
 from rendezvousd.common.host_memory import with_limit
 from rendezvousd.common.model import NO_RETRY, OOM, SPAWN, Progress
+from rendezvousd.common.releases import MixedReleasesError
 from rendezvousd.common.text import exception_at, was_cut
 from rendezvousd.common.verdicts import Verdict
 
@@ -123,7 +125,7 @@ class Workers:
     ) -> list[WorkerCommand] | None:
         """Return the commands to start, or None after `withdraw`. Workers that go on in this round need none: see
         `continue_round`. Other nodes reach this host at `address`.
-        Raises OSError, and ValueError for a missing device. `started` must be called after it."""
+        Raises OSError, MixedReleasesError, and ValueError for a missing device. `started` must be called after it."""
         seat, survivors = order.assignment, order.survivors
         self.survivors.keep_only(survivors)
         await self._stdio.finish(keep=survivors)
@@ -216,6 +218,8 @@ class Workers:
             preparing.cancel()
 
     async def _make_files(self, seat: model.Assignment, address: str) -> Files:
+        if release := await run_blocking(partial(other_release, self._options, self._environ), within_s=None):
+            raise MixedReleasesError(messages.replaced(release))
         self._interface_variables = await self._interfaces(address) if seat.has_peers else {}
         await self.rescues.prepare_round()
         if self._before_round is not None:

@@ -10,15 +10,21 @@ import shutil
 import sys
 from collections.abc import Mapping
 from functools import lru_cache
+from pathlib import Path
 from typing import NamedTuple, Protocol
 
+import rendezvousd
 from rdzv.compat.swallowed import suppress
+from rendezvousd.common.releases import VERSION, installed_in
 
 QUERY_S = 20.0  # an interpreter starts in some hundredths of a second, or in seconds from a slow shared file system
 RECENT = (3, 10)  # the oldest version for the zygote
 _CODE = """
 import importlib.util, sys
-print(*sys.version_info[:2], *(int(importlib.util.find_spec(name) is not None) for name in ("torch", "rdzv")))
+found = [int(importlib.util.find_spec(name) is not None) for name in ("torch", "rdzv")]
+sys.path[:] = filter(None, sys.path)  # the working directory may be a checkout, which a script does not import
+print("\\npackage:" + (getattr(importlib.util.find_spec("rendezvousd"), "origin", None) or ""))
+print(*sys.version_info[:2], *found)
 """
 
 # Search for a module like `python -m`, without importing it. A package may change its search path during its import, so
@@ -121,11 +127,29 @@ def problem(options: Workload, environ: Mapping[str, str]) -> str:
     python, module = workers_python(environ), options.training_script
     if not has_torch(options, environ):
         return f"no torch in {python}: {_how_to_get_torch(environ)}"
+    if release := other_release(options, environ):
+        return f"{python} has rendezvousd {release}, and needs the {VERSION} of rdzvrun: {how_to_install(environ)}"
     if options.module and not _has_module(python, module, environ):
         script = f"; for the script {module}, leave out -m" if os.path.isfile(module) else ""
         if not script and (other := other_environment(environ)):
             script = f"; {other}"
         return f"-m {module}: no such module in {os.getcwd()}, nor installed for {python}{script}"
+    return ""
+
+
+def other_release(options: Workload, environ: Mapping[str, str]) -> str:
+    """Return the release that new workers would run, if it is not that of this process. Empty: it is. Blocks.
+
+    Rule "One release": A launcher starts no worker with another release of rendezvousd than its own. It refuses the
+    start if the workers' Python has one, and leaves its job if an installation is replaced later.
+    Why: They share memory, messages and hooks that have no version.
+    Checked in tests/releases/test_replaced_installation.py.
+    """
+    of_workers = "" if options.no_python else _about(workers_python(environ), environ).package
+    for package in filter(None, (rendezvousd.__path__[0], of_workers)):
+        with suppress(OSError):  # a worker that needs these files reports the error
+            if (release := installed_in(Path(package))) != VERSION:
+                return release
     return ""
 
 
@@ -198,6 +222,7 @@ class _Python(NamedTuple):
     version: tuple[int, ...]
     has_torch: bool
     has_rdzv: bool
+    package: str = ""  # the folder of its rendezvousd, if it is not this process and has one
     has_replied: bool = True  # False: the other fields are assumed
 
 
@@ -211,21 +236,27 @@ def _about(python: str, environ: Mapping[str, str]) -> _Python:
 def _query(python: str, environ: frozenset[tuple[str, str]]) -> _Python:
     """Ask the interpreter. If it cannot be run, assume the same as here: the start of the workers will report the
     error."""
-    numbers = _run(dict(environ), python, "-c", _CODE)
+    output = _run(dict(environ), python, "-c", _CODE)
+    numbers = _numbers(output)
     if len(numbers) < 4:
         return _Python(sys.version_info[:2], has_torch=True, has_rdzv=True, has_replied=False)
     *_, major, minor, has_torch, has_rdzv = numbers
-    return _Python((major, minor), bool(has_torch), bool(has_rdzv))
+    origin = output.rpartition("\npackage:")[2].partition("\n")[0]
+    return _Python((major, minor), bool(has_torch), bool(has_rdzv), os.path.dirname(origin))
 
 
 def _has_module(python: str, module: str, environ: Mapping[str, str]) -> bool:
     """Return whether `python -m module` finds the module, or True if the interpreter cannot be run."""
-    numbers = _run(environ, python, "-c", _FIND, module)
+    numbers = _numbers(_run(environ, python, "-c", _FIND, module))
     return not numbers or bool(numbers[-1])
 
 
-def _run(environ: Mapping[str, str], *argv: str) -> list[int]:
-    """Return the numbers that a command prints; none if it fails."""
+def _numbers(output: str) -> list[int]:
+    return [int(word) for word in output.split() if word.isdecimal()]
+
+
+def _run(environ: Mapping[str, str], *argv: str) -> str:
+    """Return what a command prints; nothing if it fails."""
     import subprocess  # rarely needed, and this module is imported with the command line
 
     with suppress(OSError, subprocess.TimeoutExpired):
@@ -238,5 +269,5 @@ def _run(environ: Mapping[str, str], *argv: str) -> list[int]:
             timeout=QUERY_S,
             check=False,
         )
-        return [int(word) for word in done.stdout.split() if word.isdigit()]
-    return []
+        return os.fsdecode(done.stdout)
+    return ""

@@ -44,7 +44,6 @@ from rdzv.rescue.worker.job import POINTS
 from rdzv.state.errors import Hopeless, Refused
 from rendezvousd.common import aio
 from rendezvousd.common.model import Progress, Resumed
-from rendezvousd.common.releases import REPORTS_WIRE, is_before
 from rendezvousd.common.text import one_line
 from rendezvousd.common.trainings import remember
 from rendezvousd.common.verdicts import Resume, Verdict, automatic_timeout_s
@@ -95,7 +94,6 @@ class ActiveRescues:
         self._usage = Usage(self._options)
         self._recorded: tuple[str, ...] = ()
         self._recording = asyncio.Lock()
-        self._has_old_daemon = False
         self._is_on_volume = False
         self._has_ended = False
         self._is_job_over = True  # once this node has left
@@ -150,12 +148,6 @@ class ActiveRescues:
     def expect(self, verdict: Verdict) -> None:
         self.verdict = verdict
 
-    def served_by(self, release: str) -> None:
-        was_old = self._has_old_daemon
-        self._has_old_daemon = is_before(release, REPORTS_WIRE)
-        if self._has_old_daemon and not was_old:
-            self._warn(messages.old_daemon(release))
-
     def describe(self) -> str:
         """Return the value of RESCUE_JOB for a new worker."""
         it = self._options
@@ -168,10 +160,7 @@ class ActiveRescues:
         job |= {"has_new_settings": it.rescue_settings == "new", "export": it.rescue_export}
         job |= {"budget": it.rescue_budget, "run_id": it.run_id, "command_line": it.command_line}
         job |= {"is_probe": self.verdict.resume is Resume.PROBE, "is_try": self.verdict.is_try}
-        # All ranks or none must know of rescue points, and an old daemon does not pass them to a new node.
-        is_common = it.max_nodes == 1 or not self._has_old_daemon
-        trainings = [path for path in self._trainings.of_job if is_common or not Path(path).name.startswith(POINTS)]
-        return json.dumps({**job, **self._moving.describe(), "trainings": trainings})
+        return json.dumps({**job, **self._moving.describe(), "trainings": list(self._trainings.of_job)})
 
     def hooks(self) -> tuple[str, ...]:
         hooks: tuple[str, ...] = ()

@@ -36,6 +36,7 @@ results.py       what the lines between `for epoch` and `for batch` have compute
 beginning.py     the integers that the objects had before the first step
 assignments.py   the changes of Lightning's sanity check
 stored_members.py  reads a capture without its objects
+former_names.py  finds the modules that an old snapshot names
 codec.py         saves a new value of each type, with tables.py for pandas; decoding.py makes it again
 
 rdzv.state.policy has all limits of depth and size, and the lists of packages, such as the loggers that are never saved.

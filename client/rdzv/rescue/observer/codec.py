@@ -31,8 +31,8 @@ from torch.nn import Module, Parameter
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from rdzv.compat import bytecode, former_names, fsdp, torch_private
-from rdzv.rescue.observer import array_views, reach, spans, tables
+from rdzv.compat import bytecode, fsdp, torch_private
+from rdzv.rescue.observer import array_views, former_names, reach, spans, tables
 from rdzv.rescue.observer.aliases import Links, Owner, Owners
 from rdzv.rescue.observer.growth import Chunk, Logs
 from rdzv.state import generators, policy, shards, tensors

@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 
 log = debug_log.get_logger("rdzv.rescue")
 
-# A launcher calls `script_ends` only if the worker has this module under the name of that hook.
-sys.modules["rdzv.rescue.launcher_link"] = sys.modules[__name__]
 
 _WITH_ADAPTER = ("transformers", "lightning", "pytorch_lightning", "torchtitan")
 FRAMES = 12  # of a victim's traceback, so that it fits a message

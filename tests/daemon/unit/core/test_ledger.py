@@ -1,4 +1,4 @@
-"""The ledger is bounded, and daemons of 0.8 and of today read each other's memos and records."""
+"""The ledger is bounded, and reaches the next daemon in a memo or a record."""
 
 import json
 import os
@@ -20,12 +20,11 @@ from tests import releases
 from tests.support.job_sim import JobSim, failure, job_spec
 
 JOB = Job(run_id="run", uid="job", seed="", spec=job_spec("512"), began_at=0.0)
-# Release 0.8 wrote it in a simulated job: b crashed twice, c no longer started, and then d was killed once.
-OLD_MEMO = releases.HERE / "0.8/memo.msgpack"
 PASS_ON = """
 import sys
-from rendezvousd.core.streak import from_memo, to_memo
-sys.stdout.buffer.write(to_memo(from_memo(sys.stdin.buffer.read())))
+from rendezvousd.core.memo import from_memo, to_memo
+kept = from_memo(sys.stdin.buffer.read())
+sys.stdout.buffer.write(to_memo(kept.streak, kept.ledger))
 """
 
 
@@ -80,24 +79,16 @@ def test_the_next_daemon_has_the_same_ledger_and_repeats_no_alert():
     assert (later.hosts.faults, standings(later), later.vitals.alerts) == (job.hosts.faults, standings(job), ())
 
 
-@pytest.mark.smoke
-def test_a_memo_of_0_8_keeps_its_hosts_and_its_last_fault():
-    job = adopted(OLD_MEMO.read_bytes())
-    assert standings(job) == {"gpu-b": ("breaks", False, False), "gpu-c": ("no-start", True, True)}
-    node = Node(uid="d", name="d", machine="gpu-d", arrival=0, spec=NodeSpec())
-    (fault,) = bad_hosts.inherit(job, node, 0.0).hosts.of(node.key)
-    assert (fault.kind, fault.group_rank) == (Kind.ERROR, 3)
-
-
-def test_release_0_8_reads_the_memo_and_passes_each_standing_on(tmp_path):
+def test_the_last_release_reads_the_memo_and_passes_each_standing_on(tmp_path):
     job = with_each_kind()
     passed = subprocess.check_output(
         [sys.executable, "-c", PASS_ON],
-        input=memo.to_memo(Streak(round=7), job.hosts),
-        env=os.environ | releases.check_out("0.8", tmp_path),
+        input=memo.to_memo(Streak(round=7), replace(job.hosts, cleared=("gpu-7",))),
+        env=os.environ | releases.check_out(releases.LAST, tmp_path),
         cwd=tmp_path,
     )
     assert (memo.from_memo(passed).streak.round, standings(adopted(passed))) == (7, standings(job))
+    assert memo.from_memo(passed).ledger.cleared == ("gpu-7",)
 
 
 @pytest.mark.smoke

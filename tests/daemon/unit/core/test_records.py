@@ -218,7 +218,6 @@ def as_stored(job: Job) -> Job:
             causes=tuple(replace(it, at=NOW + shift_s + (it.at - earliest)) for it in round_.causes),
             outlived="",
             host_seat=0,
-            oldest_node="",
             stop=round_.stop and rearmed_stop(round_.stop),
         )
     if ending is not None:

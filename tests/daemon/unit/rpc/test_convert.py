@@ -87,7 +87,6 @@ def assigned_by_the_daemon(message: pb.Assigned) -> pb.Assigned:
         admitted=False,
         notice=message.notice,
         host_seat=message.host_seat,
-        oldest_node=message.oldest_node,
     )
     desired = Assigned(round=round_, seat=seat)
     return replies.status_pb(desired, message.max_restarts, message.store_generation).assigned
@@ -102,14 +101,14 @@ def read_by_the_daemon(message: pb.Assigned) -> pb.Assigned:
 OF_SERVICES = {"service", "services"}  # no node returns them, and the round above has none
 # what converts a message to our value and back, and the fields that are left out on purpose
 CONVERSIONS: dict[str, tuple[type[Message], Callable[[Any], Message], set[str]]] = {
-    "launcher: assignment": (pb.Assigned, through_the_launcher, {"notice", "oldest_node", *OF_SERVICES}),
+    "launcher: assignment": (pb.Assigned, through_the_launcher, {"notice", *OF_SERVICES}),
     "launcher: watermark": (pb.JobWatermark, watermark_through_the_launcher, set()),
     "launcher: failure": (pb.Failure, lambda f: node._failure_pb(node._failure(f, NOW), f.age_ms), set()),
     "daemon: assignment": (pb.Assigned, assigned_by_the_daemon, OF_SERVICES),
     "daemon: reported assignment": (
         pb.Assigned,
         read_by_the_daemon,  # the worker group has the round; the job has the others
-        {"round", "round_uid", "max_restarts", "store_generation", "notice", "oldest_node", *OF_SERVICES},
+        {"round", "round_uid", "max_restarts", "store_generation", "notice", *OF_SERVICES},
     ),
     "daemon: watermark": (
         pb.JobWatermark,
@@ -170,9 +169,9 @@ def test_a_rescue_with_bad_values_is_made_harmless(state: int) -> None:
     assert len(found.text.encode()) < 2 * daemon.RESCUE_BYTES
 
 
-def test_the_plan_of_a_rescue_arrives_complete_and_an_old_daemon_has_none() -> None:
+def test_the_plan_of_a_rescue_arrives_complete_and_may_be_absent() -> None:
     work = node._job_work(pb.JobWork(rescue=filled(pb.RescuePlan), can_rescue=True))
     plan = RescuePlan(round_uid="the round_uid", writer="the writer_uid", outcome="the outcome", saved=True, step=5)
     assert (work.rescue, work.can_rescue) == (plan, True)
-    old = node._job_work(pb.JobWork())
-    assert (old.rescue, old.can_rescue) == (None, False)
+    absent = node._job_work(pb.JobWork())
+    assert (absent.rescue, absent.can_rescue) == (None, False)

@@ -8,7 +8,6 @@ from rdzv.node.agent import hangs, rescue
 from rdzv.node.agent.facts import (
     CollectiveFailed,
     DaemonAway,
-    EvidenceCollected,
     LeaveRequested,
     PausesLearnt,
     WorkerEnded,
@@ -20,8 +19,8 @@ from rdzv.node.agent.orders import AskHolders, LogLine, Stop, WriteRescue
 from rdzv.node.agent.pauses import HangWatch
 from rdzv.node.agent.step import lease_ends, lease_ends_at, report, wakes_at
 from rdzv.page.layout import Stage
-from rendezvousd.common.model import NO_PROGRESS, Rescue, RescuePlan, RescueState, WorkerEvidence, WorkerGroupPhase
-from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pause, Pauses, StoppedPause
+from rendezvousd.common.model import NO_PROGRESS, Rescue, RescuePlan, RescueState, WorkerGroupPhase
+from rendezvousd.common.pauses import NO_PAUSES, LongestPause, Pauses
 from rendezvousd.common.verdicts import STEPPING_ASIDE
 from tests.node.unit.agent.agent_node import GATHERING, AgentSim, none, only
 from tests.node.unit.agent.rescuing_node import LOST, TRAINING, arm, armed, breaks, holding, says, wakes, writing
@@ -343,16 +342,6 @@ def test_a_node_keeps_the_pauses_of_its_job_and_reports_what_its_daemon_lacks():
     assert report(sim.agent).work.pauses == NO_PAUSES
     sim.receive(PausesLearnt(Pauses(longest=(LongestPause("evaluation", 400),))))
     assert [pause.seconds for pause in report(sim.agent).work.pauses.longest] == [400, 50]
-
-
-@pytest.mark.parametrize(("kind", "stopped"), [(WORKER_HUNG, StoppedPause(round=1, step=7, places=(3,))), (LOST, None)])
-def test_a_node_remembers_its_hang_for_an_older_daemon(kind, stopped):
-    sim = AgentSim(1, watches_work=True).running()
-    workers = (WorkerEvidence(rank=0, pause=Pause(step=7, place=3)),)
-    sim.receive(EvidenceCollected(round_uid=sim.agent.worker_group.round_uid, check=1, workers=workers, step=7))
-    breaks(sim, kind)
-    next_round(sim, kind)
-    assert sim.agent.pauses.stopped == stopped
 
 
 def test_a_returned_restart_counts_in_the_running_round():

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from rdzv.node.agent.facts import DaemonAway, TimePassed, WorkersStarted
 from rdzv.node.agent.model import AgreedStop, Ended, JobWork
 from rdzv.node.agent.orders import CollectEvidence, Exit, PrepareStop, ReachMaster, Spawn, Stop
-from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
+from rendezvousd.common.exit_codes import RUN_AGAIN
 from rendezvousd.common.model import Outcome
 from rendezvousd.common.services import ServiceHosts
 from tests.node.unit.agent.agent_node import AgentSim, none, only
@@ -60,11 +60,3 @@ def test_a_service_outlives_only_a_daemon_that_no_member_has_hosted():
         node.receive(DaemonAway(text="refused"))
         node.now += 600
         assert none(node.receive(TimePassed()), Stop) != is_stopped
-
-
-def test_a_seat_from_a_daemon_that_ignores_services_is_refused():
-    node = AgentSim(has_services=True)
-    node.opened()
-    orders = node.seat(1)
-    assert none(orders, Spawn)
-    assert only(orders, Exit).code == USAGE

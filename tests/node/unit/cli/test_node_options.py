@@ -55,7 +55,7 @@ def under_torchrun(argv, environ):
         "--nnodes=2 --role=trainer -m package.train --node_rank 1",
         "--no-python python -u train.py",
         f"--run-path {SCRIPT} x",
-        f"--rdzv-conf=last_call_max=4,grow=polite,topology=rack,submission=s,is_host=1,node_name=n,lease=9 {SCRIPT}",
+        f"--rdzv-conf=last_call_max=4,grow=polite,topology=rack,submission=s,is_host=1,lease=9 {SCRIPT}",
         f"--rdzv-conf=is_host=0 {SCRIPT}",
         f"--rdzv-endpoint=etcd://head --rdzv-id=job {SCRIPT}",
     ],

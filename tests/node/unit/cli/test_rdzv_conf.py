@@ -103,7 +103,6 @@ def test_an_unknown_key_is_refused_with_the_most_similar_key_or_all_keys() -> No
         "master_port_range=9-5",
         "master_port_range=0-5",
         "master_port_range=1-65536",
-        "node_name=" + "x" * 257,
     ],
 )
 def test_a_bad_value_is_refused_with_its_key(text: str) -> None:
@@ -188,7 +187,6 @@ def test_nodes_of_one_submission_share_the_id_of_the_scheduler(environ: dict[str
 def test_a_node_has_the_name_of_its_host_by_default() -> None:
     assert options().node_name == ""
     assert options("--node-name=n1").node_name == "n1"
-    assert "use --node-name" in options("--rdzv-conf=node_name=n1").notes[0]
 
 
 def test_launchers_of_one_job_on_one_host_have_different_names() -> None:

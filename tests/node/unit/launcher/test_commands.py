@@ -1,9 +1,7 @@
 """Each form of a program meets each option of the table, and gets exactly its arguments."""
 
 import functools
-import json
 import re
-import subprocess
 import sys
 
 import pytest
@@ -15,7 +13,6 @@ from rdzv.node.cli.options import UsageError, parse
 from rdzv.node.launcher.worker_env import can_rescue, worker_argv, worker_hooks, zygote_plan
 from rdzv.node.wrap.settings import settings_of
 from rdzv.node.wrap.translation import Request, translate
-from tests.releases import check_out
 from tests.support.programs import ARGUMENTS, FORMS, write_programs
 
 # These choose the form, run no program, or cannot be wrapped.
@@ -48,16 +45,6 @@ NEEDS = {
     "rehearse_after": ["--rehearse"],
     "late_seats": ["--recovery=inprocess"],
 }
-ACCEPTED_BY_RELEASE = """
-import json, sys
-from rdzv.node.cli.options import UsageError, parse
-for argv in json.load(sys.stdin):
-    try:
-        parse(argv, {})
-        print(*argv)
-    except UsageError:
-        pass
-"""
 
 
 @pytest.fixture(autouse=True)
@@ -128,22 +115,6 @@ def test_no_option_changes_the_command(form, give):
         if any(find(options, form.variables) for find in (worker_hooks, can_rescue, zygote_plan)):
             assert form.is_source, option.name
             assert Command(list(argv)).args == list(ARGUMENTS), option.name
-
-
-def test_release_0_6_has_refused_the_same(tmp_path):
-    try:
-        env = check_out("0.6", tmp_path / "release")
-    except subprocess.CalledProcessError:
-        pytest.skip("this checkout does not have the release")
-    refused = [
-        [*spelled(option, value), *form.words]
-        for form in FORMS
-        for option, value in settings()
-        if must_be_refused(form, option) and form.name != "bytecode"  # there, each worker had a SyntaxError
-    ]
-    lines = json.dumps([*refused, ["--drain-grace=2", "app.pyc"]])
-    accepted = subprocess.check_output([sys.executable, "-c", ACCEPTED_BY_RELEASE], input=lines, env=env, text=True)
-    assert accepted == "--drain-grace=2 app.pyc\n"
 
 
 @pytest.mark.parametrize(("interpreter", "has_hooks"), [("./python", True), ("./program", False)])

@@ -68,7 +68,6 @@ def test_every_variable_has_its_value_from_the_assignment() -> None:
         "RENDEZVOUSD_ROUND": "3",
         "RENDEZVOUSD_ROUND_UID": "round-uid",
         "RENDEZVOUSD_STORE_GENERATION": "generation",
-        "RENDEZVOUSD_OLDEST_NODE": "",
         "RENDEZVOUSD_PAGE": "/dev/shm/page",
     }
     assert base["RANK"] == "stale"

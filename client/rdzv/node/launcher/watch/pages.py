@@ -39,7 +39,6 @@ from rdzv.page.layout import (
     Word,
 )
 from rendezvousd.common.model import Progress, Tally
-from rendezvousd.common.releases import RETRIES_SINCE, is_before
 from rendezvousd.common.vitals import RankSpeed
 
 SETTLE_S = 0.02  # until a processor has read what another one wrote, with much to spare
@@ -306,7 +305,7 @@ class Pages:
         option."""
         self._counts = counts
         self._counts_from_0 = False
-        self._bad_numbers = self._asked = BadNumbers[bad_numbers.upper()]
+        self._bad_numbers = BadNumbers[bad_numbers.upper()]
         self._sigterm = Sigterm.ASK if drains else Sigterm.DEFAULT
         self._evidence, self._refused = evidence, 0
         self._scratch: Scratch | None = None
@@ -454,12 +453,6 @@ class Pages:
         asked = ((page.words[Word.MULTIPLE_OF], page.words[Word.DIVISOR_OF]) for page in self._pages)
         refuses = any(page.words[Word.REFUSES_SIZE] for page in self._pages)
         return next(((*it, refuses) for it in asked if 0 < it[0] <= it[1] < 1 << 32), None)
-
-    def served_by(self, release: str) -> bool:
-        """Note the release of the daemon before a round. Return whether the workers only warn because of it."""
-        is_lowered = self._asked is BadNumbers.RETRY and is_before(release, RETRIES_SINCE)
-        self._bad_numbers = BadNumbers.WARN if is_lowered else self._asked
-        return is_lowered
 
     def retry(self, step: int) -> None:
         """Name the step that this round tries again; 0: none. Later rounds may repeat it too, as a trial of a sweep."""

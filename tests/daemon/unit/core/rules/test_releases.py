@@ -5,13 +5,12 @@ from __future__ import annotations
 import pytest
 
 from rendezvousd.common.exit_codes import USAGE
-from rendezvousd.common.releases import release_of
 from tests.daemon.unit.core.rules.stories import take_over
 from tests.support.job_sim import JobSim
 
 pytestmark = pytest.mark.smoke
 
-OLD, PLAIN, RESCUES, LATER = ("0.4.0", 0), ("0.5.0", 0), ("0.5.0", 2), ("0.10.1", 3)
+OLD, PLAIN, RESCUES, LATER = ("1.4.0", 1), ("1.5.0", 0), ("1.5.0", 2), ("1.10.1", 3)
 
 
 def join(sim, name, kind):
@@ -32,9 +31,9 @@ def running(*kinds):
 @pytest.mark.parametrize(
     ("first", "second", "reason"),
     [
-        (OLD, RESCUES, "this node has release 0.5.0, and node a has release 0.4.0; with --rescue"),
-        (RESCUES, OLD, "this node has release 0.4.0, and node a has release 0.5.0; with --rescue"),
-        (RESCUES, LATER, "this node has release 0.10.1, and node a has release 0.5.0; with --rescue"),
+        (OLD, RESCUES, "this node has release 1.5.0, and node a has release 1.4.0; with --rescue"),
+        (RESCUES, OLD, "this node has release 1.4.0, and node a has release 1.5.0; with --rescue"),
+        (RESCUES, LATER, "this node has release 1.10.1, and node a has release 1.5.0; with --rescue"),
     ],
 )
 def test_admit_the_second_node_is_refused(first, second, reason):
@@ -45,7 +44,7 @@ def test_admit_the_second_node_is_refused(first, second, reason):
     assert sim.job.gone[b.uid].reason.startswith(reason)
 
 
-@pytest.mark.parametrize("kinds", [(RESCUES, ("0.6.0", 2)), (OLD, PLAIN), (RESCUES, PLAIN)])
+@pytest.mark.parametrize("kinds", [(RESCUES, ("1.6.0", 2)), (OLD, PLAIN), (RESCUES, PLAIN)])
 def test_admit_releases_share_a_job_unless_their_wires_differ(kinds):
     running(*kinds)
 
@@ -68,14 +67,5 @@ def test_admit_a_new_node_that_reaches_the_next_leader_first_does_not_displace_t
     sim.report(a)
     sim.report(b)
     assert set(sim.job.nodes) == {a.uid, b.uid}
-    assert "node a has release 0.4.0" in sim.job.gone[c.uid].reason
+    assert "node a has release 1.4.0" in sim.job.gone[c.uid].reason
     assert sim.job.running is not None
-
-
-def test_admit_a_round_names_its_oldest_node():
-    sim, *_ = running(("0.10.0", 0), ("(not installed)", 0), ("0.3.0", 0))
-    assert sim.round.oldest_node == "0.3.0 c"
-
-
-def test_the_first_releases_are_recognised_by_their_versions():
-    assert [release_of(it) for it in ("", "0.1.0", "0.3.0")] == ["0.1", "0.2", "0.3.0"]

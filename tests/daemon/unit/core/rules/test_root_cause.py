@@ -8,7 +8,6 @@ from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
 from rendezvousd.common.model import Outcome, WaitReason, WorkerGroupPhase
 from rendezvousd.core.assignment import Waiting
 from rendezvousd.core.model import CauseKind, WorkerGroupStatus
-from rendezvousd.core.work import Work
 from tests.daemon.unit.core.rules.stories import cause, stop
 from tests.support.job_sim import JobSim, failure
 
@@ -371,23 +370,3 @@ def test_root_cause_can_be_a_lost_bootstrap_store() -> None:
     stop(sim, a)
     sim.exchange()
     assert sim.roster() == ["a", "b"]
-
-
-@pytest.mark.parametrize(
-    ("has_resumed", "how", "is_free"),
-    [
-        (True, {"exit_code": 1}, True),
-        (True, {"exit_code": 0, "signal": 11}, True),
-        (True, {"exit_code": 0, "signal": 9, "kind": "oom"}, True),
-        (True, {"exit_code": 0, "signal": 9}, False),
-        (False, {"exit_code": 1}, False),
-    ],
-)
-def test_charge_a_failure_that_a_resume_may_have_caused_uses_no_restart(has_resumed, how, is_free) -> None:
-    sim = JobSim("2", max_restarts=0)
-    a, b = sim.run("a", "b")
-    a.work, b.work = Work(has_resumed=has_resumed), Work(has_resumed=True)
-    a.fail(sim.now, failure(**how))
-    sim.report(a)
-    stop(sim, a, b)
-    assert (sim.job.ending is None, sim.job.watermark.restarts_used) == (is_free, 0)

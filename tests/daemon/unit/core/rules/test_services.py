@@ -272,10 +272,9 @@ def test_a_daemon_without_memory_learns_the_round_even_if_a_service_reports_firs
     assert sim.job.spec == sim.spec or lost == "ab"
 
 
-def test_only_a_job_with_a_lineup_has_the_new_version_of_records():
+def test_only_a_job_with_services_has_a_lineup_in_its_record():
     plain = JobSim("1")
     plain.run("a")
     record = record_writer.dump(replace(plain.job, lineup=replace(plain.job.lineup)))
-    assert json.loads(record.head)["version"] == [1, 4]
     assert not any(word in data for data in (record.head, *record.parts.values()) for word in (b"lineup", b"service"))
-    assert json.loads(record_writer.dump(running()[0].job).head)["version"] == [1, 5]
+    assert "lineup" in json.loads(record_writer.dump(running()[0].job).head)

@@ -1,4 +1,4 @@
-"""Translates the options, routes and stored data of release 0.1 into today's. Pure functions and tables.
+"""Translate the records of jobs and of their stores that release 0.1 has written to etcd. Pure functions and tables.
 
 Records are translated when they are read. The next change of a job writes its whole record in today's format. That
 write is atomic like every other one, so a daemon that is killed leaves the old record or the new one.
@@ -10,32 +10,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
-
-OPTIONS = {
-    "grace": "reconnect-grace",
-    "settle": "last-call-timeout",
-    "settle-max": "last-call-max",
-    "grow-after": "growth-delay",
-    "grow-max": "growth-delay-max",
-    "kill-time": "kill-allowance",
-    "ended-readable": "ended-job-ttl",
-    "calm-soon": "growth-backoff-window",
-    "calm-reset": "growth-backoff-reset",
-}
-# Old defaults that come with an old option, because its value may be invalid beside today's default.
-IMPLIED = {"calm-reset": ("growth-backoff-window", "60")}
-
-MOVED_CALLS = ("GetJob", "ListJobs", "WatchJob", "Restart", "Close")  # from Rendezvous to Operator
-LEAVE = "/rendezvousd.v1.Rendezvous/Leave"
-_MOVED = {f"/rendezvousd.v1.Rendezvous/{name}": f"/rendezvousd.v1.Operator/{name}" for name in MOVED_CALLS}
-
-
-def current_method(method: str, request: Any = None) -> str:
-    """Return the method whose permissions apply to a call. Only an operator removes nodes by name."""
-    if method == LEAVE and request is not None and request.node_name and not request.node_uid:
-        return "/rendezvousd.v1.Operator/RemoveNode"
-    return _MOVED.get(method, method)
-
 
 FORMAT = 1  # of a record's first line; later formats have a major and a minor version
 _TIMING = {

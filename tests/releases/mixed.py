@@ -1,6 +1,6 @@
-"""A short training for each release: `of_any_release.py trainer|lightning|rounds FOLDER`."""
+"""A short training whose nodes have two releases: `mixed.py trainer|lightning|rounds FOLDER`."""
 
-import importlib.util
+import importlib
 import os
 import sys
 
@@ -25,8 +25,6 @@ def report(step, model):
 
 
 def callbacks(framework, **options):
-    if importlib.util.find_spec("rdzv.integrations") is None:  # release 0.1
-        return []
     return [importlib.import_module(f"rdzv.integrations.{framework}").RendezvousCallback(**options)]
 
 

@@ -1,0 +1,3 @@
+from rdzv.api.samples.order import MicroBatch, Order
+
+__all__ = ["MicroBatch", "Order"]

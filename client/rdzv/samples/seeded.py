@@ -1,0 +1,3 @@
+from rdzv.api.samples.seeded import SeededDataset
+
+__all__ = ["SeededDataset"]

@@ -1,0 +1,3 @@
+"""The place of this class in stored pickles. None of our modules imports it."""
+
+from rdzv.api.worker import Round as Round
