@@ -1,7 +1,6 @@
 """Settings of the documentation site: `make site`. Its pages are the Markdown files of the repository."""
 
 import shutil
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -10,8 +9,7 @@ html_theme = "furo"
 html_static_path = html_css_files = ["style.css"]
 html_show_copyright = html_show_sphinx = html_copy_source = False
 
-sys.path.insert(0, str(Path(__file__).parent))
-extensions = ["myst_parser", "sphinxcontrib.mermaid", "redirects"]
+extensions = ["myst_parser", "sphinxcontrib.mermaid"]
 root_doc = "README"
 TESTS_PAGES = "tests/*/**/README.md"
 include_patterns = ["*.md", "docs/**.md", "tests/**.md"]
