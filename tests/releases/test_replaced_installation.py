@@ -119,3 +119,14 @@ def test_a_missing_hook_fails_the_worker(tmp_path, place, target):
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "missing'" in done.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize("has_own_module", [False, True])
+def test_a_hook_fails_no_script_that_lacks_our_package_or_hides_it(tmp_path, has_own_module):
+    """The first is the isolated tool, which lends the package."""
+    if has_own_module:
+        (tmp_path / "rdzv.py").write_text("raise SystemExit(5)")
+    (tmp_path / "train.py").write_text("import json, sys\nprint(json.dumps(7), 'rdzv.compat' in sys.modules)")
+    hook = "json:dumps=rdzv.compat.precompiled_header:unless_cached"
+    command = [sys.executable, "-S", "-u", hooks.__file__, hook, sys.executable, "-u", "train.py"]
+    assert subprocess.check_output(command, cwd=tmp_path, env={}, text=True) == f"7 {not has_own_module}\n"

@@ -111,6 +111,19 @@ def _function(target: str) -> Any:
     return getattr(importlib.import_module(module), name)
 
 
+@functools.cache
+def _unless_hidden(target: str) -> Any:
+    """Return the function of a hook. None: the user's own rdzv.py or rdzv/ hides our package, and must not run.
+
+    A script may have such a module unless it needs a hook at its start, as under `--rescue`.
+    """
+    lending.lend_if_missing()
+    spec = importlib.util.find_spec("rdzv")
+    folders = (spec.submodule_search_locations if spec is not None else None) or ()
+    is_ours = any(os.path.isfile(os.path.join(folder, "bare", "hooks.py")) for folder in folders)
+    return _function(target) if is_ours else None
+
+
 def _call_if_imported(
     target: str, pid: int | None, earlier: Callable[[BaseException | None], object], error: BaseException | None
 ) -> None:
@@ -172,20 +185,12 @@ def _while_traced(hook: Callable[..., None], torch: ModuleType) -> Callable[...,
     return at_step
 
 
-def _is_hidden() -> bool:
-    """Return whether the user's own rdzv.py or rdzv/ hides our package. An import would run it."""
-    spec = importlib.util.find_spec("rdzv")
-    folders = spec.submodule_search_locations if spec is not None else None
-    return not any(os.path.isfile(os.path.join(folder, "bare", "hooks.py")) for folder in folders or ())
-
-
 def _step_hook(target: str) -> Callable[..., None]:
     found: list[Callable[[object], object]] = []
 
     def at_step(optimizer: object, *_: object) -> None:
         if not found:
-            lending.lend_if_missing()
-            hook = id if _is_hidden() else _function(target)
+            hook = _unless_hidden(target) or id
             dynamo = sys.modules.get("torch._dynamo")  # in a compiled step, it would trace the function
             found.append(dynamo.disable(hook) if dynamo else hook)
         found[0](optimizer)
@@ -202,7 +207,8 @@ def _wrap(path: str, target: str, module: ModuleType) -> None:
 
     @functools.wraps(stock)
     def wrapper(*args: Any, **named: Any) -> Any:
-        return _function(target)(stock, *args, **named)
+        hook = _unless_hidden(target)
+        return stock(*args, **named) if hook is None else hook(stock, *args, **named)
 
     vars(wrapper)["rdzv_hook"] = True
     setattr(owner, name, wrapper)
