@@ -57,7 +57,7 @@ class SharedAttributes:
         for key, value in described["changed"].items():
             with suppress(plain.Unfit):
                 theirs[key] = plain.read(value)
-        # Release 0.4 sends only constants, so this worker's other values are the best that it can get.
+        # A checkpoint without `contents` has only constants, so this worker keeps its other values.
         kept = self._apart if "contents" in described else self._apart | _split(mine)[1].keys()
         lost = self._all.restore_small({key: it for key, it in mine.items() if key in kept} | theirs, device)
         digests, modules = self._digests(), {key[0] for key, _ in self._all.items()}
@@ -78,7 +78,7 @@ class SharedAttributes:
 
 
 def _split(changed: Changed) -> tuple[dict[Key, Any], Changed]:
-    """Return the constants, which all releases send as they are, and the other values."""
+    """Return the constants, which are sent and saved as they are, and the other values."""
     constants = {}
     for key, it in changed.items():
         with suppress(plain.Unfit):

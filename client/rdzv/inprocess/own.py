@@ -15,7 +15,7 @@ from rdzv.compat import torch_private
 from rdzv.inprocess import advice, contents, loaders, transfer
 from rdzv.inprocess.copies import Copy
 from rdzv.state import generators
-from rdzv.state.declared_values import PerRank as PerRank  # pickles of releases up to 0.5 name it here
+from rdzv.state.declared_values import PerRank as PerRank  # stored pickles name it here
 from rdzv.state.declared_values import Resize
 from rdzv.state.generators import States, generator_functions
 from rdzv.state.tensors import CONSTANT, bytes_of

@@ -282,15 +282,6 @@ class World:
             store.set(key, "")
         return key
 
-    def _count_release(self) -> Callable[[], bool]:
-        """Report that this worker is newer than release 0.2. Return a function for the time after the next collective,
-        which returns whether another worker is not."""
-        store, key, size = self._loop.store, f"newer/{self._loop.made}", self.size
-        if store is None or self._state is None or not _has_round_store():
-            return lambda: False
-        store.add(key, 1)
-        return lambda: bool(store.add(key, 0) < size)
-
     def _form(self, backend: str | None, options: dict[str, Any]) -> None:
         import torch.distributed as dist
 
@@ -315,6 +306,9 @@ class World:
                 _store(loop).wait([self._count("there")])
             loop.need_groups().form(backend, options, loop.store, survives=loop.link is not None, round_=present)
         loop.need_groups().connect(loop.check)
+        if loop.store is not None and self._state is not None and _has_round_store():
+            # An older peer reads this count. If a worker is missing from it, that peer makes other collectives.
+            loop.store.add(f"newer/{loop.made}", 1)
         member = Member(
             has_state=loop.has_state,
             device=default_device(),
@@ -322,7 +316,6 @@ class World:
             check=loop.check,
             round=present,
             keeps_copies=loop.link is not None,
-            has_old_peers=self._count_release(),
         )
         self._shared = share(None if self._state is None else tracker_of(self._state), member)
         loop.has_state = True

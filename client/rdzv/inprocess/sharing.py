@@ -44,8 +44,6 @@ class Member:
     check: Callable[[], None] = nothing  # raises an exception if the round is over
     round: object = field(default_factory=object)
     keeps_copies: bool = True  # it can survive others
-    # Workers of release 0.2 know only the broadcast of all values. Valid after the first collective.
-    has_old_peers: Callable[[], bool] = lambda: False
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,10 +76,7 @@ def share(tracker: Tracker | None, member: Member) -> Shared:
     remade = {name: tracker.holder.pop(name) for name in tracker.remade.names}
     tracker.remade.set_aside(remade, found[dist.get_rank()][0], greatest)
     tracker.remade.were_loaded, tracker.check = were_loaded, member.check
-    if member.has_old_peers():
-        _share_with_old_peers(tracker, member, found)
-    else:
-        _share(tracker, member, found)
+    _share(tracker, member, found)
     tracker.round = member.round
     return Shared(newcomers, survivors, greatest)
 
@@ -115,15 +110,6 @@ def _leave_round(tracker: Tracker) -> None:
 
 def _behind(found: Sequence[tuple[int, bool]], source: int) -> list[int]:
     return [rank for rank, (step, old) in enumerate(found) if rank != source and (not old or step < found[source][0])]
-
-
-def _share_with_old_peers(tracker: Tracker, member: Member, found: Sequence[tuple[int, bool]]) -> None:
-    source = newest(found)
-    if behind := _behind(found, source):
-        mine = {name: it.state_dict() if has_state_dict(it) else it for name, it in tracker.values().items()}
-        route = transfer.Route(source, member.device, member.check)
-        _send(tracker, mine, route, keeps=dist.get_rank() in behind, skipped=set())
-    tracker.forget_resume_point()
 
 
 def _share(tracker: Tracker, member: Member, found: Sequence[tuple[int, bool]]) -> None:
@@ -247,6 +233,6 @@ def _send(tracker: Tracker, mine: dict[str, Any], route: transfer.Route, *, keep
     if keeps:
         confirm_collectives(route.check)
         received = transfer.fill(structure, tensors)
-        described = received.pop(DESCRIBED, None)
+        described = received.pop(DESCRIBED)
         tracker.put({name: it for name, it in received.items() if name not in skipped}, described)
         tracker.guard.is_whole = True

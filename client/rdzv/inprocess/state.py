@@ -1,4 +1,4 @@
-"""The place of this name up to release 0.5. A script's pickles may have it, and none of our modules imports it."""
+"""A script's stored pickles may name this module. None of our modules imports it."""
 
 from rdzv.declared import State
 

@@ -386,14 +386,13 @@ class Tracker:
         more = {"gradients": list(self.buckets.order), "attributes": self.attributes.describe(changed)}
         return modules.layout_of(self._lasting(), modes) | more
 
-    def put(self, found: Mapping[str, Any], described: Mapping[str, Any] | None, *, on_all_ranks: bool = False) -> None:
+    def put(self, found: Mapping[str, Any], described: Mapping[str, Any], *, on_all_ranks: bool = False) -> None:
         """Change values to these contents, by name. `described`: see `describe`."""
-        if described is not None:
-            modules.put_layout(self._lasting(), described)
-            self.buckets.order = dict.fromkeys(described["gradients"])
+        modules.put_layout(self._lasting(), described)
+        self.buckets.order = dict.fromkeys(described["gradients"])
         for name, content in found.items():
             self.own.put(name, content)
-        attributes = (described or {}).get("attributes")  # release 0.3 has none
+        attributes = described.get("attributes")  # without them, the modules keep their own
         self.attributes.follow(self._modules())
         device = next((it.device for it in modules.parameters(self._lasting()).values()), None)
         if attributes is not None and (names := self.attributes.apply(attributes, device)):

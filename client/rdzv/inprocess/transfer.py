@@ -148,7 +148,7 @@ class Route:
     device: torch.device  # where the group's tensors must be
     check: Callable[[], None]  # raises an exception if the round is over
     receiver: int | None = None  # None: all other ranks
-    direct_bytes: int = MESSAGE_BYTES  # as in release 0.2
+    direct_bytes: int = MESSAGE_BYTES  # see DIRECT_BYTES. All workers must use the same value
 
     @property
     def is_source(self) -> bool:

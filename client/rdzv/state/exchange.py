@@ -80,7 +80,7 @@ def obstacle() -> str:
 class Gather:
     """All-gathers bytes of any length in the default group. This takes one collective, unless they have grown.
 
-    Workers of release 0.3 and later send these rows to each other, so their layout and their widths must not change.
+    Workers of different releases send these rows to each other, so their layout and their widths must not change.
     """
 
     def __init__(self, device: torch.device, confirm: Callable[[], None], *, is_direct: bool = False) -> None:

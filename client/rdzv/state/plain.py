@@ -98,7 +98,7 @@ def fill(present: Any, saved: Any, device: torch.device | None = None) -> Any:
         return saved
     if isinstance(saved, Tensor):
         return _fill_tensor(present, saved, device)
-    is_pair = type(saved) is tuple and bool(saved) and type(saved[0]) is str  # release 0.4 has tuples of tensors
+    is_pair = type(saved) is tuple and bool(saved) and type(saved[0]) is str  # a file may have a tuple of tensors
     name, content = saved if is_pair else (type(saved).__name__, saved)
     if name in _NUMBERS:
         return _NUMBERS[name](content)

@@ -70,7 +70,7 @@ ADDED = {
     "GradScaler": r"_per_optimizer_states",
 }
 ADDED_TO_WEIGHTS = frozenset({"ds_tensor", "ds_secondary_tensor"})
-# Release 0.7 did not follow attributes that begin like this. Their objects keep the names that its rescues have.
+# A walk follows attributes that begin like this last, so that their objects keep the names that stored rescues have.
 NAMED_LAST = ("ds_", "_external_params", "_optimizer_", "_hf_hook", "_flat_param", "_fsdp_", "_per_optimizer_states")
 # Calls that set a process up, and leave no handle in the script's objects.
 SETUPS = {"makedirs", "mkdir", "addHandler", "basicConfig", "dictConfig", "import_module"}

@@ -58,7 +58,7 @@ def fill_content(value: Any, content: Any) -> Any:
     elif has_state_dict(value):
         value.load_state_dict(content)
     elif (functions := generator_functions(value)) is not None:
-        functions[1](read_content(content))  # workers of release 0.2 send the generator itself
+        functions[1](read_content(content))  # the copy of an optimizer's settings has the generator itself
     elif isinstance(value, torch.Tensor) and isinstance(content, torch.Tensor):
         if value.shape != content.shape or not tensors.has_own_elements(value) or value.grad_fn is not None:
             return content

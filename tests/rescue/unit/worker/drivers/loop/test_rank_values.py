@@ -14,7 +14,6 @@ from rdzv.inprocess import channel, meeting
 from rdzv.inprocess.tracked_state import tracker_of
 from rdzv.node.launcher.watch import recorder
 from rendezvousd.common.model import COLLECTIVE_FILES
-from tests.inprocess.unit.thread_ranks import Threads
 from tests.inprocess.unit.trainings import LARGE, Reader, count, form, learner, step, train, warnings_of
 
 
@@ -66,14 +65,6 @@ def test_an_undeclared_value_that_becomes_different_is_named(monkeypatch, caplog
     train(form(monkeypatch, states, range(2)), states, count)
     [warning] = warnings_of(caplog)
     assert "state.total has become different" in warning
-
-
-def test_workers_of_the_last_release_get_all_values_in_one_broadcast(monkeypatch):
-    states = [State(step=rank, reader=Reader(rank), order=torch.Generator().manual_seed(rank)) for rank in range(3)]
-    monkeypatch.delattr(Threads, "all_gather_single")
-    monkeypatch.delattr(Threads, "isend")
-    train(form(monkeypatch, states, {0}, has_old_peers=lambda: True), states, lambda *_: None)
-    assert {(it.step, it.reader.position, it.order.initial_seed()) for it in states} == {(5, 2, 2)}
 
 
 def test_without_a_channel_a_step_waits_for_no_rank_and_a_warning_has_the_reason(monkeypatch, caplog):
