@@ -79,9 +79,8 @@ class JobTrainings:
 
     def describe(self) -> dict[str, Any]:
         """Return the fields of RESCUE_JOB that say whose steps the workers may take."""
-        seeker = asdict(self.seeker)
         unread = self.folders if self._has_doubt and not self.used else []
-        return seeker | {"lineage": self._options.lineage, "chain": self._options.chain, "unread_index": unread}
+        return asdict(self.seeker) | {"unread_index": unread}
 
     def end(self, *, has_succeeded: bool) -> JobEnd:
         """A training whose rescue was set aside and then continued is used too."""

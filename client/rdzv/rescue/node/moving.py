@@ -159,7 +159,6 @@ class Moving:
             "peer": None if seat.partners is None else asdict(seat.partners.own),
             "has_partner": has_partner,
             "has_fixed_bandwidth": self._options.rescue_bandwidth is not None,
-            "has_clerk": True,
             "copy_bytes": self.copy_bytes,
         }
 

@@ -89,8 +89,6 @@ class TrainingRisk:
     def note(self, message: messages.Message, now: Counters) -> None:
         """Note a message of the worker."""
         if isinstance(message, messages.Snapshots):
-            if not message.promised_steps:  # a worker before 0.8
-                message = replace(message, beyond_host=message.in_folder)
             self._saved = replace(message, finished=max(message.finished, message.in_memory))
             self._received = now
             self._pace.add(self._saved.finished, now)
@@ -114,7 +112,7 @@ class TrainingRisk:
             worker = Loss(steps=1) if self._workers > 1 else self._loss(0, now)
             return Risk(worker=worker, host=worker if self._nodes > 1 else self._loss(0, now))
         is_silent = self._pace.steps_between(self._received, now) > saved.promised_steps + LATE_STEPS
-        why = SILENT if is_silent and saved.promised_steps else saved.why
+        why = SILENT if is_silent else saved.why
         return Risk(
             worker=self._loss(saved.in_memory or saved.in_folder, now),
             host=self._loss(saved.beyond_host, now),
@@ -140,7 +138,7 @@ class TrainingRisk:
         saved = self._saved
         if self._given_up:
             return _costs("worker", self._loss(0, now))
-        if saved is None or not saved.promised_steps:
+        if saved is None:
             return ""
         excess = self._excess(saved.in_memory, saved.promised_steps, now)
         if excess > 0 and self._pace.time_of(excess) >= saved.pause_s:

@@ -68,7 +68,6 @@ class RecordsLabel(Struct, frozen=True, kw_only=True):
     launcher: str
     first_rank: int
     workers: int
-    has_files: bool = False  # the movers of earlier releases need this field
 
     @property
     def ranks(self) -> range:

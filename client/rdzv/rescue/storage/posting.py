@@ -1,7 +1,7 @@
 """Hand a worker's errands to its mover.
 
-An errand is in the door when `post` returns, so it outlives a worker that is killed. Without a mover, or under a
-launcher before release 0.9, the worker runs its errands by itself.
+An errand is in the door when `post` returns, so it outlives a worker that is killed. Without a mover, the
+worker runs its errands by itself.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ def door(*, silent_beats: int = SILENT_BEATS) -> Door | None:
 
 
 def clerk() -> Door | None:
-    """The same for a mover that takes errands."""
-    return door(silent_beats=SETTLE_S) if job.present().has_clerk else None
+    """The same for a caller that gives a silent mover up after SETTLE_S."""
+    return door(silent_beats=SETTLE_S)
 
 
 def post(*new: Errand) -> None:

@@ -1,14 +1,10 @@
-"""The messages that a worker sends to its launcher under `--rescue`, and their form on the socket.
-
-The workers' Python may have another release than the launcher. So a released word keeps its `number` and its `text`,
-and new values go into `fields`, which a reader takes only as far as it knows them.
-"""
+"""The messages that a worker sends to its launcher under `--rescue`, and their form on the socket."""
 
 from __future__ import annotations
 
 import dataclasses
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from rendezvousd.common.text import cut, one_line
 
@@ -146,7 +142,7 @@ class Snapshots(Message):
     in_folder: int = 0
     beyond_host: int = 0  # the newest step that survives the death of any one host; 0: none
     finished: int = 0  # the sender's newest step, counted like the others; 0: unknown
-    promised_steps: int = 0  # the most that a dead worker repeats, with the interrupted one; 0: no promise
+    promised_steps: int = 0  # the most that a dead worker repeats, with the interrupted one
     promised_host_s: float | None = None  # the most that a dead host costs; 0: as a dead worker; None: no promise
     reading_s: float = 0.0  # for which a resume would read data again
     why: str = ""  # the latest steps are not saved; empty: they are
@@ -282,8 +278,8 @@ _FORMS: dict[type[Message], _Form] = {
     Sharded: _Form("sharded"),
     Advanced: _Form("advanced"),
     Copied: _Form("copied"),
-    Snapshots: _Form("snapshots", number="in_memory", text="in_folder"),
-    SnapshotsEnd: _Form("snapshots"),
+    Snapshots: _Form("snapshots"),
+    SnapshotsEnd: _Form("snapshots end"),
     Interrupted: _Form("interrupted"),
     Disarmed: _Form("disarmed", number="has_given_up", text="why"),
     Victim: _Form("victim", text="traceback"),
@@ -296,7 +292,7 @@ _FORMS: dict[type[Message], _Form] = {
     ReplicaSum: _Form("sum"),
     RefusedUpdate: _Form("refused", text="line"),
 }
-_BY_WORD = {form.word: kind for kind, form in _FORMS.items() if kind is not SnapshotsEnd}
+_BY_WORD = {form.word: kind for kind, form in _FORMS.items()}
 _CASTS: dict[object, type] = {"bool": bool, "int": int}  # by annotation
 
 
@@ -317,17 +313,11 @@ def encode(message: Message) -> Body:
 
 
 def decode(body: Body) -> Message | None:
-    """Return the message of a frame. None: only a later release knows its word."""
+    """Return the message of a frame. None: its word is unknown."""
     kind = _BY_WORD.get(body["is"])
     if kind is None:
         return None
-    if kind is Snapshots and not body["text"]:
-        return SnapshotsEnd()
     form = _FORMS[kind]
     sent = {**body.get("fields", {}), form.number: body.get("number", 0), form.text: body["text"]}
-    known: dict[str, Any] = {}
-    for field in dataclasses.fields(kind):
-        if field.name in sent:
-            cast = _CASTS.get(field.type)
-            known[field.name] = sent[field.name] if cast is None else cast(sent[field.name])
-    return kind(**known)
+    casts = {field.name: _CASTS.get(field.type) for field in dataclasses.fields(kind)}
+    return kind(**{name: sent[name] if cast is None else cast(sent[name]) for name, cast in casts.items()})

@@ -8,7 +8,6 @@ from dataclasses import replace
 import pytest
 from msgspec import msgpack
 
-from rdzv.api import worker
 from rdzv.rescue.storage import errands, posting
 from rdzv.rescue.storage import mover_calls as calls
 from rdzv.rescue.storage.errands import Append, Delete, Put
@@ -21,7 +20,6 @@ from tests.rescue.unit.mover.movers import label_of, wait_until
 @pytest.fixture
 def mover(pair, monkeypatch):
     sender, _ = pair
-    monkeypatch.setenv(worker.RESCUE_JOB, '{"has_clerk": true}')
     monkeypatch.setattr(posting, "door", lambda **_: sender.door)
     monkeypatch.setattr(posting, "SETTLE_S", 60)
     return sender

@@ -130,7 +130,7 @@ def test_fuzzed_input_raises_nothing_and_leaves_no_damaged_copy(start):
     mover = start("b")
     mover.enter(1)
     shard = label_of(1, size=100)
-    label = RecordsLabel(training="abc", round=1, launcher="a", first_rank=0, workers=1, has_files=True)
+    label = RecordsLabel(training="abc", round=1, launcher="a", first_rank=0, workers=1)
     talk = [wire.Push(shard), body_of(shard), wire.Pull(shard, (0, 1)), wire.Pledge(5)]
     talk += [wire.PushRecords(label, [".steps-0"]), b"{}", wire.PullRecords(label, 0)]
     talk += [wire.Inquire()]

@@ -108,13 +108,6 @@ def test_a_new_round_has_the_promised_time_to_survive_a_dead_host(beyond_host):
     assert training.alerts[-1].endswith("instead of 5 min")
 
 
-def test_a_worker_of_0_7_promises_nothing():
-    training = Training()
-    found = training.train(100, promised_steps=0, finished=0, in_folder=1050)
-    training.train(100, is_silent=True)
-    assert (found.host.steps, training.alerts) == (50, [])
-
-
 @pytest.mark.parametrize(("workers", "nodes"), [(1, 1), (2, 1), (2, 2)])
 def test_the_write_at_a_failure_needs_a_survivor(workers, nodes):
     watch = TrainingRisk(Counters(at=0), workers=workers, nodes=nodes)

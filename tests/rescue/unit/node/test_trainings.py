@@ -184,11 +184,11 @@ def test_the_end_of_a_job_reaches_the_trainings_of_other_nodes_and_no_other_file
     (tmp_path / "model.pt").touch()
     rescues = ActiveRescues(options("--rescue"), "n", print, pytest.fail)
     rescues.follow(AgentSim(earlier_trainings=(str(ours), str(foreign))).agent)
-    assert json.loads(rescues.describe()).items() >= {  # workers of release 0.8 read these
-        "launcher": "n", "dir": "", "lineage": "", "continues": False, "trainings": [str(ours), str(foreign)],
+    assert json.loads(rescues.describe()).items() >= {
+        "launcher": "n", "dir": "", "continues": False, "trainings": [str(ours), str(foreign)],
         "interval_s": None,
         "adopted": [], "lacks_memory": False, "write_interval_s": None, "is_inexact": False, "budget": 1,
-        "chain": options("--rescue").chain, "takes_latest": False, "is_probe": False, "is_try": False,
+        "takes_latest": False, "is_probe": False, "is_try": False,
         "bucket": "", "round": 0, "peer": None, "has_partner": False, "has_fixed_bandwidth": False, "copy_bytes": 0,
     }.items()  # fmt: skip
     assert asyncio.run(rescues.end(Exit(code=93, text="", is_outcome=True))) == []

@@ -95,15 +95,10 @@ class Label:
 
 def encode(label: Label) -> bytes:
     """Return the used part of a head. Raises Refused."""
-    fields = to_fields(label)
-    version = VERSION
-    if label.seal is None and not label.rows_at:  # so that a launcher of release 0.7 can write it to the folder
-        del fields["seal"], fields["rows_at"]
-        version = 2
-    text = json.dumps(fields, separators=(",", ":")).encode()
+    text = json.dumps(to_fields(label), separators=(",", ":")).encode()
     if _PREFIX.size + len(text) > HEAD:
         raise Refused(f"{len(label.ranks)} replicas of a shard are too many")
-    return _PREFIX.pack(MAGIC, version, len(text), zlib.crc32(text)) + text
+    return _PREFIX.pack(MAGIC, VERSION, len(text), zlib.crc32(text)) + text
 
 
 def decode(head: bytes) -> Label | None:

@@ -2,7 +2,7 @@
 
     tensors | attachments | manifest | footer | table | small state
 
-The footer ends at `Label.table_at`. So the label is that of earlier releases, whose launchers carry the rest unread.
+The footer ends at `Label.table_at`, so the label needs no field for it.
 """
 
 from __future__ import annotations

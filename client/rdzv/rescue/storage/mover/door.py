@@ -9,9 +9,8 @@ import socket
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import suppress
 
-from msgspec import DecodeError, Raw, msgpack
+from msgspec import Raw, msgpack
 
 from rdzv.rescue.storage import mover_calls
 from rdzv.rescue.storage.errands import Errand
@@ -51,7 +50,7 @@ def serve(
         if not data:
             return
         if fds and data == mover_calls.ERRANDS:
-            with open(fds[0], "rb") as file, suppress(DecodeError):  # a later release may have more kinds
+            with open(fds[0], "rb") as file:
                 file.seek(0)
                 take(msgpack.decode(file.read(), type=list[Errand]))
         elif fds:

@@ -21,7 +21,7 @@ WAIT_S = 1.0
 
 @contextmanager
 def opened(node: Node, peer: Peer, key: bytes, chunks: range) -> Iterator[list[Connection]]:
-    """Yield the lanes for these chunks. There are none if the chunks are few, or the peer is busy or of release 0.8."""
+    """Yield the lanes for these chunks. There are none if the chunks are few, or the peer is busy."""
     wanted = min(len(chunks) // CHUNKS_MIN, COUNT_MAX)
     lanes: list[Connection] = []
     with ExitStack() as stack:

@@ -107,7 +107,7 @@ def chunk_buffer(size: int) -> memoryview:
 
 
 def of_this_worker() -> list[Slot]:
-    """Return the slots that this process has inherited. Empty: its launcher is of an older release."""
+    """Return the slots that this process has inherited. Empty: it has none, or has lost one."""
     found = [inherited(it) for it in os.environ.get(RESCUE_SLOTS, "").split(",")]
     fds = [fd for fd in found if fd is not None]
     for fd in fds:

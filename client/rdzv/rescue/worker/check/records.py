@@ -13,7 +13,7 @@ from rdzv.bare.wire import RESCUE_RECORDS
 from rdzv.compat.swallowed import suppress
 
 TRAININGS, STEPS, RECORD_BYTES = 251, 4, 4096  # only the pages that are written take memory
-CHANGES_BYTES = 4096  # the `changes` follow all records, which keep the places that release 0.7 has given them
+CHANGES_BYTES = 4096  # the `changes` follow all records
 
 
 @dataclass(kw_only=True)

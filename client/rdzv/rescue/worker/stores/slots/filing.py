@@ -67,6 +67,5 @@ def tidy(
     if door is not None:
         with suppress(NoMover):
             door.call(request, stall_s=LISTING_S)
-            if posting.clerk() is not None:
-                return
+            return
     keeping.after_write(Disk(), files.training, name, is_complete=is_complete, whole=whole, keeps_spare=keeps_spare)
