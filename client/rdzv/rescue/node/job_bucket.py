@@ -145,7 +145,7 @@ def is_mounted_bucket(folder: str) -> bool:
     probe = existing / f".rdzv-{secrets.token_hex(8)}"
     try:
         if not _can_seek(probe):
-            # Release 0.8 took this mount for a folder, and could write a survivor's rescue there.
+            # A mount with a survivor's rescue counts as a folder, because nothing reads such a file from a bucket.
             return not any(Path(folder).glob("*-????????/*.pt"))
         try:
             probe = probe.rename(f"{probe}.renamed")

@@ -12,5 +12,7 @@ errands.py      the changes to a training's small files
 posting.py      lets the mover make those, so that no step waits for a file
 mover_calls.py  all other calls to the mover
 
+migrations.py reads the records and files of earlier releases, so that all others know only today's form.
+
 It imports nothing from the drivers or the observer.
 """

@@ -22,7 +22,7 @@ class Description:
     settings: Mapping[str, str] = field(default_factory=dict)
     details: Mapping[str, str] = field(default_factory=dict)
     data: object = None  # a data set, a loader, or an object that has them
-    samples: int | None = None  # a part of its name in release 0.4
+    samples: int | None = None  # in its data set, for `Request.old_name`
     has_loaded_end: bool = False  # the script has no step left, so its weights are not those of a beginning
     loaded_weights: Sequence[str] = ()  # of a loop: the keys of its present weights in `Index.saves`
     # Sets some settings and details back, if the script has only estimated its `max_steps` again.

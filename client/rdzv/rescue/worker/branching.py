@@ -97,7 +97,7 @@ def _recognise(found: Records, request: Request, identity: Identity) -> _Named:
     is_source = match.is_same and match.known is not None and Path(match.known.name) in (stem, *branches)
     if not record:
         difference = "its record cannot be read"
-    elif "identity" not in record:  # release 0.4
+    elif "identity" not in record:  # only its name shows which training it is
         difference = "" if stem.name == request.old_name else "it has another model or other data"
     elif match.known is None:
         difference = "its model has other shapes"

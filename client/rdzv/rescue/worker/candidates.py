@@ -18,7 +18,7 @@ from rdzv.rescue.storage.places.folder import Folder, stamp_of
 from rdzv.rescue.worker import launcher_link
 from rdzv.rescue.worker.files import reading
 from rdzv.rescue.worker.identity import proofs
-from rdzv.rescue.worker.identity.record import best_in, checkpoints_in
+from rdzv.rescue.worker.identity.record import best_in
 from rdzv.rescue.worker.saved_step import RankRow, SavedStep
 from rdzv.rescue.worker.stores.slots.finding import Resumed
 from rdzv.state import exchange
@@ -46,7 +46,7 @@ def written_ns_of(path: str) -> int:
 def checkpoints(fields: dict[str, Any], *, is_own: bool) -> list[Saved]:
     """Return the last regular checkpoints, back to the first one that is complete and finite."""
     found = []
-    for it in reversed(checkpoints_in(fields)):
+    for it in reversed(fields.get("checkpoints", ())):
         path = it["path"]
         if _is_as_written(it) and (step := step_of(path)) >= 0:
             known = {"is_of_this_job": is_own, "is_finite": it["is_finite"], "place": os.path.dirname(path)}

@@ -13,6 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from rdzv.compat import heap
 from rdzv.compat.swallowed import suppress
+from rdzv.rescue.storage import migrations
 from rdzv.rescue.storage.core.settings import Change
 from rdzv.rescue.worker import job, launcher_link
 from rdzv.rescue.worker.branching import Source
@@ -80,7 +81,8 @@ class NewSettings:
         with self._restoring():
             for number, optimizer in enumerate(map(modules.innermost, optimizers)):
                 earlier = [next(recorded, None) for _ in optimizer.param_groups]
-                self._optimizers.append(_Optimizer(optimizer, earlier, _earlier_defaults(source.record, number)))
+                defaults = migrations.optimizer_settings(source.record, number, _SCALED)
+                self._optimizers.append(_Optimizer(optimizer, earlier, defaults))
         schedules = _schedules_of(optimizers)
         self._has_other_schedule = source.record.get("schedules", schedules) != schedules
         self._unapplied = source
@@ -236,14 +238,6 @@ def _require_same_others(old: Mapping[str, Any], given: Mapping[str, Any]) -> No
         value = given[name]
         if old[name] != (list(value) if isinstance(value, tuple) else value) and old[name] != value:
             raise Refused(f"it cannot change {Change(name, str(old[name]), str(value))}")
-
-
-def _earlier_defaults(source: Mapping[str, Any], number: int) -> dict[str, float]:
-    """Return what releases before 0.10 have recorded of an optimizer."""
-    of_first = {} if number else source.get("at_begin", {}).get("optimizer", {})
-    settings = source["identity"]["settings"]
-    found = {name: settings.get(f"optimizer{number or ''}.{name}", of_first.get(name)) for name in _SCALED}
-    return {name: float(text) for name, text in found.items() if text is not None}
 
 
 def _has_loaded(optimizer: Any) -> bool:

@@ -21,7 +21,6 @@ from rdzv.rescue.storage.places.folder import Folder, stamp_of, stems_in
 from rdzv.rescue.worker import job
 from rdzv.rescue.worker.files import places
 from rdzv.rescue.worker.files.places import Away
-from rdzv.rescue.worker.identity.record import checkpoints_in
 from rdzv.rescue.worker.stores.slots import bringing, remote
 from rdzv.state import exchange, meanwhile
 from rdzv.state.exchange import Exchange
@@ -51,7 +50,7 @@ class Records:
         """Return the records as the core needs them. `launchers`: those of this round."""
         found = []
         for stem in self.by_stem:
-            with suppress(KeyError, TypeError):  # it is that of a rescue point, or of release 0.4
+            with suppress(KeyError, TypeError):  # it has no identity, like that of a rescue point
                 found.append(self._known(stem, launchers))
         if any(known.is_blind and known.is_of_this_job and not known.is_begun for known in found):
             return [
@@ -76,7 +75,7 @@ class Records:
             final_weights=record.get("final_weights", ()),
             earlier_weights=_earlier_weights(record),
             has_rescue=has_file or os.path.exists(folder.file(".shards")),
-            has_state=has_file or "has_shards" in record or bool(checkpoints_in(record)),
+            has_state=has_file or "has_shards" in record or bool(record.get("checkpoints")),
             written_ns=(stamp_of(folder.file(".json")) or [record.get("used_ns", 0)])[0],
             used_ns=record.get("used_ns", 0),
             is_blind=record.get("is_blind", False),
@@ -138,7 +137,7 @@ def _earlier_weights(record: dict[str, Any]) -> list[str]:
 
 
 def _name_in_all_copies(stem: Path) -> str:
-    """Only a random name shows a copy. Release 0.4 has given the same one to trainings in different folders."""
+    """Only a random name shows a copy. Trainings in different folders may share a `migrations.next_name`."""
     return mover_calls.key_of(str(stem)) if stem.name.isalnum() else str(stem)
 
 

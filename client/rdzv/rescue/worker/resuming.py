@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, cast
 
 from rdzv.api.checkpoints import latest
 from rdzv.compat.swallowed import suppress
-from rdzv.rescue.storage import recalling
+from rdzv.rescue.storage import migrations, recalling
 from rdzv.rescue.storage.core import recognition, requests, settings, waiting
 from rdzv.rescue.storage.core.entries import Answer, Doubt
 from rdzv.rescue.storage.core.index import Index
@@ -75,7 +75,7 @@ class Request:
     advice: str  # how it would ask for the newest one
     output: Path = Path()  # its folder
     home: Path = Path()  # the folder beside which our files are: `output`, or one that contains it
-    old_name: str = ""  # of this training in release 0.4
+    old_name: str = ""  # of this training; see `migrations.next_name`
     place: str = ""  # the folder of its checkpoints, if trainings with one output folder can have different ones
     loaded_weights: Sequence[str] = ()  # see `Description`
 
@@ -334,7 +334,8 @@ def _recognise(request: Request, identity: Identity, found: Records, launchers: 
         own = [stem for stem in found.by_stem if found.kin_of(stem).goes_on and not found.is_named(stem)]
         found.by_stem = {stem: found.by_stem[stem] for stem in own}
     old = Folder(Path(os.path.realpath(request.output), HIDDEN, request.old_name))
-    is_old = old.stem not in _earlier.stems and _has_files_of_release_0_4(old)
+    is_old = old.stem not in _earlier.stems and migrations.is_known_by_name(old.read(), old.file(".pt"))
+    is_old = is_old and not privacy.is_of_stranger(old.stem.parent)
     asked = _asked(request, is_needed=bool(found.by_stem or is_old))
     found.by_stem = {stem: it for stem, it in found.by_stem.items() if not _is_abandoned(stem, found, request, asked)}
     began_with = [found.away.folder(stem).read().get("identity", {}).get("weights") for stem in _earlier.trained]
@@ -352,13 +353,6 @@ def _recognise(request: Request, identity: Identity, found: Records, launchers: 
         match = Match(known=None, is_same=True, is_own=recalling.kin_of(found.present, old.stem, old.read()).goes_on)
         return _Found(identity=identity, asked=asked, stem=old.stem, fields=old.read(), match=match)
     return replace(new, has_lost_record=recognition.has_lost_record(identity, recorded))
-
-
-def _has_files_of_release_0_4(folder: Folder) -> bool:
-    fields = folder.read()
-    if "identity" in fields or not (fields or os.path.exists(folder.file(".pt"))):
-        return False
-    return not privacy.is_of_stranger(folder.stem.parent)
 
 
 def _is_deleted(stem: Path, found: Records, identity: Identity) -> bool:
@@ -530,11 +524,9 @@ def unfit(stem: Path, why: str, *, is_own: bool) -> RuntimeError:
 
 
 def _take_unfit(folder: Folder, step: int | None) -> bool:
-    """Release 0.6 has marked such a rescue with a file."""
+    """Drop the rescue if a file marks it as unfit, and return whether one has."""
     with suppress(OSError, ValueError):
-        is_unfit = folder.file(".unfit").read_text() == f"{job.present().uid} {step}"
-        folder.file(".unfit").unlink()
-        if is_unfit:
+        if is_unfit := migrations.take_unfit(folder.file(""), job.present().uid, step):
             launcher_link.not_resumed(f"the rescue of step {step} did not fit in the last round, so it is not used")
             folder.drop()
         return is_unfit

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from rdzv.rescue.observer import place_in_script
+from rdzv.rescue.storage import migrations
 from rdzv.rescue.storage.core.lengths import LENGTH
 from rdzv.rescue.storage.core.recognition import Identity
 from rdzv.rescue.storage.places.folder import HIDDEN, Folder
@@ -29,7 +30,7 @@ from rdzv.state.exchange import Exchange
 
 OWN_ERROR = "its restore has failed by a bug of rendezvousd, and not of the script ({})"
 
-_calls: Counter[object] = Counter()  # of this process, by the shapes of the model, and by the name of release 0.4
+_calls: Counter[str] = Counter()  # of this process, by the shapes of the model
 
 
 def go_back(why: str) -> None:
@@ -56,13 +57,12 @@ class Resumption:
         output = Path(os.path.abspath(description.output))
         shapes = fingerprints.shapes_of(description.model)
         kind = fingerprints.digest(shapes)
-        old_name = fingerprints.digest((shapes, description.samples))
-        _calls.update((kind, (output, old_name)))
+        _calls[kind] += 1
         self._request = replace(
             request,
             output=output,
             home=Path(os.path.abspath(description.home or output)),
-            old_name=f"{old_name}-{_calls[output, old_name]}",
+            old_name=migrations.next_name(output, fingerprints.digest((shapes, description.samples))),
             loaded_weights=description.loaded_weights,
         )
         if exchange.rank() == 0 and not launcher_link.is_probe():

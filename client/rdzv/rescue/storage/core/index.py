@@ -13,8 +13,7 @@ from typing import Any, TypedDict
 
 
 class Index(TypedDict, total=False):
-    """It also has the fields of its `Owner`, and those of rdzv.rescue.storage.places.moves. Earlier releases lack
-    some."""
+    """It also has the fields of its `Owner`, and those of rdzv.rescue.storage.places.moves. Any may be missing."""
 
     revision: list[int]  # counts the rounds of the training, and the changes in the last one
     identity: dict[str, Any]  # see `Identity`
@@ -49,7 +48,6 @@ class Index(TypedDict, total=False):
 
     origin: str | None  # the checkpoint that its script first asked for
     checkpoints: list[dict[str, Any]]  # its last regular ones, each with its stamp, its proof, and whether it is finite
-    checkpoint: str | None  # the only one, in release 0.4
     best: list[Any] | None  # the path, the step and the proof of its best model
     begun: list[list[Any]]  # the paths and steps of the last saves that it has begun
     saves: dict[str, int]  # the steps at which a loop's script has saved, by the fingerprint of its weights

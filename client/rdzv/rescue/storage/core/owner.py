@@ -24,7 +24,7 @@ class Owner:
     lineage: str = ""  # the same for a scheduler's job and its requeues. Under `--rescue-from=latest`, the chain
     run: str = ""  # a digest of its `--rdzv-id`
     command: str = ""  # a digest of the command, the scheduler's job and the run id
-    rescue_dir: str | None = None  # a folder or a bucket; None: a release before 0.9 has not recorded it
+    rescue_dir: str | None = None  # a folder or a bucket; None: not recorded, so it fits any job
     named: str | None = None  # the training of its `--rescue-from`; None: the same
     former_runs: str = ""  # earlier values of `run` that have left no step in this training, with spaces between them
 

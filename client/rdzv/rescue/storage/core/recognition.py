@@ -66,7 +66,7 @@ class Identity:
     layers: str = ""  # their classes and numbers, which an earlier training may have changed
     script: str = ""  # its text
     call: str = ""  # the lines and `for` items that have led to it. Empty: unknown, or its length cannot be set back
-    items: Sequence[Item] | None = None  # the outermost first. None: a release before 0.12 has not recorded them
+    items: Sequence[Item] | None = None  # the outermost first. None: they are not recorded
 
     @staticmethod
     def of(record: Mapping[str, Any]) -> Identity:
@@ -105,7 +105,7 @@ class Known:
     has_state: bool = True  # a rescue or a checkpoint
     has_rescue: bool = True
     written_ns: int = 0  # of its record
-    used_ns: int = 0  # when a round has last begun it, by the clock of rank 0; 0: before release 0.9
+    used_ns: int = 0  # when a round has last begun it, by the clock of rank 0; 0: not recorded
     is_blind: bool = False  # it has begun because a place could not be read
     has_twin: bool = False  # an earlier training of its process would pass for it
     shares_call: bool = False  # with another training of this job, as trials of a search do. `recognise` sets it

@@ -42,7 +42,7 @@ class Body:
 
     @cached_property
     def manifest(self) -> Manifest | None:
-        """None: a release before 0.10 has made the shard."""
+        """None: the shard has none, and so no attachments."""
         at = self.label.table_at - FOOTER.size
         footer = self.read(at, FOOTER.size) if at >= HEAD else b""
         if len(footer) < FOOTER.size or not footer.endswith(MAGIC):

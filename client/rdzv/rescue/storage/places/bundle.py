@@ -13,7 +13,7 @@ Bundle: TypeAlias = dict[str, bytes]  # records by their endings
 
 STEPS = ".steps-{rank}"  # the content is a JSON list of rdzv.rescue.worker.check.records
 DOUBTS = ".doubts"  # the lines that the workers of one node have added to NAME.doubts in one round
-BYTES_MAX = 8 << 30  # in a mover, or beside a shard. Releases before 0.10 have their side files among them
+BYTES_MAX = 8 << 30  # in a mover, or beside a shard, where large side files may be among them
 
 
 def rank_of(ending: str) -> int:

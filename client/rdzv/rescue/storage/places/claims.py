@@ -31,7 +31,7 @@ def renew(folder: Folder, claim: JobClaim) -> None:
 
 
 def claim_of(folder: Folder) -> JobClaim | None:
-    """Return None for the files of an earlier release. Raises OSError."""
+    """Return None if the training has no claim that can be read. Raises OSError."""
     with suppress(*ABSENT, ValueError, TypeError):
         claim = JobClaim(**json.loads(folder.file(".job").read_bytes()))
         return claim if claim.version == 1 else None

@@ -1,7 +1,7 @@
 """The snapshots of one training in the shared folder.
 
 NAME.shards/SNAPSHOT/RANK.shard    one shard, by the first rank that has it; RANK-provisional.shard if it has a seal
-NAME.shards/SNAPSHOT/RANK.side/    the records of a rank for the check of a resume. Release 0.9 has more files there
+NAME.shards/SNAPSHOT/RANK.side/    the records of a rank for the check of a resume, and any side files
 NAME.shards/SNAPSHOT/spare         a later snapshot is complete
 NAME.shards/SNAPSHOT/*.tmp         a shard that is being written
 NAME.shards/SNAPSHOT/RANK.claim    one of the launchers with a replica of this shard writes it
@@ -277,7 +277,7 @@ class Files:
                     (source / file).rename(target)
 
     def discard(self, name: Name) -> None:
-        """The shards go first, so that an interruption leaves none of release 0.9 without its files. Raises OSError."""
+        """The shards go first, so that an interruption leaves none without its side files. Raises OSError."""
         folder = self.path / str(name)
         for file in names_in(folder):
             if file.endswith(".shard"):

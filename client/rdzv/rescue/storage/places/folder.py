@@ -12,22 +12,21 @@ NAME.probed   the same, for the time of a probe
 NAME.failed   the script's own checkpoint that a failed job has put back; a requeue undoes that
 NAME.aside    a folder with the rescue or the snapshots that were set aside; see disk.py
 NAME.doubts   the steps whose saved state may lack a change; see rdzv.rescue.worker.check.stale_steps
-NAME.unfit    the job and the step of a rescue that a round of release 0.6 could not restore
 NAME.batch    the global batch of a trainer
 NAME.job      see claims.py
 NAME.shards   the snapshots of a sharded model; see rdzv.rescue.storage.places.files
 NAME.generation-*  see rdzv.rescue.storage.places.generations
-NAME.draws-*  see rdzv.rescue.worker.formats.v09_side_files
 NAME.steps-*  the records of the steps after NAME.pt, with which a later job checks its resume
 NAME.saving-* the file that a rank is saving; see rdzv.rescue.worker.files.torn_saves
 NAME.written-* see rdzv.rescue.worker.process.later_files
 NAME.done-*   see rdzv.rescue.worker.process.repeated_files
-NAME.later    see rdzv.rescue.worker.script_files. Release 0.10 has also made NAME.later-*
+NAME.later    see rdzv.rescue.worker.script_files
 NAME.named-*  a line that the job has printed; see rdzv.rescue.worker.process.watch
 NAME.torn     such a file was removed, and the script has not saved since
 NAME.*.tmp    a rescue that is being written
 NAME.*.new    a small file that is being written
 
+rdzv.rescue.storage.migrations lists further endings.
 A file server has its own clock, so the time of a file is only ever compared with that of a file.
 """
 
@@ -48,6 +47,7 @@ from rdzv.api import worker
 from rdzv.api.checkpoints import placeholder
 from rdzv.api.publishing import flush, keep_modes
 from rdzv.compat.swallowed import log_swallowed, suppress
+from rdzv.rescue.storage import migrations
 from rdzv.rescue.storage.places import moves, privacy
 from rdzv.rescue.storage.places.place import ABSENT, may_pass, names_in, status_of
 from rdzv.rescue.worker import job
@@ -82,7 +82,7 @@ def stems_in(place: Path) -> list[Path]:
 
 
 def parse(content: bytes) -> dict[str, Any]:
-    """Return a record. Raises Damaged."""
+    """Return a record in today's form. Raises Damaged."""
     try:
         record = json.loads(content)
     except (ValueError, RecursionError):
@@ -91,7 +91,7 @@ def parse(content: bytes) -> dict[str, Any]:
         raise Damaged("it is damaged")
     if record["version"] not in (1, VERSION):
         raise Damaged(f"it has another version of the format, and this rendezvousd reads {VERSION}")
-    return record
+    return migrations.record(record)
 
 
 def of_this_round(fields: dict[str, Any]) -> dict[str, Any]:
@@ -203,8 +203,9 @@ class Folder:
         """The same for a caller that must not take an error for absence. Raises OSError."""
         with suppress(*ABSENT, Damaged, KeyError):
             wrote = self.load(".wrote")
-            path = Path(wrote["path"])
-            if wrote["written_ns"] == (path.stat().st_mtime_ns if wrote["version"] == 1 else _written_ns(path)):
+            written_ns = _written_ns(Path(wrote["path"]))
+            wrote = migrations.last_rescue(wrote, written_ns)
+            if wrote["written_ns"] == written_ns:
                 return wrote
         return {}
 
@@ -237,7 +238,8 @@ class Folder:
         """Put a checkpoint back that a writer had moved away when it was killed."""
         wrote = self.read(".wrote")
         before = self.file(".before")
-        name = wrote.get("aside", before.name if before.is_dir() or before.is_symlink() else "")  # release 0.4 has none
+        # Without that field, only a folder can have been moved away.
+        name = wrote.get("aside", before.name if before.is_dir() or before.is_symlink() else "")
         if name and "path" in wrote and not os.path.lexists(wrote["path"]):
             with suppress(FileNotFoundError):  # another node was quicker
                 self.stem.with_name(name).rename(wrote["path"])

@@ -3,8 +3,7 @@
 .rdzv-runs/LINEAGE.SCOPE.RUN.json  the trainings of one run id. After a success it has none
 .rdzv-CHAIN.SCOPE.finished         a command has succeeded under `--rescue-from=latest`
 
-SCOPE stands for the job's `--rescue-dir`, because jobs with different ones may share a working directory. Releases
-before 0.9 have written .rdzv-LINEAGE.json and .rdzv-CHAIN.finished, which count for any scope and run id.
+SCOPE stands for the job's `--rescue-dir`, because jobs with different ones may share a working directory.
 """
 
 from __future__ import annotations
@@ -18,6 +17,7 @@ from pathlib import Path
 from stat import S_IWOTH
 
 from rdzv.compat.swallowed import log_swallowed, suppress
+from rdzv.rescue.storage import migrations
 from rdzv.rescue.storage.core.entries import Answer
 from rdzv.rescue.storage.core.owner import Listed, Owner
 from rdzv.rescue.storage.core.retention import KEPT_DAYS
@@ -118,7 +118,8 @@ class Lineage:
 
     def _marks(self) -> list[Path]:
         folders = self._folders if self._owner.chain else []
-        return [*map(self._mark_in, folders), *(folder / f".rdzv-{self._owner.chain}.finished" for folder in folders)]
+        unscoped = migrations.FINISHED_MARK.format(self._owner.chain)
+        return [*map(self._mark_in, folders), *(folder / unscoped for folder in folders)]
 
     def _mark_in(self, folder: Path) -> Path:
         return folder / f".rdzv-{self._owner.chain}.{self._scope(folder)}.finished"
@@ -144,7 +145,7 @@ class Lineage:
             names += [name for name in of_scope[:MOVED_MAX] if name not in names and self._has_come_along(index / name)]
         times = [(status.st_mtime_ns, name) for name in names if (status := place.status_of(index / name))]
         found = {index / name: name.partition(scope)[2].removesuffix(".json") for _, name in sorted(times)}
-        return {folder / f".rdzv-{self._owner.lineage}.json": "", **found}
+        return {folder / migrations.LINEAGE_INDEX.format(self._owner.lineage): "", **found}
 
     def _has_come_along(self, path: Path) -> bool:
         """A chain gets another name if its script is copied or moved too. Raises OSError."""

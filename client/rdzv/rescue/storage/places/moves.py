@@ -25,7 +25,7 @@ def follow(record: dict[str, Any], stem: Path) -> dict[str, Any]:
     """Return a record with the paths that its files have now.
 
     Rule "A copy is another run": A record or an index that is read in another folder than it was written in refers to
-    the files that have come with it. Those of releases before 0.10 do not have that folder, and are read as they are.
+    the files that have come with it. One that does not name its folder is read as it is.
     Why: A copied run and its original would otherwise train each other's weights.
     Checked in tests/rescue/unit/worker/identity/test_copies.py.
     """

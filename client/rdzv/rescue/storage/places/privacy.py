@@ -52,7 +52,7 @@ def make(place: Path) -> None:
 
 
 def close(place: Path) -> None:
-    """Take all rights from other users. Releases 0.4 and 0.5 left them to the umask."""
+    """Take all rights from other users. An existing place may have those of the umask."""
     with suppress(OSError):  # it is missing, or the mount sets one mode for all files
         if stat.S_ISDIR(mode := place.stat().st_mode) and mode & _OF_OTHERS:
             place.chmod(stat.S_IMODE(mode) & ~_OF_OTHERS)

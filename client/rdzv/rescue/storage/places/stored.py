@@ -26,7 +26,7 @@ DAMAGED = "it is damaged"
 class Manifest(Struct, frozen=True, kw_only=True):
     shard: Label
     checksums: list[int]  # of the chunks of the body
-    records: dict[str, list[int]]  # the checksums of the chunks of each. Only releases before 0.10 have several
+    records: dict[str, list[int]]  # the checksums of the chunks of each. Side files make them several
     record_chunks: list[Count]  # the lengths of the chunks after the body
 
 

@@ -13,7 +13,6 @@ from typing import Any
 
 from rdzv.compat import native
 from rdzv.rescue.storage.core.requests import Asked
-from rdzv.rescue.worker.identity.record import checkpoints_in
 
 
 def births(folders: Iterable[Path]) -> dict[str, str]:
@@ -23,7 +22,7 @@ def births(folders: Iterable[Path]) -> dict[str, str]:
 
 def is_deleted(place: Path, record: Mapping[str, Any]) -> bool:
     """Return whether the training of a record in this place has lost all its checkpoints, or else its folder."""
-    if saved := checkpoints_in(record):
+    if saved := record.get("checkpoints"):
         begun = (path for path, _ in record.get("begun", ()))  # a kill may come before a save is recorded
         return not any(map(os.path.lexists, [*(it["path"] for it in saved), *begun]))
     changed = {path for path, mark in record.get("births", {}).items() if native.birth_of(path) != mark}
@@ -38,7 +37,8 @@ def lost_newest(record: Mapping[str, Any], asked: Asked, weights: Iterable[str])
     newest checkpoint too, and so does a script that uploads each one, but these have no older one.
     """
     begun = dict(record.get("begun", ()))
-    steps = {it["path"]: begun.get(it["path"], -1) for it in checkpoints_in(record)} | record.get("saved_files", {})
+    steps = {it["path"]: begun.get(it["path"], -1) for it in record.get("checkpoints", ())}
+    steps |= record.get("saved_files", {})
     loaded = {asked.path: asked.step} if asked.path is not None and asked.step >= 0 else {}
     loaded_steps = {record.get("saves", {}).get(key) for key in weights}
     loaded |= {path: step for path, step in steps.items() if step in loaded_steps and os.path.exists(path)}

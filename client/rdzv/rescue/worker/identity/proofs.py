@@ -50,7 +50,7 @@ def is_replaced(checkpoint: str, proof: Proof) -> bool:
     """Return whether any file has other content. A script may remove some, such as the optimizer. Raises OSError.
 
     Rule "A path is no proof": A checkpoint or a best model counts for a training only while it is what that training
-    has written. The records of releases before 0.10 have no proof of a folder, and are trusted.
+    has written. A folder without a recorded proof is trusted.
     Why: Folds, seeds and stages often share one folder, and would succeed with each other's weights.
     Checked in tests/rescue/unit/worker/test_stages.py.
     """

@@ -66,8 +66,8 @@ class Record:
         return {path for path, at in self.fields.get("begun", []) if at >= step}
 
     def add_checkpoint(self, path: str, *, is_finite: bool) -> None:
-        others = [it for it in checkpoints_in(self.fields) if it["path"] != path]
-        stamp = None if Path(path).is_dir() else stamp_of(Path(path))  # for releases before 0.10
+        others = [it for it in self.fields.get("checkpoints", ()) if it["path"] != path]
+        stamp = None if Path(path).is_dir() else stamp_of(Path(path))  # it counts if the proof is empty
         new = {"path": path, "stamp": stamp, "proof": proof_of(path), "is_finite": is_finite}
         finite = [it for it in others if it["is_finite"]]  # a long run of NaN must not push them out
         kept = [it for it in others if it in finite[-CHECKPOINTS_MAX:] or it in others[-CHECKPOINTS_MAX:]]
@@ -87,7 +87,7 @@ class Record:
     def end(self, weights: str) -> None:
         """A trainer that resumes from its last checkpoint makes more steps, so that is no longer offered."""
         finals = [*self.fields.get("final_weights", [])[-1:], weights]
-        self.update(has_ended=True, final_weights=finals, checkpoints=[], checkpoint=None)
+        self.update(has_ended=True, final_weights=finals, checkpoints=[])
 
 
 def attach(folder: Folder, fields: Mapping[str, Any]) -> bytes:
@@ -119,10 +119,3 @@ def _next_revision(fields: Mapping[str, Any]) -> list[int]:
 
 def best_in(fields: Mapping[str, Any]) -> Best | None:
     return Best(*fields["best"]) if fields.get("best") else None
-
-
-def checkpoints_in(fields: Mapping[str, Any]) -> list[dict[str, Any]]:
-    if "checkpoints" in fields:
-        return list(fields["checkpoints"])
-    path = fields.get("checkpoint")  # as release 0.4 has it
-    return [{"path": path, "stamp": None, "is_finite": True}] if isinstance(path, str) else []

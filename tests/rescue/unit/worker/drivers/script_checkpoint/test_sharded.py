@@ -62,7 +62,9 @@ def test_a_folder_stays_the_rescue_that_release_0_4_has_recorded(tmp_path):
     os.utime(path, ns=(5, 5))  # its files are written after their entries
     record = {"version": 1, "job": "job", "round": "round", "path": str(path), "written_ns": 5}
     (folder := Folder(tmp_path / "training")).file(".wrote").write_text(json.dumps(record))
-    assert folder.last_rescue() == record
+    assert folder.last_rescue() == record | {"written_ns": (path / "model.bin").stat().st_mtime_ns}
+    os.utime(path, ns=(6, 6))
+    assert folder.last_rescue() == {}
 
 
 def test_a_drain_waits_for_an_asynchronous_save(tmp_path):
