@@ -52,9 +52,6 @@ A restore makes copies of these, which no longer share their memory:
 - old items of a list of more than 64, if they share memory with other tensors that steps have made
 - read-only or reversed numpy views of an array that a step has made, unless they are small and have no gaps
 - overlapping slices with gaps, of a tensor that the top of an epoch computes and drops
-
-A loop that continues a rescue of release 0.6 or 0.7 does not follow objects that only an attribute such as `ds_train`
-reaches, as in those releases.
 """
 
 from rdzv.rescue.observer import allowance, beginning

@@ -95,7 +95,7 @@ class ObjectGraph:
         self.named: dict[str, Any] = {}
         self.names: dict[int, str] = {}
         self.tensors = TensorWatch()
-        self.has_names_of_0_7 = False  # no walk passes an attribute of `NAMED_LAST`. Set it before the first `add`
+        self.skips_named_last = False  # no walk passes an attribute of `NAMED_LAST`. Set it before the first `add`
         self._follow, self._hidden = follow, {id(it): it for it in (*hidden, *statics.of_main() * hides_main)}
         with_dicts = (GraphPart.OBJECTS, GraphPart.OUTER) if self._seals_dicts else ()
         self._sections = {it: Section(seals_dicts=it in with_dicts) for it in GraphPart}
@@ -378,7 +378,7 @@ class ObjectGraph:
         An optimizer that has made its state keeps those tensors. They may be in special memory, or have aliases.
         """
         present = self._moments()
-        if capture is not None and "named moments" in capture:  # release 0.7 lacks that
+        if capture is not None and "named moments" in capture:  # without that key, all of them are kept
             for key in set(self.tensors.owners.named_moments()).difference(capture["named moments"]):
                 present.pop(key, None)
                 self._early_moments.pop(key, None)
@@ -499,7 +499,7 @@ class ObjectGraph:
             for it in self._try_visit(of, tag):
                 if type(it.value) not in CONSTANT and it.depth < DEPTH:
                     is_first = (at := id(it.value)) not in seen and not it.is_named_last
-                    if it.is_named_last and not self.has_names_of_0_7:
+                    if it.is_named_last and not self.skips_named_last:
                         self._put_off.append(it._replace(is_named_last=False, modules=0))
                     if is_first:
                         seen[at] = it.value
@@ -635,7 +635,7 @@ class ObjectGraph:
         is_uniform = node.place is of.value and not is_registry and of.depth > 0
         handles, family = node.handles(), of.family or stem * (is_uniform and count > FAMILY)
         has_attributes = node.place is not of.value and kind is not reach.Members and kind.__module__ != "rdzv.declared"
-        is_added = kind is reach.Members and type(of.value.counts) is reach.Added  # so 0.9's names stay
+        is_added = kind is reach.Members and type(of.value.counts) is reach.Added  # so stored names stay valid
         inner, entries = self._skipped, self._layers.entries
         depth, found = 1 if issubclass(kind, Module) else of.depth + 1, columns
         for at, (key, value) in enumerate(list(node.first.items()) if is_new and node.is_mapping else node.pairs()):

@@ -317,7 +317,7 @@ class Node:
         if not self.has_order:
             return False
         if type(self.place) is OrderedDict and self.place and self.place.keys() <= self.dirty.keys():
-            return True  # without the entry, `_put_order` would take these for the list of release 0.6
+            return True  # without the entry, `_put_order` would take these for a list of all members
         return not _are_same_keys([it for it in self.first | self.dirty if it in self.place], list(self.place))
 
     def _read_counters(self) -> bool:
@@ -499,7 +499,7 @@ class Node:
             self.place.extend(items)
 
     def _put_order(self, saved: Mapping[Any, Any]) -> None:
-        """Release 0.6 has listed all members of an OrderedDict in their order."""
+        """A capture without ORDER that lists all members of an OrderedDict has them in their order."""
         is_listed = type(self.place) is OrderedDict and ORDER not in saved and self.place.keys() <= saved.keys()
         order = saved if is_listed else saved[ORDER] if type(saved.get(ORDER)) is list else self.first | dict(saved)
         keys = [it for it in order if it in self.place]

@@ -105,7 +105,7 @@ class EpochTop:
             # A holder that no record has, such as the iterable, may have kept an object that was replaced.
             other += [name for name, it in fresh.items() if now._new.get(name, it) is not it]
         present = now._digests(digests)
-        present |= now._digests([place for place, it in digests.items() if present[place] != it], as_in_0_6=True)
+        present |= now._digests([place for place, it in digests.items() if present[place] != it], reads_all=True)
         other += [_name_of(*place) for place, it in digests.items() if present[place] != it]
         return other
 
@@ -187,12 +187,12 @@ class EpochTop:
     def _packed(self) -> bytes:
         return values.encode((self._entries, self._digests(self._compared), self._paths))
 
-    def _digests(self, places: Collection[tuple[str, Any]], *, as_in_0_6: bool = False) -> dict[tuple[str, Any], bytes]:
+    def _digests(self, places: Collection[tuple[str, Any]], *, reads_all: bool = False) -> dict[tuple[str, Any], bytes]:
         def find(name: str, key: Any) -> Any:
             value = self._held if name == ITERABLE else self._new.get(name)
             return value if key is None or (node := self._graph.node_of(value)) is None else node.place.get(key)
 
-        contents = ContentDigests(self._names, as_in_0_6=as_in_0_6)
+        contents = ContentDigests(self._names, reads_all=reads_all)
         return {it: contents.of(find(*it)) for it in places}
 
     # ------------------------------------------------------------------------------------------------------ putting

@@ -38,10 +38,10 @@ class ContentDigests:
 
     Data in a mapped file counts as its place there, and huge data as some slices of it."""
 
-    def __init__(self, names: Mapping[int, object], *, as_in_0_6: bool = False) -> None:
-        """`as_in_0_6`: read these too, to check a digest that release 0.6 may have stored."""
+    def __init__(self, names: Mapping[int, object], *, reads_all: bool = False) -> None:
+        """`reads_all`: read these too, because a stored digest may be of all their data."""
         self._names, self._depth = names, 0
-        self._files = None if as_in_0_6 else memory.MappedFiles()
+        self._files = None if reads_all else memory.MappedFiles()
         self._are_records: dict[type, bool] = {}
         self._known: dict[int, tuple[bytes, object]] = {}  # they live on, so no other object gets their ids
 
@@ -101,7 +101,7 @@ def digest_of(value: Any, names: Mapping[int, object]) -> bytes:
 
 def has_digest(value: Any, names: Mapping[int, object], saved: bytes) -> bool:
     """Return whether a value has a result of `digest_of` from another process."""
-    return any(ContentDigests(names, as_in_0_6=it).of(value) == saved for it in (False, True))
+    return any(ContentDigests(names, reads_all=it).of(value) == saved for it in (False, True))
 
 
 class _Writer(pickle.Pickler):
@@ -205,7 +205,7 @@ class Rows:
         self._last: tuple[Mark, list[Any]] = (), []
         self._numbers: dict[int, int] = {}
         self._ids: set[int] | None = None
-        self._as_in_0_6 = False  # see `ContentDigests`
+        self._reads_all = False  # see `ContentDigests`
 
     @property
     def ids(self) -> set[int]:
@@ -228,8 +228,8 @@ class Rows:
     def find(self, mark: Mark) -> list[Any]:
         """Return the items by the numbers of another process. Raises Uncarried."""
         own, found = self._numbered(mark[1:])
-        if own != mark and not self._as_in_0_6:
-            self._as_in_0_6, self._last = True, ((), [])
+        if own != mark and not self._reads_all:
+            self._reads_all, self._last = True, ((), [])
             own, found = self._numbered(mark[1:])
         if own != mark:
             raise codec.Uncarried(OTHER_ROWS)
@@ -251,7 +251,7 @@ class Rows:
     def _digests(self, changing: Collection[str]) -> list[bytes]:
         rows: list[Any] = as_records(self.items)
         linked = {id(it): "row" for it in self.items if type(it) not in CONSTANT}
-        contents, left_out = ContentDigests(linked | dict(self.names), as_in_0_6=self._as_in_0_6), set(changing)
+        contents, left_out = ContentDigests(linked | dict(self.names), reads_all=self._reads_all), set(changing)
         found = (
             contents.of(item if WHOLE in row else {key: it for key, it in row.items() if repr(key) not in left_out})
             for item, row in zip(self.items, rows, strict=True)

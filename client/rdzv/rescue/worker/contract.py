@@ -39,7 +39,7 @@ class Compared:
 
     @property
     def differs(self) -> bool:
-        """An earlier release may not have saved it."""
+        """A saved step may lack it."""
         return bool(self.saved) and self.saved != self.present
 
 

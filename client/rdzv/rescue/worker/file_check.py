@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from rdzv.rescue.storage.places import moves
 from rdzv.rescue.worker import contract, folder_change, launcher_link
 from rdzv.rescue.worker.contract import Compared, Facts
-from rdzv.rescue.worker.formats import v010_folders, v010_later
+from rdzv.rescue.worker.formats import dated_folders, shared_paths
 from rdzv.rescue.worker.identity import loop_items
 from rdzv.rescue.worker.process import file_events, file_names, new_folder, set_up, watch
 from rdzv.rescue.worker.process.file_events import Event, real_path
@@ -71,7 +71,7 @@ class FileCheck:
         has_ended = self._resumption.chosen.has_ended
         record = self._folder.read(".later")
         later = record if has_ended else {}
-        changed_later = later.get("changed") or v010_later.shared_path(later) or self._taken_from_repeated()
+        changed_later = later.get("changed") or shared_paths.shared_path(later) or self._taken_from_repeated()
         self._require_unchanged(self._saved, self._files.of_set_up)
         stamps = record.get("stamps", {})
         before = next((path for path in stamps if path in self._saved and stamp_of(path) == stamps[path]), "")
@@ -79,7 +79,7 @@ class FileCheck:
         self._has_record = setup.has_files
         if not setup.has_files:
             launcher_link.say_once(UNCHECKED)
-            v010_later.guard_loads(later, self._require)
+            shared_paths.guard_loads(later, self._require)
         own = self._files.later.resume(saved.step, self._saved, self._relocated)
         if saved.is_final:  # a trainer repeats nothing then
             own = Suspects({}, {}, own.emptied)
@@ -142,7 +142,7 @@ class FileCheck:
         if not self._files.is_loop:
             return sorted(new_folder.moves_between(self._head, self._files.written.head)), []
         if not setup.has_files:
-            found = sorted(v010_folders.moves(setup.folders, made))
+            found = sorted(dated_folders.moves(setup.folders, made))
             return found, found
         found = sorted(new_folder.moves_between(self._head, self._files.written.head))
         return found, [move for move in found if move.new in made]
@@ -165,7 +165,7 @@ class FileCheck:
         changed = {path for row in rows for path in row.changed}
         self._require_unchanged([*files, *targets.values()], changed)
         whole = {Move(*move) for row in rows for move in row.made}
-        has_spans = setup.has_files and bool(self._spans)  # releases before 0.12 have recorded none
+        has_spans = setup.has_files and bool(self._spans)  # without them, the time of a file shows nothing
         if self._files.is_loop and has_spans:
             whole.update(move for file in targets for move in new_folder.move_of(file, found))
         spans = self._spans if has_spans else [[0]]
@@ -186,9 +186,9 @@ class FileCheck:
         return [Move(*move) for move in moved], Suspects(*shared)
 
     def _name_old_folder(self, setup: Setup, found: Sequence[Move]) -> None:
-        """Name an output folder of release 0.10 from which nothing could be copied."""
+        """Name an output folder from which nothing could be copied, for a step without a record of its files."""
         named = (os.path.abspath(text) for text in self._files.texts.values() if "/" in text)
-        for move in found or v010_folders.moves(setup.folders, named):
+        for move in found or dated_folders.moves(setup.folders, named):
             if not (found and os.path.isdir(move.old)):
                 why = "the old folder is gone" if found else "the set-up has not made the new folder"
                 folder_change.name_folders(*move, f", without its files: {why}")

@@ -40,7 +40,7 @@ class OwnStop:
     def restore_flags(self, signalled: Container[str] | None, events: Container[str]) -> None:
         """Call this after a restore, which has brought those that a signal had set in the last round, and no event.
 
-        `signalled` is None for a step of an earlier release, which has not recorded them.
+        `signalled` is None if the saved step has not recorded them.
         """
         for flag in () if self._handler is None else self._handler.flags:
             is_of_last_round = flag.name not in self.set_flags() and not stopping.is_prepared()

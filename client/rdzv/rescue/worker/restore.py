@@ -66,11 +66,6 @@ class ResumedStep(SavedStep):
     def is_by_this_job(self) -> bool:
         return self.writer == job.present().uid
 
-    @property
-    def has_names_of_0_7(self) -> bool:
-        """Whether its training began before release 0.8, which reaches some objects earlier, and so by other names."""
-        return not self.has_old_format and (self.version < 5 or "names of 0.7" in self.row.small())
-
     def copier_of_each(self) -> dict[Key, tuple[int, int]]:
         """Return the rank that has copied each shared tensor, and its bytes."""
         return {} if self.copiers is None else unpacked(self.copiers)

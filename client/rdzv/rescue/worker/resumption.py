@@ -19,7 +19,7 @@ from rdzv.rescue.worker.adapter import Description
 from rdzv.rescue.worker.check.stale_steps import stale_value_in
 from rdzv.rescue.worker.contract import Facts
 from rdzv.rescue.worker.files.attachments import Attachments
-from rdzv.rescue.worker.formats import v09_side_files
+from rdzv.rescue.worker.formats import side_files
 from rdzv.rescue.worker.identity import fingerprints, loop_items
 from rdzv.rescue.worker.process import sources
 from rdzv.rescue.worker.restore import ResumedStep
@@ -86,7 +86,7 @@ class Resumption:
             index = self.chosen.record if self.source is None else self.source.record
             stem = saved.path.with_suffix("")
             brought = bringing.beside_shards.pop(str(stem), {})
-            return v09_side_files.read(stem, saved.size, brought, index or {})
+            return side_files.read(stem, saved.size, brought, index or {})
         found = saved.row.attached() if saved.snapshot is None else saved.snapshot.attachments
         if found is None:
             raise Refused("its shard has lost its manifest")

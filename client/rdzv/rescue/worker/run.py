@@ -49,7 +49,7 @@ from rdzv.rescue.worker.data.script_iterators import Iterators
 from rdzv.rescue.worker.files import attachments, room, unshared
 from rdzv.rescue.worker.files.attachments import Content
 from rdzv.rescue.worker.files.writer import Contents
-from rdzv.rescue.worker.formats import v010_later
+from rdzv.rescue.worker.formats import object_names, shared_paths
 from rdzv.rescue.worker.gap import Gap
 from rdzv.rescue.worker.guards.non_finite import Guarded, NonFiniteGuard
 from rdzv.rescue.worker.guards.reductions import Reductions, Replication
@@ -177,7 +177,7 @@ class Run:
     def resume(self, asked: str | None, *, asks_newest: bool, advice: str) -> str | None:
         """Return the regular checkpoint to resume from, or set `resumed`. `asked`: the checkpoint that the script has
         chosen. `advice`: how a script asks for the newest."""
-        v010_later.until_next.close()
+        shared_paths.until_next.close()
         while before_next:
             before_next.pop()()
         request = resuming.Request(path=asked, asks_newest=asks_newest, advice=advice, place=self.contents.place)
@@ -253,8 +253,8 @@ class Run:
             objects = self._adapter.objects()
             if self.resumption.chosen.folder is None:
                 raise Refused(self.problem or NO_PLACE)
-            is_old_loop = objects.declared is not None and self.resumed is not None and self.resumed.has_names_of_0_7
-            self.state = TrainingState(objects, self.iterators.follow, has_names_of_0_7=is_old_loop)
+            mark = "" if objects.declared is None else object_names.mark_of(self.resumed)
+            self.state = TrainingState(objects, self.iterators.follow, names_mark=mark)
             self._reductions.find(self.model)
             self._process = ProcessWatch(self.folder, is_loop=objects.declared is not None)
             self._stale_steps = PossiblyStaleSteps(self.folder, self.state.graph)

@@ -15,7 +15,7 @@ from rdzv.rescue.worker.stores.slots.faults import FaultHistory
 
 @dataclass(frozen=True, kw_only=True)
 class Setup:
-    """The set-up with which a round begins. The defaults are those of earlier releases."""
+    """The set-up with which a round begins. A default stands for a value that is not stored."""
 
     replication: Replication = Replication.UNKNOWN  # of the saved step
     faults: FaultHistory = field(default_factory=FaultHistory)  # before this round
@@ -23,7 +23,7 @@ class Setup:
     signalled: Sequence[str] | None = None  # the flags that the handler of SIGTERM had set. None: it is not known
     events: Sequence[str] = ()  # see `OwnStop.own_events`
     batch: str = ""  # the place of a trainer's saved step in its data
-    folders: Sequence[str] = ()  # see rdzv.rescue.worker.formats.v010_folders
+    folders: Sequence[str] = ()  # see rdzv.rescue.worker.formats.dated_folders
 
     @staticmethod
     def of(saved: ResumedStep | None) -> Setup:

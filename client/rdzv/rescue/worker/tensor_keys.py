@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TypeAlias
 
-Key: TypeAlias = tuple[str, str]  # the name of a tensor, and its kind. Release 0.5 has the optimizer's key as the kind
+Key: TypeAlias = tuple[str, str]  # the name of a tensor, and its kind. `ListRestore` reads other kinds
 WEIGHT, MOMENT, OTHER = "", "a moment", "another tensor"  # only another tensor, such as a mask, need not be finite
 SAMPLED_MOMENTS = 16  # about
 COPIES = 3  # of the trained weights in a checkpoint, with Adam

@@ -193,7 +193,7 @@ def test_shared_memory_is_no_file():
 
 def test_a_digest_of_release_0_6_still_fits(tmp_path):
     data = [mapped(tmp_path, "tensor")]
-    assert has_digest(data, {}, saved := ContentDigests({}, as_in_0_6=True).of(data))
+    assert has_digest(data, {}, saved := ContentDigests({}, reads_all=True).of(data))
     assert digest_of(data, {}) != saved
 
 

@@ -9,7 +9,7 @@ import torch
 
 from rdzv.rescue.worker import launcher_link, resuming
 from rdzv.rescue.worker.files import copies
-from rdzv.rescue.worker.formats import v010_folders
+from rdzv.rescue.worker.formats import dated_folders
 from rdzv.rescue.worker.process.new_folder import Move, moves_between, targets_of
 from rdzv.rescue.worker.process.written_files import Head
 from rdzv.state.errors import Refused
@@ -155,5 +155,5 @@ def test_a_loop_of_release_0_11_gets_all_files_of_its_folder(job, alerts, monkey
 
 def test_the_folder_of_release_0_10_is_the_sibling_of_one_that_the_set_up_has_made():
     saved = ["runs/20270104-160137", "data/shards-2019-05-01"]
-    found = v010_folders.moves(saved, ["/home/runs", "/home/runs/20270104-170000"])
+    found = dated_folders.moves(saved, ["/home/runs", "/home/runs/20270104-170000"])
     assert list(found) == [Move("/home/runs/20270104-160137", "/home/runs/20270104-170000")]

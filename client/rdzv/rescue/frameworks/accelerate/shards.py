@@ -19,8 +19,8 @@ from rdzv.rescue.worker.capture.large_state import UPDATED
 from rdzv.rescue.worker.capture.training_state import TrainingState
 from rdzv.rescue.worker.drivers.script_checkpoint.continuation import PointCounters
 from rdzv.rescue.worker.drivers.script_checkpoint.offer import Offer, packed, unpacked
-from rdzv.rescue.worker.formats.v05_restore import V05Restore
-from rdzv.rescue.worker.restore import Restore, ResumedStep
+from rdzv.rescue.worker.formats.module_lists import restore_of
+from rdzv.rescue.worker.restore import ResumedStep
 from rdzv.rescue.worker.saved_step import RankRow, SavedStep
 from rdzv.rescue.worker.stores.slots.finding import Resumed
 from rdzv.rescue.worker.stores.slots.parts import ShardTensors
@@ -73,8 +73,7 @@ class OfShardedAccelerator:
         """Raises RuntimeError."""
         saved, modes = ResumedStep.in_snapshot(snapshot), ModuleTensors(self._models[0]).modes()
         try:
-            state = self._follow()
-            restore = V05Restore(saved, state.objects) if saved.has_old_format else Restore(saved, state)
+            restore = restore_of(saved, self._follow())
             restore.restore_rank_state()
             restore.restore_optimizer()
             restore.restore_large(is_last=True)

@@ -40,4 +40,4 @@ class LightningPosition(StoredRecord):
     metrics: dict[str, dict[str, Any]]  # the states of the module's torchmetrics
     has_validated: bool
     validation: bytes | None = None  # the result of `ValidationData.read`
-    loaded_in: int | None = None  # the epoch in which the loader was made. None: the file is older than release 0.6
+    loaded_in: int | None = None  # the epoch in which the loader was made. None: it is not recorded

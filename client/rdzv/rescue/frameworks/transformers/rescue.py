@@ -275,7 +275,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         own = self._epoch_random[args.process_index % len(self._epoch_random)]
         states, draws_seed, *more = own or next(filter(None, self._epoch_random))
         generators.put(states)
-        order = more[0] if more else {}  # release 0.5 has not saved it
+        order = more[0] if more else {}  # without it, the samplers keep their generators
         samplers.put(loader, {name: it for name, it in order.items() if name.endswith("sampler generator")})
         if is_persistent and loader.generator is None:  # only the start of its processes draws one
             loader.generator = torch.Generator().manual_seed(args.seed)

@@ -56,10 +56,8 @@ class _ExtraStates:
 class TrainingState:
     """Follows the objects of one training from its beginning. Only the training thread calls it."""
 
-    def __init__(
-        self, objects: Objects, follow: Callable[[Any, str], Positioned], *, has_names_of_0_7: bool = False
-    ) -> None:
-        """`follow` and `has_names_of_0_7`: see `Watch`. Raises Refused."""
+    def __init__(self, objects: Objects, follow: Callable[[Any, str], Positioned], *, names_mark: str = "") -> None:
+        """`follow`: see `Watch`. `names_mark`: see rdzv.rescue.worker.formats.object_names. Raises Refused."""
         self.objects, models = objects, objects.models.values()
         for model in models:
             reshard(model)
@@ -67,7 +65,8 @@ class TrainingState:
         self._stateful = [*objects.stateful, *([_ExtraStates(extra)] if extra else [])]
         derived = [it for model in models for it in model.parameters() if it.requires_grad and objects.masters]
         self.graph = Watch(follow, hidden=derived, hides_main=objects.declared is not None)
-        self.graph.has_names_of_0_7 = has_names_of_0_7
+        self._names_mark = names_mark
+        self.graph.skips_named_last = bool(names_mark)
         self.lost: dict[str, LeftOut] = {}  # by a restore
         self._masters = [] if objects.masters is None else objects.masters.tensors()
         self.large = LargeState(self.graph, objects.masters)
@@ -185,8 +184,8 @@ class TrainingState:
         found = self.graph.capture(parts, is_audit=is_audit, apart=self._buffers, fetch=fetch)
         resized = {} if self.objects.declared is None else per_rank_of(self.objects.declared)
         found["resized"] = {it: detached(values.read_content(self._declared()[it])) for it in resized if resized[it]}
-        if self.graph.has_names_of_0_7:
-            found["names of 0.7"] = True
+        if self._names_mark:
+            found[self._names_mark] = True
         return found | {"random": generators.read(), "learning": bytes(map(_LEARNS, self._parameters.values()))}
 
     def of_step(
@@ -203,7 +202,7 @@ class TrainingState:
 
     def restore_learning(self, learning: bytes) -> None:
         found = list(self._parameters.values())
-        if len(found) != len(learning):  # release 0.6 has left out the sharded ones
+        if len(found) != len(learning):  # a saved step may leave out the sharded ones
             found = [it for it in found if issubclass(type(it), Parameter)]
         for it, learns in zip(found, learning * (len(learning) == len(found)), strict=False):
             if it.requires_grad != bool(learns):

@@ -52,7 +52,7 @@ def verify(path: Path) -> None:
         try:
             with zipfile.ZipFile(file) as archive:
                 records = archive.infolist()
-                has_checksums = any(it.CRC for it in records)  # release 0.4 leaves them out if its script does
+                has_checksums = any(it.CRC for it in records)  # a script can turn them off in torch
                 for record in records[part::READERS] if has_checksums else ():
                     with archive.open(record) as content:
                         while content.read(BLOCK_BYTES):

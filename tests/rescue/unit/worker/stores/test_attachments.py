@@ -18,7 +18,7 @@ from rdzv.rescue.worker import job as jobs
 from rdzv.rescue.worker import launcher_link
 from rdzv.rescue.worker.files import attachments
 from rdzv.rescue.worker.files.attachments import Attachment
-from rdzv.rescue.worker.formats import v09_side_files
+from rdzv.rescue.worker.formats import side_files
 from rdzv.rescue.worker.saved_step import RankRow
 from rdzv.rescue.worker.stores.slots import bringing
 from rdzv.rescue.worker.stores.slots.tail import Tail, TailWriter
@@ -139,6 +139,6 @@ def test_a_series_keeps_its_last_two_attachments_and_those_that_a_resume_has_yet
 @pytest.mark.parametrize("ending", ["1top", "e5-top"], ids=["0.8", "0.9"])
 def test_a_side_file_of_a_release_becomes_an_attachment(tmp_path, ending):
     (tmp_path / f"abc.draws-0-{ending}").write_bytes(b"old")
-    found = v09_side_files.read(tmp_path / "abc", 1, {}, {})
+    found = side_files.read(tmp_path / "abc", 1, {}, {})
     found.turn_to("top", 5)
     assert found.contents() == {"e5-top": b"old"}

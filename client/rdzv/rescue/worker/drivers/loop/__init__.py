@@ -7,7 +7,7 @@ calls.py         the two iterators: which training they belong to, and which wra
 loop.py          the epochs and passes of one training, and its boundaries
 scopes.py        the script's variables at an epoch and at a pass; iterations.py follows its iterators
 epoch_items.py   describes the item of an epoch
-resumer.py       brings a loop back to a saved boundary; v05_resumer.py does so for a rescue of release 0.5
+resumer.py       brings a loop back to a saved boundary; replaying_resumer.py does so for the state of an update
 run.py           captures each boundary, and reads it beside the next step; boundary.py has these records
 agreement.py     copies it by the plan, and votes on it, without a wait for another rank
 channel.py       the process groups of those votes; side_thread.py is their thread

@@ -25,7 +25,7 @@ LAZY = "it has lazy layers. Make one forward pass before the training"
 class DeclaredTraining:
     """The models and optimizers that a loop has put into its `rdzv.State`.
 
-    `model` joins the modules that are trained, and `untrained` has the others, as rescues of release 0.5 do.
+    `model` joins the modules that are trained, and `untrained` has the others. replaying_resumer.py needs both.
     """
 
     def __init__(self, state: DeclaredValues) -> None:

@@ -35,12 +35,12 @@ from rdzv.rescue.worker.drivers.loop.own_checkpoint import OTHER_DATA, OwnCheckp
 from rdzv.rescue.worker.drivers.loop.own_stop import LoopStop
 from rdzv.rescue.worker.drivers.loop.place import LoopPlace, range_in
 from rdzv.rescue.worker.drivers.loop.position import LoopPosition
+from rdzv.rescue.worker.drivers.loop.replaying_resumer import ReplayingResumer
 from rdzv.rescue.worker.drivers.loop.resumer import LoopResumer, keep_beginning
 from rdzv.rescue.worker.drivers.loop.run import LoopRun
 from rdzv.rescue.worker.drivers.loop.scopes import Scopes
 from rdzv.rescue.worker.drivers.loop.script_saves import ScriptSaves, save_in_probe
 from rdzv.rescue.worker.drivers.loop.steps import StepWatch
-from rdzv.rescue.worker.drivers.loop.v05_resumer import V05LoopResumer
 from rdzv.rescue.worker.files import torn_saves
 from rdzv.rescue.worker.guards import unseen_updates
 from rdzv.rescue.worker.process import file_events
@@ -191,7 +191,7 @@ class ResumableLoop:
         run.note_checkpoint(is_loaded=checkpoint.loaded.is_checkpoint)
         resumer = None
         if (saved := run.resumed) is not None:
-            resumer = (V05LoopResumer if saved.has_old_format else LoopResumer)(run, saved, self.declared)
+            resumer = (ReplayingResumer if saved.has_old_format else LoopResumer)(run, saved, self.declared)
         self.steps.count = checkpoint.step
         self.steps.earlier_updates = checkpoint.loaded.updates
         if not checkpoint.wins_at_begin(resumer) and resumer is not None:
@@ -362,7 +362,7 @@ class ResumableLoop:
         self._steps_before = -1
         resumer.skip(present, self._scopes.inner)
         self.place.index = present.index
-        if not isinstance(resumer, V05LoopResumer):
+        if not isinstance(resumer, ReplayingResumer):
             self._way_back = resumer.way_back
             self.seek(resumer.position.stored())
             self._arrive()
@@ -577,7 +577,7 @@ class ResumableLoop:
     def _end_body(self, present: Pass) -> None:
         self.run.stops.note_step(self.steps.count)
         self.steps.is_in_body = False
-        if isinstance(resumer := self.resumer, V05LoopResumer) and resumer.end_body(present.index - 1):
+        if isinstance(resumer := self.resumer, ReplayingResumer) and resumer.end_body(present.index - 1):
             self._arrive()
 
     def _arrive(self) -> None:
@@ -596,7 +596,7 @@ class ResumableLoop:
     def _at_update(self, has_ended: bool) -> None:
         self._confirm_boundary()
         self.run.check.note_update(self.run.state.optimizers)
-        if isinstance(resumer := self.resumer, V05LoopResumer) and self.present is not None:
+        if isinstance(resumer := self.resumer, ReplayingResumer) and self.present is not None:
             resumer.at_update(self.present.index - 1, has_ended=has_ended)
 
     def _fetch_resumed(self, way_back: WayBack) -> Any:

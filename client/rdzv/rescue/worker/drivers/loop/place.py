@@ -94,9 +94,7 @@ class Loaded:
 
     def is_new(self, marks: list[int | None] | None) -> bool:
         """Return whether this training has saved it since the beginning of the round with these `marks`.
-
-        Releases before 0.11 have stored none.
-        """
+        None: they are not stored, so any checkpoint counts as new."""
         return self.is_checkpoint if marks is None else self.marks() != marks and self.step != 0
 
 

@@ -53,7 +53,7 @@ from rdzv.rescue.worker.drivers.trainer.observed import ObservedState
 from rdzv.rescue.worker.drivers.trainer.step import Step, Treatment, nothing_shared
 from rdzv.rescue.worker.files import reading, room
 from rdzv.rescue.worker.files.writer import Contents
-from rdzv.rescue.worker.formats.v05_restore import V05Restore
+from rdzv.rescue.worker.formats.module_lists import ListRestore, restore_of
 from rdzv.rescue.worker.guards import replicas, unseen_updates
 from rdzv.rescue.worker.identity.record import Record
 from rdzv.rescue.worker.restore import Restore, ResumedStep
@@ -95,7 +95,7 @@ class TrainerRun(Run):
         self.observed = ObservedState(self, lambda: self._restore)
         self._reloads: Reloading | None = None
         self._stage, self._restore_shared = _Stage.STEPPING, restore_shared
-        self._restore: Restore | V05Restore | None = None
+        self._restore: Restore | ListRestore | None = None
         self._step = Step()
         self._carried: CarriedTensors | None = None
         self._update = Step()  # that of the last update. Without `rows`, no store gets it
@@ -154,8 +154,7 @@ class TrainerRun(Run):
         stopping.before_stop(self._needs_step_before_stop)
         self._guards.callback(stopping.before_stop, None)
         if (saved := self.resumed) is not None:
-            state = self.state
-            self._restore = V05Restore(saved, state.objects) if saved.has_old_format else Restore(saved, state)
+            self._restore = restore_of(saved, self.state)
         with meter.present.of_script():
             make_loaders()
         if self._restore is not None:

@@ -34,7 +34,7 @@ from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange
 
 indexes: dict[Path, dict[str, Any]] = {}  # on rank 0: the newest that this round has found of each training
-beside_shards: dict[str, dict[str, bytes]] = {}  # by training and ending; see rdzv.rescue.worker.formats.v09_side_files
+beside_shards: dict[str, dict[str, bytes]] = {}  # by training and ending; see rdzv.rescue.worker.formats.side_files
 
 
 def bring(ranks: Exchange, trainings: Sequence[Path], away: Away) -> list[Doubt]:

@@ -15,11 +15,11 @@ from rdzv.rescue.observer import Variables
 from rdzv.rescue.worker.data.resumable_iterable import Pass
 from rdzv.rescue.worker.drivers.loop.position import Began, LoopPosition, SmallState
 from rdzv.rescue.worker.drivers.loop.resumer import LoopResumer
-from rdzv.rescue.worker.formats.v05_restore import V05Restore
+from rdzv.rescue.worker.formats.module_lists import ListRestore
 from rdzv.state import exchange, generators, plain, values
 
 
-class V05LoopResumer(LoopResumer):
+class ReplayingResumer(LoopResumer):
     """Resumes a loop by making the saved step again.
 
     After `skip`, the loop also calls `at_update` and `end_body`.
@@ -81,11 +81,11 @@ class V05LoopResumer(LoopResumer):
         return self._saved.shared[name][exchange.rank() % self._saved.size]
 
     @cached_property
-    def _restore(self) -> V05Restore:
+    def _restore(self) -> ListRestore:
         declared = self._declared
         self._holder = SimpleNamespace(**declared.models | declared.untrained)
         others = [("state", self._holder)]
-        return V05Restore(self._saved, replace(declared.objects(), models={"": declared.model}, others=others))
+        return ListRestore(self._saved, replace(declared.objects(), models={"": declared.model}, others=others))
 
     def _restore_update(self) -> None:
         self._restore.restore_rank_state()

@@ -13,7 +13,8 @@ from torch.nn import Module
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.rescue.worker import launcher_link
 from rdzv.rescue.worker.adapter import Objects
-from rdzv.rescue.worker.restore import ResumedStep
+from rdzv.rescue.worker.capture.training_state import TrainingState
+from rdzv.rescue.worker.restore import Restore, ResumedStep
 from rdzv.rescue.worker.stores.slots import image
 from rdzv.rescue.worker.stores.slots.finding import Resumed
 from rdzv.state import exchange, generators, modules, plain, shards, tensors, values
@@ -22,7 +23,12 @@ from rdzv.state.modules import ModuleTensors
 from rendezvousd.common.text import listed
 
 
-class V05Restore:
+def restore_of(saved: ResumedStep, state: TrainingState) -> Restore | ListRestore:
+    """Return the restore that knows the format of a saved step."""
+    return ListRestore(saved, state.objects) if saved.has_old_format else Restore(saved, state)
+
+
+class ListRestore:
     """Puts an old rescue into the objects of a training.
 
     Has the methods of rdzv.rescue.worker.restore.Restore that a replayed step calls. `objects` has one model.
