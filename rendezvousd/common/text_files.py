@@ -1,61 +1,33 @@
-"""Reads files that people edit, however their editor saves them."""
+"""Reads files that people edit, and those of the kernel."""
 
 from __future__ import annotations
 
-import codecs
-import contextlib
 import errno
 import os
-from collections.abc import Iterator
 from pathlib import Path
 
-from rendezvousd.common.memory_file import memory_file
-
-BYTES_MAX = 16 << 20  # room for 100,000 tokens
+CHARS_MAX = 16 << 20  # room for 100,000 tokens; a wrong path may name a device without an end
+NOT_UTF_8 = "expected text in UTF-8: save the file as UTF-8"
 
 
 def read_text(path: str) -> str:
-    """Return the text of a file in UTF-8, or in UTF-16 with a byte order mark. The mark is removed, and lines end with
-    a newline. Raises OSError and UnicodeDecodeError."""
-    return decode(_read_bounded(path), "strict")
+    """Return the text of a file in UTF-8, with plain line ends. Raises OSError, also for another encoding."""
+    try:
+        with open(path, encoding="utf-8-sig") as file:
+            text = file.read(CHARS_MAX + 1)
+    except UnicodeDecodeError:
+        raise OSError(errno.EILSEQ, NOT_UTF_8, path) from None
+    if len(text) > CHARS_MAX:
+        raise OSError(errno.EFBIG, f"expected a text file of at most {CHARS_MAX >> 20} MiB", path)
+    # In joined files, a later mark would hide a certificate from gRPC, or the # before a revoked token.
+    return text.replace("\n\ufeff", "\n")
 
 
-def read_ascii(path: str) -> str:
-    """Like `read_text`, for a file that has other characters than ASCII only in comments. Raises OSError."""
-    return decode(_read_bounded(path), "replace")
-
-
-def _read_bounded(path: str) -> bytes:
-    """A wrong path may name a checkpoint, or a device without an end. Raises OSError."""
-    with open(path, "rb") as file:
-        data = file.read(BYTES_MAX + 1)
-    if len(data) > BYTES_MAX:
-        raise OSError(errno.EFBIG, f"expected a text file of at most {BYTES_MAX >> 20} MiB", path)
-    return data
-
-
-@contextlib.contextmanager
-def plain_pem(path: str) -> Iterator[str]:
-    """Yield the path of a file with the same text that OpenSSL can read. An empty path stays. Raises OSError."""
-    if not path:
-        yield path
-        return
-    with open(memory_file("pem"), "wb", buffering=0) as copy:
-        copy.write(read_ascii(path).encode())
-        yield f"/proc/self/fd/{copy.fileno()}"
-
-
-def decode(data: bytes, errors: str) -> str:
-    """Return the text of a file's bytes, as `read_text` does. `errors`: as for `bytes.decode`."""
-    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-    text = data.decode(encoding, errors).replace("\r\n", "\n").replace("\r", "\n")
-    return text.replace("\n\ufeff", "\n")  # files that were joined have further marks
-
-
-def read_or_empty(path: Path) -> str:
+def read_or_empty(path: Path | str) -> str:
     """Return the text of a file that may be missing or closed to this user, as those of /proc and /sys."""
     try:
-        return path.read_text(errors="replace")
+        with open(path, errors="replace") as file:
+            return file.read()
     except OSError:
         return ""
 

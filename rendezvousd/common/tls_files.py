@@ -6,7 +6,7 @@ import contextlib
 import ssl
 
 from rendezvousd.common.manual import page_path
-from rendezvousd.common.text_files import plain_pem, read_ascii
+from rendezvousd.common.text_files import read_text
 
 WRONG_NAME, WRONG_ADDRESS = 62, 64  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
 
@@ -14,6 +14,9 @@ WRONG_NAME, WRONG_ADDRESS = 62, 64  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and
 def find_problem(ca: tuple[str, str], cert: tuple[str, str], key: tuple[str, str]) -> str:
     """Return which option names an unusable file, and why. Empty: all can be used. Each is an option and its path;
     empty paths are ignored. Raises OSError."""
+    for _, path in (ca, cert, key):
+        if path:
+            read_text(path)  # the errors of OpenSSL name neither the file nor its encoding
     for option, path in (ca, cert):
         if path and not _has_certificate(path):
             return f"{option}={path}: expected a certificate in PEM format"
@@ -24,7 +27,7 @@ def ca_warning(path: str) -> str:
     """Return a warning if the first certificate in the file can sign others. Empty: it cannot, or cannot be read."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
-        body = read_ascii(path).partition(ssl.PEM_HEADER)[2].partition(ssl.PEM_FOOTER)[0]
+        body = read_text(path).partition(ssl.PEM_HEADER)[2].partition(ssl.PEM_FOOTER)[0]
         context.load_verify_locations(cadata=ssl.PEM_cert_to_DER_cert(ssl.PEM_HEADER + body + ssl.PEM_FOOTER))
     except (OSError, ValueError):
         return ""
@@ -40,9 +43,8 @@ def is_valid_for(host: str, cert: str, key: str) -> bool:
     """Return whether clients accept this name or address for a server with this certificate. Raises OSError if it has
     another fault."""
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    with plain_pem(cert) as cert_file, plain_pem(key) as key_file:
-        server.load_cert_chain(cert_file, key_file or None, password="")
-        client.load_verify_locations(cert_file)
+    server.load_cert_chain(cert, key or None, password="")
+    client.load_verify_locations(cert)
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     # Python has no public function that reads the names, so the two shake hands in memory.
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -60,8 +62,7 @@ def is_valid_for(host: str, cert: str, key: str) -> bool:
 
 def _has_certificate(path: str) -> bool:
     try:
-        with plain_pem(path) as file:
-            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(file)
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(path)
     except ssl.SSLError:
         return False
     return True
@@ -77,8 +78,7 @@ def _key_problem(cert: tuple[str, str], key: tuple[str, str]) -> str:
         return ""
 
     try:
-        with plain_pem(cert[1]) as cert_file, plain_pem(path) as key_file:
-            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(cert_file, key_file, ask)
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(cert[1], path, ask)
     except ssl.SSLError as error:
         if encrypted:
             return f"{option}={path}: the key is encrypted; expected one without a passphrase"

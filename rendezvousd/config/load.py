@@ -173,7 +173,7 @@ def _from_file(path: str) -> dict[str, _Given]:
         document = tomllib.loads(read_text(path))
     except OSError as error:
         raise ConfigError(f"configuration file {path}: {error.strerror}") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"configuration file {path} is not TOML: {error}") from None
     found: dict[str, _Given] = {}
     for key, value in document.items():

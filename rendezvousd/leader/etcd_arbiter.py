@@ -19,7 +19,7 @@ from rendezvousd.backends.etcd import BYTES_MAX, EtcdBackend, deposed, leads, to
 from rendezvousd.backends.etcd_client import Access, EtcdClient, Secrets, prefix_end
 from rendezvousd.backends.etcd_store import EtcdStores
 from rendezvousd.common.hints import Hint
-from rendezvousd.common.text_files import read_ascii, read_text
+from rendezvousd.common.text_files import read_text
 from rendezvousd.common.tls_files import ca_warning
 from rendezvousd.config.load import ConfigError, EtcdOptions
 from rendezvousd.core.lease_math import leader_overlap_s
@@ -115,7 +115,7 @@ def access(etcd: EtcdOptions) -> Access:
     """Return how to connect to etcd. Raises ConfigError if a file cannot be read."""
 
     def read(path: str) -> bytes | None:
-        return read_ascii(path).encode() if path else None
+        return read_text(path).encode() if path else None
 
     def secrets() -> Secrets:
         return Secrets(
@@ -127,7 +127,7 @@ def access(etcd: EtcdOptions) -> Access:
 
     try:
         secrets()
-    except (OSError, UnicodeDecodeError) as error:
+    except OSError as error:
         raise ConfigError(f"cannot read the files for etcd: {error}") from error
     if etcd.cert and (warning := ca_warning(etcd.cert)):
         log.warning("%s", warning)

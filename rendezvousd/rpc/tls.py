@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 
 import grpc
 
-from rendezvousd.common.text_files import plain_pem, read_ascii
+from rendezvousd.common.text_files import read_text
 from rendezvousd.common.tls_files import ca_warning, find_problem
 
 log = logging.getLogger(__name__)
@@ -34,8 +34,7 @@ def page_context(cert: str, key: str) -> ssl.SSLContext:
 
     def load() -> ssl.SSLContext:
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-        with plain_pem(cert) as cert_file, plain_pem(key) as key_file:
-            context.load_cert_chain(cert_file, key_file)
+        context.load_cert_chain(cert, key)
         return context
 
     first = used = load()
@@ -101,4 +100,4 @@ def _stamps(*paths: str) -> Stamps:
 
 
 def _bytes(path: str) -> bytes:
-    return read_ascii(path).encode()
+    return read_text(path).encode()

@@ -13,7 +13,7 @@ import secrets
 from collections.abc import Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any
 
-from rendezvousd.common.text_files import plain_pem, read_ascii
+from rendezvousd.common.text_files import read_text
 from rendezvousd.common.token_lines import WORKER, fields_of, has_header, key_id, names_certificates, worker_proof
 
 if TYPE_CHECKING:
@@ -158,9 +158,11 @@ def ssl_context(environ: Mapping[str, str] | None = None) -> ssl.SSLContext:
 
     environ = os.environ if environ is None else environ
     ca, cert, key = (environ.get(name, "") for name in (CA, CERT, KEY))
+    for name in (CA, CERT, KEY) if cert else (CA,):
+        if environ.get(name):
+            _read(name, environ[name])  # the errors of OpenSSL name neither the file nor its encoding
     try:
-        with plain_pem(ca) as file:
-            context = ssl.create_default_context(cafile=file or None)
+        context = ssl.create_default_context(cafile=ca or None)
     except ssl.SSLError:
         raise CredentialsError(f"{CA}={ca}: expected a certificate in PEM format") from None
     except OSError as error:
@@ -168,8 +170,7 @@ def ssl_context(environ: Mapping[str, str] | None = None) -> ssl.SSLContext:
     if not cert:
         return context
     try:
-        with plain_pem(cert) as cert_file, plain_pem(key) as key_file:
-            context.load_cert_chain(cert_file, key_file or None)
+        context.load_cert_chain(cert, key or None)
     except ssl.SSLError:
         raise CredentialsError(f"{KEY}={key} is not the key of the certificate in {CERT}={cert}") from None
     except OSError as error:
@@ -211,6 +212,6 @@ def channel(target: str, options: Any, environ: Mapping[str, str] | None = None)
 
 def _read(name: str, path: str) -> bytes:
     try:
-        return read_ascii(path).encode()
+        return read_text(path).encode()
     except OSError as error:
         raise CredentialsError(f"{name}={path}: {error.strerror}") from None

@@ -12,7 +12,7 @@ from rdzv.net.arbiters import Etcd
 from rdzv.net.channels import OPTIONS
 from rdzv.net.endpoints import Endpoint, grpc_target
 from rendezvousd.common.calls import plain, serialize
-from rendezvousd.common.text_files import read_ascii, read_text
+from rendezvousd.common.text_files import read_text
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 
 CALL_S = 1.0  # a healthy member answers in milliseconds, and another one may be healthy
@@ -57,7 +57,7 @@ class EtcdReader:
     def _call_on(self, channel: Any, method: str, request: Any) -> bytes:
         call = channel.unary_unary(f"/etcdserverpb.KV/{method}", serialize)
         if self._etcd.user and not self._token:
-            password = _password(self._etcd.password_file)
+            password = read_text(self._etcd.password_file).strip()
             ask = channel.unary_unary("/etcdserverpb.Auth/Authenticate", serialize, pb.AuthenticateResponse.FromString)
             self._token = ask(pb.AuthenticateRequest(name=self._etcd.user, password=password), timeout=3 * CALL_S).token
         try:
@@ -72,16 +72,9 @@ class EtcdReader:
         etcd = self._etcd
         if not (etcd.ca or etcd.cert):
             return grpc.insecure_channel(grpc_target(address), options=OPTIONS)
-        files = (read_ascii(path).encode() if path else None for path in (etcd.ca, etcd.key, etcd.cert))
+        files = (read_text(path).encode() if path else None for path in (etcd.ca, etcd.key, etcd.cert))
         options = (*OPTIONS, ("grpc.ssl_target_name_override", str(member)))  # the certificate has the name
         return grpc.secure_channel(grpc_target(address), grpc.ssl_channel_credentials(*files), options=options)
-
-
-def _password(path: str) -> str:
-    try:
-        return read_text(path).strip()
-    except UnicodeDecodeError:
-        raise OSError(f"password_file of etcd, {path}: expected text in UTF-8") from None
 
 
 def _text(error: Any) -> str:

@@ -140,8 +140,6 @@ def _name(line: str) -> str:
 def _read(path: str, *, missing_is_empty: bool) -> list[str]:
     try:
         return read_text(path).splitlines()
-    except UnicodeDecodeError:
-        raise Failure(ExitCode.FAILED, f"{path}: expected text in UTF-8") from None
     except FileNotFoundError:
         if missing_is_empty:
             return []

@@ -60,7 +60,7 @@ def test_a_file_that_cannot_be_used_is_reported_once(tmp_path: Path, caplog: pyt
     assert len(caplog.messages) == 2, caplog.messages
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 def test_files_are_read_as_editors_save_them(tmp_path, encoding, newline):
     def saved(text):
@@ -74,6 +74,28 @@ def test_files_are_read_as_editors_save_them(tmp_path, encoding, newline):
     assert credentials.token({credentials.TOKEN_FILE: path}) == SECRET
     assert credentials.token({credentials.TOKEN_FILE: saved(f"{SECRET} # since 12:00:00: mine")}) == SECRET
     assert config.load(["--config", saved("heartbeat = 2\n")], {}).timing.heartbeat_s == 2
+
+
+def test_a_comment_in_a_joined_file_stays_a_comment(tmp_path):
+    parts = (f"a:node:*:{SECRET}\r\n", f"#old:node:*:{'x' * 16}\r\n")
+    (tmp_path / "file").write_bytes(b"".join(part.encode("utf-8-sig") for part in parts))
+    assert len(Tokens(str(tmp_path / "file"))) == 1
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "latin-1"])
+def test_a_file_in_another_encoding_is_named(tmp_path, encoding):
+    (path := tmp_path / "file").write_text(f"# für\na:node:*:{SECRET}\n", encoding=encoding)
+    line = f"{path}: expected text in UTF-8: save the file as UTF-8$"
+    with pytest.raises(OSError, match="save the file as UTF-8"):
+        Tokens(str(path))
+    with pytest.raises(credentials.CredentialsError, match=line):
+        credentials.token({credentials.TOKEN_FILE: str(path)})
+    for name in (credentials.CA, credentials.CERT):
+        with pytest.raises(credentials.CredentialsError, match=f"{name}={line}"):
+            credentials.tls({name: str(path)})
+    for options in (["--config", str(path)], [f"--tls-cert={path}", f"--tls-key={path}"]):
+        with pytest.raises(config.ConfigError, match=line):
+            config.load(options, {})
 
 
 def test_an_empty_file_closes_the_daemon_unless_it_is_being_written(tmp_path, monkeypatch):

@@ -7,8 +7,6 @@ import re
 import subprocess
 import urllib.request
 
-import pytest
-
 from rdzv.net import credentials
 from rdzv.net.credentials import CERT
 from rdzv.node.cli.options import parse
@@ -16,7 +14,6 @@ from rendezvousd.common.tls_files import ca_warning
 from tests.support.daemon import daemon
 from tests.support.paths import ROOT
 from tests.support.ports import free_port
-from tests.support.slow import slow
 from tests.support.wire.calls import status
 from tests.support.wire.ctl import Rdzvctl, play, started
 
@@ -80,8 +77,7 @@ def test_a_token_sees_and_drains_its_own_jobs_only(tmp_path, monkeypatch):
         play(served, story)
 
 
-@pytest.mark.parametrize("encoding", [slow("utf-8-sig"), "utf-16"])
-def test_a_node_cannot_sign_an_operator_with_the_recipe_of_the_manual(tmp_path, monkeypatch, encoding):
+def test_a_node_cannot_sign_an_operator_with_the_recipe_of_the_manual(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     recipe = "".join(
         re.findall(r"```sh\n(openssl .*?)```", (ROOT / "docs/clusters/tokens-and-tls.md").read_text(), re.DOTALL)
@@ -92,7 +88,7 @@ def test_a_node_cannot_sign_an_operator_with_the_recipe_of_the_manual(tmp_path, 
     subprocess.run(["sh", "-ec", recipe.replace("DNS:head", "IP:127.0.0.1") + forge], check=True, capture_output=True)
     (tmp_path / "tokens").write_text("alice:operator:*:cn=alice\nnodes:reader:*:cn=node\n")
     for file in list(tmp_path.iterdir()):  # as Notepad saves them
-        file.write_text(file.read_text(), encoding=encoding, newline="\r\n")
+        file.write_text(file.read_text(), encoding="utf-8-sig", newline="\r\n")
     assert ca_warning("node.crt") == ""
     assert any("is a CA" in note for note in parse(["--rdzv-conf=tls_cert=ca.crt", __file__], {}).notes)
     with daemon(

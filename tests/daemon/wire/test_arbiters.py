@@ -263,5 +263,5 @@ def test_each_address_of_a_name_of_etcd_is_tried(cluster, monkeypatch):
 def test_a_password_that_is_no_text_is_named(tmp_path):
     (tmp_path / "password").write_bytes(b"f\xfcr")
     place = parse_place(f"etcd://127.0.0.1:{free_port()}?user=root&password_file={tmp_path}/password")
-    with pytest.raises(OSError, match="password: expected text in UTF-8"):
+    with pytest.raises(OSError, match=r"save the file as UTF-8: .*password"):
         Resolver(place, "run").hint(60)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import re
+import tokenize
 from collections.abc import Sequence
 
 from rdzv.compat.swallowed import suppress
 from rdzv.node.cli.options import Options
-from rendezvousd.common.text_files import read_ascii
+from rendezvousd.common.text_files import CHARS_MAX
 
 MODULES_MAX = 500  # names that are looked up
 _IMPORT = re.compile(r"^\s*(?:from\s+([\w.]+)\s+)?import\s+\(?([\w., \t]+)", re.MULTILINE)
@@ -57,8 +58,9 @@ def _module(folders: Sequence[str], name: str) -> dict[str, str]:
 
 
 def read_source(path: str) -> str:
-    """Return the text of a file. Empty: it cannot be read."""
-    with suppress(OSError):
+    """Return the text of a file as Python decodes it. Empty: it cannot be read, or is no source."""
+    with suppress(OSError, SyntaxError, ValueError, LookupError):
         if os.path.isfile(path):  # a pipe can be read only once
-            return read_ascii(path)
+            with tokenize.open(path) as file:
+                return file.read(CHARS_MAX)
     return ""

@@ -35,14 +35,14 @@ def test_a_host_is_kept_for_a_day_or_until_it_is_cleared(path):
     assert hosts(path) == ["gpu2"]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 def test_the_lines_of_a_person_are_read_and_kept(path, encoding, newline):
     path.write_text(EDITED, encoding, newline=newline)
     assert hosts(path) == ["gpu1", "gpu3", "gpu4"]
     hosts_file.update(path, {"gpu5": "slow"}, {"gpu3"}, NOON)
     kept = [line for line in EDITED.split("\n") if "gpu2" not in line]
-    text = path.read_bytes().decode("cp1252" if encoding == "cp1252" else "utf-8")
+    text = path.read_bytes().decode()
     assert text.split("\n") == [*kept, "gpu5 2026-01-31T12:00:00Z slow", ""]
 
 
@@ -54,9 +54,18 @@ def test_a_line_that_cannot_be_read_is_named_and_kept(path, line):
     assert (problem[:18], hosts(path), path.read_text().split("\n")[0]) == ("line 1 is ignored:", ["gpu5"], line)
 
 
-@pytest.mark.parametrize("why", ["version 2", "no text", "1 MiB"])
-def test_another_file_is_left_unchanged(path, why):
-    data = {"version 2": b"# rendezvousd bad hosts 2\n", "no text": b"PK\0\0", "1 MiB": b"gpu1\n" * 300_000}[why]
+@pytest.mark.parametrize(
+    ("why", "data"),
+    [
+        ("version 2", b"# rendezvousd bad hosts 2\n"),
+        ("save the file as UTF-8", b"PK\0\0"),
+        ("save the file as UTF-8", EDITED.encode("utf-16")),
+        ("save the file as UTF-8", "gpu1 Lüfter\n".encode("latin-1")),
+        ("1 MiB", b"gpu1\n" * 300_000),
+    ],
+    ids=["version", "binary", "utf-16", "latin-1", "size"],
+)
+def test_another_file_is_left_unchanged(path, why, data):
     path.write_bytes(data)
     with pytest.raises(ValueError, match=why):
         hosts_file.update(path, {"gpu5": "slow"}, (), NOON)

@@ -34,7 +34,7 @@ def test_two_users_of_one_host_are_two_nodes():
 
 
 def test_slots_are_workers_unless_the_option_is_given(tmp_path):
-    (tmp_path / "hosts").write_bytes("a slots=2\r\nb slots=3\r\n".encode("utf-16"))
+    (tmp_path / "hosts").write_bytes("a slots=2\r\nb slots=3\r\n".encode("utf-8-sig"))
     option = f"--hostfile={tmp_path}/hosts"
     assert [it.nproc_per_node for it in launchers(option, __file__)] == [2, 3]
     assert [it.nproc_per_node for it in launchers(option, "--nproc-per-node=2", __file__)] == [2, 2]

@@ -19,7 +19,7 @@ from typing import BinaryIO
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rendezvousd.common.hosts import DAY_S
 from rendezvousd.common.text import one_line
-from rendezvousd.common.text_files import decode
+from rendezvousd.common.text_files import NOT_UTF_8
 
 HEADER = "# rendezvousd bad hosts 1: HOST TIME REASON. A line expires a day after its time."
 BYTES_MAX = 1 << 20
@@ -98,7 +98,7 @@ def update(path: str, bad: Mapping[str, str], cleared: Collection[str], unix_s: 
             if (found := _LINE.fullmatch(host)) is None or found["host"] != host:
                 raise ValueError(f"{host!r} is no name of a host")
             lines.append(f"{host} {time} {one_line(reason)}")
-        new = "".join(f"{line}\n" for line in lines).encode(errors="surrogateescape")
+        new = "".join(f"{line}\n" for line in lines).encode()
         if new != old:
             _overwrite(file, len(old), new)
 
@@ -130,12 +130,15 @@ def _locked(path: str, flags: int) -> Iterator[BinaryIO]:
 def _lines(data: bytes) -> list[str]:
     if len(data) > BYTES_MAX:
         raise ValueError("it has more than 1 MiB")
-    text = decode(data, "surrogateescape")
-    if "\0" in text:
-        raise ValueError("it is no text in UTF-8")
-    if (version := _VERSION.match(text)) is not None and version[1] != "1":
+    try:
+        lines = [line.decode("utf-8-sig") for line in data.splitlines()]
+    except UnicodeDecodeError:
+        raise ValueError(NOT_UTF_8) from None
+    if b"\0" in data:
+        raise ValueError(NOT_UTF_8)
+    if lines and (version := _VERSION.match(lines[0])) is not None and version[1] != "1":
         raise ValueError(f"it has version {version[1]}, and this release reads version 1")
-    return text.removesuffix("\n").split("\n") if text else []
+    return lines
 
 
 def _stays(line: str, replaced: Collection[str], unix_s: float) -> bool:
