@@ -5,6 +5,11 @@ from __future__ import annotations
 import socket
 
 
+def format_endpoint(host: str, port: int) -> str:
+    """Return `host:port`, with brackets around an IPv6 address."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
 def is_ours(address: str) -> bool:
     """Return whether this host can listen on this literal address."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET

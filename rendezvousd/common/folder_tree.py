@@ -90,15 +90,24 @@ def tree_of(folder: str, run_id: str) -> str:
     return os.path.join(folder, escaped(run_id) or f"{PRIVATE}daemon")
 
 
+def mounts() -> Iterator[tuple[str, str]]:
+    """Yield each mount point with the type of its file system. Raises OSError.
+
+    psutil's `disk_partitions` touches each mount before its version 6, so any dead file server would block it.
+    """
+    with open(MOUNTS, errors="surrogateescape") as lines:
+        for line in lines:
+            before, _, after = line.partition(" - ")
+            yield re.sub(r"\\([0-7]{3})", lambda it: chr(int(it[1], 8)), before.split(" ")[4]), after.split(" ")[0]
+
+
 def file_system(path: str) -> str:
     """Return the type of the file system that has this path; empty: unknown."""
     path, longest, found = os.path.join(os.path.realpath(path), ""), 0, ""
-    with contextlib.suppress(OSError), open(MOUNTS, errors="surrogateescape") as mounts:
-        for line in mounts:
-            before, _, after = line.partition(" - ")
-            point = os.path.join(re.sub(r"\\([0-7]{3})", lambda it: chr(int(it[1], 8)), before.split(" ")[4]), "")
-            if path.startswith(point) and len(point) >= longest:  # a later mount hides an earlier one
-                longest, found = len(point), after.split(" ")[0]
+    with contextlib.suppress(OSError):
+        for point, kind in mounts():
+            if path.startswith(os.path.join(point, "")) and len(point) >= longest:  # a later mount hides an earlier one
+                longest, found = len(point), kind
     return found
 
 

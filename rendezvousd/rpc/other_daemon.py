@@ -2,26 +2,14 @@
 
 from __future__ import annotations
 
-import ipaddress
-from collections.abc import Iterator
-from typing import NamedTuple
-
 import grpc
 
+from rendezvousd.common.addresses import format_endpoint
 from rendezvousd.common.calls import GET_DAEMON, serialize
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 ASK_S = 1.0
-LISTENING = "0A"  # TCP_LISTEN in /proc/net/tcp
-WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}
-
-
-class TcpSocket(NamedTuple):
-    address: str  # the local one, in hex
-    port: int
-    remote_port: int
-    state: str
-    inode: int
+WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 def describe_listener(port: int, token: str) -> str:
@@ -29,7 +17,7 @@ def describe_listener(port: int, token: str) -> str:
     may have the same one. Blocks."""
     metadata = (("authorization", f"Bearer {token}"),) if token else ()
     for address in _listeners(port):
-        with grpc.insecure_channel(f"{address}:{port}", options=(("grpc.enable_http_proxy", 0),)) as channel:
+        with grpc.insecure_channel(format_endpoint(address, port), options=(("grpc.enable_http_proxy", 0),)) as channel:
             call = channel.unary_unary(GET_DAEMON, serialize, pb.DaemonView.FromString)
             try:
                 view: pb.DaemonView = call(pb.GetDaemonRequest(), timeout=ASK_S, metadata=metadata)
@@ -42,27 +30,11 @@ def describe_listener(port: int, token: str) -> str:
 
 
 def _listeners(port: int) -> list[str]:
-    """Return the addresses of this host at which a process listens on this port, as gRPC targets without the port."""
-    found = []
-    for socket in tcp_sockets():
-        if socket.state == LISTENING and socket.port == port:
-            address = socket.address
-            # the kernel prints each 32-bit word in the host's byte order
-            words = [bytes.fromhex(address[i : i + 8])[::-1] for i in range(0, len(address), 8)]
-            text = str(ipaddress.ip_address(b"".join(words)))
-            found.append(WILDCARDS.get(text, f"[{text}]" if ":" in text else text))
-    return found
+    """Return the addresses of this host at which a process listens on this port."""
+    import psutil  # only for a port that is taken
 
-
-def tcp_sockets() -> Iterator[TcpSocket]:
-    """Yield each TCP socket of this host."""
-    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
-        try:
-            with open(table) as rows:
-                fields = [row.split() for row in list(rows)[1:]]
-        except OSError:
-            continue
-        for row in fields:
-            address, _, port = row[1].partition(":")
-            remote_port = row[2].partition(":")[2]
-            yield TcpSocket(address, int(port, 16), int(remote_port, 16), state=row[3], inode=int(row[9]))
+    try:
+        found = [it.laddr for it in psutil.net_connections("tcp") if it.status == psutil.CONN_LISTEN]
+    except (OSError, psutil.Error):
+        return []
+    return [WILDCARDS.get(it.ip, it.ip) for it in found if it.port == port]

@@ -25,7 +25,7 @@ prctl.py               Linux's prctl(2)
 wire.py                messages between two of these processes
 signal_state.py        signals that these processes ignore, and the settings of workers
 proc_title.py          what `ps` shows
-proc_tree.py           process trees from /proc
+proc_tree.py           processes and their trees, from /proc
 kill_tree.py           kills everything below a process
 pid_namespace.py       --isolate=pid
 """

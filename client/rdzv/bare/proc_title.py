@@ -7,7 +7,7 @@ import ctypes
 import os
 import sys
 
-from . import prctl
+from . import prctl, proc_tree
 
 PR_SET_MM_MAP = 14
 PROT_READ, PROT_WRITE = 1, 2
@@ -35,9 +35,7 @@ def show(argv: list[bytes], env: dict[bytes, bytes]) -> bool:
     libc = ctypes.CDLL(None, use_errno=True)
     libc.mmap.restype = ctypes.c_void_p
     libc.sbrk.restype = ctypes.c_void_p
-    with open("/proc/self/stat", "rb") as file:
-        stat = file.read()
-    fields = [b"", b"", b"", *stat[stat.rindex(b")") + 1 :].split()]  # numbered as in proc(5)
+    fields = [b"", b"", b"", *proc_tree.stat("self")]  # numbered as in proc(5)
     number = [int(field) if field.lstrip(b"-").isdigit() else 0 for field in fields]
     # Never unmapped, because the kernel reads it until the process ends.
     size = len(args) + len(variables)

@@ -1,4 +1,4 @@
-"""Process trees, read from /proc."""
+"""Processes and their trees, read from /proc."""
 
 from __future__ import annotations
 
@@ -47,17 +47,22 @@ def descendants(root: int, without: Collection[int] = ()) -> list[int]:
 
 def is_dead(pid: int) -> bool:
     """Return whether the process has ended, reaped or not."""
-    if not (fields := _stat(pid)):
+    if not (fields := stat(pid)):
         return True
     # A process whose main thread has ended looks like a zombie while its other threads run.
     state, threads = fields[0], int(fields[17])
     return state in (b"Z", b"X") and threads < 2
 
 
+def process_state(pid: int) -> str:
+    """Return the letter for the state of a process, as `ps` shows it; empty if it is gone."""
+    return fields[0].decode() if (fields := stat(pid)) else ""
+
+
 def started(pid: int) -> int:
     """Return when the process was started, in clock ticks since the host's start; 0 if it is gone. It tells apart
     processes that have one pid after the other."""
-    return int(fields[19]) if (fields := _stat(pid)) else 0
+    return int(fields[19]) if (fields := stat(pid)) else 0
 
 
 def name(pid: int) -> str:
@@ -73,17 +78,35 @@ def _families() -> dict[int, list[int]]:
     """Return parent pid → pids of its children. One pass over /proc takes about 20 us per process."""
     families: dict[int, list[int]] = {}
     for name in os.listdir("/proc") if is_visible() else ():
-        if name.isdecimal() and (fields := _stat(int(name))):
+        if name.isdecimal() and (fields := stat(int(name))):
             families.setdefault(int(fields[1]), []).append(int(name))
     return families
 
 
-def _stat(pid: int) -> list[bytes]:
-    """Return the fields of a process from its state on; none if it is gone. The field before the state is the program's
-    name in parentheses, which may contain parentheses itself."""
+def stat(task: int | str) -> list[bytes]:
+    """Return the fields of /proc/TASK/stat from the state on; none if it is gone. The field before the state is the
+    program's name in parentheses, which may contain parentheses itself."""
     try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            stat = file.read()
+        with open(f"/proc/{task}/stat", "rb") as file:
+            return file.read().rpartition(b")")[2].split()
     except OSError:
         return []
-    return stat[stat.rindex(b")") + 1 :].split()
+
+
+def read_fields(path: str | os.PathLike[str]) -> dict[str, str]:
+    """Return the values by name of a file such as /proc/PID/status or /proc/PID/io. Raises OSError."""
+    with open(path, errors="replace") as file:
+        return {name: value.strip() for name, _, value in (line.partition(":") for line in file)}
+
+
+def status(pid: int, proc: str = "/proc") -> dict[str, str]:
+    """Return the fields of /proc/PID/status; none if the process is gone."""
+    try:
+        return read_fields(f"{proc}/{pid}/status")
+    except OSError:
+        return {}
+
+
+def catches(pid: int, number: int) -> bool:
+    """Return whether a process has a handler for this signal."""
+    return bool(int(status(pid).get("SigCgt", "0"), 16) >> (number - 1) & 1)

@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterable, Iterator
 
 from rdzv.compat import native
+from rendezvousd.common.text_files import read_or_empty
 
 LOOP = "gloo_tcp_loop"  # the name of these threads
 # Old versions of torch do not name them. They ask epoll_wait for at most 64 events within 10 ms.
@@ -51,7 +52,7 @@ def are_visible() -> bool:
     """Return whether gloo's sockets can be found. There must be a process group. Some sandboxes hide system calls."""
     until = time.monotonic() + _VISIBLE_S
     while not _found():
-        if not _read("/proc/thread-self/syscall") or time.monotonic() >= until:
+        if not read_or_empty("/proc/thread-self/syscall") or time.monotonic() >= until:
             return False
         time.sleep(_PAUSE_S)
     return True
@@ -64,14 +65,14 @@ def _found() -> set[Socket]:
 def _calls_of_loops() -> list[list[str]]:
     """Return the system calls in which gloo's threads are: a number and its arguments."""
     tasks = os.listdir(_TASKS)
-    if named := [task for task in tasks if _read(f"{_TASKS}/{task}/comm").strip() == LOOP]:
+    if named := [task for task in tasks if read_or_empty(f"{_TASKS}/{task}/comm").strip() == LOOP]:
         return [_call(task) for task in named]
     return [call for call in map(_call, tasks) if call[3:5] == _EVENTS_AND_MS]
 
 
 def _call(task: str) -> list[str]:
     for _ in range(_READS):
-        call = _read(f"{_TASKS}/{task}/syscall").split()
+        call = read_or_empty(f"{_TASKS}/{task}/syscall").split()
         if len(call) > 1:  # otherwise it says "running"
             return call
     return []
@@ -80,7 +81,7 @@ def _call(task: str) -> list[str]:
 def _watched(call: list[str]) -> Iterator[Socket]:
     """Yield the sockets that a thread in this call of epoll_wait waits for."""
     if call:
-        watched = _read(f"/proc/self/fdinfo/{int(call[1], 16)}")
+        watched = read_or_empty(f"/proc/self/fdinfo/{int(call[1], 16)}")
         yield from ((int(found[1]), int(found[2], 16)) for found in _WATCHED.finditer(watched))
 
 
@@ -104,12 +105,3 @@ def shut(descriptor: int, inode: int) -> bool:
         except OSError:  # it is not connected, or no longer
             return False
     return True
-
-
-def _read(path: str) -> str:
-    """Return the text of a file in /proc. Empty: it is gone, or hidden."""
-    try:
-        with open(path) as file:
-            return file.read()
-    except OSError:
-        return ""

@@ -7,27 +7,16 @@ gloo and TensorPipe look up the host name to find their own address. Debian and 
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import ipaddress
-import os
 import socket
-import struct
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
-from rdzv.net import netlink
 from rdzv.net.address import outward_address
 from rendezvousd.common.addresses import is_ours, look_up
 
 # Variables that set the interface of each library.
 VARIABLES = ("GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
-
-# From linux/rtnetlink.h and linux/if_addr.h
-_GETADDR = 22
-_NEWADDR = 20
-_ADDRESS, _LOCAL, _LABEL = 1, 2, 3
-_GET_FLAGS, _RUNNING = 0x8913, 0x40  # from linux/sockios.h and linux/if.h
-_MESSAGE = struct.Struct("=BBBBI")
 
 
 def interface_variables(environ: Mapping[str, str], address: str) -> dict[str, str]:
@@ -53,26 +42,36 @@ def interface_of(address: str) -> str:
         wanted = ipaddress.ip_address(look_up(address)[0].partition("%")[0])
         if wanted.is_loopback:
             return ""
-        return next((name for name, packed in _interface_addresses() if packed == wanted.packed), "")
-    except (OSError, ValueError, struct.error):
-        return ""  # in a sandbox without netlink
+        return next((name for name, it in addresses_by_interface() if ipaddress.ip_address(it) == wanted), "")
+    except (OSError, ValueError):
+        return ""
 
 
 def addresses_by_interface() -> list[tuple[str, str]]:
     """Return each address of this host after the name of its interface, IPv4 first. Empty: unknown. Blocks."""
+    import psutil  # it takes 10 ms, and the launcher asks in a thread
+
     try:
-        found = sorted(_interface_addresses(), key=lambda it: len(it[1]))
-        return [(name, str(ipaddress.ip_address(packed))) for name, packed in found]
-    except (OSError, ValueError, struct.error):
+        found = psutil.net_if_addrs()
+    except OSError:  # in a sandbox without netlink
         return []
+    return [
+        (name, it.address.partition("%")[0])
+        for family in (socket.AF_INET, socket.AF_INET6)
+        for name, addresses in found.items()
+        for it in addresses
+        if it.family == family
+    ]
 
 
-def is_running(interface: str) -> bool:
-    """Return whether the interface has a link, or True if that is unknown."""
-    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        reply = fcntl.ioctl(probe, _GET_FLAGS, struct.pack("16s24x", os.fsencode(interface)))
-        return bool(struct.unpack_from("H", reply, 16)[0] & _RUNNING)
-    return True
+def with_link(interfaces: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Return these results of `addresses_by_interface` without the interfaces that are known to have no link."""
+    import psutil
+
+    down: set[str] = set()
+    with contextlib.suppress(OSError):
+        down = {name for name, state in psutil.net_if_stats().items() if not state.isup}
+    return [(name, address) for name, address in interfaces if name.partition(":")[0] not in down]  # eth0:1 is eth0
 
 
 def speed_of(interface: Path) -> float | None:
@@ -93,19 +92,18 @@ def _has_hardware(interface: Path) -> bool:
 def host_address() -> str:
     """Return an address at which other hosts probably reach this one: that of its name, of its default route, or of its
     first interface. Empty: it has only loopback. Blocks."""
-    candidates: list[str] = []
-    with contextlib.suppress(OSError):
-        candidates += sorted(look_up(socket.gethostname()), key=lambda it: ":" in it)  # IPv4 first
-    candidates += filter(None, [outward_address()])
-    with contextlib.suppress(OSError, ValueError, struct.error):
-        candidates += [
-            str(ipaddress.ip_address(it)) for it in sorted((it for _, it in _interface_addresses()), key=len)
-        ]
-    for candidate in candidates:
+    for candidate in _own_addresses():
         address = ipaddress.ip_address(candidate.partition("%")[0])
         if not address.is_loopback and not address.is_link_local and is_ours(candidate):
             return candidate
     return ""
+
+
+def _own_addresses() -> Iterator[str]:
+    with contextlib.suppress(OSError):
+        yield from sorted(look_up(socket.gethostname()), key=lambda it: ":" in it)  # IPv4 first
+    yield from filter(None, [outward_address()])
+    yield from (address for _, address in addresses_by_interface())
 
 
 def _name_leads_to_loopback() -> bool:
@@ -113,16 +111,3 @@ def _name_leads_to_loopback() -> bool:
         return leads_to_loopback(look_up(socket.gethostname()), is_ours)
     except OSError:
         return leads_to_loopback((), is_ours)
-
-
-def _interface_addresses() -> list[tuple[str, bytes]]:
-    """Return each address of this host as bytes, with the name of its interface. Raises OSError."""
-    found: list[tuple[str, bytes]] = []
-    for kind, body in netlink.dump(socket.NETLINK_ROUTE, _GETADDR, _MESSAGE.pack(socket.AF_UNSPEC, 0, 0, 0, 0)):
-        if kind == _NEWADDR:
-            index = _MESSAGE.unpack_from(body)[4]
-            attributes = netlink.attributes(body[_MESSAGE.size :])
-            if (packed := attributes.get(_LOCAL, attributes.get(_ADDRESS))) is not None:
-                label = attributes.get(_LABEL, b"").rstrip(b"\0").decode(errors="replace")
-                found.append((label or socket.if_indextoname(index), packed))
-    return found

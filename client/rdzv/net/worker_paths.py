@@ -9,7 +9,7 @@ import socket
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from rdzv.net.interfaces import addresses_by_interface, host_address, interface_of, interface_variables, is_running
+from rdzv.net.interfaces import addresses_by_interface, host_address, interface_of, interface_variables, with_link
 from rendezvousd.common.addresses import is_ours, look_up
 from rendezvousd.common.paths import DAEMON, GLOO, NCCL, VARIABLES, Path
 from rendezvousd.common.text import listed
@@ -50,7 +50,7 @@ def find_paths(
         if version and version < _NEW_NCCL:
             paths.append(nccl_path(settings, interfaces, _OLD_NCCL_DEFAULTS))
         else:
-            paths.append(nccl_path(settings, [it for it in interfaces if is_running(it[0])]))
+            paths.append(nccl_path(settings, with_link(interfaces)))
         if paths[-1] is None and settings.get(VARIABLES[NCCL]):
             missing.append(f"{VARIABLES[NCCL]}={settings[VARIABLES[NCCL]]}")
     detour = _first(DAEMON, interface_of(address), interfaces) if address else None

@@ -10,6 +10,7 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 
+from rdzv.bare import proc_tree
 from rendezvousd.common.text_files import read_or_empty
 
 FILES_WANTED = 65536  # not more, because some programs close each possible descriptor before they start a child
@@ -79,8 +80,7 @@ def swallowed_sigterm(root: Path = _ROOT) -> str:
     discards a SIGTERM that process 1 does not handle. An interactive shell handles or ignores it."""
     pid = os.getppid()
     while pid:
-        lines = read_or_empty(root / f"proc/{pid}/status").splitlines()
-        status = {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
+        status = proc_tree.status(pid, f"{root}/proc")
         if not _is_shell(root, pid):
             return ""
         if pid == 1:

@@ -80,9 +80,9 @@ def _why_no_recovery(environ: Mapping[str, str]) -> str:
 def _interfaces(address: str) -> list[str]:
     """Return the interfaces that may reach other nodes, the one with this address first. Blocks."""
     names = [interfaces.interface_of(address)]
-    for name, text in interfaces.addresses_by_interface():
+    for name, text in interfaces.with_link(interfaces.addresses_by_interface()):
         found = ipaddress.ip_address(text)
-        if not found.is_loopback and not found.is_link_local and interfaces.is_running(name):
+        if not found.is_loopback and not found.is_link_local:
             names.append(name)
     return list(dict.fromkeys(filter(None, names)))
 

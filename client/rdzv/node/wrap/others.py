@@ -30,6 +30,8 @@ def foreign_worker() -> dict[str, str] | None:
 
 
 def _environ(pid: int) -> dict[str, str]:
-    with suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:
-        return dict(it.partition("=")[::2] for it in os.fsdecode(file.read()).split("\0"))
+    import psutil  # not at the command's start
+
+    with suppress(OSError, psutil.Error):  # it has ended, or belongs to another user
+        return dict(psutil.Process(pid).environ())
     return {}

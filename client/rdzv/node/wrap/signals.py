@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import threading
@@ -42,13 +41,6 @@ class Signals:
             info = signal.sigwaitinfo(self._numbers)
             is_from_key = info.si_code == _SI_KERNEL and info.si_signo in (signal.SIGINT, signal.SIGQUIT)
             os.write(fd, bytes((info.si_signo, is_from_key)))
-
-
-def catches(pid: int, number: int) -> bool:
-    """Return whether a process has a handler for this signal."""
-    with contextlib.suppress(OSError), open(f"/proc/{pid}/status", "rb") as status:
-        return any(int(line.split()[1], 16) >> (number - 1) & 1 for line in status if line.startswith(b"SigCgt:"))
-    return False
 
 
 def exit_code(status: int) -> int:

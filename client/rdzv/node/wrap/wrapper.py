@@ -16,13 +16,14 @@ from dataclasses import asdict, replace
 
 from rdzv.bare import proc_tree
 from rdzv.bare.prctl import SET_CHILD_SUBREAPER, SET_PDEATHSIG, prctl
+from rdzv.bare.proc_tree import catches
 from rdzv.bare.wrapped import variables
 from rdzv.node.cli.arguments import CommandLine, UsageError
 from rdzv.node.cli.confines import swallowed_sigterm
 from rdzv.node.wrap import link, others
 from rdzv.node.wrap.course import Course, after_stop, outcome, refusal
 from rdzv.node.wrap.settings import ENDING, Settings, drain_signals, settings_of
-from rdzv.node.wrap.signals import Signals, catches, exit_code
+from rdzv.node.wrap.signals import Signals, exit_code
 from rendezvousd.common.memory_file import memory_file
 
 PATIENCE_S = 60.0  # a training without our launcher may run for days, so the warning must not wait for its end

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -13,6 +12,7 @@ from rdzv.rescue.storage.places import disk
 from rdzv.rescue.storage.places.folder import HIDDEN, Folder
 from rdzv.rescue.worker import job
 from rdzv.rescue.worker.files import ended_launches
+from rendezvousd.common.folder_tree import mounts
 from rendezvousd.common.text import one_line, size_text
 
 ONLY_LOOKED = "this job has trained no new step, so the saved steps stay"
@@ -20,10 +20,8 @@ ONLY_LOOKED = "this job has trained no new step, so the saved steps stay"
 
 def is_on_a_mount_point() -> bool:
     """Return whether a job has left rescues at the top of a volume, which may be this job's output folder."""
-    rows = (it.split() for it in Path("/proc/self/mounts").read_bytes().splitlines())
-    tops = (it[1] for it in rows if it[2] != b"autofs")  # a look would mount these
-    paths = (re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), it) for it in tops)
-    return any(os.path.isdir(os.path.join(os.fsdecode(it), HIDDEN)) for it in paths)
+    tops = (point for point, kind in mounts() if kind != "autofs")  # a look would mount these
+    return any(os.path.isdir(os.path.join(it, HIDDEN)) for it in tops)
 
 
 def describe(trainings: Sequence[str], *, is_job_over: bool = True, has_hint: bool = True) -> list[str]:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from rdzv.bare.proc_tree import process_state
 from rdzv.node.launcher.watch import evidence, recorder, timeouts
 from rdzv.node.launcher.watch.debugging import DebuggedWorkers
 from rdzv.node.launcher.watch.pages import WorkerPage
@@ -51,7 +52,7 @@ def patient(monkeypatch):
 
 def until_asleep(page: WorkerPage, pid: int) -> None:
     """Wait until the worker sleeps in `load`. It still runs after its report, and after a signal."""
-    until(lambda: page.reports and evidence.process_state(pid) == "S", "the worker sleeps")
+    until(lambda: page.reports and process_state(pid) == "S", "the worker sleeps")
 
 
 def started(page: WorkerPage, *arguments: str) -> subprocess.Popen[bytes]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -121,7 +122,7 @@ def test_each_obstacle_has_its_cure(own, other, trouble, words):
 @pytest.mark.parametrize("version", ["2.27.5", "2.28.3", ""])
 def test_an_old_nccl_also_takes_a_bridge_or_an_interface_without_a_link(monkeypatch, first, has_link, version) -> None:
     monkeypatch.setattr(worker_paths, "addresses_by_interface", lambda: [(first, "127.0.0.2"), ("eth0", "127.0.0.3")])
-    monkeypatch.setattr(worker_paths, "is_running", lambda name: has_link or name != first)
+    monkeypatch.setattr("psutil.net_if_stats", lambda: {first: SimpleNamespace(isup=has_link)})
     found = worker_paths.find_paths({"GLOO_SOCKET_IFNAME": "eth0"}, "127.0.0.1", has_gpus=True, nccl_version=version)
     assert found.paths[1].interface == (first if version == "2.27.5" else "eth0")
 

@@ -107,6 +107,6 @@ def test_a_stack_shows_what_it_waits_for(frame, source, has_services, expected):
 
 def test_a_service_is_described_by_its_ports_and_its_last_lines():
     with socket.create_server(("127.0.0.1", 0)) as server:
-        assert set(service_state._listening(os.getpid())) >= {f"127.0.0.1:{server.getsockname()[1]}"}
+        assert service_state._listening([os.getpid()]) >= {f"127.0.0.1:{server.getsockname()[1]}"}
     text = service_state.describe("service model", [], ["a", "b", "", "c", "d"])
     assert text == "service model listens on no TCP port; its last lines: b | c | d"

@@ -94,6 +94,6 @@ def test_no_interface_is_set_on_a_host_without_netlink(monkeypatch: pytest.Monke
     def refuse(*args: object) -> None:
         raise OSError("no netlink here")
 
-    monkeypatch.setattr("rdzv.net.interfaces._interface_addresses", refuse)
+    monkeypatch.setattr("psutil.net_if_addrs", refuse)
     monkeypatch.setattr(socket, "gethostname", lambda: "localhost")
     assert interface_variables({}, "192.0.2.2") == {}

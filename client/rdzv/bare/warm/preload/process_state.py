@@ -10,6 +10,7 @@ import sys
 import time
 import warnings
 
+from ... import proc_tree
 from .recorder import namespace
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
@@ -170,8 +171,7 @@ def _numpy_state(numpy_random: dict[str, Any]) -> object:
 
 def settings() -> dict[str, object]:
     """Return the settings of the whole process, by what a change of them is called. It takes 0.2 ms."""
-    with open("/proc/self/status", errors="replace") as file:
-        status = dict(line.partition(":")[::2] for line in file)
+    status = proc_tree.read_fields("/proc/self/status")
     masks = [int(status.get(name, "0"), 16) & ~_LIBC_SIGNALS for name in ("SigCgt", "SigIgn")]
     found: dict[str, object] = {
         "sets a signal handler": (masks, [*map(sys.modules["_signal"].getsignal, _SIGNALS)]),

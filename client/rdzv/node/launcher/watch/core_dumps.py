@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import signal
 
-from rendezvousd.common.text_files import read_kernel_file
+from rdzv.bare import proc_tree
 
 _EXIT_CODE_FIELD = 49  # of /proc/PID/stat, counted from the state
 _SIGNAL_BITS = 0x7F
@@ -19,12 +19,12 @@ _PRINTED = {
 
 
 def is_dumping(pid: int) -> bool:
-    return "\nCoreDumping:\t1" in read_kernel_file(f"/proc/{pid}/status")
+    return proc_tree.status(pid).get("CoreDumping") == "1"
 
 
 def fatal_signal(pid: int, output: str) -> int:
     """Return the signal of a process that dumps core; 0: unknown. On old kernels only its output shows it."""
-    fields = read_kernel_file(f"/proc/{pid}/stat").rpartition(")")[2].split()
+    fields = proc_tree.stat(pid)
     if len(fields) > _EXIT_CODE_FIELD and (number := int(fields[_EXIT_CODE_FIELD]) & _SIGNAL_BITS):
         return number
     printed = re.findall(f"Fatal Python error: ({'|'.join(_PRINTED)})", output)

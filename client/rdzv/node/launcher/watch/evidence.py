@@ -10,7 +10,6 @@ import linecache
 import os
 import re
 import shutil
-import signal
 import subprocess
 import sys
 import threading
@@ -20,7 +19,7 @@ from concurrent import futures
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from rdzv.bare.proc_tree import descendants
+from rdzv.bare.proc_tree import catches, descendants, process_state, read_fields, status
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.node.launcher.watch.recorder import QUICK_S, Recorder
 from rdzv.page.evidence import STACK_SIGNAL
@@ -168,38 +167,19 @@ def _busy_loader(pids: list[int], path: str, until: float) -> tuple[int, str, tu
     return None
 
 
-def process_state(pid: int) -> str:
-    """Return the state of a process as in /proc; empty: unknown."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            stat = file.read()
-    except OSError:
-        log_swallowed()
-        return ""
-    return stat[stat.rindex(b")") + 2 :][:1].decode()
-
-
 def _moved_bytes(pids: Iterable[int]) -> int:
     """Return how much these processes have read and written since they began."""
     total = 0
     for pid in pids:
-        with suppress(OSError, ValueError), open(f"/proc/{pid}/io") as file:
-            total += sum(int(line.split()[1]) for line in file if line.startswith(("rchar", "wchar")))
+        with suppress(OSError):
+            counts = read_fields(f"/proc/{pid}/io")
+            total += int(counts.get("rchar", 0)) + int(counts.get("wchar", 0))
     return total
 
 
 def outer_pids(root: int) -> dict[int, int]:
     """Return the pids that this process sees of the processes below `root`, by their pids in their own namespace."""
-    found = {}
-    for pid in descendants(root):
-        try:
-            with open(f"/proc/{pid}/status") as file:
-                inner = next(line for line in file if line.startswith("NSpid")).split()[-1]
-        except (OSError, StopIteration):
-            log_swallowed()
-            continue
-        found[int(inner)] = pid
-    return found
+    return {int(ids.split()[-1]): pid for pid in descendants(root) if (ids := status(pid).get("NSpid"))}
 
 
 # ------------------------------------------------------------------------------------------------ stacks
@@ -266,7 +246,7 @@ def _frames(thread: dict[str, Any]) -> list[str]:
 def stack_by_signal(pid: int, path: str) -> tuple[str, tuple[str, ...]]:
     """Return the stack of the main thread, as text and as frames, written by the handler of rdzv.page.evidence. It also
     works while a C function holds the GIL. Empty: there is no handler, or it did not run."""
-    if not _handles(pid, STACK_SIGNAL):
+    if not catches(pid, STACK_SIGNAL):
         return "", ()  # the signal would end the process
     try:
         size = os.path.getsize(path)
@@ -286,14 +266,3 @@ def stack_by_signal(pid: int, path: str) -> tuple[str, tuple[str, ...]]:
         text = file.read()
     frames = without_ours(frame(name, file, line) for file, line, name in _FRAME.findall(text))
     return text.strip(), innermost(frames)
-
-
-def _handles(pid: int, number: signal.Signals | int) -> bool:
-    """Return whether the process has a handler for this signal."""
-    try:
-        with open(f"/proc/{pid}/status") as file:
-            caught = next(int(line.split()[1], 16) for line in file if line.startswith("SigCgt"))
-    except (OSError, StopIteration):
-        log_swallowed()
-        return False
-    return bool(caught >> (int(number) - 1) & 1)

@@ -58,5 +58,5 @@ def sizes_of(workers: Mapping[int, int]) -> dict[leaks.Process, int]:
 def _size_of(pid: int) -> int:
     """A loader that copies its parent's pages grows only in its proportional size, which old kernels do not show."""
     sizes = re.findall(r"^Pss_(?:Anon|Shmem):\s+(\d+)", read_kernel_file(f"/proc/{pid}/smaps_rollup"), re.MULTILINE)
-    sizes = sizes or re.findall(r"^VmRSS:\s+(\d+)", read_kernel_file(f"/proc/{pid}/status"), re.MULTILINE)
+    sizes = sizes or proc_tree.status(pid).get("VmRSS", "").split()[:1]
     return 1024 * sum(map(int, sizes))

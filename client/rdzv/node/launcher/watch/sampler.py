@@ -209,5 +209,4 @@ def _printed(pid: int) -> Hashable:
 
 
 def _count(path: Path, name: str) -> int:
-    found = re.search(rf"^{name}:\s*(\d+)", path.read_text(), re.MULTILINE)
-    return 0 if found is None else int(found[1])
+    return int(proc_tree.read_fields(path).get(name, 0))

@@ -2,27 +2,23 @@
 
 from __future__ import annotations
 
-import ipaddress
 import re
-import struct
-from collections.abc import Iterable, Iterator, Sequence
-from pathlib import Path
+from collections.abc import Iterable, Sequence
 
 from rdzv.bare import proc_tree
-from rdzv.node.launcher.watch.tcp_bytes import sockets_of
+from rdzv.compat.swallowed import suppress
+from rendezvousd.common.addresses import format_endpoint
 from rendezvousd.common.text import listed
-from rendezvousd.common.text_files import read_or_empty
 
 LINES = 3
 LINE_CHARS = 200
 ERROR_LINES = 2
-_LISTEN = "0A"
 _ERROR = re.compile(r"Error\b|Exception\b|\b(?:ERROR|FATAL|CRITICAL)\b|(?i:\b(?:error|fatal|panic):|out of memory)")
 
 
 def describe(name: str, pids: Iterable[int], lines: Sequence[str]) -> str:
     """Return the text of the alert. `lines`: its output, without secrets. Blocks."""
-    addresses = sorted({address for pid in pids for address in _listening(pid)})
+    addresses = sorted(_listening(pids))
     where = f"listens on {listed(addresses)}" if addresses else "listens on no TCP port"
     last = [line.strip()[:LINE_CHARS] for line in lines if line.strip()][-LINES:]
     return f"{name} {where}; " + (f"its last lines: {' | '.join(last)}" if last else "it has printed nothing")
@@ -38,14 +34,12 @@ def errors_in(lines: Sequence[str]) -> str:
     return " | ".join(reversed(list(newest_first)[:ERROR_LINES]))
 
 
-def _listening(pid: int) -> Iterator[str]:
-    """Yield the addresses at which a process or its descendants listen."""
-    inodes = {inode for process in (pid, *proc_tree.descendants(pid)) for inode in sockets_of(process)}
-    for table in ("tcp", "tcp6"):
-        for row in read_or_empty(Path(f"/proc/{pid}/net/{table}")).splitlines()[1:]:
-            _, local, _, state, _, _, _, _, _, inode, *_ = row.split()
-            if state == _LISTEN and int(inode) in inodes:
-                host, _, port = local.partition(":")
-                packed = b"".join(struct.pack("=I", int(host[at : at + 8], 16)) for at in range(0, len(host), 8))
-                address = ipaddress.ip_address(packed)
-                yield f"[{address}]:{int(port, 16)}" if table == "tcp6" else f"{address}:{int(port, 16)}"
+def _listening(pids: Iterable[int]) -> set[str]:
+    """Return the addresses at which these processes or their descendants listen."""
+    import psutil  # not at the launcher's start
+
+    family = {process for pid in pids for process in (pid, *proc_tree.descendants(pid))}
+    with suppress(OSError, psutil.Error):
+        found = psutil.net_connections("tcp")
+        return {format_endpoint(*it.laddr) for it in found if it.status == psutil.CONN_LISTEN and it.pid in family}
+    return set()

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 from msgspec.structs import replace
 
 from rdzv.bare import proc_tree
+from rdzv.bare.proc_tree import process_state
 from rdzv.compat.swallowed import suppress
-from rdzv.node.launcher.watch.evidence import process_state
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.node.launcher.watch.traffic import LOADER_NAME
 from rdzv.page.layout import Word

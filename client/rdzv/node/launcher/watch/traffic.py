@@ -9,7 +9,6 @@ cannot be assigned to a thread, so they count only on request, and only if they 
 from __future__ import annotations
 
 import os
-import re
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -85,11 +84,8 @@ class Traffic:
         return _inner_id(task) == self._thread if self._thread else int(task.name) == self._pid
 
     def _children(self) -> Iterator[int]:
-        """Yield the processes that belong to the training."""
-        for child in proc_tree.descendants(self._pid):
-            with suppress(OSError):
-                if self._is_new(child) or self._is_loader(child):
-                    yield child
+        """Return the processes that belong to the training."""
+        return (it for it in proc_tree.descendants(self._pid) if self._is_new(it) or self._is_loader(it))
 
     def _newly_carried(self, children: list[int]) -> int:
         """Return the bytes of their connections since the last call. Inherited ones belong to the worker."""
@@ -105,7 +101,13 @@ class Traffic:
 
     def _is_loader(self, child: int) -> bool:
         """Return whether a process is a DataLoader's, or another fork of the worker, such as that of a pool."""
-        return proc_tree.name(child) == LOADER_NAME or _command(child) == _command(self._pid)
+        import psutil  # not at the launcher's start
+
+        if proc_tree.name(child) == LOADER_NAME:
+            return True
+        with suppress(OSError, psutil.Error):  # it has ended
+            return bool(psutil.Process(child).cmdline() == psutil.Process(self._pid).cmdline())
+        return False
 
 
 def _tasks(pid: int) -> list[Path]:
@@ -114,15 +116,10 @@ def _tasks(pid: int) -> list[Path]:
     return []
 
 
-def _command(pid: int) -> bytes:
-    return Path(f"/proc/{pid}/cmdline").read_bytes()
-
-
 def _inner_id(task: Path) -> int:
-    lines = (task / "status").read_bytes().splitlines()
-    return next((int(line.split()[-1]) for line in lines if line.startswith(b"NSpid")), int(task.name))
+    return int(proc_tree.read_fields(task / "status").get("NSpid", task.name).split()[-1])
 
 
 def _read(task: Path) -> Counts:
-    found = Counter({name: int(count) for name, count in re.findall(r"(\w+): (\d+)", (task / "io").read_text())})
+    found = Counter({name: int(count) for name, count in proc_tree.read_fields(task / "io").items()})
     return Counts(found["rchar"] + found["wchar"], found["read_bytes"], found["write_bytes"])

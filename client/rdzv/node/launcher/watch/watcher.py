@@ -8,6 +8,7 @@ import math
 import time
 from collections.abc import Callable
 
+from rdzv.bare.proc_tree import process_state
 from rdzv.node.agent import facts, hangs, messages, vitals, work
 from rdzv.node.agent.alert_watch import POLL_S
 from rdzv.node.agent.limits import TICK_S, BusyWatch, Idle, Reading, all_save
@@ -17,7 +18,7 @@ from rdzv.node.agent.state import Agent
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.watch import core_dumps
 from rdzv.node.launcher.watch.alerts import ServiceAlerts, TrainingAlerts
-from rdzv.node.launcher.watch.evidence import outer_pids, process_state
+from rdzv.node.launcher.watch.evidence import outer_pids
 from rdzv.node.launcher.watch.pages import SETTLE_S, Pages
 from rdzv.node.launcher.watch.sampler import Sampler
 from rdzv.node.output.kept_lines import OutputMemory

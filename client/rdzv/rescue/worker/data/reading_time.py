@@ -6,9 +6,8 @@ import functools
 import os
 import time
 from collections.abc import Iterable
-from pathlib import Path
 
-from rdzv.compat.swallowed import suppress
+from rdzv.bare import proc_tree
 from rdzv.rescue.worker import launcher_link
 from rdzv.rescue.worker.identity.record import Record
 from rendezvousd.common.text import age_text
@@ -86,7 +85,5 @@ def announce(seconds: float, record: Record) -> None:
 
 def _seconds_in(task: str, *fields: int) -> float:
     """Return the sum of these fields of a task. 0: it has ended."""
-    with suppress(OSError, IndexError, ValueError):
-        words = Path(f"/proc/{task}/stat").read_bytes().rpartition(b")")[2].split()
-        return sum(int(words[field]) for field in fields) / os.sysconf("SC_CLK_TCK")
-    return 0.0
+    words = proc_tree.stat(task)
+    return sum(int(words[field]) for field in fields) / os.sysconf("SC_CLK_TCK") if words else 0.0
