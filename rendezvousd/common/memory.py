@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from functools import lru_cache
 from pathlib import Path
-from typing import NamedTuple
 
+from rendezvousd.common.cgroups import Cgroup, cgroups
 from rendezvousd.common.text_files import read_kernel_file
 
-# By the controllers in /proc/self/cgroup: the mount, the limit, the usage, and the prefix in memory.stat.
-_VERSIONS = {
-    "": ("sys/fs/cgroup", "memory.max", "memory.current", ""),
-    "memory": ("sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
-}
+# By the version of a cgroup: the limit, the usage, and the prefix in memory.stat.
+_NAMES = {1: ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"), 2: ("memory.max", "memory.current", "")}
 _UNLIMITED = 1 << 62
 
 
@@ -30,8 +26,19 @@ def free_or_shared_bytes(root: Path = Path("/")) -> int | None:
 
 def is_killed_as_group(root: Path = Path("/")) -> bool:
     """Return whether the kernel kills this whole container or job step if it chooses one of its processes."""
-    cgroups = _cgroups(root, read_kernel_file(f"{root}/proc/self/cgroup"))
-    return any(read_kernel_file(Path(cgroup.limit).with_name("memory.oom.group")).strip() == "1" for cgroup in cgroups)
+    return any(cgroup.read("memory.oom.group") == "1" for cgroup in cgroups("memory", root))
+
+
+def limit_bytes(root: Path | str = "/") -> int:
+    """Return the least of the host's memory and the limits of the cgroups above this process. 0: unknown. Blocks."""
+    limits = [_meminfo(f"{root}/proc/meminfo").get("MemTotal", 0), *map(_limit_of, cgroups("memory", root))]
+    return min(filter(None, limits), default=0)
+
+
+def _limit_of(cgroup: Cgroup) -> int | None:
+    name, _, _ = _NAMES[cgroup.version]
+    text = cgroup.read(name)
+    return int(text) if text.isdecimal() and int(text) < _UNLIMITED else None
 
 
 def _limits(root: Path) -> Iterator[tuple[int, int]]:
@@ -40,41 +47,12 @@ def _limits(root: Path) -> Iterator[tuple[int, int]]:
     if "MemAvailable" in host:
         on_devices = _free_on_devices(root, host.get("MemTotal", 0))
         yield max(0, host["MemAvailable"] - on_devices), host.get("Shmem", 0)
-    for cgroup in _cgroups(root, read_kernel_file(f"{root}/proc/self/cgroup")):
-        limit = read_kernel_file(cgroup.limit).strip()
-        if (
-            limit.isdecimal()
-            and int(limit) < _UNLIMITED
-            and (usage := read_kernel_file(cgroup.usage).strip()).isdecimal()
-        ):
-            counts = dict(
-                re.findall(rf"^{cgroup.prefix}(\w+) (\d+)$", read_kernel_file(cgroup.statistics), re.MULTILINE)
-            )
+    for cgroup in cgroups("memory", root):
+        _, usage_name, prefix = _NAMES[cgroup.version]
+        if (limit := _limit_of(cgroup)) is not None and (usage := cgroup.read(usage_name)).isdecimal():
+            counts = dict(re.findall(rf"^{prefix}(\w+) (\d+)$", cgroup.read("memory.stat"), re.MULTILINE))
             cached = sum(int(counts.get(name, 0)) for name in ("active_file", "inactive_file"))  # it can be dropped
-            yield max(0, int(limit) - int(usage) + cached), int(counts.get("shmem", 0))
-
-
-class _Cgroup(NamedTuple):
-    """The paths of a cgroup's files, and the prefix of the names in its statistics."""
-
-    limit: str
-    usage: str
-    statistics: str
-    prefix: str
-
-
-@lru_cache(maxsize=1)
-def _cgroups(root: Path, memberships: str) -> list[_Cgroup]:
-    """Return the cgroups in this text of /proc/self/cgroup, and all above them."""
-    found = []
-    for controllers, path in re.findall(r"^\d+:([^:]*):/(.*)$", memberships, re.MULTILINE):
-        if (version := _VERSIONS.get("memory" if "memory" in controllers.split(",") else controllers)) is None:
-            continue
-        mount, limit, usage, prefix = version
-        for level in (Path(path), *Path(path).parents):  # a container's own cgroup is the top of its mount
-            folder = root / mount / level
-            found.append(_Cgroup(f"{folder}/{limit}", f"{folder}/{usage}", f"{folder}/memory.stat", prefix))
-    return found
+            yield max(0, limit - int(usage) + cached), int(counts.get("shmem", 0))
 
 
 def _free_on_devices(root: Path, total: int) -> int:

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from rdzv.bare import proc_tree
+from rendezvousd.common.cgroups import cgroups
 from rendezvousd.common.text_files import read_or_empty
 
 FILES_WANTED = 65536  # not more, because some programs close each possible descriptor before they start a child
@@ -54,18 +55,12 @@ def _few_cpus(workers: int, root: Path) -> str:
 
 
 def _quotas(root: Path) -> Iterator[float]:
-    """Yield the CPU quota of each cgroup above this process. In a container, only the top of the mount may exist."""
-    for line in read_or_empty(root / "proc/self/cgroup").splitlines():
-        controllers, _, path = line.partition(":")[2].partition(":")
-        is_first_version = "cpu" in controllers.split(",")
-        if controllers and not is_first_version:
-            continue
-        names = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if is_first_version else ("cpu.max",)
-        mount, own = root / "sys/fs/cgroup" / ("cpu" * is_first_version), Path(path.lstrip("/"))
-        for group in (own, *own.parents):
-            words = [word for name in names for word in read_or_empty(mount / group / name).split()]
-            if len(words) == 2 and all(word.isdecimal() and int(word) for word in words):
-                yield int(words[0]) / int(words[1])
+    """Yield the CPU quota of each cgroup above this process."""
+    for cgroup in cgroups("cpu", root):
+        names = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if cgroup.version == 1 else ("cpu.max",)
+        words = [word for name in names for word in cgroup.read(name).split()]
+        if len(words) == 2 and all(word.isdecimal() and int(word) for word in words):
+            yield int(words[0]) / int(words[1])
 
 
 def _few_files() -> str:

@@ -19,7 +19,7 @@ from rdzv.node.agent import facts, messages, model, orders, symptoms
 from rdzv.node.cli.options import Options
 from rdzv.node.connection.worker_token import WorkerTokenFile
 from rdzv.node.launcher.compile_cache.host import cache_hooks
-from rdzv.node.launcher.oom import limit_bytes, moved, oom_kills
+from rdzv.node.launcher.oom import moved, oom_kills
 from rdzv.node.launcher.rescues import Rescues
 from rdzv.node.launcher.survivors import Survivors
 from rdzv.node.launcher.torch_events import TorchEvents
@@ -50,6 +50,7 @@ from rdzv.node.processes.facts import WorkerCommand, WorkerExited
 from rdzv.node.processes.interpreter import is_recent, other_release
 from rdzv.node.processes.scratch import Scratch, location
 from rendezvousd.common.host_memory import with_limit
+from rendezvousd.common.memory import limit_bytes
 from rendezvousd.common.model import NO_RETRY, OOM, SPAWN, Progress
 from rendezvousd.common.releases import MixedReleasesError
 from rendezvousd.common.text import exception_at, was_cut

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rdzv.node.launcher.oom import limit_bytes, moved, oom_kills
+from rdzv.node.launcher.oom import moved, oom_kills
 from rendezvousd.common.host_memory import with_limit
-from rendezvousd.common.memory import is_killed_as_group
+from rendezvousd.common.memory import is_killed_as_group, limit_bytes
 from rendezvousd.core.exit_text import describe_end
 from rendezvousd.core.model import Failure
 
@@ -38,6 +38,11 @@ def test_the_count_of_the_own_cgroup_overrides_that_of_the_host(tmp_path: Path) 
 def test_in_a_container_the_cgroup_is_the_top_of_the_mount(tmp_path: Path) -> None:
     files = {"proc/self/cgroup": "0::/docker/abc\n", "sys/fs/cgroup/memory.events": "oom_kill 5\n"}
     assert oom_kills(tree(tmp_path, files)) == (5,)
+
+
+def test_a_cgroup_without_the_controller_has_the_count_of_its_parent(tmp_path: Path) -> None:
+    files = {"proc/self/cgroup": "0::/job/task\n", "sys/fs/cgroup/job/memory.events": "oom_kill 5\n"}
+    assert oom_kills(tree(tmp_path, {**files, "proc/vmstat": "oom_kill 9\n"})) == (5,)
 
 
 def test_cgroup_version_1_has_the_count_in_another_file(tmp_path: Path) -> None:

@@ -12,7 +12,6 @@ from rdzv.bare import proc_tree
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, leaks
 from rdzv.node.agent.state import Agent
-from rdzv.node.launcher.oom import limit_bytes
 from rdzv.node.launcher.watch.pages import Pages
 from rendezvousd.common import memory
 from rendezvousd.common.text_files import read_kernel_file
@@ -42,7 +41,7 @@ async def watch_leaks(
         before = await run_blocking(read, within_s=None)
         await asyncio.sleep(trend.part_s)
         after = await run_blocking(read, within_s=None)
-        if text := leaks.alert(trend, before, after, agent().config.node_name, limit_bytes()):
+        if text := leaks.alert(trend, before, after, agent().config.node_name, memory.limit_bytes()):
             apply(facts.Alerted(MEMORY_GROWTH, text))
 
 
