@@ -22,7 +22,6 @@ from rdzv.compat import debug_log
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
-from rdzv.node.launcher import oom
 from rdzv.node.launcher.worker_links import PLACE
 from rdzv.rescue.node.delivery import Delivery, WrittenLines
 from rdzv.rescue.node.moving import Moving
@@ -121,7 +120,7 @@ class Slots:
         is_short = self._room < SHORT_FACTOR * (held + self._copy_bytes())
         is_suspect = not has_begun and (is_short or self._follows_killed_start)
         self._has_killed_start |= not has_begun
-        matters = held and held + self._copy_bytes() >= BLAMED_SHARE * oom.limit_bytes()
+        matters = held and held + self._copy_bytes() >= BLAMED_SHARE * memory.limit_bytes()
         if matters and (is_for_memory or is_suspect) and not self.lacks_memory:
             # Slots that were free at the start have been filled by this round.
             self.lacks_memory = has_begun and (self._agreed_step is not None or not self._began_with)

@@ -9,7 +9,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from rdzv.node.launcher import oom
 from rdzv.rescue.node import delivery
 from rdzv.rescue.node.slots import Slots
 from rdzv.rescue.storage.core import copying
@@ -23,7 +22,7 @@ SIZE = 1 << 20
 
 @pytest.fixture(autouse=True)
 def _small_host(monkeypatch):
-    monkeypatch.setattr(oom, "limit_bytes", lambda: 100 * SIZE)
+    monkeypatch.setattr(memory, "limit_bytes", lambda: 100 * SIZE)
 
 
 def shard(step, ranks, training=""):
@@ -144,7 +143,7 @@ def test_an_uncounted_kill_at_the_start_frees_them_if_memory_was_short_or_it_rep
 
 def test_small_slots_are_not_blamed_for_a_kill(tmp_path, monkeypatch):
     node = Node(tmp_path)
-    monkeypatch.setattr(oom, "limit_bytes", lambda: 1000 * SIZE)
+    monkeypatch.setattr(memory, "limit_bytes", lambda: 1000 * SIZE)
     node.launcher.note_kill(is_for_memory=True, has_begun=True)
     assert (node.lines, node.launcher.lacks_memory, node.launcher.are_blamed) == ([], False, False)
 
