@@ -3,7 +3,6 @@ here."""
 
 from __future__ import annotations
 
-import ipaddress
 import os
 import re
 from collections.abc import Callable
@@ -12,6 +11,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from rendezvousd.common.addresses import format_endpoint, split_endpoint
 from rendezvousd.common.values import (
     COUNT_MAX,
     HEARTBEAT_MIN_S,
@@ -69,7 +69,7 @@ class Address:
     port: int
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return format_endpoint(self.host, self.port)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -185,28 +185,11 @@ class Option:
 
 
 def _address(text: str) -> Address:
-    found = re.fullmatch(r"(\[[^\]]+\]|[A-Za-z0-9_.-]+)(?::([0-9]{1,5}))?", text)
-    if found is None:
-        raise ValueError(f"expected HOST:PORT, such as [::]:{DEFAULT_PORT} or 0.0.0.0:0")
-    host, port = found[1], DEFAULT_PORT if found[2] is None else int(found[2])
-    if port > 65535:
-        raise ValueError("expected a port from 0 to 65535")
-    try:
-        if host.startswith("["):
-            host = host[1:-1]
-            ipaddress.ip_address(host)  # also IPv4, so that one manifest fits both families
-        elif host.rpartition(".")[2].isdigit():
-            ipaddress.IPv4Address(host)
-    except ValueError:
-        raise ValueError("expected an IPv4 address, an IPv6 address in brackets, or a host name") from None
-    return Address(host, port)
+    return Address(*split_endpoint(text, DEFAULT_PORT))
 
 
 def _etcd_endpoint(text: str) -> str:
-    found = re.fullmatch(r"(\[[0-9A-Fa-f:]+\]|[A-Za-z0-9_.-]+):([0-9]{1,5})", text)
-    if found is None or not 0 < int(found[2]) <= 65535:
-        raise ValueError("expected HOST:PORT, without scheme, such as etcd-1:2379")
-    return text
+    return format_endpoint(*split_endpoint(text, port_min=1))
 
 
 def _advertise(text: str) -> str:
@@ -217,9 +200,7 @@ def _advertise(text: str) -> str:
 
 
 def _http(text: str) -> Address:
-    if ":" not in text.rpartition("]")[2]:
-        raise ValueError("expected HOST:PORT, such as localhost:8080")
-    return _address(text)
+    return Address(*split_endpoint(text))
 
 
 def _prefix(text: str) -> str:

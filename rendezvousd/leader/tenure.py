@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from rendezvousd.backends.base import Stored
 from rendezvousd.common import aio
+from rendezvousd.common.addresses import split_endpoint
 from rendezvousd.common.hints import CALL_S, HINTS_PER_S, Hint, call_name, is_call_to, job_tag
 from rendezvousd.common.model import JobUid
 from rendezvousd.config.load import Config
@@ -304,10 +305,9 @@ class Tenure:
 
 async def is_refused(address: str) -> bool:
     """Return whether the host of HOST:PORT replies that nothing listens there."""
-    host, _, port = address.rpartition(":")
     try:
-        _, writer = await aio.wait_for(asyncio.open_connection(host.strip("[]"), int(port)), CALLS_S)
-    except (OSError, ValueError, OverflowError) as error:  # TimeoutError is an OSError
+        _, writer = await aio.wait_for(asyncio.open_connection(*split_endpoint(address)), CALLS_S)
+    except (OSError, ValueError) as error:  # TimeoutError is an OSError
         # For a name with several addresses, asyncio joins their errors in one text.
         return isinstance(error, ConnectionRefusedError) or f"[Errno {errno.ECONNREFUSED}]" in str(error)
     writer.close()

@@ -16,7 +16,7 @@ from typing import Any
 
 import yaml  # type: ignore[import-untyped]
 
-from rdzv.net.endpoints import format_endpoint
+from rendezvousd.common.addresses import format_endpoint
 from tests.support.e2e.harness import RDZVRUN, JobHarness, LauncherProcess
 from tests.support.e2e.named_hosts import NamedHost
 from tests.support.etcd import binary

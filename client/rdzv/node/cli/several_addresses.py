@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import ipaddress
 
-from rdzv.net.endpoints import format_endpoint
 from rdzv.node.cli.arguments import Given
+from rendezvousd.common.addresses import format_endpoint
 
 CURE = "give one address, or the name of the host"
 

@@ -32,6 +32,7 @@ from rdzv.node.ssh.plan import Plan
 from rdzv.node.ssh.protocol import SILENT_S
 from rdzv.node.ssh.screen import Screen
 from rendezvousd.common import presence, token_lines
+from rendezvousd.common.addresses import format_endpoint, split_endpoint
 from rendezvousd.common.calls import OPERATOR, serialize
 from rendezvousd.common.hints import job_tag
 from rendezvousd.common.memory_file import memory_file
@@ -72,10 +73,10 @@ async def own_daemon(plan: Plan, screen: Screen, address: str) -> AsyncIterator[
 
 def page_url(listen: str, address: str, reader: str) -> str:
     """Return the address of the dashboard. With a reader's token, it logs in."""
-    host, _, port = listen.strip().rpartition(":")
-    host = address if host in ("", "0.0.0.0", "[::]") else host.strip("[]")
-    host = f"[{host}]" if ":" in host else host
-    return f"http://{host}:{port}/" + (f"login?token={reader}" if reader else "")
+    host, port = split_endpoint(listen.strip())
+    return f"http://{format_endpoint(address if host in ('0.0.0.0', '::') else host, port)}/" + (
+        f"login?token={reader}" if reader else ""
+    )
 
 
 def _page_tokens(reader: str, warn: Callable[[str], None]) -> str:

@@ -37,7 +37,7 @@ def test_workers_read_the_place_that_their_launcher_writes(text, place):
         ("file://shared", "three slashes"),
         ("/shared/x", "file:///shared/x for a shared folder"),
         ("etcd://", "lacks a member"),
-        ("etcd://a:x", "not a number"),
+        ("etcd://a:x", "'a:x' is not an address: expected HOST:PORT"),
         ("etcd://a?tls=1", "expected a value for one of ca, cert"),
         ("etcd://a?cert=/c", "cert and key of etcd go together"),
         ("etcd://a/b c", "may have letters"),

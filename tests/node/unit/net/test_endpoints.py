@@ -4,7 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv.net.endpoints import Endpoint, format_endpoint, grpc_target, is_loopback, parse_endpoint, parse_endpoints
+from rdzv.net.endpoints import Endpoint, grpc_target, is_loopback, parse_endpoint, parse_endpoints
+from rendezvousd.common.addresses import format_endpoint
 
 
 @pytest.mark.parametrize(
@@ -21,6 +22,9 @@ from rdzv.net.endpoints import Endpoint, format_endpoint, grpc_target, is_loopba
         ("[::1]", "::1", 29400),
         ("[0:0:0:0:0:0:0:1]:65535", "0:0:0:0:0:0:0:1", 65535),
         ("fe80::1%eth0", "fe80::1%eth0", 29400),
+        ("[fe80::1%eth0]:5", "fe80::1%eth0", 5),
+        ("[1.2.3.4]:5", "1.2.3.4", 5),
+        ("Head.Example.org.:5", "Head.Example.org.", 5),
         (" host:1 ", "host", 1),
     ],
 )
@@ -40,6 +44,8 @@ def test_valid_endpoints(text: str, host: str, port: int) -> None:
         "host:\u0663",
         "http://h:1",
         "h/x",
+        "user@host:1",
+        "fe80::1%eth0 fe80::2%eth1",
         ":5",
         "[::1",
         "[::1]5",
