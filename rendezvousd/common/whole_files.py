@@ -4,22 +4,32 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 from pathlib import Path
 
 
 def write_whole(
-    path: Path, content: bytes, *, is_durable: bool = False, mode: int = 0o666, may_replace: bool = True
+    path: Path,
+    content: bytes,
+    *,
+    is_durable: bool = False,
+    mode: int = 0o666,
+    may_replace: bool = True,
+    keeps_access: bool = False,
 ) -> None:
     """Replace a file, so that a reader gets all of the old content or all of the new one.
 
     Several processes may do so at once. A killed one can leave a file NAME.*.new. With `is_durable`, the content is on
     the disk before it counts. Raises OSError, and the old file then stays.
 
-    Without `may_replace`, an existing file stays, unless the file system has no links.
+    Without `may_replace`, an existing file stays, unless the file system has no links. With `keeps_access`, the new
+    file gets the owner and the mode of an existing one.
     """
     new = path.with_name(f"{path.name}.{os.urandom(4).hex()}.new")
     try:
         with open(new, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+            if keeps_access:
+                _copy_access(path, file.fileno())
             file.write(content)
             if is_durable:
                 file.flush()
@@ -32,6 +42,13 @@ def write_whole(
         with contextlib.suppress(OSError):
             new.unlink()
         raise
+
+
+def _copy_access(path: Path, descriptor: int) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        old = path.stat()
+        os.fchown(descriptor, old.st_uid, old.st_gid)
+        os.fchmod(descriptor, stat.S_IMODE(old.st_mode))
 
 
 def _rename_if_missing(new: Path, path: Path) -> None:

@@ -6,12 +6,11 @@ import contextlib
 import fcntl
 import os
 import secrets
-import stat
-import tempfile
 import time
 from argparse import Namespace
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
+from pathlib import Path
 
 from rdzv.net.credentials import TOKEN_FILE
 from rdzv.operator.client import Client
@@ -20,6 +19,7 @@ from rdzv.operator.printer import Printer
 from rendezvousd.common.text_files import read_text
 from rendezvousd.common.token_file import SECRET_BYTES, default_path
 from rendezvousd.common.token_lines import HEADER, ROLES, Token, fields_of, has_header, names_certificates, parse
+from rendezvousd.common.whole_files import write_whole
 
 CONFIRM_S = 3.0  # a daemon looks at its file once a second
 RETRY_S = 0.25
@@ -153,20 +153,8 @@ def _write(path: str, lines: list[str]) -> None:
     directory = os.path.dirname(os.path.abspath(path))
     try:
         os.makedirs(directory, mode=0o700, exist_ok=True)
-        descriptor, new = tempfile.mkstemp(dir=directory)  # with mode 0600
-        with open(descriptor, "w", encoding="utf-8") as file:
-            _keep_access(path, descriptor)
-            file.writelines(f"{line}\n" for line in lines)
-            file.flush()
-            os.fsync(descriptor)
-        os.replace(new, path)
+        content = "".join(f"{line}\n" for line in lines).encode()
+        # Root may run this, and the daemon another user.
+        write_whole(Path(path), content, is_durable=True, mode=0o600, keeps_access=True)
     except OSError as error:
         raise Failure(ExitCode.FAILED, f"{path}: {error.strerror}") from None
-
-
-def _keep_access(path: str, descriptor: int) -> None:
-    """Give a new file the owner and the mode of the old one. Root may run this, and the daemon another user."""
-    with contextlib.suppress(FileNotFoundError):
-        old = os.stat(path)
-        os.fchown(descriptor, old.st_uid, old.st_gid)
-        os.fchmod(descriptor, stat.S_IMODE(old.st_mode))

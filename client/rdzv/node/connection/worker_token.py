@@ -6,10 +6,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Mapping
+from pathlib import Path
 
 from rdzv.compat.swallowed import suppress
 from rdzv.net import credentials
 from rdzv.net.run_blocking import run_blocking
+from rendezvousd.common.whole_files import write_whole
 
 RENEW_S = 2.0  # interval at which the launcher's token is read again
 NAME = "token"
@@ -29,10 +31,7 @@ class WorkerTokenFile:
         token = credentials.worker_token(self._run_id, self._environ)
         if token == self._written:
             return
-        new = f"{self.path}.new"
-        with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
-            file.write(token)
-        os.replace(new, self.path)  # workers never read half of it
+        write_whole(Path(self.path), token.encode(), mode=0o600)
         self._written = token
 
     async def follow(self) -> None:

@@ -15,6 +15,7 @@ import msgspec
 
 from rdzv.node.ssh.protocol import Ended, Identity
 from rendezvousd.common.hints import escaped
+from rendezvousd.common.token_file import state_folder
 
 VERSION = 1  # of a record
 LOG_BYTES = 8 << 20  # of a log, and of the one before it
@@ -26,8 +27,7 @@ class HostFiles:
     """The files of one node of one job. Hosts may share a home folder, so their names have the node's."""
 
     def __init__(self, job: Identity, node_name: str) -> None:
-        state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-        self.folder = Path(state, "rendezvousd", "launchers")
+        self.folder = state_folder(os.environ) / "launchers"
         digest = hashlib.sha256(os.fsencode(f"{job.place} {job.key} {node_name}")).hexdigest()[:12]
         stem = f"{escaped(job.run_id)[:80]}.{escaped(node_name)[:80]}.{digest}"
         self.log = self.folder / f"{stem}.log"

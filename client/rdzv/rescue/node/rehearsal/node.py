@@ -36,6 +36,7 @@ from rdzv.rescue.worker.rehearsal.records import PLAN, WRITES, Plan, Take
 from rendezvousd.common.model import HUNG
 from rendezvousd.common.text import one_line
 from rendezvousd.common.vitals import STEPS_ASIDE
+from rendezvousd.common.whole_files import write_whole
 
 T = TypeVar("T")
 
@@ -180,8 +181,7 @@ class RehearsalNode(Launcher):
 
     def _order(self, plan: Plan) -> None:
         self._plan = plan
-        (new := self._folder / f"{PLAN}.new").write_text(json.dumps(vars(plan)))
-        new.replace(self._folder / PLAN)
+        write_whole(self._folder / PLAN, json.dumps(vars(plan)).encode())
 
     async def _takes(self, seat: Assignment) -> dict[int, Take]:
         files = {rank: self._folder / str(rank) for rank in range(seat.first_rank, seat.first_rank + seat.slots)}

@@ -31,6 +31,7 @@ from rdzv.rescue.worker.rehearsal.census import census, variables
 from rdzv.rescue.worker.rehearsal.records import BATCHES, COMPARED, PLAN, LoadRecord, Moment, Plan, Take
 from rdzv.rescue.worker.stores.slots import reporter
 from rdzv.state import exchange, finite, generators, modules, tensors, updates
+from rendezvousd.common.whole_files import write_whole
 
 T = TypeVar("T")
 
@@ -223,8 +224,7 @@ class StepRecorder:
         take = self._take
         take.spent = replace(meter.present.spent) if problem else take.spent
         take.kernels, take.problem, take.events = kernels(), problem, self._events
-        (new := self._folder / f"{os.getpid()}.new").write_bytes(pickle.dumps(take))
-        new.rename(self._folder / os.environ["RANK"])
+        write_whole(self._folder / os.environ["RANK"], pickle.dumps(take))
         took_s = time.monotonic() - take.moments[0].at if take.moments else 0.0
         with reporting.phase("rehearsal", timeout=WAIT_S + 2 * took_s):
             while (plan := self._read_plan()).number == self._plan.number:
