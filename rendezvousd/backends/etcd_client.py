@@ -31,6 +31,7 @@ from rendezvousd.backends.etcd_errors import (
     compacted,
 )
 from rendezvousd.backends.etcd_health import Health
+from rendezvousd.common.backoff import doubling
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 
 __all__ = ["Access", "EtcdClient", "Secrets", "pauses_s", "prefix_end"]
@@ -251,11 +252,8 @@ class EtcdClient:
 
 
 def pauses_s() -> Iterator[float]:
-    """Yield the pause before each new attempt, without end: doubled, bounded and random."""
-    pause_s = PAUSE_MIN_S
-    while True:
-        yield pause_s * random.uniform(0.5, 1.0)
-        pause_s = min(2 * pause_s, PAUSE_MAX_S)
+    """Return the pause before each new attempt, without end: doubled, bounded and random."""
+    return (pause_s * random.uniform(0.5, 1.0) for pause_s in doubling(PAUSE_MIN_S, PAUSE_MAX_S))
 
 
 def prefix_end(prefix: bytes) -> bytes:

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from rendezvousd.common import folder_repair, folder_tree
 from rendezvousd.common.hints import Hint
+from rendezvousd.common.threads import settle
 
 T = TypeVar("T")
 
@@ -38,10 +39,7 @@ class Lane:
     def _work(self) -> None:
         for call, result in iter(self._calls.get, None):
             if result.set_running_or_notify_cancel():
-                try:
-                    result.set_result(call())
-                except Exception as error:  # noqa: BLE001 -- the awaiting task raises it
-                    result.set_exception(error)
+                settle(result, call)
 
 
 class Files:

@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from rdzv.inprocess import gloo_sockets
 from rdzv.inprocess.errors import RoundBroken
+from rendezvousd.common.backoff import doubling
 
 CONNECT_S = 5.0  # for one attempt; the launcher has reached the store just before
 # Between two questions for a key. Ranks that have finished can wait for hours, and then a hundredth of this time does
@@ -92,14 +93,13 @@ class RoundStore(dist.Store):  # type: ignore[misc]  # torch is not typed here
         """Return when all keys exist. Asks again and again, because torch prints a warning for each wait that ends
         early."""
         limit = max(self._least, self.timeout if timeout is None else timeout)
-        began, pause_s = time.monotonic(), PAUSE_MIN_S
-        longest_s = max(PAUSE_MAX_S, int(os.environ["WORLD_SIZE"]) / ASKED)
+        began = time.monotonic()
+        pauses = doubling(PAUSE_MIN_S, max(PAUSE_MAX_S, int(os.environ["WORLD_SIZE"]) / ASKED))
         while not self.check(keys):
             waited_s = time.monotonic() - began
             if waited_s >= limit.total_seconds():
                 raise dist.DistStoreError(f"no value after {limit} for {', '.join(keys)}")
-            time.sleep(max(pause_s, min(waited_s / 100, LONG_PAUSE_MAX_S)))
-            pause_s = min(2 * pause_s, longest_s)
+            time.sleep(max(next(pauses), min(waited_s / 100, LONG_PAUSE_MAX_S)))
 
     def get(self, key: str) -> bytes:
         self.wait([key])

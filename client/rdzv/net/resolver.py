@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Callable, Mapping
 from concurrent import futures
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -13,6 +12,7 @@ from rdzv.net.arbiters import Arbiter, Etcd, Folder
 from rdzv.net.endpoints import Endpoint, parse_endpoint
 from rendezvousd.common import folder_tree
 from rendezvousd.common.hints import Hint, etcd_prefix, parse_hint, unescaped
+from rendezvousd.common.threads import in_thread
 
 if TYPE_CHECKING:
     from rdzv.net.etcd_reader import EtcdReader
@@ -132,8 +132,7 @@ class Resolver:
         key = (os.getpid(), call.__name__)
         running = self._running.get(key)
         if running is None or running.done():
-            running = self._running[key] = futures.Future()
-            threading.Thread(target=_run, args=(call, running), name="resolver", daemon=True).start()
+            running = self._running[key] = in_thread(call, "resolver")
         if not futures.wait([running], within_s).done:
             is_folder = isinstance(self.arbiter, Folder)
             raise OSError(
@@ -150,10 +149,3 @@ def _folder_hint(folder: str, tree: str) -> Hint:
         if isinstance(error.__cause__, FileNotFoundError) and os.path.isdir(folder):
             return Hint()  # the job has not begun, or its tree was removed
         raise
-
-
-def _run(call: Callable[[], Any], result: futures.Future[Any]) -> None:
-    try:
-        result.set_result(call())
-    except Exception as error:  # noqa: BLE001  # the waiting thread raises it
-        result.set_exception(error)

@@ -18,6 +18,7 @@ from rdzv.net import channels, credentials
 from rdzv.net.arbiters import Place, format_place
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.resolver import LOOK_S, Resolver
+from rendezvousd.common.backoff import doubling
 from rendezvousd.common.calls import POSITION_KEY, REFUSAL_KEY, STORE, serialize, trailing, whole_text
 
 Reply = TypeVar("Reply")
@@ -84,6 +85,7 @@ class Caller:
         waits = "timeout_ms" in request.DESCRIPTOR.fields_by_name
         deadline = time.monotonic() + timeout_s
         tries, new_token_by = 0, 0.0
+        pauses = doubling(RETRY_MIN_S, RETRY_MAX_S)
         no_room: dict[int, str] = {}  # by endpoint; the leader's reason matters more than the reply of a standby
         while True:
             left_s = max(0.0, deadline - time.monotonic())
@@ -112,7 +114,8 @@ class Caller:
             if not refusal:
                 self._connections.renew(at)
                 tries += 1
-                self._move_on(at, tries, left_s)
+                if self._move_on(at, tries):
+                    time.sleep(min(next(pauses) * random.uniform(0.5, 1), left_s))
 
     def _leader(self, within_s: float) -> int:
         """Return the index of the endpoint to try. Raises OSError."""
@@ -147,16 +150,13 @@ class Caller:
             self._positions[job_uid] = max(position, self._positions.get(job_uid, ""))
         return answer
 
-    def _move_on(self, at: int, tries: int, left_s: float) -> None:
-        """Switch to the next endpoint, and pause after each full round."""
-        if self._resolver is None:
-            self._at = (at + 1) % len(self._endpoints)
-            rounds, rest = divmod(tries, len(self._endpoints))
-        else:
-            self._is_stale, rounds, rest = True, tries - 1, 0
-        if rest == 0:
-            delay_s = min(RETRY_MAX_S, RETRY_MIN_S * 2 ** min(rounds, 10)) * random.uniform(0.5, 1)
-            time.sleep(min(delay_s, left_s))
+    def _move_on(self, at: int, tries: int) -> bool:
+        """Switch to the next endpoint. Return whether each one has been tried since the last pause."""
+        if self._resolver is not None:
+            self._is_stale = True
+            return True
+        self._at = (at + 1) % len(self._endpoints)
+        return tries % len(self._endpoints) == 0
 
 
 class _Connections:

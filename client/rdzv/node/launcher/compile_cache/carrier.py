@@ -14,6 +14,7 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts
 from rdzv.node.launcher.compile_cache import host
 from rdzv.node.launcher.compile_cache.archives import Archives
+from rendezvousd.common.backoff import doubling
 
 if TYPE_CHECKING:
     from rdzv.node.agent.state import Agent
@@ -70,18 +71,17 @@ class Carrier:
     async def run(self, present_agent: Callable[[], Agent], pages: Pages) -> None:
         """Take while the node has no workers, and publish while they train."""
         take_at = publish_at = 0.0
-        pause_s = LOOK_S
+        pauses = doubling(2 * LOOK_S, PUBLISH_MAX_S)
         while True:
             self.look(present_agent(), pages)
             now, agent = self._loop.time(), present_agent()
             if agent.no_processes:
-                pause_s, publish_at = LOOK_S, 0.0
+                pauses, publish_at = doubling(2 * LOOK_S, PUBLISH_MAX_S), 0.0
                 if now >= take_at and not agent.taken_files.is_off and not agent.leaving_for_good:
                     take_at = now + TAKE_S
                     _ = self._start_taking()
             if now >= publish_at and self._start_publishing():
-                pause_s = min(2 * pause_s, PUBLISH_MAX_S)
-                publish_at = now + pause_s
+                publish_at = now + next(pauses)
             await asyncio.sleep(LOOK_S)
 
     def look(self, agent: Agent, of_round: Pages) -> None:
@@ -146,10 +146,9 @@ class Carrier:
         self._archives.take(lambda: not self._is_late)
 
     def _publish(self, before: float) -> None:
-        pause_s = LOOK_S
+        pauses = doubling(LOOK_S, TAKE_S)
         while self._archives is not None and not self._archives.publish(before):
-            time.sleep(pause_s)
-            pause_s = min(2 * pause_s, TAKE_S)
+            time.sleep(next(pauses))
 
     async def _aside(self, call: Callable[[], None]) -> None:
         try:

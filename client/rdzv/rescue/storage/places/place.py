@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
-import threading
 import time
 from collections.abc import Callable, Collection
-from concurrent.futures import Future, wait
+from concurrent.futures import wait
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -17,6 +16,7 @@ from rdzv.rescue.storage.core.entries import Answer, Doubt, Entry, State, Traini
 from rdzv.rescue.storage.core.label import Name
 from rdzv.rescue.storage.core.retention import JobEnd
 from rdzv.state.errors import Refused, Unreachable
+from rendezvousd.common.threads import in_thread
 
 T = TypeVar("T")
 
@@ -83,22 +83,13 @@ def insist(doing: str, read: Callable[[], T], limit_s: float) -> Answer[T]:
 
 def within(seconds: float, call: Callable[[], T]) -> T:
     """Return the result of a call that may hang in a file system. Raises Unreachable, and the errors of the call."""
-    result = Future[T]()
     try:
-        threading.Thread(target=settle, args=(result, call), name="rdzv-files", daemon=True).start()
+        result = in_thread(call, "rdzv-files")
     except RuntimeError as error:
         raise Unreachable(str(error)) from None
     if wait([result], seconds).not_done:
         raise Unreachable(HANGS)
     return result.result()
-
-
-def settle(result: Future[T], call: Callable[[], T]) -> None:
-    """Pass the result or the error of a call to another thread."""
-    try:
-        result.set_result(call())
-    except Exception as error:  # noqa: BLE001  the caller gets it
-        result.set_exception(error)
 
 
 def names_in(folder: Path) -> list[str]:

@@ -27,6 +27,7 @@ from rdzv.rescue.worker.drivers.loop.side_thread import SideThread
 from rdzv.state import exchange, nccl
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange, Gather
+from rendezvousd.common.backoff import doubling
 
 CONNECT_S, CONNECT_RANK_S = 30.0, 0.1
 CHILDREN = 15  # of a rank in the tree, so that 16,384 ranks have four levels
@@ -214,14 +215,13 @@ class SideChannel(Exchange):
 
     def _wait(self, work: Any, *used: object) -> None:
         self._last = work, used  # a thread of gloo must not free them while Python exits
-        pause_s = ASK_MIN_S + ASK_RANK_S * self._size
-        asks_at = time.monotonic() + pause_s
+        pauses = doubling(ASK_MIN_S + ASK_RANK_S * self._size, ASK_MAX_S)
+        asks_at = time.monotonic() + next(pauses)
         with self.thread.away(work.is_completed):
             while not work.is_completed() and not self.thread.is_ending:
                 if time.monotonic() > asks_at:
                     self._require_all_ranks()
-                    pause_s = min(2 * pause_s, ASK_MAX_S)
-                    asks_at = time.monotonic() + pause_s
+                    asks_at = time.monotonic() + next(pauses)
                 try:
                     work.wait(POLL)
                 except RuntimeError as error:
