@@ -16,6 +16,7 @@ from rdzv.rescue.storage.places import place, quota
 from rdzv.rescue.storage.places.folder import remove
 from rdzv.state import exchange, meanwhile
 from rdzv.state.errors import Refused, Unreachable
+from rendezvousd.common.threads import settle
 
 CHUNK_BYTES = 16 << 20
 
@@ -49,7 +50,7 @@ class Copier:
         """Raises the errors of `work`. Raises Unreachable if it hangs, and from then on at once."""
         self.note_progress()
         result = Future[None]()
-        thread = threading.Thread(target=place.settle, args=(result, work), name="rdzv-copy", daemon=True)
+        thread = threading.Thread(target=settle, args=(result, work), name="rdzv-copy", daemon=True)
         thread.start()
         meanwhile.join(thread, gives_up=self._hangs)
         if not result.done():
