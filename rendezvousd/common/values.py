@@ -16,7 +16,7 @@ COUNT_MAX = 2**31 - 1  # sent as 32 bits
 SECONDS_MAX = (2**32 - 1) // 1000  # sent as 32 bits of milliseconds
 HEARTBEAT_MIN_S = 0.05  # more frequent reports are a load, and the pauses of a busy interpreter look like lost ones
 LEASE_INTERVALS_MIN = 2  # heartbeats; with fewer, one late message makes a node lost
-_UNITS_S = {"s": 1, "min": 60, "m": 60, "h": 3600, "d": 86400}
+_UNITS_S = {"ms": 0.001, "s": 1, "min": 60, "m": 60, "h": 3600, "d": 86400}
 _WORDS = {**dict.fromkeys(("true", "t", "yes", "y"), True), **dict.fromkeys(("false", "f", "no", "n"), False)}
 
 
@@ -51,7 +51,7 @@ def parse_duration(text: str) -> float:
     digits = text.rstrip("abcdefghijklmnopqrstuvwxyz ")
     unit = text[len(digits) :].strip() or "s"
     if unit not in _UNITS_S:
-        raise ValueError(f"'{text}' has an unknown unit: expected s, min, h or d")
+        raise ValueError(f"'{text}' has an unknown unit: expected ms, s, min, h or d")
     try:
         value_s = float(digits) * _UNITS_S[unit]
     except ValueError:

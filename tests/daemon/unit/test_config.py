@@ -224,7 +224,7 @@ def test_options_that_contradict_each_other_are_refused(argv: list[str], expecte
         ("config = 'a'", "unknown key config"),
         ("[timing]\nsettle = 3", "unknown key timing"),
         ("last-call-timeout = true", "last-call-timeout = True: expected seconds, or a duration"),
-        ("last-call-timeout = '3 weeks'", "'3 weeks' has an unknown unit: expected s, min, h or d"),
+        ("last-call-timeout = '3 weeks'", "'3 weeks' has an unknown unit: expected ms, s, min, h or d"),
         ("last-call-timeout = '1,5'", "last-call-timeout=1,5: expected seconds from 0 to"),
         ("join-timeout = '100d'", "join-timeout=100d: expected seconds from 1 to"),
         ("max-jobs = '3'", "max-jobs = '3': expected a number"),

@@ -23,5 +23,5 @@ def test_the_node_with_a_slow_link_is_named(jobs, tmp_path):
         for node in nodes:
             assert node.ends() == 0
             found = results(node)
-            assert re.fullmatch(r"WARNING n2 reaches \d MB/s, and nodes like it [\d.]+ .B/s", found["node-pairs"])
+            assert re.fullmatch(r"WARNING n2 reaches \d\.\d MB/s, and nodes like it [\d.]+ .B/s", found["node-pairs"])
             assert found["shards"].startswith("skipped these steps need rendezvousd in the workers' Python")

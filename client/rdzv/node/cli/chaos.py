@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import heapq
 import random
-import re
 import signal
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
+
+from rendezvousd.common.values import parse_duration
 
 if TYPE_CHECKING:
     from typing import Literal, TypeAlias
@@ -23,8 +24,6 @@ MEAN_MIN_S = 0.1
 MEAN_MAX_S = 30 * 86400.0
 LAST_LINE_S = 0.2  # for the last line of a launcher that is about to kill itself
 SEED_MAX = 2**31 - 1
-_UNITS_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "": 1.0}
-_DURATION = re.compile(r"(\d{1,9}(?:\.\d{1,9})?)(ms|s|m|h|)")
 _EXPECTED = "expected kill-worker=TIME, stop-worker=TIME, kill-node=TIME, or seed=N, like kill-worker=30s,kill-node=5m"
 
 
@@ -117,8 +116,10 @@ async def run_chaos(
 
 
 def _duration(name: str, text: str) -> float:
-    found = _DURATION.fullmatch(text)
-    value_s = float(found[1]) * _UNITS_S[found[2]] if found is not None else 0.0
+    try:
+        value_s = parse_duration(text)
+    except ValueError:
+        value_s = 0.0
     if not MEAN_MIN_S <= value_s <= MEAN_MAX_S:
         raise ValueError(
             f"{name}={text}: expected a time from {MEAN_MIN_S:g}s to {MEAN_MAX_S / 3600:g}h, like 30s or 5m"

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from statistics import median_high
 
-from rendezvousd.common.text import listed
+from rendezvousd.common.text import listed, size_text
 
 SLOW_SHARE = 0.5  # of the usual rate of a node's kind
 
@@ -75,4 +75,4 @@ def _by_kind(best: Mapping[str, float], kinds: Kinds) -> list[list[str]]:
 
 
 def _text(bytes_a_second: float) -> str:
-    return f"{bytes_a_second / 1e9:.1f} GB/s" if bytes_a_second >= 1e9 else f"{bytes_a_second / 1e6:.0f} MB/s"
+    return f"{size_text(bytes_a_second)}/s"

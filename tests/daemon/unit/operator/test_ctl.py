@@ -70,7 +70,7 @@ def test_each_exit_code_is_documented() -> None:
     [
         (["stats"], "unknown command 'stats': did you mean status?"),
         (["wait", "job", "--for=done"], "'done': expected running, succeeded, failed or round=N"),
-        (["events", "--since=5y"], "'5y' has an unknown unit: expected s, min, h or d"),
+        (["events", "--since=5y"], "'5y' has an unknown unit: expected ms, s, min, h or d"),
         (["jobs", "--endpoint=http://head"], "--endpoint: 'http://head' is a URL or a path"),
         ([], "the following arguments are required: COMMAND"),
     ],

@@ -44,7 +44,7 @@ def test_times_have_units(text: str, mean_s: float) -> None:
         ("kill-worker=0s", "expected a time from 0.1s"),
         ("kill-worker=-1s", "expected a time"),
         ("kill-worker=nan", "expected a time"),
-        ("kill-worker=1d", "expected a time"),
+        ("kill-worker=31d", "expected a time"),
         ("kill-worker=721h", "expected a time"),
         ("kill-worker=1s,kill-worker=2s", "kill-worker is given twice"),
         ("seed=3", "no fault is given"),

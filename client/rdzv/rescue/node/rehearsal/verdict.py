@@ -15,7 +15,7 @@ from rdzv.rescue.worker.budget.spent import Spent
 from rdzv.rescue.worker.rehearsal import GAP, RESUME
 from rdzv.rescue.worker.rehearsal.records import BATCHES, COMPARED, LENGTH, Take
 from rdzv.rescue.worker.stores.slots import cover
-from rendezvousd.common.text import listed
+from rendezvousd.common.text import listed, size_text
 from rendezvousd.common.verdicts import STEPPING_ASIDE
 
 SHOWN = 4  # names in a line
@@ -231,7 +231,7 @@ def budget(rounds: Sequence[Sequence[Spent]], factor: int) -> list[str]:
     }
     if loaders:
         used, limit = max(it[1] for it in loaders), factor * spent.LOADER_BYTES
-        texts["a loader process"] += f", and {used / 1e6:.0f} MB (budget {limit / 1e6:.0f} MB)"
+        texts["a loader process"] += f", and {size_text(used)} (budget {size_text(limit)})"
     return ["the CPU time of --rescue in the training thread:", *(f"  {name}: {it}" for name, it in texts.items())]
 
 
