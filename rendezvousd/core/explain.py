@@ -8,10 +8,10 @@ from heapq import nsmallest
 
 from rendezvousd.common.explanations import About
 from rendezvousd.common.model import Outcome
-from rendezvousd.common.text import NAMES_MAX, first_few, listed
+from rendezvousd.common.text import NAMES_MAX, age_text, first_few, listed
 from rendezvousd.common.verdicts import OUTAGE
 from rendezvousd.core import readiness, shape
-from rendezvousd.core.differences import duration, is_stranger
+from rendezvousd.core.differences import is_stranger
 from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Recovery, Round
 from rendezvousd.core.rules import (
     awaited,
@@ -158,7 +158,7 @@ def explain_spare(job: Job, now: float, *, moves: bool = False, node: Node | Non
     if _is_silence_shown(job):
         return f"this node waits as a spare of job {job.run_id!r}, in which {silence.describe(job)}"
     hosts = listed([seat.name for seat in round_.seats[:NAMES_MAX]], total=len(round_.seats))
-    lasted = ("" if job.timed else "more than ") + duration(now - job.began_at)
+    lasted = ("" if job.timed else "more than ") + age_text(now - job.began_at)
     if node is not None and node.spec.is_service:
         why = f"and has all nodes of {node.spec.part}"
     elif len(round_.seats) >= job.spec.max_nodes:

@@ -7,10 +7,9 @@ from collections.abc import Sequence
 
 from rendezvousd.common.model import WorkerEvidence
 from rendezvousd.common.stacks import differing_frames
-from rendezvousd.common.text import first_few
+from rendezvousd.common.text import age_text, first_few
 from rendezvousd.common.vitals import NO_FIRST_STEP, SERVICE_STATE, Quiet
 from rendezvousd.common.waits import BEYOND_RESTART, PEERS
-from rendezvousd.core.differences import duration
 from rendezvousd.core.hang import STOPPED, UNINTERRUPTIBLE
 from rendezvousd.core.model import Job, Node, Round
 from rendezvousd.core.rules import alerts
@@ -43,11 +42,11 @@ def name_places(job: Job, round_: Round, workers: Sequence[WorkerEvidence]) -> J
         return job
     job = alerts.measured(job, wants_places=False)
     if quiet.kind == NO_FIRST_STEP:
-        what, option = f"no step has ended {duration(quiet.seconds)} after the start", "--start-timeout"
+        what, option = f"no step has ended {age_text(quiet.seconds)} after the start", "--start-timeout"
     elif len(workers) < round_.world_size:
-        what, option = f"workers still run {duration(quiet.seconds)} after their peers have ended", "--exit-timeout"
+        what, option = f"workers still run {age_text(quiet.seconds)} after their peers have ended", "--exit-timeout"
     else:
-        what, option = f"the workers still run {duration(quiet.seconds)} after their last step", ""
+        what, option = f"the workers still run {age_text(quiet.seconds)} after their last step", ""
     last = quiet.note or "the job goes on" + f" ({option} sets a limit)" * bool(option)
     if is_beyond_restart(workers) and not quiet.note:
         last = "the job goes on"

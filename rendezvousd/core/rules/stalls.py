@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rendezvousd.common.model import WorkerEvidence
+from rendezvousd.common.text import age_text
 from rendezvousd.common.vitals import LONG_PAUSE, SERVICE_STATE, STALL, STALL_OVER, WAIT, Stall
-from rendezvousd.core.differences import duration
 from rendezvousd.core.hang import TRACED
 from rendezvousd.core.model import Job, Node, Round
 from rendezvousd.core.rules import alerts, quiet
@@ -25,7 +25,7 @@ def note(job: Job, round_: Round, node: Node, stall: Stall | None, now: float) -
     known = alerts.of_round(job)
     if stall is None:
         if known.stall_state is StallState.NAMED:
-            job = alerts.add(job, STALL_OVER, f"the job goes on after a stall of {duration(now - known.stalled_at)}")
+            job = alerts.add(job, STALL_OVER, f"the job goes on after a stall of {age_text(now - known.stalled_at)}")
             job = alerts.end(alerts.end(job, STALL), STALL_OVER)
         if known.stall_state in (StallState.NAMED, StallState.EXCUSED):
             job = alerts.end(alerts.end(job, WAIT), SERVICE_STATE)
@@ -53,7 +53,7 @@ def name_places(job: Job, round_: Round, workers: Sequence[WorkerEvidence], now:
     if is_debugged or is_named:
         return alerts.measured(job, stall_state=StallState.EXCUSED)
     note = max(known.stalls.values(), key=lambda stall: (stall.has_steps, stall.note)).note
-    what = f"no step, output or collective for {duration(now - known.stalled_at)}"
+    what = f"no step, output or collective for {age_text(now - known.stalled_at)}"
     text = f"{what}: {quiet.places(round_, workers)}"
     works = any(stall.works for stall in known.stalls.values())
     if works or quiet.is_beyond_restart(workers):

@@ -9,10 +9,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rendezvousd.common.model import PROBED
+from rendezvousd.common.text import age_text
 from rendezvousd.common.verdicts import LONG_ROUND_S, Resume, Verdict, has_trained
 from rendezvousd.core import shape
 from rendezvousd.core.culprits import error_in, has_own_rule, hopeless, is_stranded, recap_of, to_blame
-from rendezvousd.core.differences import duration
 from rendezvousd.core.memo import Memo, to_memo
 from rendezvousd.core.model import Job, Round
 from rendezvousd.core.rules import bad_hosts, outages, resumes, typos
@@ -111,7 +111,7 @@ def describe_outage(job: Job, now: float, step: int | None = None) -> str:
     if lasted_s > outage.timeout_s and job.work.retry_at is None:
         return ""
     tries = "1 try has" if outage.tries == 1 else f"{outage.tries} tries have"
-    return f"{tries} failed in {duration(lasted_s)}, of {duration(outage.timeout_s)} (--outage-timeout)"
+    return f"{tries} failed in {age_text(lasted_s)}, of {age_text(outage.timeout_s)} (--outage-timeout)"
 
 
 def for_nodes(job: Job) -> Verdict:

@@ -36,6 +36,7 @@ from rdzv.rescue.storage.places.slots import Slot, chunk_buffer
 from rdzv.rescue.worker import job
 from rdzv.state import meanwhile
 from rdzv.state.errors import Refused
+from rendezvousd.common.text import size_text
 from rendezvousd.common.whole_files import write_whole
 
 ENDING = ".shards"
@@ -211,7 +212,7 @@ class Files:
             return
         needed -= min(self.written_bytes(shard.name), self.bytes_of(shard))  # other nodes may have begun
         if (free := self.free_bytes() + sum(map(self.written_bytes, self._spares()))) < needed:
-            raise Refused(f"it has {free / 1e9:.2f} GB left, and needs {needed / 1e9:.2f} GB with room for checkpoints")
+            raise Refused(f"it has {size_text(free)} left, and needs {size_text(needed)} with room for checkpoints")
 
     def written_bytes(self, name: Name | None = None) -> int:
         """Return the size of the files of one snapshot or of all, with those that are being written."""

@@ -12,7 +12,6 @@ from rdzv.rescue.storage.mover_calls import Send, keyed
 from rdzv.rescue.storage.places.slots import Slot
 from rdzv.rescue.worker import job, launcher_link
 from rdzv.rescue.worker.stores.slots import pace, remote, slowdown
-from rdzv.rescue.worker.stores.slots.cover import duration
 from rdzv.rescue.worker.stores.slots.parts import ShardTensors
 from rdzv.rescue.worker.stores.slots.plan import Sender
 from rdzv.rescue.worker.stores.slots.slowdown import CoreTimes, Span
@@ -20,6 +19,7 @@ from rdzv.rescue.worker.stores.slots.step_times import StepTimes, core_times
 from rdzv.rescue.worker.stores.slots.writes import require_finite
 from rdzv.state import meanwhile
 from rdzv.state.errors import reason
+from rendezvousd.common.text import age_text
 
 INTERVAL_MIN_S = 0.1  # each transfer has a fixed cost of a few milliseconds
 SIDES = 2  # a node also receives a shard, which takes about the CPU time of sending one
@@ -199,7 +199,7 @@ class Sends:
         if lag_s > 2 * self._printed_s:
             self._printed_s = lag_s
             launcher_link.log_on_rank_0(
-                f"the copies at the partners lag behind, so a host that dies costs about {duration(lag_s)} "
+                f"the copies at the partners lag behind, so a host that dies costs about {age_text(lag_s)} "
                 "plus the interval between copies "
                 f"({'--rescue-write-interval' if self._is_from_file else '--rescue-bandwidth'})"
             )

@@ -23,14 +23,14 @@ from rdzv.rescue.storage.places.slots import IN_USE, Slot
 from rdzv.rescue.worker import job, launcher_link
 from rdzv.rescue.worker.files import room
 from rdzv.rescue.worker.stores.slots import filing, pace, remote
-from rdzv.rescue.worker.stores.slots.cover import WRITE_BYTES_A_S, duration
+from rdzv.rescue.worker.stores.slots.cover import WRITE_BYTES_A_S
 from rdzv.rescue.worker.stores.slots.image import Image
 from rdzv.rescue.worker.stores.slots.parts import ShardTensors
 from rdzv.rescue.worker.stores.slots.plan import Sender
 from rdzv.rescue.worker.stores.slots.step_times import core_times
 from rdzv.state import meanwhile
 from rdzv.state.errors import Refused, reason
-from rendezvousd.common.text import size_text
+from rendezvousd.common.text import age_text, size_text
 
 OVERDUE_FACTOR = 3
 
@@ -220,8 +220,8 @@ class Writes:
             self._printed_s = rest_s
             lost = "together with its partner" if job.present().has_partner else "with the only copy of a shard"
             launcher_link.log_on_rank_0(
-                f"a snapshot of {size_text(label.snapshot_bytes)} is written every {duration(every_s)}, so a "
-                f"host that dies {lost} costs up to {duration(self.promised_s)} "
+                f"a snapshot of {size_text(label.snapshot_bytes)} is written every {age_text(every_s)}, so a "
+                f"host that dies {lost} costs up to {age_text(self.promised_s)} "
                 "(--rescue-write-interval)"
             )
 
