@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from rendezvousd.common.paths import HOST_NETWORK, may_be_docker
-from rendezvousd.common.text import NAMES_MAX, listed
+from rendezvousd.common.text import NAMES_MAX, age_text, listed
 from rendezvousd.common.vitals import OF_COMMANDS, OF_SUBMISSIONS
 from rendezvousd.core.command import continues, is_same, or_entry
 from rendezvousd.core.model import Job, MembershipEnd, Node
@@ -44,7 +44,7 @@ def continuation(job: Job, now: float) -> str:
     """Return a warning if only new launchers train in the next round, because their user may expect a new job."""
     if job.round is None or any(seat.uid in job.nodes for seat in job.round.seats):
         return ""
-    age = duration(job.age_s + now - job.began_at)
+    age = age_text(job.age_s + now - job.began_at)
     return (
         f"this run continues job {job.run_id!r}, which began {age} ago; "
         f"it keeps its store, and has used {job.watermark.restarts_used} of {job.spec.max_restarts} restarts; "
@@ -61,13 +61,6 @@ def repetition(job: Job) -> str:
     if not names:
         return ""
     return f"{listed(names)} had succeeded in round {last.number}; all nodes now run the script again"
-
-
-def duration(seconds: float) -> str:
-    """Return a duration in seconds, minutes or hours."""
-    if seconds < 120:
-        return f"{seconds:.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.0f} h"
 
 
 def _submissions(nodes: Sequence[Node]) -> str:

@@ -9,6 +9,7 @@ import pytest
 from rdzv.rescue.storage.core.retention import Medium
 from rdzv.rescue.worker.stores.slots import cover, pace
 from rdzv.rescue.worker.stores.slots.plan import Plan
+from rendezvousd.common.text import age_text
 from tests.support.paths import ROOT
 
 GIB = 1 << 30
@@ -75,7 +76,7 @@ def setup_of(billions, name, nodes):
 def row_of(billions, name, nodes):
     setup = setup_of(billions, name, nodes)
     place = "memory" if setup.sends else "disk" if setup.relays else "none"
-    loss = "your checkpoint" if cover.host_s(setup) is None else cover.duration(cover.host_s(setup))
+    loss = "your checkpoint" if cover.host_s(setup) is None else age_text(cover.host_s(setup))
     disk = "shared" if setup.disk_bytes == math.inf else f"{setup.disk_bytes / 1e12:g} TB"
     return f"| {billions} B | {nodes} | {name} | {disk} | {setup.slots} | {place} | {loss} |"
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from rdzv.rescue.storage.core.copying import storage_outlives_host
 from rdzv.rescue.storage.core.retention import SPARED_CHECKPOINTS, Medium
 from rdzv.rescue.worker.stores.slots import pace
-from rendezvousd.common.text import size_text
+from rendezvousd.common.text import age_text, size_text
 
 LARGE_BYTES = 10**9  # a smaller state gets no line
 WRITE_BYTES_A_S = 2e9  # assumed of a node's disk, of its uploads, and of a shared folder as a whole
@@ -127,19 +127,15 @@ def stored_bytes(setup: Setup) -> int:
     return file_bytes(setup) + (0 if setup.medium is Medium.BUCKET else SPARED_CHECKPOINTS * setup.folder_bytes)
 
 
-def duration(seconds: float) -> str:
-    return f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} min"
-
-
 def _of_worker(setup: Setup) -> str:
     if not setup.slots and setup.nodes * setup.workers == 1:
         return CHECKPOINT
     more = []
     if 0 < setup.slots < pace.SLOTS:
-        more.append(f"{duration(max(1, setup.write_s))} more during a write")
+        more.append(f"{age_text(max(1, setup.write_s))} more during a write")
     if setup.slots == 1:
-        more.append(f"{duration(written_lag_s(setup))} during a copy")
-    usual = duration(setup.interval_s) if setup.interval_s else f"{setup.steps} steps"
+        more.append(f"{age_text(written_lag_s(setup))} during a copy")
+    usual = age_text(setup.interval_s) if setup.interval_s else f"{setup.steps} steps"
     return f"up to {usual} ({', '.join(more)})" if more else f"up to {usual}"
 
 
@@ -147,13 +143,13 @@ def _when_healthy(setup: Setup) -> str:
     if setup.interval_s is not None or _of_worker(setup) == CHECKPOINT:
         return ""
     longest_s = min(pace.INTERVAL_MAX_S, setup.write_interval_s or math.inf)
-    return f". After healthy days, a failure costs up to {duration(max(1, longest_s))} more"
+    return f". After healthy days, a failure costs up to {age_text(max(1, longest_s))} more"
 
 
 def _loss(seconds: float | None) -> str:
     if seconds is None:
         return CHECKPOINT
-    return f"an estimated {duration(max(1, seconds))}" if seconds else "the same"
+    return f"an estimated {age_text(max(1, seconds))}" if seconds else "the same"
 
 
 def _advice(setup: Setup) -> str:
