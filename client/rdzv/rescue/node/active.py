@@ -569,8 +569,7 @@ class ActiveRescues:
         self._checks.close()
 
     def _received(self, round_uid: str, local_rank: int, body: Body) -> None:
-        if (message := sent.decode(body)) is None:
-            return
+        message = sent.decode(body)
         furthest = self._usage.furthest
         self._usage.note(message)
         if self._usage.furthest not in ("", furthest):

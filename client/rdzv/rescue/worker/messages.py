@@ -312,11 +312,9 @@ def encode(message: Message) -> Body:
     return body
 
 
-def decode(body: Body) -> Message | None:
-    """Return the message of a frame. None: its word is unknown."""
-    kind = _BY_WORD.get(body["is"])
-    if kind is None:
-        return None
+def decode(body: Body) -> Message:
+    """Return the message of a frame."""
+    kind = _BY_WORD[body["is"]]
     form = _FORMS[kind]
     sent = {**body.get("fields", {}), form.number: body.get("number", 0), form.text: body["text"]}
     casts = {field.name: _CASTS.get(field.type) for field in dataclasses.fields(kind)}
