@@ -55,6 +55,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import sys
 from typing import TYPE_CHECKING, Any
 
 from rdzv.page import sigterm as _sigterm
@@ -137,7 +138,8 @@ _HOMES = {
 }
 
 # Only a launcher of the oldest release sets this. It does not notice that its installation has been replaced.
-if "RENDEZVOUSD_OLDEST_NODE" in os.environ:
+# Its workers may call our programs of any release.
+if "RENDEZVOUSD_OLDEST_NODE" in os.environ and os.path.basename(sys.argv[0]) not in ("rdzvctl", "rdzvrun"):
     from rendezvousd.common.releases import OLDEST, VERSION, MixedReleasesError
 
     raise MixedReleasesError(

@@ -70,7 +70,7 @@ def _without_line(text: str) -> str:
 
 def without_ours(frames: Iterable[str]) -> list[str]:
     """Leave out the frames of the zygote, which runs the script."""
-    return [text for text in frames if "/rdzv/bare/" not in text and "/rdzv/processes/bare/" not in text]  # 0.3
+    return [text for text in frames if "/rdzv/bare/" not in text]
 
 
 def raised_in(text: str) -> tuple[str, ...]:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from rendezvousd.common.model import Health
 
-# The checks of a launcher itself. A platform that they misread fails them on all its nodes. Launchers after 0.3
-# report only "gpu" as a finding.
+# The checks of a launcher itself. A platform that they misread fails them on all its nodes.
 BUILT_IN = frozenset(("gpu", "nvlink", "infiniband", "memory"))
 # A node fails these because its workers have failed, not the other way round.
 CONSEQUENCES = frozenset(("memory", "exit"))

@@ -12,6 +12,7 @@ from rdzv.rescue.node.hooks import REHEARSAL_HOOKS, RESCUE_HOOKS
 from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
 from rendezvousd.common.releases import OLDEST, VERSION
 from tests.releases import HERE
+from tests.support.e2e.harness import RDZVRUN
 from tests.support.e2e.versioned import LAUNCHER
 from tests.support.paths import ROOT
 from tests.support.slow import slow
@@ -62,6 +63,12 @@ def test_the_launcher_of_a_release_ends_with_a_line_after_an_upgrade(jobs, relea
     assert node.ends() == USAGE
     assert f"left the job: the workers have rendezvousd {VERSION}, and their launcher has {OLDEST}" in node.text()
     assert "round 3" not in node.text()
+
+
+def test_a_worker_of_a_release_may_call_a_newer_rdzvctl(jobs, released):
+    words = ("--standalone", "--no-python", "env", "-u", "PYTHONPATH", str(RDZVRUN.with_name("rdzvctl")), "--version")
+    node = jobs.start("a", *LAUNCHER, *words, env=released)
+    assert (node.ends(), f"rdzvctl {VERSION}" in node.text()) == (0, True)
 
 
 @pytest.mark.parametrize("options", ["--start-method=zygote", slow("--rescue")])
