@@ -75,16 +75,30 @@ def workers_python(environ: Mapping[str, str]) -> str:
 def active_python(environ: Mapping[str, str]) -> str:
     """Return the Python for the workers if ours has no torch, as after `uv tool install`, and the user's has it.
 
-    Empty: the workers run in the Python of `workers_python`.
+    That is the one which `python` would run, or else that of the active environment. Empty: the workers run in the
+    Python of `workers_python`.
     """
-    if environ.get("PYTHON_EXEC") or _about(sys.executable, environ).has_torch:
+    if environ.get("PYTHON_EXEC") or _has_own_torch(environ):
         return ""
     path = environ.get("PATH")
-    python = _python_of_prefix(environ) or shutil.which("python", path=path) or shutil.which("python3", path=path)
-    if not python:
-        return ""
-    about = _about(python, environ)
-    return os.path.abspath(python) if about.has_replied and about.has_torch else ""
+    on_path = shutil.which("python", path=path) or shutil.which("python3", path=path)
+    for python in map(os.path.abspath, filter(None, (on_path, _python_of_prefix(environ)))):
+        about = _about(python, environ)
+        if about.has_replied and about.has_torch:
+            return "" if python == sys.executable else python
+    return ""
+
+
+def _has_own_torch(environ: Mapping[str, str]) -> bool:
+    """A torch in PYTHONPATH, as from `module load`, is found by each Python, and was built for only one."""
+    if not _about(sys.executable, environ).has_torch:
+        return False
+    given = set(map(os.path.abspath, filter(None, environ.get("PYTHONPATH", "").split(os.pathsep))))
+    spec = importlib.util.find_spec("torch") if given else None
+    if spec is None or not given.intersection(map(os.path.dirname, spec.submodule_search_locations or ())):
+        return True
+    own = [folder for folder in sys.path if folder not in given or folder.startswith(sys.prefix + os.sep)]
+    return importlib.machinery.PathFinder.find_spec("torch", own) is not None
 
 
 def _python_of_prefix(environ: Mapping[str, str]) -> str:
@@ -232,7 +246,7 @@ def _about(python: str, environ: Mapping[str, str]) -> _Python:
     return _query(python, frozenset(environ.items()))
 
 
-@lru_cache(maxsize=1)
+@lru_cache(maxsize=4)
 def _query(python: str, environ: frozenset[tuple[str, str]]) -> _Python:
     """Ask the interpreter. If it cannot be run, assume the same as here: the start of the workers will report the
     error."""

@@ -128,6 +128,20 @@ def test_the_active_python_is_taken_only_if_it_has_the_torch_that_ours_lacks(tmp
     assert active_python(conda | {"PYTHON_EXEC": "other"}) == ""
     assert active_python(conda | {"VIRTUAL_ENV": str(tmp_path / "without")}) == ""
     assert active_python({"PATH": ""}) == ""
+    venv = fake_python(tmp_path / "venv", "3 12 1 0")
+    assert active_python(conda | {"PATH": str(tmp_path / "venv/bin")}) == venv
+
+
+def test_a_torch_in_the_python_path_is_not_our_own(tmp_path, monkeypatch):
+    python = fake_python(tmp_path / "module", "3 12 1 0")
+    (tmp_path / "packages/torch").mkdir(parents=True)
+    (tmp_path / "packages/torch/__init__.py").touch()
+    environ = {"PATH": str(tmp_path / "module/bin"), "PYTHONPATH": str(tmp_path / "packages")}
+    monkeypatch.delitem(sys.modules, "torch", raising=False)
+    monkeypatch.setattr(sys, "path", [environ["PYTHONPATH"], *sys.path])
+    assert active_python(environ) == "", "this environment has a torch too"
+    monkeypatch.setattr(sys, "path", [environ["PYTHONPATH"]])
+    assert active_python(environ) == python
 
 
 def test_a_rescue_without_the_package_gets_the_command_that_installs_it(tmp_path):
