@@ -53,6 +53,11 @@ def _runtime_and_nccl():
     return _built("libstand-ins.so", "c++", "-std=c++17", "-pthread", *headers, "runtime.cpp", "nccl.cpp")
 
 
+def many_cpus():
+    """Return a library for LD_PRELOAD."""
+    return _built("libmany-cpus.so", "cc", "many_cpus.c")
+
+
 class Host:
     """One host. Hosts with the same `fabric` can form a communicator.
 

@@ -2,6 +2,7 @@
 // The types are declared here, because `make test` has no CUDA headers.
 #define _GNU_SOURCE
 #include <dirent.h>
+#include <pthread.h>
 #include <sys/file.h>
 #include <sys/stat.h>
 
@@ -29,6 +30,13 @@ static int references;
 static int query(Device device) {
   if (!references) return UNINITIALIZED;
   while (setting(device - 1, "hangs", 0)) usleep(20000);
+  if (setting(WHOLE_HOST, "query_ms", 0)) {
+    static pthread_mutex_t driver = PTHREAD_MUTEX_INITIALIZER;
+    int takes_turns = setting(WHOLE_HOST, "nvml_takes_turns", 0);
+    if (takes_turns) pthread_mutex_lock(&driver);
+    usleep(1000 * setting(WHOLE_HOST, "query_ms", 0));
+    if (takes_turns) pthread_mutex_unlock(&driver);
+  }
   return setting(device - 1, "absent", 0) ? GPU_IS_LOST : setting(device - 1, "error", SUCCESS);
 }
 

@@ -330,3 +330,11 @@ def test_nccls_files_select_ports_and_it_skips_devices_that_it_cannot_open(tmp_p
         (tmp_path / f"mlx5_{number}/device/infiniband_verbs/uverbs{number}").mkdir(parents=True)
     (tmp_path / "uverbs1").touch()
     assert used("none") == ["mlx5_1:1"]
+
+
+@needs_nvml
+def test_a_slow_nvml_is_waited_for_while_it_answers(node, monkeypatch):
+    node.start()
+    monkeypatch.setattr(gpus_module, "QUERY_S", 1.5)
+    node.host.set(query_ms=10, nvml_takes_turns=1)  # over 200 queries
+    assert (node.check(), node.warnings, len(node.reading.gpus)) == ([], [], 8)

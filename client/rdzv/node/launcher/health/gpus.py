@@ -21,7 +21,7 @@ from rendezvousd.common import aio
 
 # Without the persistence daemon, the driver initialises each GPU for its first client, which takes seconds.
 START_S = 10.0
-QUERY_S = 2.0
+QUERY_S = 2.0  # without an answer. While answers come, a reading may take START_S
 HELPER = "gpu probe"
 _NO_DRIVER = (9, 12)  # NVML's errors on a host that only has the library: DRIVER_NOT_LOADED, LIBRARY_NOT_FOUND
 
@@ -84,11 +84,11 @@ class Gpus:
                 self._end_probe()
             limit_s = QUERY_S if self._probe is not None else START_S
             try:
-                async with aio.timeout(limit_s):
+                async with aio.timeout(START_S):
                     reader, writer = self._probe or await self._start()
                     writer.write(json.dumps({"gpus": self._wanted, "count": self._count}).encode() + b"\n")
-                    xids = tuple((self._name(at), xid) for at, xid in json.loads(await reader.readline())["xids"])
-                    reply = json.loads(await reader.readline())
+                    xids = tuple((self._name(at), xid) for at, xid in (await _reply(reader, limit_s))["xids"])
+                    reply = await _reply(reader, limit_s)
             except TimeoutError:
                 reply = {"error": f"NVML does not answer within {limit_s:g} s"}
             except (OSError, ValueError, SpawnError):
@@ -146,3 +146,12 @@ class Gpus:
     def _name(self, at: int) -> str:
         entry = self._wanted[at] if self._wanted is not None else str(at)
         return self._names.get(at, f"GPU {entry}")
+
+
+async def _reply(reader: asyncio.StreamReader, silence_s: float) -> dict[str, Any]:
+    """Return the probe's next message that is not empty. Raises TimeoutError and ValueError."""
+    reply: dict[str, Any] = {}
+    while not reply:
+        async with aio.timeout(silence_s):
+            reply = json.loads(await reader.readline())
+    return reply

@@ -1,6 +1,6 @@
 """Read the states of the InfiniBand and RoCE ports that NCCL may use.
 
-Only `state` is read. Reading the counters of a restricted ConnectX-7 function fails, and floods the kernel log.
+No counter is read. Reading the counters of a restricted ConnectX-7 function fails, and floods the kernel log.
 """
 
 from __future__ import annotations
@@ -9,8 +9,10 @@ import glob
 import os
 import pwd
 from collections.abc import Mapping
+from pathlib import Path
 
 from rdzv.compat.swallowed import log_swallowed, suppress
+from rendezvousd.common.text_files import read_or_empty
 
 ROOT = "/sys/class/infiniband"
 DEVICES = "/dev/infiniband"
@@ -26,7 +28,8 @@ class Ports:
         environ = with_nccl_conf(environ)
         self._filter = environ.get("NCCL_IB_HCA", "")
         self._seen: set[str] = set()
-        self.exist = environ.get("NCCL_IB_DISABLE", "0") in ("", "0") and bool(self._names())
+        is_off = environ.get("NCCL_IB_DISABLE", "0") not in ("", "0") or environ.get("NCCL_NET", "").lower() == "socket"
+        self.exist = not is_off and bool(self._names())
 
     def read(self) -> dict[str, bool]:
         """Return whether each port is active. A port that has disappeared is not. Blocks."""
@@ -55,13 +58,15 @@ class Ports:
         return not files or any(os.access(os.path.join(self._devices, it), os.R_OK | os.W_OK) for it in files)
 
 
-def active_ports(root: str = ROOT) -> list[str]:
-    """Return all active ports of this host, also those that NCCL must not or cannot open."""
-    found = []
+def active_ports(root: str = ROOT) -> dict[str, tuple[str, float]]:
+    """Return all active ports of this host, also those that NCCL must not or cannot open. Each has its link layer, and
+    its nominal bytes a second, or 0."""
+    found = {}
     for device, _, port in (path.split(os.sep) for path in sorted(glob.glob("*/ports/*", root_dir=root))):
-        with suppress(OSError):
+        with suppress(OSError, ValueError):
             if _is_active(root, device, port):
-                found.append(f"{device}:{port}")
+                layer, rate = (read_or_empty(Path(root, device, "ports", port, it)) for it in ("link_layer", "rate"))
+                found[f"{device}:{port}"] = layer.strip(), float(rate.partition(" ")[0] or 0) * 1e9 / 8  # from Gb/sec
     return found
 
 

@@ -2,18 +2,21 @@
 
 It runs by path, with a socket as descriptor 3. Each message is one line of JSON. A request has "gpus", by index or UUID
 as in CUDA_VISIBLE_DEVICES, and the "count" of them to read, where null means all. The first reply is {"xids": [...]},
-so that the Xids arrive even if a query hangs. The second has "gpus", with the fields of `GpuReading`, or "error".
+so that the Xids arrive even if a query hangs. The last has "gpus", with the fields of `GpuReading`, or "error". Between
+them, each {} shows that a slow NVML still answers.
 """
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
+import itertools
 import json
 import os
 import select
 import socket
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any, TypeVar
 
 import pynvml as nvml
@@ -21,9 +24,12 @@ import pynvml as nvml
 T = TypeVar("T")
 
 LISTEN_S = 0.5  # between two looks at the driver's queue of events
+READERS = 8  # GPUs that are read at the same time. NVML is thread-safe
 EVENTS_MAX = 100_000  # in one look
 RECOVERY_ACTION = 230  # the id of the field, which older releases of nvidia-ml-py do not name
 TROUBLES = {nvml.NVML_ERROR_GPU_IS_LOST: "is lost", nvml.NVML_ERROR_RESET_REQUIRED: "needs a reset"}
+
+_queries = itertools.count()
 
 
 class Trouble(Exception):
@@ -49,6 +55,7 @@ class FabricInfo(ctypes.Structure):
 
 def ask(function: Callable[..., T], *arguments: object, must_answer: bool = False) -> T | None:
     """Return the result of a query. None: it is unknown. Raises Trouble, and Silent if each working GPU answers it."""
+    next(_queries)
     try:
         return function(*arguments)
     except nvml.NVMLError as error:
@@ -83,14 +90,26 @@ class Probe:
         xids, self._xids = list(self._xids), {}
         return xids
 
-    def read(self, wanted: list[str] | None, count: int | None) -> list[dict[str, Any] | None]:
-        """Return the state of the first `count` of these GPUs. None: it is unknown which GPU an entry means."""
+    def read(
+        self, wanted: list[str] | None, count: int | None, goes_on: Callable[[], None]
+    ) -> list[dict[str, Any] | None]:
+        """Return the state of the first `count` of these GPUs. None: it is unknown which GPU an entry means.
+
+        `goes_on` is called from time to time while queries return.
+        """
         present = nvml.nvmlDeviceGetCount()
         entries = [str(index) for index in range(present)] if wanted is None else wanted
         is_part = len(entries[:count]) < present
         if is_part and any(entry.isdecimal() for entry in entries) and not _is_numbered_like_cuda(present):
             return []
-        return [self._read(position, entry, present) for position, entry in enumerate(entries[:count])]
+        with ThreadPoolExecutor(READERS) as pool:
+            states = [pool.submit(self._read, at, entry, present) for at, entry in enumerate(entries[:count])]
+            seen = next(_queries)
+            while wait(states, LISTEN_S).not_done:
+                before, seen = seen, next(_queries)
+                if seen > before + 1:
+                    goes_on()
+        return [state.result() for state in states]
 
     def _read(self, position: int, entry: str, present: int) -> dict[str, Any] | None:
         try:
@@ -197,7 +216,7 @@ def main() -> None:
         send(xids=[] if probe is None else probe.take_xids())
         try:
             probe = probe or Probe()
-            send(gpus=probe.read(request["gpus"], request["count"]), driver=ask(nvml.nvmlSystemGetDriverVersion))
+            send(gpus=probe.read(request["gpus"], request["count"], send), driver=ask(nvml.nvmlSystemGetDriverVersion))
         except nvml.NVMLError as error:
             send(error=str(error), code=error.value)
 
