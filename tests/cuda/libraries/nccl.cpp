@@ -69,12 +69,44 @@ bool has_broken_path(ncclComm *comm) {
   return uses_p2p && setting(WHOLE_HOST, "p2p_hangs", 0);
 }
 
-// The line is that of commAlloc in init.cc, with the prefix of debug.cc.
-void log_network() {
+// The prefix is that of debug.cc.
+void log(const std::string &line) {
   const char *level = getenv("NCCL_DEBUG"), *path = getenv("NCCL_DEBUG_FILE");
-  if (!level || !path || strcmp(level, "INFO")) return;
-  bool has_ib = setting(WHOLE_HOST, "infiniband", 0) && !is_set("NCCL_IB_DISABLE");
-  std::ofstream(path, std::ios::app) << "host:1:1 [0] NCCL INFO Using network " << (has_ib ? "IB" : "Socket") << "\n";
+  if (level && path && !strcmp(level, "INFO")) std::ofstream(path, std::ios::app) << "host:1:1 [0] NCCL " << line << "\n";
+}
+
+bool has_value(const char *variable, const char *value) { return getenv(variable) && !strcmp(getenv(variable), value); }
+
+// Only NCCL's own transport reads NCCL_IB_DISABLE (transport/net_ib/init.cc), and a plug-in does not. NCCL_NET chooses
+// among all networks (init.cc).
+bool uses_ib() {
+  bool is_disabled = is_set("NCCL_IB_DISABLE") && !setting(WHOLE_HOST, "ib_plugin", 0);
+  return setting(WHOLE_HOST, "infiniband", 0) && !is_disabled && !has_value("NCCL_NET", "Socket");
+}
+
+// Log the connection to another host as sendSetup in transport/net.cc does, and return whether it works. The cause of a
+// failure is the first warning.
+bool connect_hosts(ncclComm *comm) {
+  auto is_away = [](const Peer &peer) { return peer.host != setting(WHOLE_HOST, "serial", 0); };
+  if (std::none_of(comm->peers.begin(), comm->peers.end(), is_away)) return true;
+  bool is_direct = uses_ib() && !has_value("NCCL_NET_GDR_LEVEL", "0");
+  log(std::string("INFO Channel 00/0 : 0[0] -> 1[0] [send] via NET/") + (uses_ib() ? "IB/0" : "Socket/0") +
+      (is_direct ? "/GDRDMA" : ""));
+  bool fails = (uses_ib() && setting(WHOLE_HOST, "ib_fails", 0)) || (is_direct && setting(WHOLE_HOST, "gdr_fails", 0));
+  if (!fails) return true;
+  log("WARN Call to ibv_modify_qp failed with 110 Connection timed out");
+  log("WARN socketProgress: Connection closed by remote peer");
+  return false;
+}
+
+// NCCL loads its kernels before it logs the start of a communicator (ncclCommInitRankFunc in init.cc). The first start
+// on a host may take much longer.
+void load_kernels() {
+  char path[PATH_BYTES];
+  host_path(path, WHOLE_HOST, "is_warm");
+  bool is_cold = access(path, F_OK);
+  std::ofstream{path};
+  sleep(setting(WHOLE_HOST, "start_s", 0) + (is_cold ? setting(WHOLE_HOST, "cold_s", 0) : 0));
 }
 
 // Issue the kernels of these operations. The first collective connects the ranks on the host, and waits for all of them
@@ -90,7 +122,9 @@ ncclResult_t launch(ncclComm *comm, std::deque<Call> operations) {
   comm->is_connected = true;
   return run(comm, [=] {
     while (has_broken_path(comm) && !comm->is_aborted) usleep(10000);
-    if (!comm->exchange(-2, "", true).empty()) issue();
+    while (setting(WHOLE_HOST, "connect_hangs", 0) && !comm->is_aborted) usleep(10000);
+    if (!connect_hosts(comm)) comm->error = ncclSystemError;
+    else if (!comm->exchange(-2, "", true).empty()) issue();
   });
 }
 
@@ -191,7 +225,8 @@ ncclComm *create(const ncclConfig_t *config, bool is_blocking) {
 // one GPU are invalid usage (init.cc).
 void meet(ncclComm *comm, int gpu) {
   if (process.dies_in_init) raise(SIGKILL);
-  log_network();
+  load_kernels();
+  log(std::string("INFO Using network ") + (uses_ib() ? "IB" : "Socket"));
   mkdir(comm->folder.c_str(), 0700);
   Peer me{getpid(), setting(WHOLE_HOST, "serial", 0), gpu};
   std::vector<Peer> peers;
@@ -199,6 +234,7 @@ void meet(ncclComm *comm, int gpu) {
   for (auto &peer : peers)
     if (peer.pid != me.pid && peer.host == me.host && peer.gpu == me.gpu) comm->error = ncclInvalidUsage;
   comm->peers = peers;
+  log("INFO ncclCommInitRankConfig comm 0x1 rank 0 - Init COMPLETE");
 }
 
 void wait_until_idle(ncclComm *comm) {

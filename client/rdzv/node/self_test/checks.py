@@ -9,6 +9,7 @@ import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -17,8 +18,8 @@ import torch
 import torch.distributed as dist
 
 from rdzv.node.self_test import cures, rates, report, trial
-from rdzv.node.self_test.member import Facts, Member, backend_of, check_all_reduce, give_up, own_device
-from rdzv.node.self_test.report import FAILED, OK, SKIPPED, STEP_S, WARNING, Row
+from rdzv.node.self_test.member import Facts, Member, backend_of, check_all_reduce, give_up, own_device, shared_file
+from rdzv.node.self_test.report import FAILED, LONGEST_S, OK, SKIPPED, START_S, STEP_S, WARNING, Row
 from rendezvousd.common.text import listed
 
 CONNECT_S = 3.0
@@ -46,6 +47,7 @@ class Checks:
         self._ranks: dict[str, list[int]] = {}  # by node
         self._kinds: dict[str, str] = {}
         self._trials = 0
+        self._start_s = START_S  # for which a trial may be silent until NCCL has started
 
     def run(self) -> bool:
         member = self._member
@@ -62,7 +64,7 @@ class Checks:
         return not why
 
     def _check_nodes(self) -> None:
-        member, device = self._member, trial.run(_describe_device, {})
+        member, device = self._member, trial.run(_describe_device, {}, START_S)
         mine = {**member.node, **(device.value or {"backend": "nccl", "device": "", "torch": ""})}
         mine["versions"] += f", Python {platform.python_version()}, torch {torch.__version__}{mine['torch']}"
         mine["problem"] = device.problem and f"local rank {member.local_rank} cannot use its GPU: {device.problem}"
@@ -105,27 +107,56 @@ class Checks:
 
     def _check_first_all_reduce(self) -> None:
         member, everything = self._member, [tuple(self._ranks)]
+        backend = self._nodes[0]["backend"]
+        first_s = self._start_s = START_S if backend == "nccl" else STEP_S
         began_at = time.monotonic()
         workers = self._try(check_all_reduce, everything)
-        problem = _first_problem(workers)
-        text = f"{self._nodes[0]['backend']}, {member.size} ranks"
-        if problem:
-            text = f"the first all-reduce fails with {text}: {problem}"
-        member.record(Row(report.ALL_REDUCE, FAILED if problem else OK, time.monotonic() - began_at, text))
-        networks = {worker["name"]: worker["network"] for worker in workers if worker["network"]}
-        member.record(report.network(networks, self._nodes))
-        if problem:
-            member.record(self._find_cure())
-            member.end_job()
-
-    def _find_cure(self) -> Row:
+        took_s = time.monotonic() - began_at
+        self._note_start(workers)
+        text = f"{backend}, {member.size} ranks"
+        if not (problem := _first_problem(workers)):
+            member.record(Row(report.ALL_REDUCE, OK, took_s, text))
+            member.record(report.network(workers, self._nodes))
+            return
+        member.record(Row(report.ALL_REDUCE, FAILED, took_s, f"the first all-reduce fails with {text}: {problem}"))
+        member.record(report.network(workers, self._nodes))
         began_at = time.monotonic()
+        cure, found = self._find_cure()
+        if cure is not None:
+            # The first trial may only have met cold caches. A needless setting would slow down each later job.
+            self._start_s = first_s
+            again = self._try(check_all_reduce, everything)
+            if not _first_problem(again):
+                self._note_start(again)
+                self._go_on_after_hang(workers, again, took_s, f"{text}: {problem}")
+                return
+        member.record(Row(report.CURE, FAILED if cure is None else OK, time.monotonic() - began_at, found))
+        member.end_job()
+
+    def _note_start(self, workers: Sequence[Facts]) -> None:
+        """Each later start of NCCL may take as long as this one, also after a kill."""
+        self._start_s = STEP_S + 2 * max(worker["active_s"] for worker in workers)
+        if self._member.local_rank == 0:
+            shared_file("start").write_text(repr(self._start_s))
+
+    def _go_on_after_hang(self, first: Sequence[Facts], again: Sequence[Facts], took_s: float, problem: str) -> None:
+        """Record an all-reduce that has worked at its second try. End the job unless the first one has only hung."""
+        has_hung = any(worker["is_first"] and worker["has_hung"] for worker in first)
+        text = f"the first all-reduce has failed with {problem}; with the same settings, a later one works"
+        self._member.record(Row(report.ALL_REDUCE, WARNING if has_hung else FAILED, took_s, text))
+        self._member.record(report.network(again, self._nodes))
+        if not has_hung:
+            self._member.end_job()
+
+    def _find_cure(self) -> tuple[cures.Cure | None, str]:
+        """Return the first setting with which an all-reduce works, and the result for people."""
         nodes = [
             cures.Node(
                 name=node["name"],
                 workers=len(self._ranks[node["name"]]),
                 interfaces=node["interfaces"],
                 variables=node["variables"],
+                rdma_ports={name: (layer, rate) for name, (layer, rate) in node["rdma_ports"].items()},
             )
             for node in self._nodes
         ]
@@ -134,10 +165,9 @@ class Checks:
             if self._member.rank == 0:
                 print(f"the first all-reduce has failed; trying {cure}", flush=True)  # noqa: T201
             if not _first_problem(self._try(check_all_reduce, [tuple(self._ranks)], cure.by_node[self._name])):
-                return Row(report.CURE, OK, time.monotonic() - began_at, f"it works with {cure}; {cure.cost}")
+                return cure, f"it works with {cure}; {cure.cost}"
         tried = ", ".join(map(str, candidates))
-        text = f"it also fails with each of {tried}" if tried else "no other setting is known"
-        return Row(report.CURE, FAILED, time.monotonic() - began_at, text)
+        return None, f"it also fails with each of {tried}" if tried else "no other setting is known"
 
     def _rate_within_nodes(self) -> Row:
         groups: list[rates.Group] = [(name,) for name, ranks in self._ranks.items() if len(ranks) > 1]
@@ -148,7 +178,9 @@ class Checks:
     def _rate_between_nodes(self) -> Row:
         if len(self._nodes) == 1:
             return Row(report.BETWEEN, SKIPPED, None, "it needs two nodes")
-        return self._rate(report.BETWEEN, rates.ring_rounds(self._kinds), self._second_chances)
+        row = self._rate(report.BETWEEN, rates.ring_rounds(self._kinds), self._second_chances)
+        nominal = rates.nominal([sum(rate for _, rate in node["rdma_ports"].values()) for node in self._nodes])
+        return row if row.result == FAILED else replace(row, text=row.text + nominal)
 
     def _slow(self, best: Mapping[str, float]) -> list[str]:
         return list(rates.slow_nodes(best, self._kinds))
@@ -184,7 +216,7 @@ class Checks:
         self, experiment: Experiment, groups: Sequence[rates.Group], variables: Mapping[str, str] | None = None
     ) -> list[Facts]:
         """Run an experiment in one process group for each group of nodes. Return the outcomes of all ranks."""
-        member, store = self._member, self._member.store
+        member = self._member
         self._trials += 1
         outcome = trial.Outcome()
         is_first = False
@@ -192,18 +224,20 @@ class Checks:
             key = f"self-test/{self._trials}/{group[0]}"
             ranks = self._ranks_of(group)
             work = partial(_in_group, experiment, key, ranks.index(member.rank), len(ranks))
-            outcome = trial.run(work, variables or {}, lambda: bool(store.add(f"{key}/failures", 0)))
-            is_first = bool(outcome.problem) and store.add(f"{key}/failures", 1) == 1
+            peers = trial.Peers(member.store, key)
+            outcome = trial.run(work, variables or {}, self._start_s, peers)
+            is_first = bool(outcome.problem) and peers.failures(1) == 1
         return member.share(f"trial {self._trials}", {**vars(outcome), "name": self._name, "is_first": is_first})
 
 
 def _first_problem(workers: Sequence[Facts]) -> str:
     """The problems of the other workers follow from this one. Empty: there is none."""
-    for worker in workers:
-        if worker["is_first"]:
-            problem: str = worker["problem"]
-            return problem if problem.startswith(trial.HANGS) else f"on {worker['name']}, {problem}"
-    return ""
+    first = next((worker for worker in workers if worker["is_first"]), None)
+    if first is None:
+        return ""
+    text: str = first["problem"] if first["has_hung"] else f"on {first['name']}, {first['problem']}"
+    warned = next((worker for worker in (first, *workers) if worker["warnings"]), None)
+    return text if warned is None else f"{text} (NCCL on {warned['name']}: {warned['warnings']})"
 
 
 def _bootstrap_store(*, may_serve: bool) -> Any:
@@ -213,7 +247,7 @@ def _bootstrap_store(*, may_serve: bool) -> Any:
         os.environ["MASTER_ADDR"],
         int(os.environ["MASTER_PORT"]),
         is_master=serves,
-        timeout=timedelta(seconds=3 * STEP_S),
+        timeout=timedelta(seconds=LONGEST_S + 3 * STEP_S),
         wait_for_workers=False,
         multi_tenant=True,
     )
@@ -235,10 +269,21 @@ def _describe_device() -> Facts:
     device = own_device()
     if device.type == "cpu":
         return {"backend": "gloo", "device": "CPU", "torch": ""}
-    torch.ones(1).to(device).item()
+    _check_product(device)
     nccl = ".".join(map(str, torch.cuda.nccl.version())) if dist.is_nccl_available() else "missing"
     libraries = f", CUDA {torch.version.cuda}, NCCL {nccl}"
     return {"backend": "nccl", "device": torch.cuda.get_device_name(device), "torch": libraries}
+
+
+def _check_product(device: torch.device) -> None:
+    """Run a kernel of torch and of cuBLAS. Copies and NCCL also work with a torch that has no code for this GPU.
+
+    Small integers give the exact result with each precision and in each order. Raises RuntimeError.
+    """
+    left, right = torch.randint(-2, 3, (2, 128, 128), generator=torch.Generator().manual_seed(0))
+    product = torch.neg(left.float().to(device) @ right.float().to(device))
+    if not product.cpu().equal(torch.neg(left @ right).float()):
+        raise RuntimeError("a matrix product has a wrong result")
 
 
 def _in_group(experiment: Experiment, key: str, rank: int, size: int) -> object:

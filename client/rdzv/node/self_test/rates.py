@@ -6,7 +6,7 @@ Nodes of one kind have the same devices and the same number of workers. A node i
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import pairwise
 from statistics import median_high
 
@@ -60,11 +60,19 @@ def slow_nodes(best: Mapping[str, float], kinds: Kinds) -> dict[str, float]:
 
 def summary(best: Mapping[str, float], kinds: Kinds) -> str:
     """Return the range of the rates, and the slow nodes."""
-    lowest, highest = _text(min(best.values())), _text(max(best.values()))
-    span = lowest if lowest == highest else f"{lowest} to {highest}"
     slow = slow_nodes(best, kinds)
     named = [f"{name} reaches {_text(best[name])}, and nodes like it {_text(usual)}" for name, usual in slow.items()]
-    return listed(named, separator="; ") or span
+    return listed(named, separator="; ") or _span(best.values())
+
+
+def nominal(of_nodes: Collection[float]) -> str:
+    """Return the end of a summary, for nodes whose ports add up to these rates. Empty: a node has no port."""
+    return f"; the RDMA ports of a node have a nominal {_span(of_nodes)}" if all(of_nodes) else ""
+
+
+def _span(rates: Collection[float]) -> str:
+    lowest, highest = _text(min(rates)), _text(max(rates))
+    return lowest if lowest == highest else f"{lowest} to {highest}"
 
 
 def _by_kind(best: Mapping[str, float], kinds: Kinds) -> list[list[str]]:

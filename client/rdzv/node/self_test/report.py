@@ -10,9 +10,11 @@ from typing import Any
 from rendezvousd.common.text import listed
 
 FILES = "RENDEZVOUSD_SELF_TEST"  # the variable with the paths of the files that the launcher shares with its workers
-FILE_NAMES = ("node", "rows", "killed", "folder")
+FILE_NAMES = ("node", "rows", "killed", "folder", "start")
 FOUND_FAULT = 86  # the exit code of a worker after a failed step, which ends the job
-STEP_S = 20.0  # the limit for one step
+STEP_S = 20.0  # the limit for one step, without a sign of progress
+START_S = 120.0  # the same for the first start of CUDA and of NCCL, which load their kernels in silence
+LONGEST_S = 600.0  # for a step that shows progress
 
 HEALTH, PORTS, ALL_REDUCE, NETWORK = "health", "ports", "all-reduce", "network"
 WITHIN, BETWEEN = "in-node", "node-pairs"
@@ -59,18 +61,29 @@ def health(workers: Sequence[Mapping[str, Any]], nodes: Sequence[Mapping[str, An
     return Row(HEALTH, OK, None, f"{text}; {listed(warnings, separator='; ')}" if warnings else text)
 
 
-def network(by_node: Mapping[str, str], nodes: Sequence[Mapping[str, Any]]) -> Row:
-    """`by_node`: the network that NCCL has named. Only a job of several nodes uses it."""
+def network(workers: Sequence[Mapping[str, Any]], nodes: Sequence[Mapping[str, Any]]) -> Row:
+    """`workers`: their outcomes of a trial with all nodes. Only a job of several nodes uses the network."""
+    by_node = {worker["name"]: worker["network"] for worker in workers if worker["network"]}
     if not by_node:
         why = "NCCL has named none" if nodes[0]["backend"] == "nccl" else "it needs NCCL"
         return Row(NETWORK, SKIPPED, None, why)
     idle = {node["name"]: node["rdma_ports"] for node in nodes if by_node.get(node["name"]) == SOCKETS}
     idle = {name: ports for name, ports in idle.items() if ports}
     if len(nodes) == 1 or not idle:
-        return Row(NETWORK, OK, None, f"NCCL uses {'; '.join(versions(by_node).splitlines())}")
-    port = next(iter(idle.values()))[0]
+        return Row(NETWORK, OK, None, f"NCCL uses {'; '.join(versions(by_node).splitlines())}{_gpu_direct(workers)}")
+    port = next(iter(next(iter(idle.values()))))
     text = f"NCCL uses sockets on {listed(list(idle))}, beside the active RDMA port {port}"
-    return Row(NETWORK, WARNING, None, f"{text}; check NCCL_IB_DISABLE, NCCL_IB_HCA, libibverbs and /dev/infiniband")
+    advice = "check NCCL_NET, NCCL_IB_DISABLE, NCCL_IB_HCA, libibverbs and /dev/infiniband"
+    return Row(NETWORK, WARNING, None, f"{text}; {advice}")
+
+
+def _gpu_direct(workers: Sequence[Mapping[str, Any]]) -> str:
+    """Return the end of a sentence. Empty: no worker has connected to another node."""
+    direct = {worker["name"] for worker in workers if worker["is_direct"]}
+    others = sorted({worker["name"] for worker in workers if worker["is_direct"] is False} - direct)
+    if not direct:
+        return ", without GPUDirect RDMA" if others else ""
+    return f", with GPUDirect RDMA except on {listed(others)}" if others else ", with GPUDirect RDMA"
 
 
 def table(rows: Sequence[Row], problem: str, own_versions: str) -> tuple[str, bool]:

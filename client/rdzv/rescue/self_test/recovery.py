@@ -26,7 +26,7 @@ import torch.distributed as dist
 import rdzv
 from rdzv.api.publishing import wait_for_gpu
 from rdzv.node.self_test.member import Member, backend_of, check_all_reduce, give_up, own_device, shared_file
-from rdzv.node.self_test.report import FAILED, IN_PROCESS, OK, RESCUE, RESTART, SHARDS, SKIPPED, STEP_S, Row
+from rdzv.node.self_test.report import FAILED, IN_PROCESS, OK, RESCUE, RESTART, SHARDS, SKIPPED, START_S, Row
 from rdzv.rescue.self_test import copying
 from rdzv.rescue.storage.places.folder import Folder
 from rendezvousd.common.text import listed
@@ -40,7 +40,7 @@ class Recovery(Member):
 
     def __init__(self) -> None:
         super().__init__(rdzv.Store(scope="job"))
-        self.store.set_timeout(timedelta(seconds=2 * STEP_S))
+        self.store.set_timeout(timedelta(seconds=2 * _limit_s()))
         self._device = own_device()
         self._backend = backend_of(self._device)
         self._checkpoint = Path(f".rdzv-self-test-{os.environ['RENDEZVOUSD_JOB_UID']}", "ckpt.pt")
@@ -58,7 +58,7 @@ class Recovery(Member):
                 else:
                     self._train_until_killed()
             self._kill_last_rank()
-            time.sleep(10 * STEP_S)  # until the launcher stops this process
+            time.sleep(10 * _limit_s())  # until the launcher stops this process
         for earlier_rounds, world in enumerate(rdzv.rounds()):
             with _limit("the recovery"), world.process_group(self._backend):
                 kills = self.store.add("kills", 0)
@@ -129,7 +129,7 @@ class Recovery(Member):
         self._kill_last_rank("rescues")
         with contextlib.suppress(RuntimeError):
             self._wait_in_collective()
-        time.sleep(10 * STEP_S)
+        time.sleep(10 * _limit_s())
         give_up("the launcher has not stopped the survivors")
 
     def _check_rescue(self) -> None:
@@ -186,10 +186,15 @@ def _is_forked() -> bool:
     return any(type(finder).__module__.endswith(".preload.hidden") for finder in sys.meta_path)
 
 
+def _limit_s() -> float:
+    """Return the limit of a step that starts NCCL. A node that has not seen the first round knows no measured one."""
+    return float(shared_file("start").read_text() or START_S)
+
+
 @contextlib.contextmanager
 def _limit(what: str) -> Iterator[None]:
     """End the job if this block fails or takes too long. NCCL has no time limit while it connects."""
-    timer = threading.Timer(STEP_S, give_up, [f"{what} takes longer than {STEP_S:g} s"])
+    timer = threading.Timer(limit_s := _limit_s(), give_up, [f"{what} takes longer than {limit_s:.0f} s"])
     timer.daemon = True
     timer.start()
     try:
