@@ -21,10 +21,12 @@ pytestmark = pytest.mark.smoke
 
 
 class Host:
-    def __init__(self, folder, name, kind="cpu"):
+    def __init__(self, folder, name, kind="cpu", **options):
         self.local, self.warnings = folder / name, []
         self.local.mkdir()
-        self.archives = archives.Archives(str(folder / "shared"), kind, str(self.local), self.warnings.append)
+        self.archives = archives.Archives(
+            str(folder / "shared"), kind.split(), str(self.local), self.warnings.append, **options
+        )
 
     def compiles(self, files):
         for name, data in files.items():
@@ -65,6 +67,28 @@ def test_tritons_paths_lead_into_the_new_folder(tmp_path):
     first, second = Host(tmp_path, "a"), Host(tmp_path, "b")
     first.compiles({"triton/K/__grp__k.json": bytes(first.local / "triton/K/k.cubin")}).publish()
     assert second.take() == {"triton/K/__grp__k.json": bytes(second.local / "triton/K/k.cubin")}
+
+
+def test_a_fetch_that_is_late_leaves_no_half_kernel(tmp_path):
+    kernel = ("__grp__k.json", "k.cubin", "k.json")
+    Host(tmp_path, "a").compiles({f"triton/{key}/{name}": b"" for key in "AB" for name in kernel}).publish()
+    second = Host(tmp_path, "b")
+    second.archives.take(iter([True, False]).__next__)
+    *files, last = second.archives.unproven
+    assert (sorted(files), last) == (["triton/A/k.cubin", "triton/A/k.json"], "triton/A/__grp__k.json")
+
+
+def test_workers_without_the_hook_get_the_tuning_and_no_graph_with_a_path(tmp_path):
+    kept = {"ab/k.best_config": b"{}", "fxgraph/ab/cpp/entry": b"CompiledFxGraph"}
+    files = {**kept, "fxgraph/ab/gpu/entry": b"CompiledFxGraph CachingAutotuner"}
+    Host(tmp_path, "a").compiles(files).publish()
+    assert (Host(tmp_path, "b").take(), Host(tmp_path, "c", has_hooks=False).take()) == (files, kept)
+
+
+@pytest.mark.usefixtures("archive")
+def test_a_host_notices_that_only_other_kinds_have_archives(tmp_path):
+    found = [Host(tmp_path, kind, kind).archives.are_only_of_others() for kind in ("cpu", "other", "new cpu")]
+    assert found == [False, True, False]
 
 
 def test_many_nodes_write_the_same_files_once(tmp_path):
@@ -174,12 +198,14 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path, archive, monkeypatch):
 @pytest.mark.parametrize("hangs", [True, False], ids=["hangs", "gone"])
 def test_a_folder_in_trouble_costs_one_line_and_one_wait(tmp_path, monkeypatch, hangs):
     released, warnings = threading.Event(), []
-    monkeypatch.setattr(host, "kind_of_host", lambda _: "cpu")
+    monkeypatch.setattr(host, "kinds_of_host", lambda _: ["cpu"])
     if hangs:
         monkeypatch.setattr(archives.Archives, "_list", lambda _: released.wait() and [])
 
     async def story():
-        cache = carrier.make_carrier(str(tmp_path / "gone" / "shared"), {}, pytest.fail, warnings.append)
+        cache = carrier.make_carrier(
+            str(tmp_path / "gone" / "shared"), {}, pytest.fail, warnings.append, has_hooks=True
+        )
         Path(cache.variables[host.INDUCTOR], "kernel.py").touch()  # noqa: ASYNC240
         for wait_s in (0.01, 1e6):
             monkeypatch.setattr(carrier, "WAIT_S", wait_s if hangs else 1e6)
@@ -197,14 +223,14 @@ def test_hosts_differ_by_cpu_libc_and_torch(tmp_path, monkeypatch):
     (tmp_path / "torch/__init__.py").touch()
     monkeypatch.setattr(host, "CPU_INFO", tmp_path / "cpuinfo")
 
-    def kind(model=1, mhz=1, libc="2.36", torch="2.13"):
-        (tmp_path / "cpuinfo").write_text(f"model\t: {model}\ncpu MHz\t: {mhz}\n")
+    def kind(model=1, mhz=1, libc="2.36", torch="2.13", flags="sse2 avx2"):
+        (tmp_path / "cpuinfo").write_text(f"model\t: {model}\ncpu MHz\t: {mhz}\nflags\t: {flags}\n")
         (tmp_path / "torch/version.py").write_text(torch)
         monkeypatch.setattr(host.platform, "libc_ver", lambda: ("glibc", libc))
-        return host.kind_of_host({"PYTHONPATH": str(tmp_path)})
+        return host.kinds_of_host({"PYTHONPATH": str(tmp_path)})[0]
 
-    assert kind(mhz=2) == (usual := kind())
-    assert usual not in (kind(model=2), kind(libc="2.28"), kind(torch="2.14"))
+    assert kind(mhz=2) == kind(flags="sse2 md_clear avx2 flush_l1d") == (usual := kind())
+    assert usual not in (kind(model=2), kind(flags="sse2 avx2 avx512f"), kind(libc="2.28"), kind(torch="2.14"))
 
 
 def test_the_users_folders_stay_and_a_network_gets_a_warning(monkeypatch):

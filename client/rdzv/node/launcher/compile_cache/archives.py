@@ -17,7 +17,8 @@ import struct
 import time
 import zipfile
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from itertools import groupby
 from pathlib import Path
 
 from rdzv.compat.swallowed import suppress
@@ -29,6 +30,7 @@ _ARCHIVE = re.compile(r"\d{20}-[0-9a-f]{8}\.zip")
 _METHODS = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
 _TEMPORARY = re.compile(r"^locks/|(^|/)(\.|tmp|__pycache__/)|\.(lock|tmp)$")
 _GRAPHS = ("fxgraph/", "aotautograd/")  # a folder is one key, and the names of its entries differ between hosts
+_TUNER = b"CachingAutotuner"  # a pickled one has the paths of the host that has compiled it
 _OWN_FOLDER = b"<rdzv-compile-cache>"  # Triton lists the files of a kernel by absolute paths
 
 
@@ -39,9 +41,19 @@ class Refused(OSError):
 class Archives:
     """The archives in `shared` for one kind of host. One thread may take while another one publishes."""
 
-    def __init__(self, shared: str, kind_of_host: str, local: str, warn: Callable[[OSError], object]) -> None:
-        """`warn` gets the error of each archive that is left out."""
-        self._folder = Path(shared, f"rdzv-compiled-1-{os.geteuid()}", kind_of_host)
+    def __init__(
+        self,
+        shared: str,
+        kinds: Sequence[str],
+        local: str,
+        warn: Callable[[OSError], object],
+        *,
+        has_hooks: bool = True,
+    ) -> None:
+        """`kinds`: the names of this kind of host; new archives get the first one. `warn` gets the error of each
+        archive that is left out. `has_hooks`: the workers have rdzv.compat.tuned_kernels."""
+        self._folder, *self._other_names = (Path(shared, f"rdzv-compiled-1-{os.geteuid()}", kind) for kind in kinds)
+        self._has_hooks = has_hooks
         self._local, self._warn = Path(local), warn
         self._indexes: dict[str, list[str]] = {}  # the files of each archive that was read
         self._taken: set[str] = set()  # archives
@@ -56,10 +68,13 @@ class Archives:
                 with self._skipping(path), self._open(path) as archive:
                     if sum(it.file_size for it in archive.infolist()) > shutil.disk_usage(self._local).free / 2:
                         raise Refused(f"{self._local} has too little space for {path.name}")
-                    for name in archive.namelist():
+                    # Triton takes a kernel for complete if its folder has the list of its files.
+                    names = sorted(archive.namelist(), key=lambda name: (os.path.dirname(name), _is_list(name)))
+                    for _, of_folder in groupby(names, os.path.dirname):
                         if not goes_on():
                             return
-                        self._unpack(archive, name)
+                        for name in of_folder:
+                            self._unpack(archive, name)
                 self._taken.add(path.name)
 
     def reject(self) -> None:
@@ -117,7 +132,16 @@ class Archives:
         for folder in (self._folder.parent, self._folder):
             folder.mkdir(mode=0o700, exist_ok=True)
             _check_owner(folder, folder.lstat(), stat.S_IFDIR)
-        return sorted((it for it in self._folder.iterdir() if _ARCHIVE.fullmatch(it.name)), reverse=True)
+        paths = list(self._folder.iterdir())
+        for folder in self._other_names:
+            with suppress(FileNotFoundError):
+                _check_owner(folder, folder.lstat(), stat.S_IFDIR)
+                paths += folder.iterdir()
+        return sorted((it for it in paths if _ARCHIVE.fullmatch(it.name)), key=lambda it: it.name, reverse=True)
+
+    def are_only_of_others(self) -> bool:
+        """Return whether this user has archives, but none for this kind of host. Raises OSError."""
+        return not self._list() and any(self._folder.parent.glob("*/*.zip"))
 
     @contextlib.contextmanager
     def _open(self, path: Path) -> Iterator[zipfile.ZipFile]:
@@ -148,8 +172,12 @@ class Archives:
 
     def _unpack(self, archive: zipfile.ZipFile, name: str) -> None:
         target, part = self._local / name, self._local / ".taking"
-        if not target.exists():
-            part.write_bytes(_with_folder(name, archive.read(name), _OWN_FOLDER, bytes(self._local)))
+        if target.exists():
+            return
+        data = _with_folder(name, archive.read(name), _OWN_FOLDER, bytes(self._local))
+        # Without the hook, Inductor builds such a graph again, and then finds its kernels and their tuning.
+        if self._has_hooks or not name.startswith(_GRAPHS) or _TUNER not in data:
+            part.write_bytes(data)
             target.parent.mkdir(parents=True, exist_ok=True)
             self._settled.add(name)
             self.unproven.append(name)
@@ -198,7 +226,12 @@ def _check_owner(path: Path, status: os.stat_result, kind: int) -> None:
 
 
 def _with_folder(name: str, data: bytes, old: bytes, new: bytes) -> bytes:
-    return data.replace(old, new) if os.path.basename(name).startswith("__grp__") else data
+    return data.replace(old, new) if _is_list(name) else data
+
+
+def _is_list(name: str) -> bool:
+    """Return whether this file is Triton's list of the files of a kernel."""
+    return os.path.basename(name).startswith("__grp__")
 
 
 def _is_torn(path: Path) -> bool:

@@ -24,19 +24,28 @@ WAIT_S = 15.0  # the longest wait of a round, and of the launcher's exit
 LOOK_S = 0.5
 TAKE_S = 5.0  # between two listings by a node without workers
 PUBLISH_MAX_S = 60.0  # the pause between two scans of the private folder doubles up to this
+OF_OTHERS = "its files are for another CPU, libc, compiler, Python or torch, so this host compiles its own"
 
 
 def make_carrier(
-    shared: str, environ: Mapping[str, str], apply: Callable[[facts.Fact], None], warn: Callable[[str], None]
+    shared: str,
+    environ: Mapping[str, str],
+    apply: Callable[[facts.Fact], None],
+    warn: Callable[[str], None],
+    *,
+    has_hooks: bool,
 ) -> Carrier | None:
-    """Return the carrier for `--compile-cache=shared`. None: the option is not given, or has no effect."""
+    """Return the carrier for `--compile-cache=shared`. None: the option is not given, or has no effect.
+
+    `has_hooks`: the workers get `host.HOOKS`.
+    """
     if not shared:
         return None
     if environ.get(host.INDUCTOR):
         warn(f"--compile-cache has no effect, because {host.INDUCTOR} is set")
         return None
     try:
-        return Carrier(shared, environ, apply, warn)
+        return Carrier(shared, environ, apply, warn, has_hooks=has_hooks)
     except OSError as error:
         warn(f"--compile-cache has no effect without a private folder: {error}")
         return None
@@ -53,11 +62,18 @@ class Carrier:
     """The compile cache of one launcher. The shared folder is used only in threads, which nothing has to wait for."""
 
     def __init__(
-        self, shared: str, environ: Mapping[str, str], apply: Callable[[facts.Fact], None], warn: Callable[[str], None]
+        self,
+        shared: str,
+        environ: Mapping[str, str],
+        apply: Callable[[facts.Fact], None],
+        warn: Callable[[str], None],
+        *,
+        has_hooks: bool,
     ) -> None:
         """Create the private folder. Raises OSError."""
         self._shared, self._environ = shared, environ
         self._apply, self._warn = apply, warn
+        self._has_hooks = has_hooks
         self._loop = asyncio.get_running_loop()
         self._local = host.private_folder()
         self.variables = host.variables(self._local.path, environ)
@@ -141,8 +157,10 @@ class Carrier:
 
     def _take(self) -> None:
         if self._archives is None:
-            kind = host.kind_of_host(self._environ)
-            self._archives = Archives(self._shared, kind, self._local.path, self._complain_from_thread)
+            kinds, local = host.kinds_of_host(self._environ), self._local.path
+            self._archives = Archives(self._shared, kinds, local, self._complain_from_thread, has_hooks=self._has_hooks)
+            if self._archives.are_only_of_others():
+                self._loop.call_soon_threadsafe(self._warn, f"--compile-cache={self._shared}: {OF_OTHERS}")
         self._archives.take(lambda: not self._is_late)
 
     def _publish(self, before: float) -> None:

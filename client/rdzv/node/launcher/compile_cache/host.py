@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import platform
+import re
 import subprocess
 from collections.abc import Mapping
 
@@ -18,6 +19,18 @@ INDUCTOR, TRITON = "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"
 CPU_INFO = "/proc/cpuinfo"
 _NETWORK = (*SHARED, "cifs", "smb3")
 _CPU_FIELDS = ("vendor_id", "cpu family", "model", "flags", "CPU implementer", "CPU part", "Features", "cpu", "isa")
+# The flags of instructions that a compiler uses by itself, on x86 and on Arm. An update of the kernel or of the
+# microcode adds others.
+_INSTRUCTIONS = re.compile(
+    r"s?sse.*|pni|avx.*|amx.*|apx.*|fma4?|f16c|bmi[12]|abm|adx|popcnt|movbe|cx16|3dnowprefetch|xop|tbm|v?aes|v?pclmul.*"
+    r"|gfni|sha.*|sm[34]|asimd.*|sve.*|sme(?:2.*|[a-z]+\d.*)?|fp|fphp|fcma|frint|jscvt|bf16|i8mm|atomics|i?lrcpc.*|crc32"
+    r"|pmull|flagm.*|cssc|mops"
+)
+HOOKS = (
+    "torch._inductor.codecache:_precompile_header=rdzv.compat.precompiled_header:unless_cached",
+    "torch._inductor.runtime.triton_heuristics:CachingAutotuner.recheck_autotune_cache"
+    "=rdzv.compat.tuned_kernels:recheck_here",
+)
 # An import of torch would take seconds.
 _VERSIONS = """
 import importlib.util, os, sys
@@ -46,7 +59,7 @@ def cache_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...]
         and is_python(environ)
         and is_recent(environ)
     ):
-        return ("torch._inductor.codecache:_precompile_header=rdzv.compat.precompiled_header:unless_cached",)
+        return HOOKS
     return ()
 
 
@@ -61,19 +74,26 @@ def network_warning(environ: Mapping[str, str]) -> str:
     return ""
 
 
-def kind_of_host(environ: Mapping[str, str]) -> str:
+def kinds_of_host(environ: Mapping[str, str]) -> list[str]:
     """Return a digest of the CPU model, libc, the C++ compiler, and the workers' Python and torch. Blocks.
 
-    The keys of torch's C++ kernels leave these out, and the kernels use -march=native. Raises OSError.
+    The keys of torch's C++ kernels leave these out, and the kernels use -march=native. A second digest has all flags of
+    the CPU, because stored archives may be under that. Raises OSError.
     """
     with open(CPU_INFO) as lines:
         cpu = sorted({line for line in lines if line.partition(":")[0].strip() in _CPU_FIELDS})
     if not (torch := _output(environ, workers_python(environ), "-c", _VERSIONS)):
         raise OSError(f"{workers_python(environ)} does not report its version of torch")
     compiler = _output(environ, environ.get("CXX", "g++"), "--version").partition(b"\n")[0]
-    return hashlib.sha256(repr((platform.machine(), cpu, platform.libc_ver(), compiler, torch)).encode()).hexdigest()[
-        :16
-    ]
+    of_cpus = (sorted(set(map(_without_other_flags, cpu))), cpu)
+    kinds = (repr((platform.machine(), lines, platform.libc_ver(), compiler, torch)) for lines in of_cpus)
+    return [hashlib.sha256(kind.encode()).hexdigest()[:16] for kind in kinds]
+
+
+def _without_other_flags(line: str) -> str:
+    name, _, flags = line.partition(":")
+    has_flags = name.strip() in ("flags", "Features")
+    return " ".join(filter(_INSTRUCTIONS.fullmatch, flags.split())) if has_flags else line
 
 
 def _output(environ: Mapping[str, str], *argv: str) -> bytes:
