@@ -17,15 +17,16 @@ from rendezvousd.standard_pb import health_pb2
 from rendezvousd.standard_pb import reflection_pb2 as pb
 from rendezvousd.v1 import rendezvous_pb2, store_pb2
 
-REFLECTION = "grpc.reflection.v1alpha.ServerReflection"
-SERVICES = sorted((RENDEZVOUS, OPERATOR, STORE, HEALTH, REFLECTION))
+VERSIONS = ("v1alpha", "v1")  # they have the same messages
+REFLECTIONS = [f"grpc.reflection.{version}.ServerReflection" for version in VERSIONS]
+SERVICES = sorted((RENDEZVOUS, OPERATOR, STORE, HEALTH, *REFLECTIONS))
 _OUR_PREFIX = "rendezvousd.standard_pb."
 
 
 def add_reflection(server: grpc.aio.Server) -> None:
     codecs = (pb.ServerReflectionRequest.FromString, pb.ServerReflectionResponse.SerializeToString)
     methods = {"ServerReflectionInfo": grpc.stream_stream_rpc_method_handler(_serve, *codecs)}
-    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(REFLECTION, methods),))
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(name, methods) for name in REFLECTIONS])
 
 
 async def _serve(
@@ -50,13 +51,21 @@ def _answer(request: pb.ServerReflectionRequest, reply: pb.ServerReflectionRespo
             file = _pool().FindFileByName(request.file_by_filename)
             reply.file_descriptor_response.file_descriptor_proto.extend(_with_imports(file))
         case "file_containing_symbol":
-            file = _pool().FindFileContainingSymbol(request.file_containing_symbol)
+            file = _file_of(request.file_containing_symbol)
             reply.file_descriptor_response.file_descriptor_proto.extend(_with_imports(file))
         case "all_extension_numbers_of_type":
             message = _pool().FindMessageTypeByName(request.all_extension_numbers_of_type)
             reply.all_extension_numbers_response.base_type_name = message.full_name
         case unknown:
             raise KeyError(unknown)
+
+
+def _file_of(symbol: str) -> Any:
+    """Raises KeyError. The pool's own search leaves out methods."""
+    service, _, method = symbol.rpartition(".")
+    if service in SERVICES:
+        return _pool().FindServiceByName(service).methods_by_name[method].containing_service.file
+    return _pool().FindFileContainingSymbol(symbol)
 
 
 def _with_imports(file: Any) -> list[bytes]:
@@ -71,7 +80,14 @@ def _pool() -> Any:
     for module in (rendezvous_pb2, store_pb2):
         for file in reversed(_with_imports(module.DESCRIPTOR)):
             pool.AddSerializedFile(file)
-    for module in (health_pb2, pb):
-        text = text_format.MessageToString(FileDescriptorProto.FromString(module.DESCRIPTOR.serialized_pb))
-        pool.Add(text_format.Parse(text.replace(_OUR_PREFIX, ""), FileDescriptorProto()))
+    pool.Add(_standard_file(health_pb2))
+    for version in VERSIONS:
+        standard = _standard_file(pb, version)
+        standard.name = f"grpc/reflection/{version}/reflection.proto"
+        pool.Add(standard)
     return pool
+
+
+def _standard_file(module: Any, version: str = "") -> FileDescriptorProto:
+    text = text_format.MessageToString(FileDescriptorProto.FromString(module.DESCRIPTOR.serialized_pb))
+    return text_format.Parse(text.replace(_OUR_PREFIX, "").replace(VERSIONS[0], version), FileDescriptorProto())

@@ -7,6 +7,7 @@ import pytest
 from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
+from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 
 from rendezvousd.rpc.health import Health
 from rendezvousd.rpc.reflection import add_reflection
@@ -68,9 +69,26 @@ def test_reflection_describes_each_service_by_its_standard_name():
             services = {name: pool.FindServiceByName(name) for name in database.get_services()}
             with pytest.raises(KeyError):
                 pool.FindServiceByName("other.Service")
-        assert len(services) == 5
+        assert len(services) == 6
         check = services["grpc.health.v1.Health"].methods_by_name["Check"]
         assert check.input_type.full_name == "grpc.health.v1.HealthCheckRequest"
         assert "GetJob" in services["rendezvousd.v1.Operator"].methods_by_name
+
+    play(lambda endpoint, _: asyncio.get_running_loop().run_in_executor(None, read, endpoint))
+
+
+@pytest.mark.parametrize("version", ["v1", "v1alpha"])
+def test_reflection_finds_a_method(version):
+    def read(endpoint):
+        symbols = ("rendezvousd.v1.Operator.GetJob", f"grpc.reflection.{version}.ServerReflection")
+        asked = (*symbols, "rendezvousd.v1.Operator.Nothing")
+        with grpc.insecure_channel(endpoint) as channel:
+            call = channel.stream_stream(
+                f"/{symbols[1]}/ServerReflectionInfo",
+                ServerReflectionRequest.SerializeToString,
+                ServerReflectionResponse.FromString,
+            )
+            replies = list(call(ServerReflectionRequest(file_containing_symbol=symbol) for symbol in asked))
+        assert [reply.HasField("file_descriptor_response") for reply in replies] == [True, True, False]
 
     play(lambda endpoint, _: asyncio.get_running_loop().run_in_executor(None, read, endpoint))
