@@ -9,7 +9,7 @@ Records contain the fields of JobWatermark and the values of the enums. Duration
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NewType
 
 from msgspec import Struct, field
@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from rendezvousd.common.pauses import Pause
 from rendezvousd.common.risk import Risk
+from rendezvousd.common.text import listed
 
 RoundUid = NewType("RoundUid", str)
 JobUid = NewType("JobUid", str)
@@ -183,6 +184,7 @@ class WorkerEvidence(Struct, frozen=True, kw_only=True):
     loader_pid: int = 0  # it waits for this process of its DataLoader, and `stack` is that one's
     pause: Pause | None = None  # None: `limit_s` is not the default of --rescue
     waits_for: str = ""  # see rendezvousd.common.waits; empty: unknown
+    living_threads: tuple[str, ...] = ()  # with their lines, if its script has ended and Python waits for them
 
     @property
     def works(self) -> bool:
@@ -207,9 +209,16 @@ class WorkerEvidence(Struct, frozen=True, kw_only=True):
     @property
     def place(self) -> str:
         """The innermost frame in the user's own code; empty: unknown."""
-        own = (frame for frame in self.stack if not any(path in frame for path in LIBRARIES))
+        if self.living_threads:
+            return f"the end of its script, with the living threads {listed(self.living_threads)}"
         loader = f" in its loader process {self.loader_pid}" if self.loader_pid else ""
-        return short_frame(next(own, self.stack[0] if self.stack else "")) + loader
+        return own_line(self.stack) + loader
+
+
+def own_line(stack: Sequence[str]) -> str:
+    """Return the innermost frame in the user's own code, or else the innermost one."""
+    own = (frame for frame in stack if not any(path in frame for path in LIBRARIES))
+    return short_frame(next(own, stack[0] if stack else ""))
 
 
 def short_frame(frame: str) -> str:

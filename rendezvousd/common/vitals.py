@@ -14,6 +14,7 @@ from msgspec import Struct
 NO_FIRST_STEP = "no-first-step"
 NO_EXIT = "no-exit"
 LOADER = "loader"
+GPU_MEMORY = "gpu-memory"
 SHARED_MEMORY = "shared-memory"
 CHECKPOINT = "checkpoint"
 JOB_SIZE = "job-size"
@@ -46,7 +47,7 @@ KINDS = (
     *(NO_FIRST_STEP, NO_EXIT, LOADER, SHARED_MEMORY, CHECKPOINT, JOB_SIZE, SET_UP, RESUME_DIFFERS, AT_RISK),
     *(GRADIENTS, HEALED, WEIGHTS, SCALER, REPLICA, SLOW_RANK, BAD_NODE, NETWORK, NODES_DIFFER, LONG_PAUSE),
     *(SILENCE, SILENCE_OVER, MEMORY_GROWTH, STALL, STALL_OVER, STEPS_ASIDE, NEW_FOLDER, STALE_FILE, SERVICE_ENDED),
-    *(SERVICE_STATE, WAIT, LOST_STEPS),
+    *(SERVICE_STATE, WAIT, LOST_STEPS, GPU_MEMORY),
 )
 BY_CHAOS = " (after a fault of --chaos)"  # the end of the text of a root cause
 ALERTS_MAX = 4  # in one message between a node and the daemon

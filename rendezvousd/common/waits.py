@@ -9,6 +9,7 @@ from rendezvousd.common.stacks import function_of
 
 # The values of `WorkerEvidence.waits_for`.
 TERMINAL, SERVICE, COMPILER, PEERS = "terminal", "service", "compiler", "peers"
+GIL = "gil"  # it holds the GIL, so its collectives cannot be read
 # The waits that a restart does not end, for people.
 BEYOND_RESTART = {TERMINAL: "input from the terminal", SERVICE: "a service", COMPILER: "torch.compile"}
 

@@ -22,6 +22,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from rendezvousd.common.model import FRAMES, Collective, WorkerEvidence
+from rendezvousd.common.waits import GIL
 
 # The names of the process group of all workers. Each worker belongs to it, also if its recorder has no entry of it.
 WORLD = ("0", "0 nccl")
@@ -38,7 +39,9 @@ class Culprit(Struct, frozen=True):
 
 def is_complete(workers: Sequence[WorkerEvidence]) -> bool:
     """Return whether it is known of each worker whether it waits. Otherwise another look may show more."""
-    return all(it.answers for it in workers) if _are_on_gpus(workers) else all(it.is_known for it in workers)
+    if _are_on_gpus(workers):
+        return all(it.answers or it.waits_for == GIL for it in workers)
+    return all(it.is_known for it in workers)
 
 
 def _are_on_gpus(workers: Sequence[WorkerEvidence]) -> bool:
@@ -58,6 +61,9 @@ def find_culprit(workers: Sequence[WorkerEvidence]) -> Culprit | None:
     for witness in (_missing_collective, _outside_collectives, _different_collectives, _other_place):
         if (found := witness(telling)) is not None:
             return found
+    holders = tuple(it for it in workers if it.waits_for == GIL)
+    if 0 < 2 * len(holders) <= len(workers) and all(it.has_pending or it in holders for it in workers):
+        return Culprit(holders, "it holds the GIL, and all others wait in a collective")
     places = Counter(it.place for it in workers if it.place)
     if (on_gpus or len(places) > 1) and any(it.has_pending for it in workers):
         return Culprit((), "workers wait in collectives, and it is not known which one is the reason")

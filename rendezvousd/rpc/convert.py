@@ -386,6 +386,7 @@ def _evidence(it: pb.WorkerEvidence) -> WorkerEvidence:
         steps=min(it.steps, NUMBER_MAX),
         loader_pid=min(it.loader_pid, COUNT_MAX),
         waits_for=_evidence_text(it.waits_for),
+        living_threads=tuple(_evidence_text(text) for text in islice(it.living_threads, FRAMES_MAX)),
         pause=read_pause(it.pause) if it.HasField("pause") else None,
     )
 

@@ -21,6 +21,7 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 
 RANKS_MAX = 8192  # that one call samples
 NODES_WITH_STACKS = 16
+DROP_S = 5.0  # for a stream to send that an operator has gone
 TOTAL_BYTES = 3_500_000  # of all replies; a gRPC client accepts 4 MiB by default
 
 
@@ -30,6 +31,7 @@ class ProfileCalls:
     def __init__(self, leader_gate: LeaderGate) -> None:
         self._leader_gate = leader_gate
         self._waiting: dict[tuple[str, str], asyncio.Future[pb.SendProfileRequest]] = {}  # by run id and request id
+        self._dropping: set[asyncio.Task[None]] = set()
 
     async def get_profile(self, request: pb.GetProfileRequest, context: Context) -> pb.GetProfileReply:
         async with refusals(context):
@@ -61,11 +63,22 @@ class ProfileCalls:
         try:
             with lease.stream.sending(pb.DesiredState(profiles_wanted=[asked]).SerializeToString()):
                 await asyncio.wait([reply], timeout=request.seconds + PROFILE_REPLY_S)
+        except asyncio.CancelledError:
+            dropping = asyncio.create_task(_drop(lease.stream, asked.request_id))
+            self._dropping.add(dropping)
+            dropping.add_done_callback(self._dropping.discard)
+            raise
         finally:
             del self._waiting[key]
         if not reply.done() or sum(rank.ByteSize() for rank in reply.result().ranks) > bytes_max:
             return nothing
         return pb.NodeProfile(node_name=seat.name, ranks=reply.result().ranks)
+
+
+async def _drop(stream: JoinStream, request_id: str) -> None:
+    """Let a node end its samplers."""
+    with stream.sending(pb.DesiredState(profiles_dropped=[request_id]).SerializeToString()):
+        await asyncio.sleep(DROP_S)
 
 
 def to_ask(seats: Sequence[Seat], *, with_stacks: bool) -> Sequence[Seat]:

@@ -2351,6 +2351,7 @@ class WorkerEvidence(google.protobuf.message.Message):
     LOADER_PID_FIELD_NUMBER: builtins.int
     PAUSE_FIELD_NUMBER: builtins.int
     WAITS_FOR_FIELD_NUMBER: builtins.int
+    LIVING_THREADS_FIELD_NUMBER: builtins.int
     rank: builtins.int
     """global rank"""
     local_rank: builtins.int
@@ -2374,7 +2375,7 @@ class WorkerEvidence(google.protobuf.message.Message):
     loader_pid: builtins.int
     """it waits for this process of its DataLoader, and `stack` is that one's; 0: it does not"""
     waits_for: builtins.str
-    """"terminal", "service", "compiler" or "peers"; empty: unknown"""
+    """"terminal", "service", "compiler", "peers", or "gil" if it holds the GIL; empty: unknown"""
     @property
     def stack(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """the Python frames of its main thread, innermost first: "load (/home/me/data.py:12)" """
@@ -2386,6 +2387,10 @@ class WorkerEvidence(google.protobuf.message.Message):
     @property
     def pause(self) -> global___Pause:
         """set if `limit_ms` depends on whether anything moves"""
+
+    @property
+    def living_threads(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """after its script has ended, for people: "uploader at send (train.py:7)" """
 
     def __init__(
         self,
@@ -2406,9 +2411,10 @@ class WorkerEvidence(google.protobuf.message.Message):
         loader_pid: builtins.int = ...,
         pause: global___Pause | None = ...,
         waits_for: builtins.str = ...,
+        living_threads: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["pause", b"pause"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["answers", b"answers", "collectives", b"collectives", "idle_ms", b"idle_ms", "is_awaited", b"is_awaited", "limit_ms", b"limit_ms", "loader_pid", b"loader_pid", "local_rank", b"local_rank", "moves_data", b"moves_data", "no_stack", b"no_stack", "pause", b"pause", "pid", b"pid", "process_state", b"process_state", "rank", b"rank", "stack", b"stack", "steps", b"steps", "waits_for", b"waits_for"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["answers", b"answers", "collectives", b"collectives", "idle_ms", b"idle_ms", "is_awaited", b"is_awaited", "limit_ms", b"limit_ms", "living_threads", b"living_threads", "loader_pid", b"loader_pid", "local_rank", b"local_rank", "moves_data", b"moves_data", "no_stack", b"no_stack", "pause", b"pause", "pid", b"pid", "process_state", b"process_state", "rank", b"rank", "stack", b"stack", "steps", b"steps", "waits_for", b"waits_for"]) -> None: ...
 
 global___WorkerEvidence = WorkerEvidence
 
@@ -2722,6 +2728,7 @@ class DesiredState(google.protobuf.message.Message):
     WRITE_TROUBLE_FIELD_NUMBER: builtins.int
     LOGS_WANTED_FIELD_NUMBER: builtins.int
     PROFILES_WANTED_FIELD_NUMBER: builtins.int
+    PROFILES_DROPPED_FIELD_NUMBER: builtins.int
     ACK_SEQ_FIELD_NUMBER: builtins.int
     term: builtins.str
     """identifies one period in which this daemon leads; revisions of two terms cannot be compared"""
@@ -2818,6 +2825,10 @@ class DesiredState(google.protobuf.message.Message):
     def profiles_wanted(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ProfileWanted]:
         """each is sent once. Reply with SendProfile"""
 
+    @property
+    def profiles_dropped(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """the request ids of those for which the operator no longer waits"""
+
     def __init__(
         self,
         *,
@@ -2853,10 +2864,11 @@ class DesiredState(google.protobuf.message.Message):
         write_trouble: builtins.str = ...,
         logs_wanted: collections.abc.Iterable[global___LogsWanted] | None = ...,
         profiles_wanted: collections.abc.Iterable[global___ProfileWanted] | None = ...,
+        profiles_dropped: collections.abc.Iterable[builtins.str] | None = ...,
         ack_seq: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_explain_cause_at", b"_explain_cause_at", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "drain", b"drain", "ended", b"ended", "explain_cause_at", b"explain_cause_at", "partners", b"partners", "peer_check", b"peer_check", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark", "work", b"work"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_explain_cause_at", b"_explain_cause_at", "ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "explain_cause_at", b"explain_cause_at", "explain_kind", b"explain_kind", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "host_command", b"host_command", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "logs_wanted", b"logs_wanted", "neighbours", b"neighbours", "partners", b"partners", "peer_check", b"peer_check", "profiles_wanted", b"profiles_wanted", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work", "write_trouble", b"write_trouble"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_explain_cause_at", b"_explain_cause_at", "ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "explain_cause_at", b"explain_cause_at", "explain_kind", b"explain_kind", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "host_command", b"host_command", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "logs_wanted", b"logs_wanted", "neighbours", b"neighbours", "partners", b"partners", "peer_check", b"peer_check", "profiles_dropped", b"profiles_dropped", "profiles_wanted", b"profiles_wanted", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work", "write_trouble", b"write_trouble"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_explain_cause_at", b"_explain_cause_at"]) -> typing.Literal["explain_cause_at"] | None: ...
     @typing.overload
@@ -4297,11 +4309,12 @@ class RankProfile(google.protobuf.message.Message):
     LOADER_FUNCTION_FIELD_NUMBER: builtins.int
     LOADER_BUSY_FIELD_NUMBER: builtins.int
     STACKS_FIELD_NUMBER: builtins.int
+    HAS_GPU_FIELD_NUMBER: builtins.int
     rank: builtins.int
     samples: builtins.int
     """of its main thread"""
     problem: builtins.str
-    """why it has none, for people"""
+    """why it has none or too few, for people"""
     in_data: builtins.int
     """it waits for a batch"""
     data_place: builtins.str
@@ -4312,6 +4325,8 @@ class RankProfile(google.protobuf.message.Message):
     """in which its loader spends the most time; empty: unknown"""
     loader_busy: builtins.float
     """the share of the time in which its loader processes work"""
+    has_gpu: builtins.bool
+    """it has loaded the driver of a GPU"""
     @property
     def places(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Sampled]:
         """the most frequent of the other lines"""
@@ -4333,8 +4348,9 @@ class RankProfile(google.protobuf.message.Message):
         loader_function: builtins.str = ...,
         loader_busy: builtins.float = ...,
         stacks: collections.abc.Iterable[global___Sampled] | None = ...,
+        has_gpu: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["data_place", b"data_place", "in_data", b"in_data", "in_peers", b"in_peers", "loader_busy", b"loader_busy", "loader_function", b"loader_function", "places", b"places", "problem", b"problem", "rank", b"rank", "samples", b"samples", "stacks", b"stacks"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["data_place", b"data_place", "has_gpu", b"has_gpu", "in_data", b"in_data", "in_peers", b"in_peers", "loader_busy", b"loader_busy", "loader_function", b"loader_function", "places", b"places", "problem", b"problem", "rank", b"rank", "samples", b"samples", "stacks", b"stacks"]) -> None: ...
 
 global___RankProfile = RankProfile
 

@@ -110,6 +110,7 @@ def evidence_pb(it: WorkerEvidence) -> pb.WorkerEvidence:
         steps=it.steps,
         loader_pid=it.loader_pid,
         waits_for=it.waits_for,
+        living_threads=it.living_threads,
         pause=None if it.pause is None else pb.Pause(**asdict(it.pause)),
     )
 

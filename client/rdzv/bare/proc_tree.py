@@ -65,6 +65,11 @@ def started(pid: int) -> int:
     return int(fields[19]) if (fields := stat(pid)) else 0
 
 
+def page_faults(pid: int) -> int:
+    """Return how many pages the process has touched for the first time; 0 if it is gone."""
+    return int(fields[7]) + int(fields[9]) if (fields := stat(pid)) else 0
+
+
 def name(pid: int) -> str:
     """Return the kernel's name of the program; empty if the process is gone."""
     try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
@@ -49,9 +49,17 @@ def compiled_ns() -> int:
     return int(times.get("entire_frame_compile", 0) + times.get("entire_backward_compile", 0))
 
 
-def worker_server(path: str) -> object:
-    """Start the server of the flight recorder at a Unix socket."""
-    return sys.modules["torch._C"]._distributed_c10d._WorkerServer(path)
+def flight_records() -> Iterator[bytes]:
+    """Yield the JSON of each Flight Recorder that this torch has.
+
+    One belongs to the older NCCL backend, which a build without CUDA lacks, and one to gloo. Since torch 2.14, each
+    other backend has its own.
+    """
+    c10d = sys.modules["torch._C"]._distributed_c10d
+    of_backends = [("_dump_fr_trace_json", {"backend": name}) for name in ("nccl", "nccl2", "nccl-lazy")]
+    for name, arguments in (("_dump_nccl_trace_json", {}), *of_backends, ("_dump_fr_trace_json", {})):
+        with suppress(AttributeError, TypeError, RuntimeError):
+            yield getattr(c10d, name)(**arguments)
 
 
 def longest_group_timeout_s() -> float:

@@ -7,6 +7,7 @@ optimizers.py reads an optimizer's own count, which shows a restart that loses s
 tally.py     its time in steps and in phases
 own_time.py  the part of that time in which it does not wait for other workers
 evidence.py  how this process can say what it does while it hangs
+recorder.py  sends its last collectives
 motion.py    whether its training thread moves in a pause
 compiling.py notices torch.compile, which may take minutes
 sigterm.py   lets it survive the SIGTERM of a drain; loaders.py does the same for the processes of its loaders

@@ -1,8 +1,8 @@
 """Count the steps of a script that may never have heard of this package. rdzv.bare.hooks calls this.
 
 The count has its own words in the page, at COUNTED. Nothing that decides about a job reads them, unless an option asks
-for it. Without a limit for hangs, a step starts no Python thread here and patches nothing. Only one step of a round may
-wait for a GPU; see rdzv.page.optimizers.
+for it. Without a limit for hangs, a step patches nothing, and starts a thread only on GPUs. Only one step of a round
+may wait for a GPU; see rdzv.page.optimizers.
 """
 
 from __future__ import annotations
@@ -79,9 +79,9 @@ class _Counter:
             evidence.prepare(page)
             motion.start(page.words)
         elif not self.page.words[Word.EVIDENCE] and _has_peers_on_gpus():
-            from rdzv.page import evidence
+            from rdzv.page import recorder
 
-            evidence.serve_recorder(self.page)  # nothing else shows that collectives of NCCL finish
+            recorder.serve(self.page)  # nothing else shows that collectives of NCCL finish
 
 
 def _has_peers_on_gpus() -> bool:

@@ -1,8 +1,7 @@
 """Make this worker able to say what it does while it hangs, for `rdzvrun --hang-timeout`.
 
-The main thread may then be in a system call, or a C function may hold the GIL. So nothing here needs Python at that
-moment: faulthandler writes the stack of the main thread from a signal handler, and torch's own server, a C++ thread,
-returns the collectives that its Flight Recorder has recorded.
+The main thread may then be in a system call, or a C function may hold the GIL. So its stack needs no Python at that
+moment: faulthandler writes it from a signal handler.
 """
 
 from __future__ import annotations
@@ -11,13 +10,12 @@ import contextlib
 import faulthandler
 import os
 import signal
-import sys
-import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
-from rdzv.compat import heap, loaded_torch, native
-from rdzv.page.layout import SOCKET, STACK, Word
+from rdzv.compat import native
+from rdzv.page import recorder
+from rdzv.page.layout import STACK, Word
 from rdzv.page.mine import Page
 
 # No scheduler sends a real-time signal. The workers' SIGUSR1 and SIGUSR2 belong to their scripts.
@@ -38,7 +36,7 @@ def prepare(page: Page) -> None:
             # The stacks of other threads are not safe to read here: this can kill a healthy process.
             faulthandler.register(STACK_SIGNAL, file, all_threads=False)
             _kept.append(file)
-    serve_recorder(page)
+    recorder.serve(page)
 
 
 def prepare_loader(set_handlers: Callable[[], None]) -> None:
@@ -46,31 +44,3 @@ def prepare_loader(set_handlers: Callable[[], None]) -> None:
     faulthandler.disable()
     set_handlers()
     faulthandler.enable(2, all_threads=False)
-
-
-def serve_recorder(page: Page) -> None:
-    """Start torch's server at a Unix socket, if the process has loaded torch.distributed and its worker has none."""
-    path = page.path + SOCKET
-    if "torch.distributed" not in sys.modules or os.path.exists(path):
-        return
-    with contextlib.suppress(OSError, AttributeError, RuntimeError, TypeError):  # another version of torch
-        with _without_lines("WorkerServer.cpp", os.path.dirname(path)):
-            server = loaded_torch.worker_server(path)
-        # It ends with the process. A shutdown waits for its thread without a limit, and may have missed it.
-        heap.keep_for_ever(server)
-
-
-@contextlib.contextmanager
-def _without_lines(text: str, folder: str) -> Iterator[None]:
-    """Leave out lines with this text from what the process writes to stderr in this block. `folder` buffers them."""
-    with tempfile.TemporaryFile(dir=folder) as file:
-        saved = os.dup(2)
-        os.dup2(file.fileno(), 2)
-        try:
-            yield
-        finally:
-            os.dup2(saved, 2)
-            os.close(saved)
-            file.seek(0)
-            if rest := b"".join(line for line in file if text.encode() not in line):
-                os.write(2, rest)

@@ -8,9 +8,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
-from tests.support.e2e.harness import WORKERS, JobHarness
+from rdzv.bare import proc_tree
+from tests.support.e2e.harness import WORKERS, JobHarness, until
 from tests.support.wire.ctl import Rdzvctl
 
 # It prints three steps, and waits for an order. In the first round, that is to fail.
@@ -142,6 +144,48 @@ def test_a_profile_names_the_rank_that_waits_for_data(jobs: JobHarness) -> None:
     )
     folded = rdzvctl.run("profile", "--seconds=1", "-o", "folded").out
     assert re.search(r"^rank 1;worker;.*<module> \(train.py:8\);batch .*;decode \(train.py:4\) \d+$", folded, re.M)
+
+
+@pytest.mark.torch(False)
+def test_a_profile_that_is_refused_dropped_or_cut_short_says_so(jobs: JobHarness) -> None:
+    endpoint = jobs.daemon().endpoint
+    script = jobs.directory / "train.py"
+    script.write_text(LOADS)
+    node = jobs.launch("a", worker=[str(script)], options=["--max-restarts=1"])
+    jobs.until(lambda: "ready" in node.text(), "the worker runs")
+    launcher = psutil.Process(node.process.pid)
+
+    def samplers():
+        return [child for child in launcher.children() if proc_tree.name(child.pid) == "py-spy"]
+
+    command = (sys.executable, "-m", "rdzv.ctl", "profile", f"--endpoint={endpoint}", "--seconds=60")
+    first, second = (jobs.start(name, *command) for name in ("first", "second"))
+    jobs.until(lambda: len(samplers()) == 2, "both are sampled")
+    assert "2 other profiles are running" in Rdzvctl(endpoint).run("profile", "--seconds=1").error
+    first.process.terminate()
+    until(lambda: len(samplers()) == 1, "a sampler ends")
+    assert second.process.poll() is None, "it has not waited for the end of its time"
+    [pid] = (word.removeprefix("--pid=") for word in samplers()[0].cmdline() if word.startswith("--pid="))
+    psutil.Process(int(pid)).kill()
+    second.ends()
+    assert re.search(r"rank 0 on a: the worker ended after \d+ of 60 s", second.text())
+    assert "found nothing" not in second.text()
+
+
+KEEPS_THREAD = """
+import threading, time
+def upload():
+    time.sleep(1000)
+threading.Thread(target=upload, name="uploader").start()
+"""
+
+
+@pytest.mark.torch(False)
+def test_a_script_that_has_returned_and_does_not_exit_gets_its_threads_named(jobs: JobHarness) -> None:
+    script = jobs.directory / "train.py"
+    script.write_text(KEEPS_THREAD)
+    node = jobs.run("a", "--warn-after=2", str(script))
+    node.prints(r"rank 0 on \S+ at the end of its script, with the living threads uploader at upload \(train.py:4\)")
 
 
 FORGETS = """

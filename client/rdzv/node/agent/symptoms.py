@@ -11,11 +11,12 @@ from rdzv.node.agent.model import Assignment, DesiredState
 from rendezvousd.common.explanations import About
 from rendezvousd.common.host_memory import host_memory
 from rendezvousd.common.model import LIBRARIES
-from rendezvousd.common.text import headline
-from rendezvousd.common.vitals import CHECKPOINT, LOADER, SHARED_MEMORY
+from rendezvousd.common.text import headline, listed
+from rendezvousd.common.vitals import CHECKPOINT, GPU_MEMORY, LOADER, SHARED_MEMORY
 
 SMALL_SHM_BYTES = 1 << 30  # the files of a dead process may be gone, so a small /dev/shm need not be full by now
 FULL_SHARE = 0.95
+USERS_MAX = 8  # of one GPU
 ERROR_MAX = 500  # characters in which a path is searched
 
 _NO_SHM = re.compile(r"by signal: Bus error|(?:/dev/shm/|</torch_|shared memory).*No space left|segment /dev/shm/nccl")
@@ -30,6 +31,7 @@ _NO_FILE = (  # as Python names the path, and then as libraries do
     re.compile(r"""FileNotFoundError: [^'"]*(['"])(?P<path>.+?)\1"""),
     re.compile(r"FileNotFoundError: .*?(?P<path>\S*[/.]\w+)"),
 )
+_ON_GPU = re.compile(r"Process (\d+) has ([\d.]+ \w+) memory in use")  # from CUDACachingAllocator.cpp
 _IMPORT_ERROR = re.compile(r"\b(?:ModuleNotFoundError|ImportError): ")
 _LOCAL_RANK_OPTION = re.compile(r"--local[-_]rank\b")
 _DECLARES_LOCAL_RANK = re.compile(r"""^[^#\n]*add_argument\([^)]*?['"](--local[-_]rank)['"]""", re.MULTILINE)
@@ -66,6 +68,34 @@ def of_failure(
     return None
 
 
+def others_on_gpu(text: str) -> dict[int, str]:
+    """Return the memory of each other process on a GPU that is full, by the pid in torch's error."""
+    error = headline(text)
+    return {int(pid): size for pid, size in _ON_GPU.findall(error)} if "out of memory" in error else {}
+
+
+def of_full_gpu(who: str, sizes: Mapping[int, str], ranks: Mapping[int, int], names: Mapping[int, str]) -> Alerted:
+    """Return the alert that names these processes. `ranks`: of this node's workers. `names`: of other programs.
+
+    All are by pid. A container sees other pids than the driver, so a process may be in neither.
+    """
+
+    def name(pid: int) -> str:
+        if pid in ranks:
+            return f"rank {ranks[pid]}"
+        return f"{names[pid]} (pid {pid})" if names.get(pid) else f"pid {pid} of the host"
+
+    users = [f"{name(pid)} has {sizes[pid]}" for pid in sorted(sizes, key=lambda pid: pid not in ranks)]
+    cure = "load checkpoints with map_location, and call torch.cuda.set_device first"
+    if sizes.keys() & ranks.keys():
+        advice = f"Ranks of this job should each use their own GPU: {cure}"
+    elif all(map(names.get, sizes)):
+        advice = "End the other programs, or choose free GPUs with CUDA_VISIBLE_DEVICES"
+    else:
+        advice = f"In a container, these may be this job's own ranks: then {cure}"
+    return Alerted(GPU_MEMORY, f"the GPU of {who} is full, and on it {listed(users, USERS_MAX)}. {advice}")
+
+
 def lacks_rdzv(text: str) -> bool:
     """Return whether a worker has failed for want of rdzv, or of a package that the launcher's lent copy needs."""
     in_lent_copy = r"/rdzv/__init__\.py(?s:.*)No module named '(grpc|google|msgspec)"
@@ -87,6 +117,10 @@ def of_private_file(path: str, rank: int, lacking_node: str, own_node: str) -> s
         f"rank {rank} on {lacking_node} does not find {path}, which {own_node} has. Put it into a folder that all "
         "nodes share; if another rank writes it, wait for that with a barrier"
     )
+
+
+def of_late_file(path: str, rank: int) -> str:
+    return f"rank {rank} did not find {path}, which exists now. If another rank writes it, wait for that with a barrier"
 
 
 def has_local_rank(arguments: Sequence[str]) -> bool:

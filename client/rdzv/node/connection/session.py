@@ -126,7 +126,7 @@ class Session:
         startup: Callable[[], Startup | None] = lambda: None,
         tally: Callable[[], Tally | None] = lambda: None,
         on_logs_wanted: Callable[[grpc.aio.Channel, pb.LogsWanted], None] = lambda channel, wanted: None,
-        on_profile_wanted: Callable[[grpc.aio.Channel, pb.ProfileWanted], None] = lambda channel, wanted: None,
+        on_profiles: Callable[[grpc.aio.Channel, pb.DesiredState], None] = lambda channel, wanted: None,
         local_addr: str | None = None,
         retry_max_s: float | None = None,
         streams_before: int = 0,
@@ -136,7 +136,7 @@ class Session:
         this node may have opened in an earlier process. `watch`: finds a daemon that moves, in place of `endpoints`."""
         self._watch = watch
         self._on_logs_wanted = on_logs_wanted
-        self._on_profile_wanted = on_profile_wanted
+        self._on_profiles = on_profiles
         self._endpoints = tuple(endpoints)
         self._identity = identity
         self._own_run_id = ""  # set if another command has the run id of `identity`
@@ -418,8 +418,8 @@ class Session:
         """Pass on what operators ask of this node."""
         for logs in message.logs_wanted:
             self._on_logs_wanted(channel, logs)
-        for profile in message.profiles_wanted:
-            self._on_profile_wanted(channel, profile)
+        if message.profiles_wanted or message.profiles_dropped:
+            self._on_profiles(channel, message)
 
     async def _receive(self, raw: bytes, channel: Any, endpoint: Endpoint) -> None:
         message = pb.DesiredState.FromString(raw)

@@ -128,5 +128,7 @@ def host_hint(options: NodeOptions) -> str:
     hint = "node 0 hosts it when rdzvrun runs there" if options.is_master_addr else hint
     if is_loopback(host):
         return hint
+    if options.is_master_addr and options.max_nodes == 1:
+        return "this job has one node, and --master-addr names another host; give each node --nnodes=N"
     closed = f"if rdzvrun there has localhost or no endpoint: give it --local-addr={host}"
     return "\n  ".join((hint, STANDING, GATEWAY, closed))

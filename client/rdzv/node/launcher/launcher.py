@@ -47,6 +47,7 @@ from rdzv.node.hosting.moving import Meeting, watch_leader
 from rdzv.node.hosting.own_daemon import Command, NotServing, OwnDaemon, alone
 from rdzv.node.launcher import draining, file_timer
 from rdzv.node.launcher.compile_cache.carrier import Carrier, make_carrier, warn_of_network
+from rdzv.node.launcher.compile_cache.host import cache_hooks
 from rdzv.node.launcher.cpu_wait import CpuWait
 from rdzv.node.launcher.events.notifier import Notifier
 from rdzv.node.launcher.health.checks import HealthChecks
@@ -165,7 +166,10 @@ class Launcher(NodeDriver):
     async def run(self) -> orders.Exit:
         """Return the end of this node."""
         self._handle_signals()
-        self._cache = make_carrier(self._options.compile_cache, self._environ, self._apply, self._warn)
+        has_hooks = bool(cache_hooks(self._options, self._environ))
+        self._cache = make_carrier(
+            self._options.compile_cache, self._environ, self._apply, self._warn, has_hooks=has_hooks
+        )
         # A spare that a command submits with sbatch would inherit the private folder, and take it for the user's own.
         of_commands = dict(self._environ)
         self._environ.update({} if self._cache is None else self._cache.variables)
@@ -286,7 +290,7 @@ class Launcher(NodeDriver):
             tally=self._workers.pages.tally,
             startup=partial(self._startup.report, self._workers.pages, rescues),
             on_logs_wanted=logs.reply,
-            on_profile_wanted=ProfileReplies(lambda: self._watcher.pids_by_rank()).reply,
+            on_profiles=ProfileReplies(lambda: self._watcher.pids_by_rank()).follow,
             local_addr=local_addr,
             watch=self._watch,
             retry_max_s=options.rdzv_conf.retry_max_s,
@@ -583,13 +587,14 @@ class Launcher(NodeDriver):
         self._watcher.read_start()
         if self._cache is not None:
             self._cache.look(self._agent, self._workers.pages)
+        pids = self._watcher.pids_by_rank()  # its peers may fail while its error is read
         ended = await self._workers.ended(fact)
         if ended.text and self._workers.has_shown(fact.local_rank, ended.text):
             self._console.quoted(worker_group.assignment.first_rank + fact.local_rank, fact.pid)
         is_failure = (ended.exit_code or ended.signal) and worker_group.stop_at is None
-        if is_failure and (alert := self._workers.symptom(ended, worker_group.assignment)) is not None:
-            self._apply(alert)
         if is_failure:
+            if (alert := self._workers.symptom(ended, worker_group.assignment, pids)) is not None:
+                self._apply(alert)
             self._checks.worker_failed(ended)
         self._evidence.before_end(self._agent.desired_state, ended)
         self._apply(ended)

@@ -64,7 +64,7 @@ class StartChecks:
             self._warn(text)
 
     def follow(self) -> None:
-        """Look here for a file that a worker of another node has missed. Call this after each step of the agent."""
+        """Look here for a file that a worker has missed. Call this after each step of the agent."""
         agent = self._agent()
         if (desired := agent.desired_state) is None:
             return
@@ -72,10 +72,15 @@ class StartChecks:
         if cause is None or cause.failure is None or not cause.failure.text or cause.failure is self._last_failure:
             return
         self._last_failure = cause.failure
-        is_of_other_node = agent.worker_group is not None and cause.node_uid != agent.config.node_uid
-        if is_of_other_node and (path := symptoms.missing_file(cause.failure.text)):
+        if agent.worker_group is None or not (path := symptoms.missing_file(cause.failure.text)):
+            return
+        if cause.node_uid != agent.config.node_uid:
             text = symptoms.of_private_file(path, cause.failure.rank, cause.node_name, self._options.node_name)
-            self._looking = self._tasks.create_task(self._look_for(path, text))
+        elif agent.worker_group.assignment.group_size == 1 < agent.worker_group.assignment.world_size:
+            text = symptoms.of_late_file(path, cause.failure.rank)
+        else:
+            return
+        self._looking = self._tasks.create_task(self._look_for(path, text))
 
     async def end(self) -> None:
         """Return when the last lines are printed."""

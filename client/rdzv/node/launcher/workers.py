@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
 from rdzv.api.secondary import looks_like_victim
+from rdzv.bare import proc_tree
 from rdzv.compat.swallowed import suppress
 from rdzv.net import credentials
 from rdzv.net.run_blocking import SLOW_S, run_blocking
@@ -330,12 +331,17 @@ class Workers:
             step=self.pages.step(),
         )
 
-    def symptom(self, ended: facts.WorkerEnded, seat: model.Assignment) -> facts.Alerted | None:
-        """Return the alert that explains the failure of a worker. None: there is none."""
+    def symptom(
+        self, ended: facts.WorkerEnded, seat: model.Assignment, pids: Mapping[int, int]
+    ) -> facts.Alerted | None:
+        """Return the alert that explains the failure of a worker. None: there is none. `pids`: by global rank."""
+        who = f"{seat.who(ended.local_rank)} on {self._options.node_name}"
+        if sizes := symptoms.others_on_gpu(ended.text):
+            ranks = {pid: rank for rank, pid in pids.items()}
+            return symptoms.of_full_gpu(who, sizes, ranks, {pid: proc_tree.name(pid) for pid in sizes})
         size = used = 0
         with suppress(OSError):
             size, used, _ = shutil.disk_usage(BASE)
-        who = f"{seat.who(ended.local_rank)} on {self._options.node_name}"
         had_oom = moved(self._oom_kills, oom_kills())
         return symptoms.of_failure(
             ended, who, shm=(used, size), had_oom=had_oom, memory_bytes=limit_bytes(), is_first_node=not seat.group_rank

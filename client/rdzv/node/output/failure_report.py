@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import stat
+from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import dropwhile, takewhile
 from typing import Any
@@ -116,6 +117,7 @@ def _bounded(message: str, traceback: str) -> ErrorReport:
 _LAST_LINES = 30  # of a worker without a report; a traceback at its end is kept whole
 _PRECEDING_LINES = 10
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
+_EXCEPTION = re.compile(r"(?:\[rank\d+\]: )?[A-Za-z_][\w.<>]*(?::|$)")
 _UNCAUGHT = "terminate called after throwing an instance of"  # an exception of C++
 _CPP_FRAME = re.compile(r"frame #\d+: |Exception raised from .*\(most recent call first\)")
 CRASH = "Fatal Python error: "  # faulthandler's first line
@@ -154,7 +156,7 @@ def _lines(tail: bytes) -> tuple[list[str], int]:
     """Return the plain lines, and the index at which `last_output` begins."""
     text = ESCAPE.sub("", tail.decode("utf-8", "backslashreplace"))
     text = re.sub(f"{debug_log.PREFIX}.*\n?", "", text)  # an ignored error is not the worker's failure
-    lines = [_CONTROL.sub("", line.rstrip("\r").rpartition("\r")[2]) for line in text.strip().split("\n")]
+    lines = [_CONTROL.sub("", line) for line in _without_returns(text.strip().split("\n"))]
     lines = [line[found.end() :] if (found := RANK_PREFIX.match(line)) else line for line in lines]
     if any(_UNCAUGHT in line for line in lines):  # as from NCCL's watchdog, whose frames would push its message out
         lines = [line for line in lines if not _CPP_FRAME.match(line)]
@@ -166,6 +168,15 @@ def _lines(tail: bytes) -> tuple[list[str], int]:
         while starts and any(word in line for line in lines[max(0, start - 3) : start] for word in _CHAINED):
             start = starts.pop()
     return [line.rstrip() for line in lines], start
+
+
+def _without_returns(lines: list[str]) -> Iterator[str]:
+    """Yield each line with the last state of its progress bar. In an exception, a carriage return is data."""
+    is_in_traceback = False
+    for line in (line.rstrip("\r") for line in lines):
+        is_exception = is_in_traceback and _EXCEPTION.match(line) is not None
+        yield line.replace("\r", "\\r") if is_exception else line.rpartition("\r")[2]
+        is_in_traceback = TRACEBACK in line or (is_in_traceback and not is_exception)
 
 
 def _with_short_crash(lines: list[str]) -> list[str]:

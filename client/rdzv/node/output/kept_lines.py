@@ -5,6 +5,7 @@ The relay's thread adds output. A reader holds the lock only to copy a list, so 
 
 from __future__ import annotations
 
+import re
 import secrets
 import threading
 from collections import deque
@@ -18,12 +19,18 @@ LINE_BYTES = 2000  # a longer line keeps its beginning
 ERROR_LINES = 200  # of the deepest stack
 LAST_WORDS_BYTES = 16 << 10
 CUT = "... [cut]"
+_ERROR = re.compile(rb"(?:\[rank\d+\]: )?[\w.]{0,200}(?:Error|Exception): ")
 _MARK = TRACEBACK.encode()
 
 
 def plain(line: bytes) -> str:
     """Return a line as a terminal leaves it, without colours."""
-    return ESCAPE.sub("", line.rstrip(b"\r").rpartition(b"\r")[2].decode(errors="backslashreplace"))
+    return ESCAPE.sub("", _with_returns(line).rstrip(b"\r").rpartition(b"\r")[2].decode(errors="backslashreplace"))
+
+
+def _with_returns(line: bytes) -> bytes:
+    """In the line of an exception, a carriage return is data, and begins no new state of a progress bar."""
+    return line.rstrip(b"\r").replace(b"\r", rb"\r") if _ERROR.match(line) else line
 
 
 def _marked(line: bytes) -> str:
@@ -33,6 +40,7 @@ def _marked(line: bytes) -> str:
 
 def _bounded(line: bytes) -> bytes:
     """Return the beginning of a long line, or of the last state of a progress bar."""
+    line = _with_returns(line)
     return line[line.rfind(b"\r", 0, -1) + 1 :][:LINE_BYTES]
 
 

@@ -101,7 +101,7 @@ NAMES = {
     "torch.utils._python_dispatch:_disable_current_modes": (2, 4),
     "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers": (2, 4),
     "torch.distributed._composable_state:_module_state_mapping": (2, 4),
-    "torch:_C._distributed_c10d._WorkerServer": (2, 4),
+    "torch:_C._distributed_c10d._dump_fr_trace_json": (2, 8),
     "tensor._base": (2, 4),
     "tensor._indices": (2, 4),
     "tensor._values": (2, 4),
@@ -130,6 +130,7 @@ NAMES = {
 # Only a running training, or one on a GPU, has these. So the test looks for them in the source of torch.
 IN_SOURCE = {
     "_dynamo/eval_frame.py": ("_orig_mod", "skip_code"),
+    "_inductor/runtime/triton_heuristics.py": ("_inductor", "recheck_autotune_cache", "save_cache_hook"),
     "optim/lr_scheduler.py": ("_step_count",),
     "distributed/algorithms/join.py": ("_enable",),
     "distributed/pipelining/stage.py": ("_inference",),
@@ -144,13 +145,22 @@ IN_SOURCE = {
     "distributed/fsdp/_fully_shard/_fsdp_param.py": ("_unsharded_param",),
 }
 IN_SOURCE_SINCE = {
+    "recheck_autotune_cache": (2, 8),
     "_inference": (2, 6),
     "_save_process": (2, 7),
     "_fsdp_param_group": (2, 6),
     "_unsharded_param": (2, 6),
 }
 # The code does without these: only some versions have them, or only torchdata or the backend for NCCL.
-OPTIONAL = {"_tensor", "_composable", "_fsdp_param_groups", "_sampler_iter_yielded", "_comm_ptr", "_hooks"}
+OPTIONAL = {
+    "_dump_nccl_trace_json",
+    "_tensor",
+    "_composable",
+    "_fsdp_param_groups",
+    "_sampler_iter_yielded",
+    "_comm_ptr",
+    "_hooks",
+}
 OPTIONAL |= {"_snapshot", "_worker_snapshots", "_snapshot_step", "_steps_since_snapshot", "_iterator_finished"}
 
 

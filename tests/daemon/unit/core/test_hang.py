@@ -7,8 +7,10 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from rendezvousd.common.model import Collective, WorkerEvidence
+from rendezvousd.common.waits import GIL
 from rendezvousd.core.hang import find_culprit, is_complete
 
 ALL_REDUCE = "all_reduce (/usr/lib/python3/site-packages/torch/distributed/distributed_c10d.py:3149)"
@@ -169,3 +171,13 @@ def test_on_gpus_the_rank_that_reads_the_loss_is_not_blamed_for_its_stack(answer
     assert is_complete(workers) == answers
     workers[3] = on_gpu(3, "load", number=5, pending=False)
     assert [it.rank for it in find_culprit(workers).workers] == [3]
+
+
+@pytest.mark.smoke
+def test_on_gpus_a_rank_that_holds_the_gil_is_blamed_only_if_all_others_wait():
+    holder = replace(on_gpu(0, "parse", answers=False), waits_for=GIL)
+    workers = [holder, *(on_gpu(rank, "log") for rank in (1, 2))]
+    assert (is_complete(workers), find_culprit(workers).workers) == (True, (holder,))
+    workers[2] = on_gpu(2, "load", number=5, pending=False)
+    assert [it.rank for it in find_culprit(workers).workers] == [2]
+    assert find_culprit([holder, replace(holder, rank=1), on_gpu(2, "log")]).workers == ()

@@ -94,7 +94,7 @@ def test_a_worker_writes_its_stack_for_a_signal(page: WorkerPage, worker: subpro
 
 @pytest.mark.usefixtures("patient")
 def test_py_spy_shows_all_threads(page: WorkerPage, worker: subprocess.Popen[bytes]) -> None:
-    text, stack = evidence.py_spy(worker.pid)
+    text, stack, _ = evidence.py_spy(worker.pid)
     assert text.startswith("MainThread\nload")
     assert [frame.partition(" ")[0] for frame in stack] == ["load", "<module>"]
 
@@ -316,15 +316,13 @@ def test_a_slow_dump_is_begun_ahead_and_made_once_in_a_pause(monkeypatch):
     may_answer = threading.Event()
     clock = types.SimpleNamespace(now=100.0, progress=1, dumps=0)
 
-    def trace(_, handler):
-        if not handler.startswith("fr_trace_json"):
-            return None
+    def collectives(_):
         may_answer.wait()
         clock.now += 1.0
         clock.dumps += 1
-        return {"entries": [{**entry, "profiling_name": "gloo:barrier"}]}
+        return recorder.last_collectives({"entries": [{**entry, "profiling_name": "gloo:barrier"}]})
 
-    monkeypatch.setattr(recorder, "_trace", trace)
+    monkeypatch.setattr(recorder, "_collectives", collectives)
     monkeypatch.setattr(recorder, "time", types.SimpleNamespace(monotonic=lambda: clock.now))
     reader = recorder.Recorder("", lambda: clock.progress)
     reader.ask_ahead()

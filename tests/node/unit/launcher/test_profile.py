@@ -12,9 +12,10 @@ import pytest
 
 from rdzv.node.launcher.watch import samples, service_state
 from rdzv.operator import bottlenecks
-from rdzv.operator.profile import _rank_time
+from rdzv.operator.profile import HOST_ONLY, _rank_time, profile
 from rendezvousd.common import waits
 from rendezvousd.rpc.profiles import TOTAL_BYTES, to_ask
+from rendezvousd.v1 import rendezvous_pb2 as pb
 
 pytestmark = pytest.mark.smoke
 
@@ -110,3 +111,13 @@ def test_a_service_is_described_by_its_ports_and_its_last_lines():
         assert service_state._listening([os.getpid()]) >= {f"127.0.0.1:{server.getsockname()[1]}"}
     text = service_state.describe("service model", [], ["a", "b", "", "c", "d"])
     assert text == "service model listens on no TCP port; its last lines: b | c | d"
+
+
+@pytest.mark.parametrize("has_gpu", [True, False])
+def test_a_profile_of_gpus_without_a_finding_says_what_it_cannot_see(has_gpu):
+    ranks = [pb.RankProfile(rank=rank, samples=200, has_gpu=has_gpu) for rank in (0, 1)]
+    reply = pb.GetProfileReply(nodes=[pb.NodeProfile(node_name="a", ranks=ranks)], world_size=2)
+    lines = []
+    printer = SimpleNamespace(form="", for_programs=False, text=lambda line, **_: lines.append(line))
+    profile(SimpleNamespace(call=lambda *_, **__: reply), SimpleNamespace(job="job", seconds=10), printer)
+    assert (lines[0], HOST_ONLY in lines) == (bottlenecks.NOTHING, has_gpu)

@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 from rdzv.node.output.failure_report import crash_stack, last_words
+from rdzv.node.output.kept_lines import plain
 from rdzv.node.output.tail import Tail
 from rendezvousd.common.text import headline
 
@@ -51,3 +52,12 @@ def test_neither_deep_libraries_nor_many_modules_hide_the_line_of_the_script():
     stack = crash_stack(last_words(tail.last))
     assert (stack[0], stack[-1]) == ('  File "train.py", line 7 in step', "Fatal Python error: Bus error")
     assert headline(last_words(tail.last)) == stack[-1]
+
+
+def test_an_exception_with_a_carriage_return_keeps_its_type():
+    code = "import sys; sys.stderr.write('\\rloss: 1\\rloss: 2\\n'); raise ValueError('label cat\\r in row 7')"
+    printed = subprocess.run([sys.executable, "-c", code], capture_output=True, check=False).stderr
+    assert headline(last_words(printed + b"loss: 3\rloss: 4")) == "ValueError: label cat\\r in row 7"
+    assert last_words(printed + b"loss: 3\rloss: 4").endswith("row 7\nloss: 4")
+    bar, *_, error = map(plain, printed.strip().split(b"\n"))
+    assert (bar, error) == ("loss: 2", "ValueError: label cat\\r in row 7")

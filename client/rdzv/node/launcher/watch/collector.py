@@ -184,7 +184,7 @@ async def _stacks_meanwhile(pids: dict[int, int], seconds: float) -> dict[int, t
 
     async def read(rank: int) -> None:
         with suppress(NoStack, TimeoutError):
-            _, stacks[rank] = await run_blocking(lambda: py_spy(pids[rank], seconds), within_s=seconds)
+            _, stacks[rank], _ = await run_blocking(lambda: py_spy(pids[rank], seconds), within_s=seconds)
 
     await asyncio.gather(asyncio.sleep(seconds), *map(read, pids))
     return stacks

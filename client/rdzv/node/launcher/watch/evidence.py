@@ -17,16 +17,16 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, NamedTuple
 
 from rdzv.bare.proc_tree import catches, descendants, process_state, read_fields, status
 from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.node.launcher.watch.recorder import QUICK_S, Recorder
 from rdzv.page.evidence import STACK_SIGNAL
-from rdzv.page.layout import STACK
+from rdzv.page.layout import SOCKET, STACK
 from rendezvousd.common import waits
-from rendezvousd.common.model import WorkerEvidence
-from rendezvousd.common.stacks import frame, innermost, without_ours
+from rendezvousd.common.model import WorkerEvidence, own_line
+from rendezvousd.common.stacks import frame, innermost, is_own, without_ours
 
 WATCH_S = 0.3  # how long a worker's input and output are watched
 # Less is what a progress bar or a log writes meanwhile.
@@ -37,6 +37,7 @@ PYSPY_TRIES = 3  # a busy process may free a frame while py-spy reads it, which 
 HANDLER_S = 0.3  # for the signal handler to write the stack
 POLL_S = 0.01
 LOADERS_MAX = 32
+THREADS_MAX = 8
 SOURCE_S = 0.1  # to read a line of the script, whose file system may be what hangs
 NOT_INSTALLED = "py-spy is not installed on this node"
 _NO_FRAMES: tuple[str, ...] = ()
@@ -46,7 +47,14 @@ NO_ANSWER = ("T", "t", "Z", "X")  # process states in which no signal handler ru
 _WAITS_FOR_LOADER = re.compile(r"_try_get_data \(.*dataloader\.py:")
 # The prompt of pdb (also under ipdb and torch.distributed.breakpoint) or of pudb, and a pause of VS Code or PyCharm.
 _AT_PROMPT = re.compile(r"interaction \(.*/(pdb|pudb/debugger)\.py:|_?do_wait_suspend \(.*/pydevd\.py:")
+_WAITS_FOR_THREADS = re.compile(r"_shutdown \(.*threading\.py:")
 _FRAME = re.compile(r'^\s*File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
+
+
+class Thread(NamedTuple):
+    name: str
+    frames: list[str]  # the innermost first
+    holds_gil: bool
 
 
 def collect(
@@ -70,9 +78,10 @@ def collect(
     states = [process_state(pid)]
     dump = recorder.ask() if recorder is not None and states[0] not in NO_ANSWER else None
     text, stack, no_stack = "", _NO_FRAMES, ""
+    threads: list[Thread] = []
     pool = ThreadPoolExecutor(1)  # on a busy host, even starting and killing py-spy takes long
     try:
-        text, stack = pool.submit(py_spy, pid).result(PYSPY_S)
+        text, stack, threads = pool.submit(py_spy, pid).result(PYSPY_S)
     except (NoStack, futures.TimeoutError) as why:
         no_stack = str(why) or _too_slow(PYSPY_S)
     pool.shutdown(wait=False)
@@ -88,6 +97,8 @@ def collect(
         if found is not None:
             loader_pid, text, stack = found[0], f"{text}\n\nloader process {found[0]}\n{found[1]}", found[2]
     calls = None if dump is None else dump.wait(began_at + recorder_s - time.monotonic())
+    # Python code gives the GIL to the recorder's thread within milliseconds.
+    holds_gil = calls is None and os.path.exists(page + SOCKET) and any(thread.holds_gil for thread in threads[:1])
     if text:
         save(text)
     if _waits_in_debugger(text):
@@ -107,8 +118,21 @@ def collect(
         no_stack="" if stack else no_stack,
         loader_pid=loader_pid,
         pause=about.pause,
-        waits_for=_waits_for(pid, text, stack, has_services=has_services),
+        waits_for=waits.GIL if holds_gil else _waits_for(pid, text, stack, has_services=has_services),
+        living_threads=_living(threads),
     )
+
+
+def _living(threads: list[Thread]) -> tuple[str, ...]:
+    """Return the script's other threads with their lines, if it has ended and Python waits for them.
+
+    py-spy does not show which are daemons, so those in the user's own code come first.
+    """
+    if not threads or not any(map(_WAITS_FOR_THREADS.match, threads[0].frames)):
+        return ()
+    others = [thread for thread in threads[1:] if thread.frames and not thread.name.startswith("rdzv-")]
+    others.sort(key=lambda thread: not any(map(is_own, thread.frames)))
+    return tuple(f"{thread.name} at {own_line(thread.frames)}" for thread in others[:THREADS_MAX])
 
 
 def _waits_for(pid: int, text: str, stack: tuple[str, ...], *, has_services: bool) -> str:
@@ -143,7 +167,7 @@ def _busy_loader(pids: list[int], path: str, until: float) -> tuple[int, str, tu
 
     def read(pid: int) -> tuple[str, tuple[str, ...]]:
         with suppress(NoStack):
-            return py_spy(pid, until - time.monotonic())
+            return py_spy(pid, until - time.monotonic())[:2]
         return "", ()
 
     def stacks() -> Iterator[tuple[int, tuple[str, tuple[str, ...]]]]:
@@ -195,9 +219,9 @@ class NoStack(Exception):
     """py-spy cannot read the stack of a process. The text says why."""
 
 
-def py_spy(pid: int, within_s: float = 0.0) -> tuple[str, tuple[str, ...]]:
-    """Return the stacks of all threads as text, and the frames of the main thread. The process is not stopped
-    meanwhile. `within_s`: 0 is PYSPY_S. Raises NoStack."""
+def py_spy(pid: int, within_s: float = 0.0) -> tuple[str, tuple[str, ...], list[Thread]]:
+    """Return the stacks of all threads as text, the frames of the main thread, and all threads with that one first.
+    The process is not stopped meanwhile. `within_s`: 0 is PYSPY_S. Raises NoStack."""
     within_s = within_s or PYSPY_S
     program = find_py_spy()
     if program is None:
@@ -220,13 +244,14 @@ def py_spy(pid: int, within_s: float = 0.0) -> tuple[str, tuple[str, ...]]:
         raise NoStack(f"py-spy: {error}") from None
     # the main thread has the pid of the process, also if Python's threading has given it no name
     threads.sort(key=lambda it: it.get("thread_name") != "MainThread" and it.get("os_thread_id") != pid)
-    text = "\n\n".join(
-        "\n".join([it.get("thread_name") or ("thread" if number else "MainThread"), *_frames(it)])
-        for number, it in enumerate(threads)
-    )
     if not threads:
         raise NoStack("the process runs no Python")
-    return text, innermost(_frames(threads[0]))
+    found = [
+        Thread(it.get("thread_name") or ("thread" if number else "MainThread"), _frames(it), it.get("owns_gil", False))
+        for number, it in enumerate(threads)
+    ]
+    text = "\n\n".join("\n".join([thread.name, *thread.frames]) for thread in found)
+    return text, innermost(found[0].frames), found
 
 
 def _too_slow(limit_s: float) -> str:

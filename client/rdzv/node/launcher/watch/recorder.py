@@ -1,13 +1,11 @@
 """Read a worker's last collectives from torch's Flight Recorder.
 
-torch's server returns all entries, and 20,000 of them take the worker a CPU second. So a dump runs in a thread, can
+rdzv.page.recorder sends all entries, and 20,000 of them take the worker a CPU second. So a dump runs in a thread, can
 begin before it is needed, and serves several readers if it was slow.
 """
 
 from __future__ import annotations
 
-import contextlib
-import http.client
 import math
 import socket
 import threading
@@ -21,16 +19,9 @@ from rdzv.compat.swallowed import suppress
 from rendezvousd.common.model import Collective
 
 QUICK_S = 0.5  # a dump of torch's default size takes less
-DUMP_S = 30.0  # for torch's server to answer
+DUMP_S = 30.0  # for the worker to answer
 REUSE_S = 20.0  # a slower dump serves for this time, which limits the load on the worker
 GROUPS_MAX = 16  # process groups of one worker, those with a pending collective first
-# torch has one Flight Recorder for its older NCCL backend, which a build without CUDA lacks, and one for gloo. Since
-# 2.14 each other backend has its own. Earlier versions ignore its name, and return gloo's, which is therefore last.
-RECORDERS = (
-    "dump_nccl_trace_json",
-    *(f"fr_trace_json?backend={name}" for name in ("nccl", "nccl2", "nccl-lazy")),
-    "fr_trace_json",
-)
 P2P = "send or receive"
 ON_GPU = " nccl"  # after the name of a process group
 
@@ -78,7 +69,7 @@ class Recorder:
     """The Flight Recorders of one worker. Any thread may use it."""
 
     def __init__(self, path: str, progress: Callable[[], int]) -> None:
-        """`path`: of the worker's server. `progress` returns another value after each report of the worker."""
+        """`path`: of the worker's socket. `progress` returns another value after each report of the worker."""
         self._path = path
         self._progress = progress
         self._lock = threading.Lock()
@@ -101,38 +92,17 @@ class Recorder:
         self.ask()
 
 
-class _Connection(http.client.HTTPConnection):
-    """HTTP over a Unix socket."""
-
-    def __init__(self, path: str) -> None:
-        super().__init__("localhost", timeout=DUMP_S)
-        self._path = path
-
-    def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX)
-        self.sock.settimeout(self.timeout)
-        self.sock.connect(self._path)
-
-
 def _collectives(path: str) -> tuple[Collective, ...] | None:
-    traces = []
-    with suppress(OSError, KeyError, msgspec.DecodeError, http.client.HTTPException):
-        for handler in RECORDERS:
-            if (trace := _trace(path, handler)) is None:
-                continue
-            traces.append(trace)
-            if any(entry["profiling_name"].startswith("gloo:") for entry in trace.get("entries", [])[-1:]):
-                break
-        return last_collectives(*traces) if traces else None
+    traces: list[Trace] = []
+    with suppress(OSError, KeyError, msgspec.DecodeError), socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(DUMP_S)
+        connection.connect(path)
+        with connection.makefile("rb") as lines:
+            for line in lines:
+                if line == b"\n":
+                    return last_collectives(*traces) if traces else None
+                traces.append(msgspec.json.decode(line, type=Trace))
     return None  # a part of the collectives would make a worker that waits look like one that does not
-
-
-def _trace(path: str, handler: str) -> Trace | None:
-    """Return the trace of one recorder. None: this torch does not have it."""
-    with contextlib.closing(_Connection(path)) as connection:
-        connection.request("POST", f"/handler/{handler}", body=b"")
-        reply = connection.getresponse()
-        return msgspec.json.decode(reply.read(), type=Trace) if reply.status == http.HTTPStatus.OK else None
 
 
 def last_collectives(*traces: Trace) -> tuple[Collective, ...]:

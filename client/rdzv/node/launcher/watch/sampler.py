@@ -45,7 +45,7 @@ class Seen(Struct, frozen=True, kw_only=True):
 
 
 class OutsideProbe:
-    """Looks at one worker in one pause, through /proc, py-spy and torch's server."""
+    """Looks at one worker in one pause, through /proc, py-spy and its Flight Recorder."""
 
     def __init__(self, page: WorkerPage, pid: int, *, with_stdout: bool) -> None:
         """`with_stdout`: its output does not pass through this process."""
