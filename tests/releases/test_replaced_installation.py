@@ -76,7 +76,7 @@ def test_one_release_a_launcher_leaves_after_an_upgrade(jobs, tmp_path, options)
     env = install(tmp_path)
     node = replace_in_step_4(jobs, env, lambda: install(tmp_path, "9.0.0"), options)
     assert node.ends() == RUN_AGAIN
-    assert f"this launcher has release {VERSION}, and its workers would have 9.0.0" in node.text()
+    assert f"this launcher has release {VERSION}; its workers would have 9.0.0" in node.text()
     assert node.text().count("step 1\n") == 2, "no worker has started again"
 
 

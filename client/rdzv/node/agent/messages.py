@@ -515,7 +515,7 @@ def old_daemon(endpoint: str) -> str:
 def replaced(release: str) -> str:
     return (
         "the installation of rendezvousd was replaced; "
-        f"this launcher has release {VERSION}, and its workers would have {release}; start the launcher again"
+        f"this launcher has release {VERSION}; its workers would have {release}; start the launcher again"
     )
 
 

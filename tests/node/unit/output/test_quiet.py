@@ -7,8 +7,9 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import waits
 from rdzv.node.agent.facts import DaemonAway, Signalled
-from rdzv.node.agent.model import AgreedStop, Waiting
+from rdzv.node.agent.model import AgreedStop, Cause, Waiting
 from rdzv.node.agent.orders import LogLine
+from rendezvousd.common.explanations import About
 from rendezvousd.common.hosts import BREAKS, BadHost, Hosts
 from rendezvousd.common.model import WaitReason
 from rendezvousd.common.vitals import Alert
@@ -33,8 +34,14 @@ class LoggedNode(AgentSim):
         self.timed_lines += [(order, self.now) for order in orders if isinstance(order, LogLine)]
         return orders
 
-    def waits(self, seconds, reason, explain, *, valid="", **work):
-        more = {"work": replace(self.agent.desired_state.work, **work)} if work else {}
+    def waits(self, seconds, reason, explain, *, about=None, cause=None, valid="", **work):
+        usual = About.NO_ROOM if reason is WaitReason.SPARE else About.ROUTINE if explain == STOPPING else About.OTHER
+        more = {"about": about or usual}
+        if work:
+            more["work"] = replace(self.agent.desired_state.work, **work)
+        if cause:
+            more |= {"cause": cause, "cause_at": len(explain)}
+            explain += "; round 1 broke because rank 0 on a failed (not final yet)"
         for _ in range(seconds):
             self.desired_state(Waiting(reason=reason), explain=explain, valid=valid, watermark=1, **more)
             self.now += 1
@@ -85,7 +92,7 @@ def test_a_node_that_is_only_early_prints_no_advice(seconds, advice):
 
 def test_a_node_behind_another_submission_learns_how_to_end_that_job():
     node, why = LoggedNode(), "job 'j' ran another command; this node waits until its 2 nodes are gone"
-    node.waits(3, WaitReason.GATHERING, why)
+    node.waits(3, WaitReason.GATHERING, why, about=About.BEHIND_JOB)
     assert node.log() == [f"waiting: {why}{HOW_TO_END}"]
 
 
@@ -101,7 +108,8 @@ def test_a_suspect_prints_why_it_has_no_seat_and_not_its_error_again():
 def test_an_unfit_node_does_not_print_each_round_of_the_others():
     node = LoggedNode()
     for number in (2, 3):
-        node.waits(40, WaitReason.COOLDOWN, f"round {number} runs: 2 nodes, 2 ranks; b is unfit: no GPU")
+        explain = f"round {number} runs: 2 nodes, 2 ranks; b is unfit: no GPU"
+        node.waits(40, WaitReason.COOLDOWN, explain, about=About.OWN_UNFIT)
         node.waits(3, WaitReason.COOLDOWN, STOPPING)
     assert len(node.log()) == 1
 
@@ -109,7 +117,7 @@ def test_an_unfit_node_does_not_print_each_round_of_the_others():
 @pytest.mark.parametrize(("seconds", "lines"), [(5, []), (90, [STOPPING])])
 def test_a_usual_wait_is_printed_only_if_it_lasts_and_names_no_provisional_cause(seconds, lines):
     node = LoggedNode()
-    node.waits(seconds, WaitReason.GATHERING, f"{STOPPING}; round 1 broke because rank 0 on a failed (not final yet)")
+    node.waits(seconds, WaitReason.GATHERING, STOPPING, cause=Cause(kind="WORKER_FAILED", final=False))
     assert node.log() == lines
 
 

@@ -26,7 +26,7 @@ from rdzv.rescue.worker import launcher_link, messages
 from rdzv.rescue.worker.files import attachments, patience, room
 from rdzv.rescue.worker.stores.slots import finding, sends, step_times, writes
 from rdzv.state import exchange, meanwhile
-from rendezvousd.common import memory
+from rendezvousd.common import memory, threads
 from rendezvousd.common.memory_file import memory_file
 from rendezvousd.common.partners import Partners, Peer
 from tests.rescue.sim.catalogue.storage import Storage
@@ -86,7 +86,7 @@ class Machines(ExitStack):
         def thread(target, args=(), **_):
             return SimpleNamespace(start=self.beside_step()(lambda: target(*args)), is_alive=bool, join=bool)
 
-        for module in (writes, sends, place, run_blocking):
+        for module in (writes, sends, threads, run_blocking):
             patch.setattr(module, "threading", SimpleNamespace(**vars(threading) | {"Thread": thread}))
         patch.setattr(clerk.Clerk, "_begin", self.beside_step()(clerk.Clerk._work))
         patch.setattr(bucket, "ThreadPoolExecutor", contextmanager(lambda _: (yield SimpleNamespace(map=map))))
