@@ -66,7 +66,10 @@ def test_a_hang_names_the_rank_in_its_loader_and_not_the_one_that_logs(jobs, gpu
 def test_a_hang_in_a_kernel_blames_no_rank_for_its_stack(jobs, stand_ins, names):
     hosts = {name: stand_ins(name).env for name in names}
     for node in run(jobs, hosts, "kernel", "--logs", options=["--hang-timeout=3"]):
-        assert node.summary()[0].endswith("workers wait in collectives, and it is not known which one is the reason")
+        assert node.summary()[0].endswith(
+            "workers wait in collectives, and it is not known which one is the reason; "
+            "rank 0 is in all_reduce at trains.py:51; ranks 1-3 are in all_reduce at trains.py:47"
+        )
 
 
 @pytest.mark.parametrize("names", [slow("a"), "ab"])

@@ -1,16 +1,19 @@
 """The self-test passes a healthy cluster, and names only a setting that is needed."""
 
+from pathlib import Path
+
 import pytest
 
 from tests.support.e2e.self_test import results
+from tests.support.paths import python_path
 
-KERNELS = ("--self-test", "--preload=tests.cuda.workers.with_kernels")
+KERNELS = {"PYTHONPATH": python_path(Path(__file__).with_name("site"))}
 
 
 def test_a_hang_between_two_gpus_is_cured_without_peer_to_peer(jobs, stand_ins):
     host = stand_ins("a", 2)
     host.set(p2p_hangs=1, infiniband=1)
-    node = jobs.run("a", "--nproc-per-node=2", *KERNELS, env=host.env)
+    node = jobs.run("a", "--nproc-per-node=2", "--self-test", env=host.env | KERNELS)
     assert node.ends() == 1
     found = results(node)
     assert found["all-reduce"] == "FAILED the first all-reduce fails with nccl, 2 ranks: it hangs for 20 s"
@@ -24,7 +27,7 @@ def test_a_hang_between_two_gpus_is_cured_without_peer_to_peer(jobs, stand_ins):
 def test_a_hang_that_does_not_come_again_gets_no_cure(jobs, stand_ins):
     host = stand_ins("a", 2)
     host.set(connect_hangs=1)
-    node = jobs.run("a", "--nproc-per-node=2", *KERNELS, env=host.env)
+    node = jobs.run("a", "--nproc-per-node=2", "--self-test", env=host.env | KERNELS)
     node.prints("trying NCCL_P2P_DISABLE=1")
     host.set(connect_hangs=0)
     assert node.ends() == 0
@@ -38,7 +41,7 @@ def test_a_hang_that_does_not_come_again_gets_no_cure(jobs, stand_ins):
 def test_a_slow_start_of_nccl_is_no_hang(jobs, stand_ins, setting):
     host = stand_ins("a", 2)
     host.set(**setting)
-    node = jobs.run("a", "--nproc-per-node=2", *KERNELS, env=host.env)
+    node = jobs.run("a", "--nproc-per-node=2", "--self-test", env=host.env | KERNELS)
     assert node.process.wait(550) == 0
     assert {text.split()[0] for text in results(node).values()} == {"ok", "skipped"}
 
@@ -55,7 +58,7 @@ def test_a_broken_fabric_is_named_also_with_a_plug_in(jobs, stand_ins):
     hosts = {name: stand_ins(name, 1) for name in "ab"}
     for host in hosts.values():
         host.set(infiniband=1, ib_plugin=1, ib_fails=1)
-    nodes = [jobs.launch(name, "2", options=KERNELS, worker=(), env=host.env) for name, host in hosts.items()]
+    nodes = [jobs.launch(it, "2", options=["--self-test"], worker=(), env=hosts[it].env | KERNELS) for it in hosts]
     assert [node.ends() for node in nodes] == [1, 1]
     found = results(nodes[0])
     assert ": Call to ibv_modify_qp failed with 110" in found["all-reduce"]
