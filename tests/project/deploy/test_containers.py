@@ -25,6 +25,7 @@ from tests.support.paths import ROOT
 HERE = ROOT / "deploy/docker"
 BIN = Path(sys.executable).parent
 TOKEN = "0123456789abcdef"
+GET = "import ssl, sys, urllib.request as r; r.urlopen(sys.argv[1], context=ssl._create_unverified_context())"
 
 
 @pytest.mark.parametrize("name", ["Dockerfile", "Dockerfile.node"])
@@ -68,26 +69,36 @@ class Cluster:
         self._jobs = jobs
         self._hosts = hosts
         self._services = services
+        self._started: dict[str, LauncherProcess] = {}
+        (jobs.directory / "etcd-tls").mkdir()
         (jobs.directory / "examples").symlink_to(ROOT / "examples")
         (jobs.directory / "etcd").symlink_to(binary())
         self._path = {"PATH": f"{BIN}:{jobs.directory}:{os.environ['PATH']}"}
 
     def start(self, name: str) -> LauncherProcess:
-        """Start a service when those that it depends on are healthy."""
+        """Start a service when those that it depends on are ready."""
         service = self._services[name]
         if isinstance(service.get("depends_on"), dict):  # and not only a list
-            until(lambda: all(map(self._is_healthy, service["depends_on"])), f"{name} can start")
+            until(lambda: all(map(self._is_ready, service["depends_on"])), f"{name} can start")
         image = self._image(name)
         given = {
-            key: re.sub(r"^\$\{RENDEZVOUSD_TOKEN:.*\}$", TOKEN, value) for key, value in service["environment"].items()
+            key: re.sub(r"^\$\{RENDEZVOUSD_TOKEN:.*\}$", TOKEN, self._with_volume(value))
+            for key, value in service.get("environment", {}).items()
         }
         if "ETCD_DATA_DIR" in given:
             given["ETCD_DATA_DIR"] = str(self._jobs.directory / name)
-        command = [*(image.entrypoint if image is not None else ()), *service["command"]]
+        entrypoint = service.get("entrypoint", image.entrypoint if image is not None else ())
+        command = [*self._hosts[name].inside, *entrypoint, *map(self._with_volume, service["command"])]
         env = {**self._path, "PET_START_METHOD": "zygote", **(image.environment if image is not None else {}), **given}
-        return self._jobs.start(name, *self._hosts[name].inside, *command, env=env, directory=self._jobs.directory)
+        self._started[name] = self._jobs.start(name, *command, env=env, directory=self._jobs.directory)
+        return self._started[name]
 
-    def _is_healthy(self, name: str) -> bool:
+    def _with_volume(self, text: str) -> str:
+        return text.replace("/etc/etcd", str(self._jobs.directory / "etcd-tls"))
+
+    def _is_ready(self, name: str) -> bool:
+        if name == "certificate":
+            return self._started[name].ends() == 0
         image = self._image(name)
         assert image is not None
         check = [*self._hosts[name].inside, *image.health_check]
@@ -106,6 +117,9 @@ def test_the_services_train_and_rescue_a_step(jobs: JobHarness, tmp_path: Path) 
         cluster = Cluster(jobs, {host.name: host for host in hosts}, services)
         started = {name: cluster.start(name) for name in services}
         jobs.until((jobs.directory / "tutorial.pt").exists, "the first checkpoint")
+        for url in ("https://etcd-1:2379/version", "https://etcd-1:2380/version"):
+            stranger = jobs.start("stranger", *hosts[-1].inside, sys.executable, "-c", GET, url)
+            assert (stranger.ends(), "certificate" in stranger.text().lower()) == (1, True), stranger.text()
         time.sleep(2)  # for some steps after it; a machine that makes none has nothing newer to rescue
         started["node-2"].kill()
         step = started["node-1"].prints(r"(?:has rescued|has been saved since) step (\d+)")[1]
@@ -116,4 +130,4 @@ def test_the_services_train_and_rescue_a_step(jobs: JobHarness, tmp_path: Path) 
 def test_no_tag_is_built_twice():
     services = yaml.safe_load((HERE / "compose.yaml").read_text())["services"]
     tags = [service.get("image", name) for name, service in services.items() if "build" in service]
-    assert len(tags) == len(set(tags)) == 4
+    assert len(tags) == len(set(tags)) == 5
