@@ -7,6 +7,6 @@ for name in etcd rendezvousd; do
     --show-only="templates/$name.yaml" --set=image=rendezvousd,tokens.secret=rendezvousd-tokens)
   {
     echo "# Written by \`.ci/run manifests\` from deploy/helm/rendezvousd."
-    sed -e 1d -e '/^# Source: /d' -e '/^$/d' <<<"$rendered"
+    sed -e 1d -e '/^# Source: /d' -e '/^ *$/d' <<<"$rendered"
   } >"$1/$name.yaml"
 done

@@ -1,5 +1,5 @@
 apiVersion: v2
 name: rendezvousd
 description: The rendezvous daemon for the PyTorch jobs of a cluster
-version: 0.1.0
+version: 0.2.0
 kubeVersion: ">=1.31.0-0"

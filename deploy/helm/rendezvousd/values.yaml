@@ -2,7 +2,11 @@
 
 # Required: your build of deploy/docker/Dockerfile, with its tag.
 image: ""
-imagePullSecrets: []  # as in a pod
+
+# These three are for the pods of the daemons and of etcd.
+imagePullSecrets: []
+priorityClassName: ""  # choose a class above those of the trainings, whose pods may otherwise evict these
+runAsUser: 65532  # also the group. "": the cluster assigns both, as OpenShift does
 
 # etcd: a standby takes over within seconds, and histories outlive a daemon.
 # memory: one daemon. After a restart, it learns the running rounds from their nodes.
@@ -35,10 +39,11 @@ tokens:
   # rdzvctl in the daemon's pod uses the first one.
   create:
     - {name: operators, roles: [operator, reader], jobs: "*"}
-    - {name: jobs, roles: [node], jobs: "*"}
+    # An empty pattern is default/* for a new token, so it covers one namespace. An installed token keeps its pattern.
+    - {name: jobs, roles: [node], jobs: ""}
     - {name: prometheus, roles: [reader], jobs: "*"}
   # Your own Secret instead, with a token file in the key `tokens`. You need it with `helm template` or Argo CD,
-  # which cannot read the secrets of the last installation.
+  # which cannot read the secrets of the last installation. With those two, also make the Secret rendezvousd-etcd.
   secret: ""
 
 tls:

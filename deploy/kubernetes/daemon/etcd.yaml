@@ -1,5 +1,4 @@
 # Written by `.ci/run manifests` from deploy/helm/rendezvousd.
-# This etcd has no passwords, so only the daemons reach it.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -21,7 +20,8 @@ spec:
             matchLabels:
               app.kubernetes.io/name: etcd
       ports:
-        - {port: 2380}
+        - {port: 2380}  # peers-to-tls
+        - {port: 2382}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -44,7 +44,7 @@ spec:
     app.kubernetes.io/name: etcd
   ports:
     - {name: client, port: 2379}
-    - {name: peer, port: 2380}
+    - {name: peer-tls, port: 2382}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -66,7 +66,7 @@ spec:
         runAsNonRoot: true
         runAsUser: 65532
         runAsGroup: 65532
-        fsGroup: 65532
+        fsGroup: 65532  # to use the volumes
         seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -80,30 +80,153 @@ spec:
             - etcd
             - --name=$(POD_NAME)
             - --data-dir=/var/lib/etcd/data
-            - --listen-client-urls=http://0.0.0.0:2379
-            - --advertise-client-urls=http://$(POD_NAME).etcd:2379
-            - --listen-peer-urls=http://0.0.0.0:2380
-            - --initial-advertise-peer-urls=http://$(POD_NAME).etcd:2380
-            - --initial-cluster=etcd-0=http://etcd-0.etcd:2380,etcd-1=http://etcd-1.etcd:2380,etcd-2=http://etcd-2.etcd:2380
+            - --listen-client-urls=https://0.0.0.0:2379
+            - --advertise-client-urls=https://$(POD_NAME).etcd:2379
+            - --client-cert-auth
+            - --trusted-ca-file=/etc/etcd/ca.crt
+            - --cert-file=/etc/etcd/tls.crt
+            - --key-file=/etc/etcd/tls.key
+            - --listen-peer-urls=https://0.0.0.0:2382
+            - --initial-advertise-peer-urls=https://$(POD_NAME).etcd:2382
+            - --initial-cluster=etcd-0=https://etcd-0.etcd:2382,etcd-1=https://etcd-1.etcd:2382,etcd-2=https://etcd-2.etcd:2382
+            - --peer-client-cert-auth
+            - --peer-trusted-ca-file=/etc/etcd/ca.crt
+            - --peer-cert-file=/etc/etcd/tls.crt
+            - --peer-key-file=/etc/etcd/tls.key
+            - --listen-metrics-urls=http://0.0.0.0:2381  # the kubelet has no certificate; no keys are served here
             - --auto-compaction-mode=revision
             - --auto-compaction-retention=1000
-          env:
+          env: &env
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
           ports:
             - {name: client, containerPort: 2379}
-            - {name: peer, containerPort: 2380}
+            - {name: metrics, containerPort: 2381}
+            - {name: peer-tls, containerPort: 2382}
           readinessProbe:
-            httpGet: {path: /health, port: client}
+            httpGet: {path: /health, port: metrics}
           resources:
             requests: {cpu: 100m, memory: 256Mi}
             limits: {memory: 1Gi}
-          securityContext:
+          securityContext: &restricted
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          volumeMounts:
+          volumeMounts: &mounts
             - {name: data, mountPath: /var/lib/etcd}
+            - {name: etcd-tls, mountPath: /etc/etcd, readOnly: true}
+        - name: peers-to-tls
+          image: "rendezvousd"
+          command:
+            - python
+            - -c
+            - |
+              """Move a member of etcd to its peer URL with TLS, if its data has one in plain text.
+              etcd reads the peer URLs from its data, and only a quorum can change them. So this relays the plain port to the member
+              until no such URL is left. The members may restart in any order, or all at once.
+              Arguments: the member's peer URL, its client URL, the folder of its certificate, and a file that records the end.
+              """
+              import asyncio
+              import contextlib
+              import json
+              import signal
+              import ssl
+              import sys
+              from pathlib import Path
+              from urllib.parse import urlsplit
+              PLAIN_PORT = 2380
+              TIMEOUT_S = 10
+              class Member:
+                  def __init__(self, peer_url, client_url, certificates):
+                      self.peer_url, self.client_url, self.peer = peer_url, client_url, urlsplit(peer_url)
+                      self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+                      self.tls.load_verify_locations(f"{certificates}/ca.crt")
+                      self.tls.load_cert_chain(f"{certificates}/tls.crt", f"{certificates}/tls.key")
+                      self.relay = None
+                      self.connections = set()
+                  async def call(self, url, body=None):
+                      """Return the reply to a GET, or to a POST of `body`. Raises OSError."""
+                      request = asyncio.create_task(self.send(urlsplit(url), json.dumps(body) if body else ""))
+                      await asyncio.wait([request], timeout=TIMEOUT_S)
+                      if request.cancel():
+                          raise OSError(f"{url}: no reply")
+                      if error := request.exception():
+                          raise OSError(f"{url}: {error}")
+                      head, _, content = request.result().partition("\r\n\r\n")
+                      if not head.startswith("HTTP/1.0 200"):
+                          raise OSError(f"{url}: {content.strip() or 'no reply'}")
+                      return json.loads(content)
+                  async def send(self, url, body):
+                      reader, writer = await asyncio.open_connection(url.hostname, url.port, ssl=self.tls)
+                      with contextlib.closing(writer):
+                          head = f"{'POST' if body else 'GET'} {url.path} HTTP/1.0\r\nHost: {url.netloc}"
+                          writer.write(f"{head}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
+                          return (await reader.read()).decode()
+                  async def advance(self):
+                      """Take the next step, and return whether all members use TLS. Raises OSError if a member does not reply."""
+                      members = await self.call(f"{self.peer_url}/members")
+                      urls = {member["id"]: urlsplit(member["peerURLs"][0]) for member in members}
+                      plain = {url.hostname: member_id for member_id, url in urls.items() if url.scheme == "http"}
+                      if not plain:
+                          return bool(members)  # the list is empty until the member has read its data
+                      if self.relay is None:
+                          self.relay = await asyncio.start_server(self.forward, port=PLAIN_PORT)
+                      if self.peer.hostname in plain:
+                          for url in urls.values():  # a member without a certificate could not reach the new URL
+                              await self.call(f"https://{url.hostname}:{self.peer.port}/members")
+                          update = {"ID": str(plain[self.peer.hostname]), "peerURLs": [self.peer_url]}
+                          await self.call(f"{self.client_url}/v3/cluster/member/update", update)
+                      return False
+                  async def forward(self, reader, writer):
+                      self.connections.add(writer)
+                      with contextlib.suppress(OSError), contextlib.closing(writer):
+                          replies, requests = await asyncio.open_connection(self.peer.hostname, self.peer.port, ssl=self.tls)
+                          await asyncio.gather(copy(reader, requests), copy(replies, writer))
+                      self.connections.discard(writer)
+                  async def move(self):
+                      """Return when all members use TLS, and the plain port is closed."""
+                      last_error = ""
+                      while True:
+                          try:
+                              if await self.advance():
+                                  break
+                          except OSError as error:
+                              if str(error) != last_error:
+                                  sys.stderr.write(f"waiting for {error}\n")
+                              last_error = str(error)
+                          await asyncio.sleep(0.5)
+                      if self.relay is not None:
+                          self.relay.close()
+                      for connection in list(self.connections):
+                          connection.transport.abort()
+              async def copy(reader, writer):
+                  with contextlib.suppress(OSError), contextlib.closing(writer):
+                      while data := await reader.read(65536):
+                          writer.write(data)
+                          await writer.drain()
+              def main(peer_url, client_url, certificates, done):
+                  signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # the first process of a container has no default handler
+                  # A member that replays its log lists the former URLs for a moment. That must not open the port again.
+                  if not Path(done).exists():
+                      asyncio.run(Member(peer_url, client_url, certificates).move())
+                      Path(done).touch()
+                  sys.stderr.write("all members use TLS\n")
+                  signal.pause()  # Kubernetes would restart a container that exits
+              if __name__ == "__main__":
+                  main(*sys.argv[1:])
+            - https://$(POD_NAME).etcd:2382
+            - https://$(POD_NAME).etcd:2379
+            - /etc/etcd
+            - /var/lib/etcd/peers-use-tls
+          env: *env
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
+            limits: {memory: 128Mi}
+          securityContext: *restricted
+          volumeMounts: *mounts
+      volumes:
+        - name: etcd-tls
+          secret: {secretName: rendezvousd-etcd, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata:
         name: data

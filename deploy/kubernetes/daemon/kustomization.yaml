@@ -4,15 +4,17 @@ kind: Kustomization
 namespace: rendezvousd
 resources:
   - namespace.yaml
-  - etcd.yaml  # leave it out if you have an etcd, and set --etcd-endpoints
+  - etcd.yaml  # leave it out if you have an etcd, and change the daemons' --etcd-* options and volume
   - rendezvousd.yaml
 images:
   - name: rendezvousd
     newName: registry.example.com/rendezvousd
     newTag: 0.13.0
-# The file `tokens` has your secrets. docs/clusters/kubernetes.md shows how to make it.
+# These files have your secrets. docs/clusters/kubernetes.md shows how to make them.
 secretGenerator:
   - name: rendezvousd-tokens
     files: [tokens]
+  - name: rendezvousd-etcd
+    files: [ca.crt=etcd.crt, tls.crt=etcd.crt, tls.key=etcd.key]
 generatorOptions:
   disableNameSuffixHash: true  # the daemons read a changed file themselves, and need no restart

@@ -55,13 +55,13 @@ spec:
       labels: *labels
     spec:
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 10
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
         runAsGroup: 65532
-        fsGroup: 65532  # to read the tokens
+        fsGroup: 65532  # to use the volumes
         seccompProfile: {type: RuntimeDefault}
+      terminationGracePeriodSeconds: 10
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -76,6 +76,9 @@ spec:
             - --http=[::]:8080  # kubectl port-forward connects to the pod's loopback
             - --backend=etcd
             - --etcd-endpoints=etcd-0.etcd:2379,etcd-1.etcd:2379,etcd-2.etcd:2379
+            - --etcd-ca=/etc/etcd/ca.crt
+            - --etcd-cert=/etc/etcd/tls.crt
+            - --etcd-key=/etc/etcd/tls.key
           env:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
@@ -103,8 +106,11 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: tokens, mountPath: /etc/rendezvousd, readOnly: true}
+            - {name: etcd-tls, mountPath: /etc/etcd, readOnly: true}
       volumes:
         - name: tokens
           secret:
             secretName: "rendezvousd-tokens"
             defaultMode: 0440
+        - name: etcd-tls
+          secret: {secretName: rendezvousd-etcd, defaultMode: 0440}

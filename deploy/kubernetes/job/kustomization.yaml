@@ -8,7 +8,7 @@ images:
   - name: training
     newName: registry.example.com/training
     newTag: latest
-# The file `tokens` has your secrets. docs/clusters/kubernetes.md shows how to make it.
+# The file `tokens` has the token of this namespace. docs/clusters/kubernetes.md shows how to make it.
 secretGenerator:
   - name: rendezvousd-tokens
     files: [tokens]

@@ -37,6 +37,20 @@ spec:
               automountServiceAccountToken: false
               # When the pod is deleted, its workers may save their state first. That needs over 30 s, and no preStop hook.
               terminationGracePeriodSeconds: 330
+              # The Secret also identifies its account to the API server, so the nodes get only a digest of it.
+              initContainers:
+                - name: token
+                  image: training
+                  command: [sh, -c, 'echo "$SECRET $JOBSET_UID" | sha256sum | head -c 64 >/etc/rendezvousd/tokens']
+                  env:
+                    - name: SECRET
+                      valueFrom: {secretKeyRef: {name: train-token, key: token}}
+                    - name: JOBSET_UID  # other JobSets get other tokens
+                      valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
+                  resources:
+                    limits: {cpu: 100m, memory: 64Mi}
+                  volumeMounts:
+                    - {name: tokens, mountPath: /etc/rendezvousd}
               containers:
                 - name: node
                   image: training
@@ -54,8 +68,7 @@ spec:
                     - name: PET_NODE_RANK
                       valueFrom:
                         fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}
-                    - name: RENDEZVOUSD_TOKEN  # the same on all nodes, and other jobs do not have it
-                      valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
+                    - {name: RENDEZVOUSD_TOKEN_FILE, value: /etc/rendezvousd/tokens}
                     # A new host with GPUs may take long. With --rescue, the pods that wait for it have the only snapshots.
                     - {name: PET_RDZV_CONF, value: join_timeout=3600}
                     - name: RENDEZVOUSD_LINEAGE  # with --rescue, new pods of this JobSet resume
@@ -73,7 +86,10 @@ spec:
                   volumeMounts:
                     - {name: shared-memory, mountPath: /dev/shm}
                     # - {name: output, mountPath: /output}
+                    - {name: tokens, mountPath: /etc/rendezvousd, readOnly: true}
               volumes:
+                - name: tokens
+                  emptyDir: {medium: Memory}
                 - name: shared-memory  # for data loaders and NCCL; containers have 64 MiB without it
                   emptyDir: {medium: Memory}
                 # for the checkpoints of your script (ReadWriteMany): docs/clusters/kubernetes.md

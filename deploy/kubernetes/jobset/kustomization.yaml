@@ -2,7 +2,9 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
+  - secret.yaml
   - jobset.yaml
+configurations: [names.yaml]
 # components: [cluster-daemon]  # meet at the cluster's daemon, and not at the first pod
 images:
   - name: training

@@ -50,12 +50,15 @@ spec:
                         - {name: PET_DRAIN_GRACE, value: "300"}  # seconds; see terminationGracePeriodSeconds
                         - name: NODE_NAME  # the machine, for cordons and bad hosts
                           valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-                        - name: RENDEZVOUSD_TOKEN  # the same on all nodes, and other jobs do not have it
+                        - name: JOBSET_UID
                           valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
+                        - name: NAMESPACE_SECRET  # docs/clusters/kubernetes.md has the command that makes it
+                          valueFrom: {secretKeyRef: {name: rdzvrun, key: token}}
+                        # With the uid, a node does not join another job by accident.
+                        - {name: RENDEZVOUSD_TOKEN, value: $(JOBSET_UID)$(NAMESPACE_SECRET)}
                         # A new host with GPUs may take long. With --rescue, the waiting pods have the only snapshots.
                         - {name: PET_RDZV_CONF, value: join_timeout=3600}
-                        - name: RENDEZVOUSD_LINEAGE  # with --rescue, new pods of this JobSet resume
-                          valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
+                        - {name: RENDEZVOUSD_LINEAGE, value: $(JOBSET_UID)}  # with --rescue, new pods resume
                         - {name: TORCHELASTIC_HEALTH_CHECK_PORT, value: "8080"}
                       ports:
                         - {name: health, containerPort: 8080}

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import base64
 import signal
+import tempfile
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from rdzv.net import credentials
 from rendezvousd.common.exit_codes import DRAINED
 from tests.chaos import sandbox
-from tests.support import helm
+from tests.support import helm, needs
 from tests.support.certificates import make_ca, make_certificate
 from tests.support.e2e.harness import RDZVRUN, WORKERS, JobHarness
 from tests.support.e2e.lost_hosts import Cluster
-from tests.support.e2e.named_hosts import named_hosts
+from tests.support.e2e.named_hosts import NamedHost, named_hosts
 from tests.support.e2e.pods import Pod, manifest, pod_spec
 from tests.support.slow import slow
 
@@ -24,7 +26,8 @@ pytestmark = pytest.mark.system(sandbox.missing())
 
 ETCD = ("etcd-0", "etcd-1", "etcd-2")
 DAEMONS = ("rendezvousd-a", "rendezvousd-b")
-TOKEN = "jobs:node:*:0123456789abcdef"
+TOKEN = "jobs:node:default/*:0123456789abcdef"
+SECRET = "00112233445566778899aabbccddeeff\n"  # as openssl prints it
 OPERATOR = "operators:operator,reader:*:fedcba9876543210"
 ONE_WORKER = {"PET_NPROC_PER_NODE": "1"}  # the manifests take one for each device of the host
 
@@ -46,29 +49,48 @@ def metadata(job: str, index: int) -> Mapping[str, str]:
     }
 
 
+def initialized(jobs: JobHarness, pod: Pod, secret: str = SECRET) -> Pod:
+    """Run the init containers of a pod whose variables from a Secret have this value, and return the pod."""
+    pod = replace(pod, volumes={"tokens": Path(tempfile.mkdtemp(dir=jobs.directory)), **pod.volumes})
+    for container in pod.spec.get("initContainers", ()):
+        assert replace(pod, spec=helm.with_only(container, secret)).start(jobs).ends() == 0
+    return replace(pod, spec=helm.with_only(dict(pod.container), secret))
+
+
+@pytest.mark.parametrize(
+    ("path", "kind"), [("jobset/jobset.yaml", "JobSet"), ("trainer/runtime.yaml", "ClusterTrainingRuntime")]
+)
+def test_a_token_depends_on_a_secret_and_on_the_job(jobs: JobHarness, path: str, kind: str) -> None:
+    def token(secret: str, uid: str, index: int) -> str:
+        annotations = {**metadata("train-node-0", index), "jobset.sigs.k8s.io/jobset-uid": uid}
+        pod = Pod(host=NamedHost("pod", "127.0.0.1", ()), spec=pod_spec(manifest(path, kind)), metadata=annotations)
+        return credentials.token(initialized(jobs, pod, secret).environment())
+
+    assert token(SECRET, "one", 0) == token(SECRET, "one", 1)
+    assert len({token(SECRET, "one", 0), token(SECRET, "two", 0), token(SECRET.upper(), "one", 0)}) == 3
+    if kind == "JobSet":
+        assert SECRET.strip() not in token(SECRET, "one", 0), "the API server accepts this secret"
+
+
 @pytest.mark.slow
+@pytest.mark.skipif(bool(needs.program("kubectl")), reason="kubectl is not installed")
 def test_a_job_at_two_daemons_with_etcd(jobs: JobHarness, tmp_path: Path) -> None:
     """The leading daemon dies, and a pod is deleted and replaced."""
     install_script(jobs)
-    for name, lines in {"daemon": f"{OPERATOR}\n{TOKEN}\n", "job": f"{TOKEN}\n"}.items():
-        (tmp_path / name).mkdir()
-        (tmp_path / name / "tokens").write_text(lines)
+    objects = helm.built(helm.copy_with_secrets("daemon", tmp_path, f"{OPERATOR}\n{TOKEN}\n"))
+    (tmp_path / "job").mkdir()
+    (tmp_path / "job/tokens").write_text(f"{TOKEN}\n")
     nodes = ("train-0", "train-1")
     services = {f"{name}.etcd": (name,) for name in ETCD} | {
         "rendezvousd.rendezvousd": DAEMONS,
         "rendezvousd": DAEMONS,
     }
     with named_hosts(tmp_path, (*ETCD, *DAEMONS, *nodes), services) as hosts:
-        members = [
-            Pod(
-                host=host,
-                spec=pod_spec(manifest("daemon/etcd.yaml", "StatefulSet")),
-                volumes={"data": tmp_path / host.name},
-            )
-            for host in hosts[:3]
-        ]
-        spec = pod_spec(manifest("daemon/rendezvousd.yaml", "Deployment"))
-        daemons = [Pod(host=host, spec=spec, volumes={"tokens": tmp_path / "daemon"}) for host in hosts[3:5]]
+        spec = pod_spec(helm.of_kind(objects, "Deployment"))
+        volumes = helm.secret_volumes(spec, objects, tmp_path)
+        daemons = [Pod(host=host, spec=spec, volumes=volumes) for host in hosts[3:5]]
+        spec = helm.with_only(pod_spec(helm.of_kind(objects, "StatefulSet"))["containers"][0])
+        members = [Pod(host=host, spec=spec, volumes=volumes | {"data": tmp_path / host.name}) for host in hosts[:3]]
         spec = pod_spec(manifest("job/job.yaml", "Job"))
         pods = [
             Pod(host=host, spec=spec, volumes={"tokens": tmp_path / "job"}, metadata=metadata("train", index))
@@ -111,7 +133,8 @@ def test_pods_that_need_no_other_daemon(jobs: JobHarness, tmp_path: Path, path: 
     with named_hosts(tmp_path, nodes, {"train-node-0-0.train": nodes[:1]}) as hosts:
         pods = [Pod(host=host, spec=spec, metadata=metadata("train-node-0", index)) for index, host in enumerate(hosts)]
         started = [
-            pod.start(jobs, **(ONE_WORKER if kind == "JobSet" else of_trainer(index))) for index, pod in enumerate(pods)
+            initialized(jobs, pod).start(jobs, **(ONE_WORKER if kind == "JobSet" else of_trainer(index)))
+            for index, pod in enumerate(pods)
         ]
         assert jobs.world(2).nodes == nodes
         jobs.order("finish")
@@ -158,7 +181,8 @@ def test_the_pod_that_hosts_the_daemon_is_replaced_at_another_address(jobs: JobH
     spec = pod_spec(manifest("jobset/jobset.yaml", "JobSet"))
     with named_hosts(tmp_path, (name, "train-node-0-1", "elsewhere"), {f"{name}.train": (name,)}) as hosts:
         first, second = (
-            Pod(host=host, spec=spec, metadata=metadata("train-node-0", index)) for index, host in enumerate(hosts[:2])
+            initialized(jobs, Pod(host=host, spec=spec, metadata=metadata("train-node-0", index)))
+            for index, host in enumerate(hosts[:2])
         )
         lost, stays = first.start(jobs, **ONE_WORKER), second.start(jobs, **ONE_WORKER)
         world = jobs.world(2)
@@ -194,7 +218,8 @@ def test_a_lost_pod_needs_no_shared_volume(jobs: JobHarness, tmp_path: Path, pat
         host = replace(hosts[index], inside=cluster.with_new_disk(hosts[index]))
         spec = pod_spec(manifest(path, kind))
         spec["containers"][0]["command"][1:1] = ["--rescue", "--log-level=debug"]
-        pod = Pod(host=host, spec=spec, metadata=metadata("train-node-0", index), volumes={"tokens": tmp_path})
+        pod = Pod(host=host, spec=spec, metadata=metadata("train-node-0", index))
+        pod = replace(pod, volumes={"tokens": tmp_path}) if kind == "Job" else initialized(jobs, pod)
         variables = of_trainer(index) if kind == "ClusterTrainingRuntime" else ONE_WORKER
         cluster.nodes[index] = pod.start(jobs, **variables, OMP_NUM_THREADS="1")
 

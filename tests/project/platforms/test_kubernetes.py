@@ -6,8 +6,10 @@ templates are submitted as Jobs.
 
 from __future__ import annotations
 
+import base64
 import json
 import os
+import re
 import secrets
 import shutil
 import subprocess
@@ -16,8 +18,10 @@ import time
 from dataclasses import replace
 
 import pytest
+import yaml
 
 from rdzv.node.launcher.events import hosts_file
+from tests import releases
 from tests.project.platforms.servers import Servers
 from tests.support import helm
 from tests.support.e2e.harness import WORKERS, until
@@ -66,9 +70,11 @@ def kubectl(tmp_path_factory):
             return servers.ask(host, "kubectl", *arguments, **more)
 
         poll(lambda: run("get", "--raw=/readyz", check=False) == "ok", "the API server is ready")
-        options = ("--controllers=job", "--leader-elect=false", "--secure-port=0")
-        servers.start(host, "kube-controller-manager", f"--kubeconfig={here}/config", *options)
-        servers.start(host, "kube-scheduler", f"--kubeconfig={here}/config", *options[1:])
+        options = (f"--kubeconfig={here}/config", "--leader-elect=false", "--secure-port=0")
+        controllers = ("--controllers=job,serviceaccount-token", f"--service-account-private-key-file={here}/key")
+        servers.start(host, "kube-controller-manager", *options, *controllers)
+        servers.start(host, "kube-scheduler", *options)
+        run.shell = lambda command: servers.ask(host, "bash", "-eo", "pipefail", "-c", command)
         run.helm = lambda *arguments: servers.ask(host, helm.HELM, *arguments)
         run.host = host
         run.certificate = here / "apiserver.crt"
@@ -124,9 +130,67 @@ class Job:
 
 @pytest.mark.parametrize("folder", ["daemon", "job"])
 def test_a_folder_is_applied(kubectl, tmp_path, folder):
-    copied = shutil.copytree(MANIFESTS / folder, tmp_path / folder)
-    (copied / "tokens").write_text(TOKENS)
+    copied = helm.copy_with_secrets(folder, tmp_path, TOKENS)
     assert "secret/rendezvousd-tokens created" in kubectl("apply", "--warnings-as-errors", "-k", copied)
+
+
+def new_namespace(kubectl):
+    name = f"test-{secrets.token_hex(4)}"
+    kubectl("create", "namespace", name)
+    return f"--namespace={name}"
+
+
+def secret(kubectl, namespace, name):
+    data = json.loads(kubectl("get", f"secret/{name}", namespace, "-ojson")).get("data", {})
+    return {key: base64.b64decode(value).decode() for key, value in data.items()}
+
+
+def test_kubernetes_fills_the_secret_of_a_job_set(kubectl):
+    """The JobSet is left out, because this cluster lacks its definition."""
+    objects = yaml.dump_all(each for each in helm.built(MANIFESTS / "jobset") if each["kind"] != "JobSet")
+
+    def applied(namespace):
+        kubectl("apply", "--warnings-as-errors", namespace, "--filename=-", text=objects)
+        return poll(lambda: secret(kubectl, namespace, "train-token").get("token"), "the Secret has a token")
+
+    namespace = new_namespace(kubectl)
+    assert applied(namespace) == applied(namespace) != applied(new_namespace(kubectl))
+
+
+def test_the_manuals_command_makes_the_trainers_secret(kubectl):
+    (command,) = re.findall(r"^.*openssl rand .*kubectl.*$", helm.MANUAL.read_text(), re.MULTILINE)
+    kubectl.shell(command)
+    variables = pod_spec(JOBS["trainer"])["containers"][0]["env"]
+    (source,) = filter(None, (each.get("valueFrom", {}).get("secretKeyRef") for each in variables))
+    assert len(secret(kubectl, "--namespace=default", source["name"])[source["key"]].strip()) == 32
+
+
+@pytest.mark.parametrize("values", ["--set=image=daemon:1", "--reuse-values"])
+def test_an_upgrade_from_0_12_keeps_the_tokens_and_the_volumes(kubectl, tmp_path, values):
+    releases.check_out("0.12", tmp_path)
+    namespace = new_namespace(kubectl)
+    kubectl.helm("install", "it", tmp_path / "deploy/helm/rendezvousd", namespace, "--set=image=daemon:1")
+
+    def kept():
+        members = json.loads(kubectl("get", "statefulset/etcd", namespace, "-ojson"))
+        spec = members["spec"]
+        volumes = members["metadata"]["uid"], spec["volumeClaimTemplates"], pod_spec(spec)["securityContext"]
+        return secret(kubectl, namespace, "rendezvousd-tokens"), volumes
+
+    before = kept()
+    kubectl.helm("upgrade", "it", helm.CHART, namespace, values)
+    certificate = secret(kubectl, namespace, "rendezvousd-etcd")
+    assert "jobs covers all namespaces" in kubectl.helm("upgrade", "it", helm.CHART, namespace, values)
+    assert (kept(), secret(kubectl, namespace, "rendezvousd-etcd")) == (before, certificate)
+
+
+@pytest.mark.parametrize("has_certificate", [False, True])
+def test_with_own_tokens_the_chart_makes_only_a_missing_certificate(kubectl, has_certificate):
+    namespace = new_namespace(kubectl)
+    if has_certificate:
+        kubectl("create", "secret", "generic", "rendezvousd-etcd", namespace, "--from-literal=tls.crt=mine")
+    kubectl.helm("install", "it", helm.CHART, namespace, "--set=image=daemon:1,tokens.secret=mine")
+    assert (secret(kubectl, namespace, "rendezvousd-etcd")["tls.crt"] == "mine") == has_certificate
 
 
 @pytest.mark.parametrize("values", ["backend=etcd", "backend=memory,tls.secret=tls"])
@@ -174,9 +238,9 @@ def test_jobs_of_one_name_in_two_namespaces_train_side_by_side(kubectl, jobs, tm
     (tmp_path / "tokens").write_text(TOKENS)
     with named_hosts(tmp_path, ["worker"]) as (host,), Servers(tmp_path, {}) as servers:
         with (tmp_path / "hosts").open("a") as names:
-            names.write(f"127.0.0.1 etcd-0.etcd etcd-1.etcd etcd-2.etcd\n{address} rendezvousd.rendezvousd\n")
+            names.write(f"{address} rendezvousd.rendezvousd\n")
         servers.start(host, "etcd", f"--data-dir={tmp_path}/etcd")
-        spec = pod_spec(manifest("daemon/rendezvousd.yaml", "Deployment"))
+        spec = pod_spec(helm.of_kind(helm.rendered("etcd.endpoints={127.0.0.1:2379}"), "Deployment"))
         daemon = Pod(host=replace(host, address=address), spec=spec, volumes={"tokens": tmp_path})
         daemon.start(jobs)
         for job in (Job(kubectl, "job", 1), Job(kubectl, "job", 1)):

@@ -1,4 +1,4 @@
-{{- if and (eq .Values.backend "etcd") (not .Values.etcd.endpoints) }}
+{{- if include "rendezvousd.runsEtcd" . }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -14,16 +14,7 @@ spec:
     metadata:
       labels: *labels
     spec:
-      automountServiceAccountToken: false
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{ toJson . }}
-      {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        seccompProfile: {type: RuntimeDefault}
+      {{- include "rendezvousd.pod" .Values }}
       {{- include "rendezvousd.placement" .Values.etcd }}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -37,30 +28,61 @@ spec:
             - etcd
             - --name=$(POD_NAME)
             - --data-dir=/var/lib/etcd/data
-            - --listen-client-urls=http://0.0.0.0:2379
-            - --advertise-client-urls=http://$(POD_NAME).etcd:2379
-            - --listen-peer-urls=http://0.0.0.0:2380
-            - --initial-advertise-peer-urls=http://$(POD_NAME).etcd:2380
-            - --initial-cluster=etcd-0=http://etcd-0.etcd:2380,etcd-1=http://etcd-1.etcd:2380,etcd-2=http://etcd-2.etcd:2380
+            - --listen-client-urls=https://0.0.0.0:2379
+            - --advertise-client-urls=https://$(POD_NAME).etcd:2379
+            - --client-cert-auth
+            - --trusted-ca-file=/etc/etcd/ca.crt
+            - --cert-file=/etc/etcd/tls.crt
+            - --key-file=/etc/etcd/tls.key
+            - --listen-peer-urls=https://0.0.0.0:2382
+            - --initial-advertise-peer-urls=https://$(POD_NAME).etcd:2382
+            - --initial-cluster=etcd-0=https://etcd-0.etcd:2382,etcd-1=https://etcd-1.etcd:2382,etcd-2=https://etcd-2.etcd:2382
+            - --peer-client-cert-auth
+            - --peer-trusted-ca-file=/etc/etcd/ca.crt
+            - --peer-cert-file=/etc/etcd/tls.crt
+            - --peer-key-file=/etc/etcd/tls.key
+            - --listen-metrics-urls=http://0.0.0.0:2381  # the kubelet has no certificate; no keys are served here
             - --auto-compaction-mode=revision
             - --auto-compaction-retention=1000
-          env:
+          env: &env
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
           ports:
             - {name: client, containerPort: 2379}
-            - {name: peer, containerPort: 2380}
+            - {name: metrics, containerPort: 2381}
+            - {name: peer-tls, containerPort: 2382}
           readinessProbe:
-            httpGet: {path: /health, port: client}
+            httpGet: {path: /health, port: metrics}
           resources:
             requests: {cpu: 100m, memory: 256Mi}
             limits: {memory: 1Gi}
-          securityContext:
+          securityContext: &restricted
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          volumeMounts:
+          volumeMounts: &mounts
             - {name: data, mountPath: /var/lib/etcd}
+            - {name: etcd-tls, mountPath: /etc/etcd, readOnly: true}
+        - name: peers-to-tls
+          image: {{ include "rendezvousd.image" . }}
+          command:
+            - python
+            - -c
+            - |
+              {{- .Files.Get "files/peers_to_tls.py" | trim | nindent 14 }}
+            - https://$(POD_NAME).etcd:2382
+            - https://$(POD_NAME).etcd:2379
+            - /etc/etcd
+            - /var/lib/etcd/peers-use-tls
+          env: *env
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
+            limits: {memory: 128Mi}
+          securityContext: *restricted
+          volumeMounts: *mounts
+      volumes:
+        - name: etcd-tls
+          secret: {secretName: rendezvousd-etcd, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -83,7 +105,7 @@ spec:
     app.kubernetes.io/name: etcd
   ports:
     - {name: client, port: 2379}
-    - {name: peer, port: 2380}
+    - {name: peer-tls, port: 2382}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -95,7 +117,6 @@ spec:
     matchLabels:
       app.kubernetes.io/name: etcd
 ---
-# This etcd has no passwords, so only the daemons reach it.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -117,5 +138,6 @@ spec:
             matchLabels:
               app.kubernetes.io/name: etcd
       ports:
-        - {port: 2380}
+        - {port: 2380}  # peers-to-tls
+        - {port: 2382}
 {{- end }}

@@ -1,4 +1,5 @@
 {{- $hasEtcd := eq .Values.backend "etcd" }}
+{{- $runsEtcd := include "rendezvousd.runsEtcd" . }}
 {{- $tls := .Values.tls.secret }}
 {{- $members := list "etcd-0.etcd:2379" "etcd-1.etcd:2379" "etcd-2.etcd:2379" }}
 {{- if and .Values.etcd.endpoints (not $hasEtcd) }}
@@ -22,17 +23,8 @@ spec:
     metadata:
       labels: *labels
     spec:
-      automountServiceAccountToken: false
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{ toJson . }}
-      {{- end }}
+      {{- include "rendezvousd.pod" .Values }}
       terminationGracePeriodSeconds: 10
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532  # to read the tokens
-        seccompProfile: {type: RuntimeDefault}
       {{- include "rendezvousd.placement" .Values }}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -41,7 +33,7 @@ spec:
           labelSelector: {matchLabels: *labels}
       containers:
         - name: rendezvousd
-          image: {{ required "set image to your build of deploy/docker/Dockerfile" .Values.image | quote }}
+          image: {{ include "rendezvousd.image" . }}
           command:
             - rendezvousd
             - --listen=[$(POD_IP)]:29400  # a standby sends this address of the leader to the nodes
@@ -49,6 +41,11 @@ spec:
             - --backend={{ .Values.backend }}
             {{- if $hasEtcd }}
             - --etcd-endpoints={{ .Values.etcd.endpoints | default $members | join "," }}
+            {{- end }}
+            {{- if $runsEtcd }}
+            - --etcd-ca=/etc/etcd/ca.crt
+            - --etcd-cert=/etc/etcd/tls.crt
+            - --etcd-key=/etc/etcd/tls.key
             {{- end }}
             {{- if $tls }}
             - --tls-cert=/etc/tls/tls.crt
@@ -85,6 +82,9 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: tokens, mountPath: /etc/rendezvousd, readOnly: true}
+            {{- if $runsEtcd }}
+            - {name: etcd-tls, mountPath: /etc/etcd, readOnly: true}
+            {{- end }}
             {{- if $tls }}
             - {name: tls, mountPath: /etc/tls, readOnly: true}
             {{- end }}
@@ -93,6 +93,10 @@ spec:
           secret:
             secretName: {{ .Values.tokens.secret | default "rendezvousd-tokens" | quote }}
             defaultMode: 0440
+        {{- if $runsEtcd }}
+        - name: etcd-tls
+          secret: {secretName: rendezvousd-etcd, defaultMode: 0440}
+        {{- end }}
         {{- if $tls }}
         - name: tls
           secret: {secretName: {{ quote $tls }}, defaultMode: 0440}

@@ -8,7 +8,8 @@
   {{- end }}
   {{- $secret := get $last .name | b64dec | default (randAlphaNum 32) }}
   {{- $_ := set $secrets .name $secret }}
-  {{- $file = printf "%s%s:%s:%s:%s\n" $file .name (join "," .roles) .jobs $secret }}
+  {{- $pattern := include "rendezvousd.pattern" (list . $last) }}
+  {{- $file = printf "%s%s:%s:%s:%s\n" $file .name (join "," .roles) $pattern $secret }}
 {{- end }}
 {{- if and .Values.serviceMonitor.enabled (not (hasKey $secrets .Values.serviceMonitor.tokenKey)) }}
   {{- fail (printf "serviceMonitor.tokenKey: tokens.create has no token %s" .Values.serviceMonitor.tokenKey) }}

@@ -6,15 +6,16 @@ patches:
     # If you add variables to the manifest, put them behind PET_RDZV_CONF. Otherwise these two tests fail.
     patch: |
       - op: test
-        path: /spec/template/spec/replicatedJobs/0/template/spec/template/spec/containers/0/env/3/name
+        path: /spec/template/spec/replicatedJobs/0/template/spec/template/spec/containers/0/env/5/name
         value: RENDEZVOUSD_TOKEN
       - op: test
-        path: /spec/template/spec/replicatedJobs/0/template/spec/template/spec/containers/0/env/4/name
+        path: /spec/template/spec/replicatedJobs/0/template/spec/template/spec/containers/0/env/6/name
         value: PET_RDZV_CONF
+      - op: remove
+        path: /spec/template/spec/replicatedJobs/0/template/spec/template/spec/containers/0/env/5
+      - op: remove  # NAMESPACE_SECRET
+        path: /spec/template/spec/replicatedJobs/0/template/spec/template/spec/containers/0/env/4
       # If the JobSet is deleted and created again, its new pods do not join the old ones.
-      - op: replace
-        path: /spec/template/spec/replicatedJobs/0/template/spec/template/spec/containers/0/env/3/name
-        value: JOBSET_UID
       - op: replace
         path: /spec/template/spec/replicatedJobs/0/template/spec/template/spec/containers/0/env/4/value
         value: submission=$(JOBSET_UID),join_timeout=3600
