@@ -53,7 +53,7 @@ spec:
                         - name: JOBSET_UID
                           valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
                         - name: NAMESPACE_SECRET  # docs/clusters/kubernetes.md has the command that makes it
-                          valueFrom: {secretKeyRef: {name: rdzvrun, key: token}}
+                          valueFrom: {secretKeyRef: {name: trainer-token, key: token}}
                         # With the uid, a node does not join another job by accident.
                         - {name: RENDEZVOUSD_TOKEN, value: $(JOBSET_UID)$(NAMESPACE_SECRET)}
                         # A new host with GPUs may take long. With --rescue, the waiting pods have the only snapshots.
