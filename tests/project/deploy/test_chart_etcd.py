@@ -12,7 +12,7 @@ import pytest
 from tests import releases
 from tests.chaos import sandbox
 from tests.support import helm
-from tests.support.e2e.harness import JobHarness, LauncherProcess
+from tests.support.e2e.harness import RDZVRUN, WORKERS, JobHarness, LauncherProcess
 from tests.support.e2e.named_hosts import NamedHost, named_hosts
 from tests.support.e2e.pods import Pod, pod_spec
 
@@ -61,6 +61,13 @@ class Release:
         assert done.ends() == 0, done.text()
         return done.text()
 
+    def train(self) -> LauncherProcess:
+        """Start a job of one node, with the chart's token for jobs."""
+        env = {"RENDEZVOUSD_TOKEN_FILE": str(self.pods["daemon"].volumes["tokens"] / "jobs")}
+        options = "--rdzv-endpoint=rendezvousd", "--rdzv-id=default/train", "--nproc-per-node=1"
+        command = *self.hosts["node"].inside, str(RDZVRUN), *options, str(WORKERS / "stand_in.py")
+        return self.jobs.start("node", *command, env=env)
+
     def wait_for_tls(self) -> None:
         sidecars = [self.running[name][1] for name in MEMBERS]
         self.jobs.until(lambda: all("all members use TLS" in each.text() for each in sidecars), "all members use TLS")
@@ -84,7 +91,7 @@ for url in sys.argv[1:]:
 @pytest.fixture
 def release(jobs: JobHarness, tmp_path: Path) -> Iterator[Release]:
     services = {f"{name}.etcd": (name,) for name in MEMBERS} | {"rendezvousd": ("daemon",)}
-    with named_hosts(tmp_path, (*MEMBERS, "daemon"), services) as hosts:
+    with named_hosts(tmp_path, (*MEMBERS, "daemon", "node"), services) as hosts:
         yield Release(jobs, hosts)
 
 
@@ -100,11 +107,15 @@ def test_a_new_etcd_serves_only_the_daemons(release: Release) -> None:
 )
 def test_an_upgrade_keeps_the_data_and_closes_etcd(release: Release, tmp_path: Path, order: list[list[str]]) -> None:
     old_code = releases.check_out("0.12", tmp_path / "0.12")
-    release.replace(helm.rendered(chart=tmp_path / "0.12/deploy/helm/rendezvousd"), *MEMBERS, "daemon", **old_code)
+    installed = helm.rendered(chart=tmp_path / "0.12/deploy/helm/rendezvousd")
+    release.replace(installed, *MEMBERS, "daemon", **old_code)
+    node = release.train()
+    world = release.jobs.world(1)
     release.rdzvctl("cordon", "gpu7")
     assert len(release.open_urls()) == 2 * len(MEMBERS)
 
-    upgraded = helm.rendered()
+    # In a cluster, Helm keeps the tokens: tests/project/platforms.
+    upgraded = [*helm.rendered(), helm.of_kind(installed, "Secret")]
     release.replace(upgraded, *order[0])
     release.replace(upgraded, "daemon")
     for names in order[1:]:
@@ -116,3 +127,6 @@ def test_an_upgrade_keeps_the_data_and_closes_etcd(release: Release, tmp_path: P
     release.replace(upgraded, *MEMBERS, "daemon")
     assert "gpu7" in release.rdzvctl("cordon")
     assert release.open_urls() == []
+    release.jobs.goes_on(world)
+    release.jobs.order("finish")
+    assert node.ends() == 0
