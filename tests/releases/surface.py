@@ -108,7 +108,7 @@ def _parser(command, parser, is_kept):
 
 
 def variables(is_kept):
-    source = "".join(path.read_text() for path in (ROOT / "client").rglob("*.py"))
+    source = "".join(it.read_text() for top in ("client", "rendezvousd/common") for it in (ROOT / top).rglob("*.py"))
     found = {*re.findall(r'"([A-Z]+(?:_[A-Z]+)+|RANK)"', source), *WORKER_VARIABLES}
     yield from (f"variable {name}" for name in found if is_kept(MANUAL, name))
 

@@ -76,6 +76,7 @@ def waiting(state: pb.NodeReport) -> pb.DesiredState:
         lease_ms=5 * HEARTBEAT_MS,
         retry_max_ms=50,
         explain="1 of 2 nodes",
+        explain_kind="other",
         waiting=pb.Waiting(reason=pb.GATHERING),
         ack_seq=state.seq,
     )
