@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.e2e.harness import until
 from tests.support.e2e.self_test import results
 from tests.support.paths import python_path
 
@@ -28,7 +29,7 @@ def test_a_hang_that_does_not_come_again_gets_no_cure(jobs, stand_ins):
     host = stand_ins("a", 2)
     host.set(connect_hangs=1)
     node = jobs.run("a", "--nproc-per-node=2", "--self-test", env=host.env | KERNELS)
-    node.prints("trying NCCL_P2P_DISABLE=1")
+    until(lambda: "trying NCCL_P2P_DISABLE=1" in node.text(), "the first setting is tried")
     host.set(connect_hangs=0)
     assert node.ends() == 0
     found = results(node)

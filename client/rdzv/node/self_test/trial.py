@@ -37,7 +37,7 @@ class Outcome:
     value: Any = None
     problem: str = ""  # empty: the experiment has worked
     has_hung: bool = False
-    active_s: float = 0.0  # until its last sign of progress
+    active_s: float = 0.0  # until its end, or until its last sign of progress if it has hung
     network: str = ""  # the one that NCCL has named
     is_direct: bool | None = None  # NCCL uses GPUDirect RDMA. None: it has connected to no other node
     warnings: str = ""  # NCCL's first one, which is mostly the cause, and its last one
@@ -94,9 +94,12 @@ class _Progress:
         self.patience_s = start_s
         self.active_s = 0.0
 
+    def age_s(self) -> float:
+        return time.monotonic() - self._began_at
+
     def has_ended(self) -> bool:
         """Return whether the experiment hangs, or has failed on another worker."""
-        age_s = time.monotonic() - self._began_at
+        age_s = self.age_s()
         new = int(self._has_own_sign())
         signs = self._signs + new if self._peers is None else self._peers.signs(new)
         if signs > self._signs:
@@ -153,7 +156,7 @@ def _outcome(status: int | None, result: str, log: str, progress: _Progress) -> 
     return Outcome(
         **found,
         has_hung=status is None,
-        active_s=progress.active_s,
+        active_s=progress.active_s if status is None else progress.age_s(),
         network="".join(_lines_after(_NETWORK, log)[-1:]),
         is_direct=any(_DIRECT in line for line in connections) if connections else None,
         warnings="; last: ".join(dict.fromkeys(warnings[:1] + warnings[-1:])),
