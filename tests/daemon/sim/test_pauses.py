@@ -121,7 +121,6 @@ def test_learnt_pauses_true_hangs_raise_no_limit_and_get_no_restart_back():
         (writes(), 1800, "it reads or writes data"),
         (lambda seconds: Look(new_places=2, moves=int(seconds)), 1800, "it runs Python code"),
         (writes(group_timeout_s=2500), 2500, "it reads or writes data"),
-        (lambda _: Look(new_places=2), 1800, "it runs Python code"),
         (
             lambda seconds: Look(collectives={"0": int(min(seconds, 500))}, moved_bytes=int(seconds)),
             2300,

@@ -19,7 +19,7 @@ def test_a_thread_of_gloo_that_runs_at_first_is_not_taken_for_hidden(monkeypatch
 def test_hidden_system_calls_are_noticed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     looks: list[set[gloo_sockets.Socket]] = [{(5, 6)}, set()]
     monkeypatch.setattr(gloo_sockets, "_found", looks.pop)
-    monkeypatch.setattr(gloo_sockets, "_read", lambda _: "")
+    monkeypatch.setattr(gloo_sockets, "read_or_empty", lambda _: "")
     assert not gloo_sockets.are_visible()
 
 
