@@ -27,6 +27,8 @@ from rendezvousd.app.service_manager import READY, STOPPING, notify
 from rendezvousd.app.traces import tracing
 from rendezvousd.common import aio
 from rendezvousd.common.addresses import is_ours
+from rendezvousd.common.token_lines import digest_in
+from rendezvousd.config.encryption import key_problem, plain_text_line
 from rendezvousd.config.load import Address, CannotListen, Config, ConfigError
 from rendezvousd.core.kv import KvLimits
 from rendezvousd.core.settings import Limits
@@ -175,7 +177,7 @@ def _tokens(config: Config) -> Tokens | None:
     # a launcher that hosts this daemon has its job's token in the environment
     more = [owner("environment", config.token)] if config.token else []
     try:
-        tokens = Tokens(config.token_file, more, one_job=bool(config.only_job))
+        tokens = Tokens(config.token_file, more, one_job=bool(config.only_job), check=partial(key_problem, config))
     except OSError as error:
         raise ConfigError(f"--token-file={config.token_file}: {error.strerror}") from None
     except ValueError as error:
@@ -209,7 +211,7 @@ async def _serving_http(
         return
     from rendezvousd.http.server import serving
 
-    tls = page_context(config.tls_cert, config.tls_key) if config.tls_cert else None
+    tls = page_context(config.tls_cert, config.tls_key) if config.tls_cert and not config.is_pinned else None
     measuring = asyncio.create_task(metrics.measure_lag())
     try:
         async with serving(config.http, leader_gate, metrics, tokens, tls) as address:
@@ -236,6 +238,8 @@ def announce(config: Config, addresses: list[Address]) -> None:
     With an arbiter, a daemon does not serve yet at this moment. It prints another line when it leads.
     """
     _print_state("serves" if config.backend == "memory" else "listens", config, addresses)
+    if line := plain_text_line(config):
+        print(line, flush=True)  # noqa: T201
     if config.ready_fd is not None:
         with os.fdopen(config.ready_fd, "w") as ready:
             ready.writelines(f"{address}\n" for address in addresses)
@@ -327,6 +331,7 @@ def _try_bind(address: Address, token: str) -> None:
                 errno.EACCES: "; ports below 1024 need privileges",
             }.get(exc.errno or 0, "")
             if exc.errno == errno.EADDRINUSE:
+                token = "" if digest_in(token) else token  # it is never sent in plain text
                 other = describe_listener(address.port, token) or "is another program running there?"
                 hint = f"; {other}; choose another port with --listen"
             raise CannotListen(f"cannot listen on {address}: {os.strerror(exc.errno or 0)}{hint}") from exc

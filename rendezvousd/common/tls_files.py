@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ssl
 
+from rendezvousd.common.certificates import first_certificate
 from rendezvousd.common.manual import page_path
 from rendezvousd.common.text_files import read_text
 
@@ -27,8 +28,7 @@ def ca_warning(path: str) -> str:
     """Return a warning if the first certificate in the file can sign others. Empty: it cannot, or cannot be read."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
-        body = read_text(path).partition(ssl.PEM_HEADER)[2].partition(ssl.PEM_FOOTER)[0]
-        context.load_verify_locations(cadata=ssl.PEM_cert_to_DER_cert(ssl.PEM_HEADER + body + ssl.PEM_FOOTER))
+        context.load_verify_locations(cadata=ssl.PEM_cert_to_DER_cert(first_certificate(read_text(path))))
     except (OSError, ValueError):
         return ""
     if not context.cert_store_stats()["x509_ca"]:

@@ -1,15 +1,19 @@
-"""The token file that --secure makes."""
+"""The token file that --secure makes, and the key beside it."""
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 from collections.abc import Mapping
 from pathlib import Path
 
-from rendezvousd.common.token_lines import HEADER
+from rendezvousd.common.text_files import read_text
+from rendezvousd.common.token_lines import ROLES, file_text, with_digest
+from rendezvousd.common.whole_files import write_whole
 
 NAME = "tokens"
+KEY, CERTIFICATE = ".key", ".crt"  # after the name of a token file
 SECRET_BYTES = 24
 
 
@@ -23,13 +27,44 @@ def default_path(environ: Mapping[str, str]) -> Path:
     return state_folder(environ) / NAME
 
 
-def make_token_file(path: Path) -> None:
+def key_path(token_file: str) -> str:
+    """Return the file with the key and the certificate that the secrets of a token file name."""
+    beside = token_file + KEY
+    return beside if os.path.exists(beside) else os.path.realpath(token_file) + KEY
+
+
+def key_digest(path: str) -> str:
+    """Return the digest of the certificate in such a file. Raises OSError, also if it is not whole."""
+    from rendezvousd.common import certificates, tls_files  # most launchers need no ssl
+
+    if tls_files.find_problem(("", ""), ("", path), ("", path)):
+        raise OSError(errno.EINVAL, "expected a key and its certificate", path)
+    return certificates.digest(read_text(path))
+
+
+def make_key(token_file: str) -> str:
+    """Make the key beside a token file, unless it is there, and a file with the certificate alone. Return the digest.
+    Raises OSError."""
+    from rendezvousd.common.certificates import first_certificate, make_certificate
+
+    path = key_path(token_file)
+    if not os.path.exists(path):
+        write_whole(Path(path), make_certificate().encode(), is_durable=True, mode=0o600, may_replace=False)
+    digest = key_digest(path)  # another process may have been faster
+    write_whole(Path(path).with_suffix(CERTIFICATE), first_certificate(read_text(path)).encode(), mode=0o644)
+    return digest
+
+
+def new_secret(digest: str) -> str:
+    """Return a secret for the daemon with this certificate. Empty: it has none of ours."""
+    return with_digest(secrets.token_hex(SECRET_BYTES), digest)
+
+
+def make_token_file(path: Path, *, with_key: bool) -> None:
     """Write a file with one token for everything, which only its owner can read. An existing file is left as it is.
     Raises OSError."""
-    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    except FileExistsError:
+    if os.path.lexists(path):
         return
-    with open(descriptor, "w") as file:
-        file.write(f"{HEADER}\nowner:node,operator,reader:*:{secrets.token_hex(SECRET_BYTES)}\n")
+    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    text = file_text([f"owner:{','.join(ROLES)}:*:{new_secret(make_key(str(path)) if with_key else '')}"])
+    write_whole(path, text.encode(), is_durable=True, mode=0o600, may_replace=False)

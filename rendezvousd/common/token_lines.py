@@ -5,6 +5,8 @@ A file has one token on each line, `name:roles:jobs:secret`. Roles are node, ope
 for their URI, such as spiffe://example.org/trainers/*, or by their common name, cn=NAME.
 
 The daemon of a single job also accepts a file with the secret alone, which has all roles for this job.
+
+A secret that we make ends with `_tls_` and the digest of its daemon's certificate. Its clients accept no other one.
 """
 
 from __future__ import annotations
@@ -14,14 +16,14 @@ import hmac
 import re
 from dataclasses import dataclass
 
-VERSION = 1  # also of a file without a header
-HEADER = f"# rendezvousd tokens, version {VERSION}"
+VERSION = 2  # of a file whose secrets have digests. Others have version 1, also without a header
 ROLES = ("node", "operator", "reader")
 WORKER = "worker"  # the role of derived tokens, and their first part
 SECRET_MIN = 16  # characters
 URI, COMMON_NAME = "://", "cn="  # what a line has that names certificates
 
 _HEADER = re.compile(r"^# rendezvousd tokens, version (\d+)\s*$", re.MULTILINE)
+_DIGEST = re.compile(r"_tls_([0-9a-f]{64})$")
 _BEFORE_SECRET = re.compile(r"[^:]+:(?:node|operator|reader|,)+:[^:]+:")  # a name or a pattern may contain a #
 
 
@@ -32,6 +34,16 @@ class Token:
     jobs: str
     secret: str = ""
     certificate: str = ""  # pattern for a URI, or cn=NAME; then there is no secret
+
+
+def digest_in(secret: str) -> str:
+    """Return the digest of the certificate that a secret names. Empty: it names none."""
+    return found[1] if (found := _DIGEST.search(secret)) else ""
+
+
+def with_digest(secret: str, digest: str) -> str:
+    """Return the secret with this digest in place of its own. Empty: with none."""
+    return _DIGEST.sub("", secret) + (f"_tls_{digest}" if digest else "")
 
 
 def key_id(secret: str) -> str:
@@ -47,9 +59,16 @@ def worker_proof(secret: str, run_id: str) -> str:
 def has_header(text: str) -> bool:
     """Return whether the file states its version. Raises ValueError if it is an unknown one."""
     found = _HEADER.search(text)
-    if found and int(found[1]) != VERSION:
+    if found and not 1 <= int(found[1]) <= VERSION:
         raise ValueError(f"its version is {found[1]}, and this program reads version {VERSION}: upgrade rendezvousd")
     return found is not None
+
+
+def file_text(lines: list[str]) -> str:
+    """Return a file with these lines. Its header has the lowest version that they allow."""
+    version = VERSION if any(digest_in(it[-1]) for it in map(fields_of, lines) if it) else 1
+    kept = (line for line in lines if not _HEADER.match(line))
+    return "".join(f"{line}\n" for line in (f"# rendezvousd tokens, version {version}", *kept))
 
 
 def fields_of(line: str) -> list[str]:

@@ -15,6 +15,8 @@ from rendezvousd.common.command_line import ArgumentParser, OneLineError, closes
 from rendezvousd.common.manual import page_path
 from rendezvousd.common.services import HOSTS_PREFIX
 from rendezvousd.common.text_files import read_text
+from rendezvousd.common.token_file import default_path, make_token_file
+from rendezvousd.config.encryption import encrypted
 from rendezvousd.config.options import (
     CLIENT_VARIABLES,
     CONFIG_VARIABLE,
@@ -97,20 +99,21 @@ def load(argv: Sequence[str], environ: Mapping[str, str]) -> Config:
     if "ended-job-ttl" in given:
         config = replace(config, account_s=config.timing.ended_job_ttl_s)
     _check(config, given)
-    return _secured(config, environ) if config.secure else config
+    try:
+        return encrypted(_secured(config, environ) if config.secure else config, environ)
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
 
 
 def _secured(config: Config, environ: Mapping[str, str]) -> Config:
     """Return the configuration with a token file, which is made if there is none."""
-    from rendezvousd.common.token_file import default_path, make_token_file  # most daemons start without
-
     if config.token_file:
         return config
     path = default_path(environ)
     try:
-        make_token_file(path)
+        make_token_file(path, with_key=not config.tls_cert)
     except OSError as error:
-        raise ConfigError(f"--secure: cannot write {path}: {error.strerror}; give --token-file") from None
+        raise ConfigError(f"--secure: cannot write {path} and its key: {error.strerror}; give --token-file") from None
     return replace(config, token_file=str(path))
 
 

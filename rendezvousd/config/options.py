@@ -106,6 +106,7 @@ class Config:
     tls_cert: str = ""
     tls_key: str = ""
     tls_client_ca: str = ""
+    is_pinned: bool = False  # the secrets have the digest of `tls_cert`, which is then not for the page
     advertise: str = ""  # host:port at which nodes reach this daemon; empty: derived from `listen`
     etcd: EtcdOptions = field(default_factory=EtcdOptions)
     ready_fd: int | None = None  # the bound addresses are written to this file descriptor, one on each line
@@ -281,7 +282,7 @@ OPTIONS: tuple[Option, ...] = (
         "secure",
         "secure",
         "",
-        "accept other machines and require a token; create a token file if there is none",
+        "accept other machines, with a token and TLS; create a token file and its key if there is none",
         boolean,
     ),
     Option("insecure", "insecure", "", "accept other machines without a token", boolean),

@@ -9,7 +9,7 @@ import hmac
 import logging
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
@@ -22,6 +22,7 @@ from rendezvousd.common.token_lines import (
     has_header,
     key_id,
     parse,
+    with_digest,
     worker_proof,
 )
 
@@ -63,9 +64,17 @@ def owner(name: str, secret: str) -> Token:
 class Tokens:
     """All valid tokens. The file is read again when it changes."""
 
-    def __init__(self, path: str, more: Iterable[Token] = (), *, one_job: bool = False) -> None:
-        """`path`: the file; empty: only the other tokens. `one_job`: see `parse`. Raises OSError and ValueError."""
-        self._path, self._more, self._one_job = path, tuple(more), one_job
+    def __init__(
+        self,
+        path: str,
+        more: Iterable[Token] = (),
+        *,
+        one_job: bool = False,
+        check: Callable[[Iterable[Token]], str] = lambda _: "",
+    ) -> None:
+        """`path`: the file; empty: only the other tokens. `one_job`: see `parse`. `check` returns a warning about the
+        tokens of the file. Raises OSError and ValueError."""
+        self._path, self._more, self._one_job, self._check = path, tuple(more), one_job, check
         self._stamp: tuple[int, int, int] | None = None
         self._problem = ""  # why the file cannot be used now
         self._looked_at = 0.0
@@ -125,7 +134,7 @@ class Tokens:
 
     def _search(self, given: str) -> Grant | None:
         found = None
-        role, _, rest = given.partition(".")
+        role, _, rest = with_digest(given, "").partition(".")
         named, _, proof = rest.partition(".")
         for token in self._tokens:  # all of them, so that the time does not depend on the token
             if token.certificate:
@@ -161,6 +170,8 @@ class Tokens:
             log.warning("%s has no token: all clients are refused", self._path)
         elif self.version:
             log.info("read %d tokens from %s", len(tokens), self._path)
+        if warning := self._check(tokens):
+            log.warning("%s", warning)
         self._tokens, self._stamp, self._known, self._problem = (*tokens, *self._more), stamp, {}, ""
         self.version += 1
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import secrets
 import time
 from argparse import Namespace
 from collections.abc import Iterator
@@ -17,8 +16,8 @@ from rdzv.operator.client import Client
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer
 from rendezvousd.common.text_files import read_text
-from rendezvousd.common.token_file import SECRET_BYTES, default_path
-from rendezvousd.common.token_lines import HEADER, ROLES, Token, fields_of, has_header, names_certificates, parse
+from rendezvousd.common.token_file import default_path, key_path, make_key, new_secret
+from rendezvousd.common.token_lines import ROLES, Token, digest_in, fields_of, file_text, names_certificates, parse
 from rendezvousd.common.whole_files import write_whole
 
 CONFIRM_S = 3.0  # a daemon looks at its file once a second
@@ -48,11 +47,23 @@ def token(client: Client, options: Namespace, printer: Printer) -> None:
 def _create(path: str, options: Namespace) -> str:
     """Add a token, and return its secret."""
     lines = _read(path, missing_is_empty=True)
-    if any(it.name == options.name for it in _tokens(path, lines)):
+    tokens = _tokens(path, lines)
+    if any(it.name == options.name for it in tokens):
         raise Failure(ExitCode.USAGE, f"{path} has a token {options.name!r} already: revoke it first")
-    secret = secrets.token_hex(SECRET_BYTES)
-    _write(path, [*_with_header(lines), f"{options.name}:{options.roles}:{options.jobs}:{secret}"])
+    secret = new_secret(_digest(path, tokens))
+    _write(path, [*lines, f"{options.name}:{options.roles}:{options.jobs}:{secret}"])
     return secret
+
+
+def _digest(path: str, tokens: tuple[Token, ...]) -> str:
+    """Return the digest for a new secret: that of the others. A new file gets a key. Empty: the file's daemon has no
+    certificate of ours, and one would lock its clients out."""
+    if tokens or (os.path.exists(path) and not os.path.exists(key_path(path))):
+        return next(filter(None, (digest_in(it.secret) for it in tokens)), "")
+    try:
+        return make_key(path)
+    except OSError as error:
+        raise Failure(ExitCode.FAILED, f"{key_path(path)}: {error.strerror}") from None
 
 
 def _revoke(client: Client, path: str, name: str, *, may_be_copy: bool) -> str:
@@ -71,7 +82,7 @@ def _revoke(client: Client, path: str, name: str, *, may_be_copy: bool) -> str:
     before = _accepting(client, revoked)
     if may_be_copy and not before:
         raise Failure(ExitCode.FAILED, f"{name} is not revoked. {copy}")
-    _write(path, _with_header([line for line in lines if _name(line) != name]))
+    _write(path, [line for line in lines if _name(line) != name])
     still, give_up_at = before, time.monotonic() + CONFIRM_S
     while still and time.monotonic() < give_up_at:
         time.sleep(RETRY_S)
@@ -104,10 +115,6 @@ def _tokens(path: str, lines: list[str]) -> tuple[Token, ...]:
         return parse("\n".join(lines))
     except ValueError as error:
         raise Failure(ExitCode.FAILED, f"a daemon would ignore a change of {path}: {error}") from None
-
-
-def _with_header(lines: list[str]) -> list[str]:
-    return lines if has_header("\n".join(lines)) else [HEADER, *lines]
 
 
 @contextlib.contextmanager
@@ -153,8 +160,7 @@ def _write(path: str, lines: list[str]) -> None:
     directory = os.path.dirname(os.path.abspath(path))
     try:
         os.makedirs(directory, mode=0o700, exist_ok=True)
-        content = "".join(f"{line}\n" for line in lines).encode()
         # Root may run this, and the daemon another user.
-        write_whole(Path(path), content, is_durable=True, mode=0o600, keeps_access=True)
+        write_whole(Path(path), file_text(lines).encode(), is_durable=True, mode=0o600, keeps_access=True)
     except OSError as error:
         raise Failure(ExitCode.FAILED, f"{path}: {error.strerror}") from None

@@ -66,7 +66,7 @@ def test_every_setting_has_exactly_one_option() -> None:
     settings |= {("limits", name) for name in Limits.__struct_fields__}
     settings |= {("etcd", field.name) for field in fields(EtcdOptions)}
     own = {("", f.name) for f in fields(Config)} - {
-        ("", name) for name in ("timing", "limits", "etcd", "token", "warnings", "account_s")
+        ("", name) for name in ("timing", "limits", "etcd", "token", "warnings", "account_s", "is_pinned")
     }
     options = [(option.part, option.field) for option in OPTIONS]
     assert sorted(options) == sorted(settings | own)

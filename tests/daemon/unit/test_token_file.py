@@ -24,7 +24,7 @@ SECRET = "0123456789abcdef"
         (f"a:node:{SECRET}", "expected name:roles:jobs:secret"),
         (f"a:admin:*:{SECRET}", "role admin: expected node, operator, reader, separated by commas"),
         ("a:node:*:short", "the secret is too short: expected at least 16 characters"),
-        ("# rendezvousd tokens, version 2", "its version is 2"),
+        ("# rendezvousd tokens, version 3", "its version is 3"),
     ],
 )
 def test_a_wrong_line_is_named_without_its_secret(line: str, why: str) -> None:
