@@ -7,12 +7,15 @@ docs/frameworks/torchx.md.
 """
 
 # TorchX reads the annotations of `ddp` itself: no `from __future__ import annotations`, and the names from `typing`.
+import os
 import shlex
 from typing import Dict, List, Optional
 
 from torchx import IMAGE, specs
 from torchx.components.dist import get_role_name, parse_nnodes
 from torchx.components.structured_arg import StructuredNameArgument
+
+from rdzv.net.job_notes import new_job_token
 
 
 def ddp(
@@ -59,6 +62,7 @@ def ddp(
     where = f"--rdzv-endpoint={shlex.quote(rdzv_endpoint)}" if rdzv_endpoint else "" if max_nodes == 1 else _FIRST_NODE
     program = [script] if script else ["-m", m]
     line = f"{shlex.join(command)} --rdzv-id={specs.macros.app_id} {where} {shlex.join([*program, *script_args])}"
+    token = new_job_token(os.environ, env or {}) if where == _FIRST_NODE else {}
     role = specs.Role(
         name=get_role_name(script or None, m or None),
         image=image,
@@ -66,7 +70,7 @@ def ddp(
         num_replicas=int(max_nodes),
         entrypoint="bash",
         args=["-c", line],
-        env={"TORCHX_TRACKING_EXPERIMENT_NAME": named.experiment_name, **(env or {})},
+        env={"TORCHX_TRACKING_EXPERIMENT_NAME": named.experiment_name, **(env or {}), **token},
         port_map={"rendezvousd": 29400},
         resource=specs.resource(cpu=cpu, gpu=gpu, memMB=memMB, h=h or None),
         max_retries=max_retries,

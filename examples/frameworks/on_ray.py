@@ -2,29 +2,33 @@
 
     python examples/frameworks/on_ray.py --nodes=2 --gpus=8 train.py
 
-The launcher on the first node hosts the daemon. If another node is lost, Ray starts its launcher again elsewhere.
+The launcher on the first node hosts the daemon, which only nodes with the job's token can join. If another node is
+lost, Ray starts its launcher again elsewhere.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
 import subprocess
 
 import ray
 from ray.util.placement_group import placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
+from rdzv.net.job_notes import new_job_token
+
 
 @ray.remote
-def address() -> str:
-    """Return the address of the node where this runs."""
-    return str(ray.util.get_node_ip_address())
+def meeting() -> tuple[str, dict[str, str]]:
+    """Return the address of the node where this runs, and a token for the job unless the node has one."""
+    return str(ray.util.get_node_ip_address()), new_job_token(os.environ)
 
 
 @ray.remote(max_retries=3)
-def run_node(command: list[str]) -> None:
+def run_node(command: list[str], token: dict[str, str]) -> None:
     """Run the launcher of one node. Raises CalledProcessError if the job fails."""
-    subprocess.run(command, check=True)
+    subprocess.run(command, check=True, env=os.environ | token)
 
 
 def main() -> None:
@@ -40,13 +44,13 @@ def main() -> None:
     places = [
         PlacementGroupSchedulingStrategy(group, placement_group_bundle_index=rank) for rank in range(options.nodes)
     ]
-    first = ray.get(address.options(num_cpus=1, scheduling_strategy=places[0]).remote())
+    first, token = ray.get(meeting.options(num_cpus=1, scheduling_strategy=places[0]).remote())
     common = [f"--nnodes={options.nodes}", f"--nproc-per-node={options.gpus or 1}", "--max-restarts=3"]
     where = [f"--rdzv-endpoint={first}", f"--rdzv-id=ray-{ray.get_runtime_context().get_job_id()}"]
     ray.get(
         [
             run_node.options(num_cpus=1, num_gpus=options.gpus, scheduling_strategy=place).remote(
-                ["rdzvrun", *common, *where, f"--node-rank={rank}", *options.script]
+                ["rdzvrun", *common, *where, f"--node-rank={rank}", *options.script], token
             )
             for rank, place in enumerate(places)
         ]

@@ -85,6 +85,7 @@ def _account(engine: Engine, job: Job) -> Account:
         message=zlib.compress(message.SerializeToString()),
         page=zlib.compress(page),
         causes=zlib.compress(shown.encode(causes)),
+        users=job.users,
     )
 
 

@@ -29,7 +29,7 @@ from rendezvousd.common import aio
 from rendezvousd.common.addresses import is_ours
 from rendezvousd.common.token_lines import digest_in
 from rendezvousd.config.encryption import key_problem, plain_text_line
-from rendezvousd.config.load import Address, CannotListen, Config, ConfigError
+from rendezvousd.config.load import Address, CannotListen, Config, ConfigError, is_local
 from rendezvousd.core.kv import KvLimits
 from rendezvousd.core.settings import Limits
 from rendezvousd.engine.accounts import Accounts
@@ -38,6 +38,7 @@ from rendezvousd.leader.leadership import Services, advertised, serve_terms
 from rendezvousd.rpc import shared_port
 from rendezvousd.rpc.admission import Admission, Shares
 from rendezvousd.rpc.call_times import CallTimes
+from rendezvousd.rpc.callers import BLIND, UNMAPPED, Callers, shows_all_users, shows_users
 from rendezvousd.rpc.daemon_info import About
 from rendezvousd.rpc.events import EventStreams
 from rendezvousd.rpc.health import Health
@@ -45,6 +46,7 @@ from rendezvousd.rpc.join import RendezvousStreams
 from rendezvousd.rpc.logs import LogCalls
 from rendezvousd.rpc.operator import OperatorService
 from rendezvousd.rpc.other_daemon import describe_listener
+from rendezvousd.rpc.own_jobs import OwnJobs
 from rendezvousd.rpc.permissions import LocalOperators, Permissions
 from rendezvousd.rpc.profiles import ProfileCalls
 from rendezvousd.rpc.reflection import add_reflection
@@ -115,10 +117,8 @@ async def running(
     if metrics is not None:
         interceptors = [Admission(shares, permissions, metrics.count_refusal), CallTimes(metrics.rpc.observe)]
     about = About(leader_gate, config.backend, hosting, shares.refused_nodes)
-    if permissions is not None:
-        interceptors.append(permissions)
-    elif config.only_job and not config.tls_client_ca:
-        interceptors.append(LocalOperators())
+    callers = None if tokens is not None or config.insecure else _callers(config)
+    interceptors += [permissions] if permissions is not None else _without_tokens(config, callers, leader_gate)
     server = grpc.aio.server(interceptors=interceptors, options=server_options(config.limits, connections))
     server.add_generic_rpc_handlers(
         (
@@ -139,13 +139,15 @@ async def running(
     credentials = server_credentials(config.tls_cert, config.tls_key, config.tls_client_ca)
     forwarding = contextlib.AsyncExitStack()
     addresses = await _open_ports(server, config, credentials, leader_gate, connections, forwarding)
+    if callers is not None:
+        callers.listens_at(addresses)
     services = Services(leader_gate, streams, store, health, lambda: _print_state("serves", config, addresses))
     if metrics is not None:
         services = replace(services, on_etcd_call=metrics.etcd.observe)
     await server.start()
     try:
         async with (
-            _serving_http(config, leader_gate, metrics, tokens),
+            _serving_http(config, leader_gate, metrics, tokens if callers is None else callers.for_another_server()),
             logging_events(config.event_log, leader_gate),
             tracing(os.environ, leader_gate),
             aio.TaskGroup() as group,
@@ -187,6 +189,25 @@ def _tokens(config: Config) -> Tokens | None:
     return tokens
 
 
+def _without_tokens(config: Config, callers: Callers | None, leader_gate: LeaderGate) -> list[Any]:
+    """Return the interceptors of a daemon that has no tokens."""
+    if config.tls_client_ca:  # a certificate allows everything
+        return []
+    found: list[Any] = [LocalOperators()] if config.only_job else []
+    return found if callers is None else [*found, OwnJobs(callers, leader_gate)]
+
+
+def _callers(config: Config) -> Callers:
+    """Return what finds the users of a server's connections. Warns if the kernel hides them."""
+    knows_users = shows_users()
+    if not knows_users:
+        log.warning("%s; to prevent that, use a token", BLIND)
+    elif not config.only_job and not shows_all_users():
+        log.warning("%s; to prevent that, use a token", UNMAPPED)
+    has_sidecars = bool(config.only_job and os.environ.get("KUBERNETES_SERVICE_HOST"))
+    return Callers(has_sidecars=has_sidecars, knows_users=knows_users)
+
+
 def _metrics(config: Config, leader_gate: LeaderGate, streams: RendezvousStreams) -> Metrics | None:
     """Return the metrics, or None without --http. Raises ConfigError."""
     if config.http is None:
@@ -203,7 +224,7 @@ def _metrics(config: Config, leader_gate: LeaderGate, streams: RendezvousStreams
 
 @contextlib.asynccontextmanager
 async def _serving_http(
-    config: Config, leader_gate: LeaderGate, metrics: Metrics | None, tokens: Tokens | None
+    config: Config, leader_gate: LeaderGate, metrics: Metrics | None, guard: Tokens | Callers | None
 ) -> AsyncIterator[None]:
     """Serve the page, metrics and health checks in this scope, if they are wanted. Raises ConfigError."""
     if config.http is None or metrics is None:
@@ -214,7 +235,7 @@ async def _serving_http(
     tls = page_context(config.tls_cert, config.tls_key) if config.tls_cert and not config.is_pinned else None
     measuring = asyncio.create_task(metrics.measure_lag())
     try:
-        async with serving(config.http, leader_gate, metrics, tokens, tls) as address:
+        async with serving(config.http, leader_gate, metrics, guard, tls) as address:
             scheme = "http" if tls is None else "https"
             print(f"page, metrics and health checks: {scheme}://{address}", flush=True)  # noqa: T201
             yield
@@ -252,7 +273,9 @@ def _print_state(state: str, config: Config, addresses: list[Address]) -> None:
         path = shlex.quote(str(config.token_file))
         print(f"clients need the token: export RENDEZVOUSD_TOKEN_FILE={path}", flush=True)  # noqa: T201
     elif not (config.listen or config.is_protected or config.insecure):
-        print("only this machine can connect; --secure lets others in, with a token", flush=True)  # noqa: T201
+        has_probes = config.http is not None and not is_local(config.http.host)
+        served = "is served, apart from the health checks" if has_probes else "can connect"
+        print(f"only this machine {served}; --secure lets others in, with a token", flush=True)  # noqa: T201
 
 
 def raise_descriptor_limit() -> int:

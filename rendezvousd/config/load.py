@@ -296,16 +296,16 @@ def _check_clients(config: Config) -> None:
     _check_file("--token-file", config.token_file)
     if config.secure and config.insecure:
         raise ConfigError("--secure and --insecure exclude each other: give one of them")
-    if not (config.is_protected or config.secure or config.insecure):
+    if not (config.is_protected or config.secure or config.insecure or config.hosted_by):
         for address in config.listen:
-            if not _is_local(address.host):
+            if not is_local(address.host):
                 raise ConfigError(
                     f"--listen={address}: every process that reaches this port could control all jobs; add --secure, "
                     "or --insecure if the network keeps others out"
                 )
 
 
-def _is_local(host: str) -> bool:
+def is_local(host: str) -> bool:
     """Return whether only this machine can connect to an address."""
     if host == "localhost":
         return True

@@ -113,6 +113,7 @@ class Config:
     only_job: str = ""  # a run id; empty: all jobs
     hosted_by: str = ""  # the node whose launcher started this daemon
     host_command: Command | None = None  # of that node
+    named_job: bool = False  # its user has given the run id, so each node must give it
     share_port: bool = False  # with the bootstrap store of the running round
     control_fd: int | None = None  # a pipe: the first byte starts the daemon, and its end ends it
     account_s: float = ACCOUNT_S  # a given --ended-job-ttl sets this too
@@ -132,7 +133,10 @@ class Config:
     @property
     def hosting(self) -> Hosting:
         """Return which job this daemon serves, and for which node."""
-        return Hosting(run_id=self.only_job, node=self.hosted_by, command=self.host_command, moves=self.moves)
+        is_named = self.named_job or self.moves
+        return Hosting(
+            run_id=self.only_job, node=self.hosted_by, command=self.host_command, moves=self.moves, is_named=is_named
+        )
 
     @property
     def addresses(self) -> tuple[Address, ...]:
@@ -285,7 +289,7 @@ OPTIONS: tuple[Option, ...] = (
         "accept other machines, with a token and TLS; create a token file and its key if there is none",
         boolean,
     ),
-    Option("insecure", "insecure", "", "accept other machines without a token", boolean),
+    Option("insecure", "insecure", "", "accept all machines and users without a token", boolean),
     Option("token-file", "token_file", "FILE", "accepted tokens, one per line as name:roles:jobs:secret", str),
     Option("tls-cert", "tls_cert", "FILE", "certificate of this daemon; turns on TLS", str),
     Option("tls-key", "tls_key", "FILE", "private key of --tls-cert", str),
@@ -312,6 +316,15 @@ OPTIONS: tuple[Option, ...] = (
         "ID",
         "serve only this job, and let nodes without --rdzv-id join it",
         str,
+        in_file=False,
+        internal=True,
+    ),
+    Option(
+        "named-job",
+        "named_job",
+        "",
+        "with --only-job, refuse nodes without --rdzv-id",
+        boolean,
         in_file=False,
         internal=True,
     ),

@@ -19,7 +19,6 @@ class Command(Struct, frozen=True, kw_only=True):
     arguments: str = ""
     directory: str = ""
     step: str = ""
-    user: str = ""
     own_run_id: str = ""
 
 
@@ -30,12 +29,6 @@ def is_same(one: Command, other: Command) -> bool:
     if (one.step and one.step == other.step) or not (one.arguments and other.arguments):
         return True
     return (one.arguments, one.directory) == (other.arguments, other.directory)
-
-
-def is_other_user(one: Command, other: Command) -> bool:
-    """Return whether two users of one host have started these nodes. Users of two hosts cannot be compared."""
-    same_host = one.user.partition("@")[2] == other.user.partition("@")[2]
-    return bool(one.user) and same_host and one.user != other.user
 
 
 def summary(commands: Iterable[Command | None]) -> tuple[Command, ...]:

@@ -45,7 +45,7 @@ class BadRequest(Refusal):
 
 
 class Forbidden(Refusal):
-    """The token of the caller is not for this job."""
+    """The token of the caller is not for this job, or the job belongs to another user."""
 
 
 class RoundOver(Refusal):

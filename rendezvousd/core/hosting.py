@@ -9,12 +9,14 @@ from msgspec import Struct
 
 from rendezvousd.common.calls import OTHER_HOST
 from rendezvousd.common.model import WorkerGroupPhase
-from rendezvousd.core.command import Command, is_other_user, is_same
+from rendezvousd.core.command import Command, is_same
 from rendezvousd.core.errors import BadRequest, NotServed
 from rendezvousd.core.model import NodeReport
 
 NO_RUN_ID = "--rdzv-id is missing: name this job, with the same name on all of its nodes"
 OTHER_PORT = "choose another one (--master-port, --rdzv-endpoint)"
+OTHER_USER = f"another user's job has this port; {OTHER_PORT}; to share one job, set the same RENDEZVOUSD_TOKEN"
+NAMED = f"a job with a run id has this port; to join it, give its --rdzv-id; otherwise {OTHER_PORT}"
 LEFTOVER = f"{OTHER_HOST}, so this node's job is over; to continue a job with another command, give it a --rdzv-id"
 
 
@@ -25,6 +27,7 @@ class Hosting(Struct, frozen=True, kw_only=True):
     node: str = ""  # name of the node whose launcher started it
     command: Command | None = None  # of that node; None: unknown
     moves: bool = False  # the daemon of another node can take over
+    is_named: bool = False  # the user has given the run id
 
     @property
     def command_digest(self) -> str:
@@ -59,8 +62,6 @@ class Hosting(Struct, frozen=True, kw_only=True):
         """Return why a node with this command does not belong to the job of the host. Empty: it does."""
         if self.command is None or command is None:
             return ""
-        if is_other_user(self.command, command):
-            return f"another user's job has this port; {OTHER_PORT}; to share one job, set the same RENDEZVOUSD_TOKEN"
         if command.own_run_id and not is_same(self.command, command):
             return (
                 f"a job with another script or other arguments has this port; {OTHER_PORT}; "
@@ -70,7 +71,14 @@ class Hosting(Struct, frozen=True, kw_only=True):
 
     def job_of(self, run_id: str) -> str:
         """Return the run id of the job that a node with this run id, which may be empty, belongs to. Raises BadRequest
-        without any, and NotServed for another job than the only one."""
+        without any, and NotServed for another job than the only one.
+
+        Rule "Named job": If the host's user has given a run id, a node must give it too.
+        Why: A person who has copied only the endpoint would join the job, and receive its weights.
+        Checked in tests/daemon/unit/core/test_users.py.
+        """
+        if not run_id and self.is_named:
+            raise NotServed(NAMED)
         if not run_id and not self.run_id:
             raise BadRequest(NO_RUN_ID)
         if run_id and self.run_id and run_id != self.run_id:

@@ -179,6 +179,8 @@ class NodeReport(Struct, frozen=True, kw_only=True, gc=False):
     in_process: bool = False  # the same
     host: str = ""  # the address that it connects from; empty: unknown
     token: str = ""  # the name of its token; empty: the daemon requires none
+    user: int | None = None  # the uid of its connection; None: unknown, or it does not count
+    is_admin: bool = False  # that is the daemon's user or root
     machine: str = ""  # the name of its host for a scheduler; empty: unknown
     resumed: bool = False  # a daemon served it before
     uptime_s: float = 0.0  # how long its launcher has been running
@@ -584,6 +586,7 @@ class Job(Struct, frozen=True, kw_only=True):
     commands: tuple[Command, ...] = ()  # that the members of its last round run; empty: unknown
     trainings: tuple[str, ...] = ()  # where its rescues are; see rules.trainings
     lineage: str = ""  # of the first node that reported one
+    users: tuple[int, ...] = ()  # the uids of its nodes on the daemon's host; see core.users
     age_s: float = 0.0  # at `began_at`, according to its history. Not stored
     nodes: Map[NodeUid, Node] = Map()
     arrivals: int = 0

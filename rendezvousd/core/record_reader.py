@@ -117,6 +117,7 @@ def _job(head: StoredHead, parts: _Parts, seed: str, now: float, answered_until_
         commands=tuple(Command(**msgspec.structs.asdict(it)) for it in head.commands),
         trainings=head.trainings,
         lineage=head.lineage,
+        users=head.users,
         arrivals=head.arrivals,
         gone=Map((it.uid, it.departure) for it in parts.gone),
         departures=head.departures,

@@ -212,6 +212,7 @@ def _head(job: Job) -> StoredHead:
         ),
         trainings=job.trainings,
         lineage=job.lineage,
+        users=job.users,
         arrivals=job.arrivals,
         departures=job.departures,
         watermark=job.watermark,

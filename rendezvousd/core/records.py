@@ -32,7 +32,7 @@ from rendezvousd.core.model import (
     SitOut,
 )
 
-MAJOR, MINOR = 1, 5
+MAJOR, MINOR = 1, 6
 
 
 class RecordError(Exception):
@@ -103,6 +103,7 @@ class StoredHead(Stored, frozen=True, kw_only=True):
     commands: tuple[StoredCommand, ...] = ()
     trainings: tuple[str, ...] = ()
     lineage: str = ""
+    users: tuple[int, ...] = ()
     arrivals: int
     departures: int = 0
     watermark: JobWatermark

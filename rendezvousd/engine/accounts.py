@@ -28,6 +28,7 @@ class Account:
     message: bytes  # the protocol's Account
     page: bytes  # JSON: the state of its page
     causes: bytes  # JSON: the traceback or the stacks of each round, by its number
+    users: tuple[int, ...] = ()  # as in Job
 
     @property
     def size(self) -> int:

@@ -35,6 +35,7 @@ from rendezvousd.core.model import Job, NodeReport, NodeUid
 from rendezvousd.core.rules import restored, slow_write, worker_lease
 from rendezvousd.core.rules.admit import Instance, found, instance, runs_another, superseding, why_it_waits
 from rendezvousd.core.settings import Limits, Timing
+from rendezvousd.core.users import taken
 from rendezvousd.engine.cordons import Cordons
 from rendezvousd.engine.cordons import explain as explain_cordons
 from rendezvousd.engine.delivery import ABSENT, Delivery, Envelope, JobEntry
@@ -510,22 +511,28 @@ class Engine:
                 return None
             case Instance.BESIDE:
                 raise BadRequest(OTHER_COMMAND)
+            case Instance.FOREIGN:
+                raise NoRoom(taken(run_id))  # both users have reported at once; the next stream is refused
             case Instance.SUPERSEDED:
                 over = f"job {run_id!r} was submitted again; the job that this node belongs to is over"
                 raise NoSuchJob(f"{over}; {warning}" if warning else over)
             case Instance.NEW:
-                if report.unfit and not report.watermark.round:  # a job that ran elsewhere may continue
-                    raise BadRequest(report.unfit)
-                seed, uid = secrets.token_hex(16), JobUid(secrets.token_hex(8))
-                uid = uid if self.shared is None else restored.new_uid(uid, self.shared.revision(), job)
-                if job is not None:
-                    follower = superseding(job, report, uid=uid, seed=seed, now=now)
-                    self._superseded.setdefault(run_id, set()).update(job.nodes)
-                    return follower
-                if dispensable := self._job_limit.claim(run_id, now):
-                    self._post(dispensable, Envelope(TimePassed()))
-                    raise NoRoom(f"job {dispensable!r}, which is over, makes room for job {run_id!r}")
-                return found(run_id, report, uid=uid, seed=seed, now=now, remembers=self.shared is not None)
+                return self._new_job(run_id, job, report, now)
+
+    def _new_job(self, run_id: str, job: Job | None, report: NodeReport, now: float) -> Job:
+        """Return the job that this node founds, in place of `job`. Raises BadRequest, NoRoom."""
+        if report.unfit and not report.watermark.round:  # a job that ran elsewhere may continue
+            raise BadRequest(report.unfit)
+        seed, uid = secrets.token_hex(16), JobUid(secrets.token_hex(8))
+        uid = uid if self.shared is None else restored.new_uid(uid, self.shared.revision(), job)
+        if job is not None:
+            follower = superseding(job, report, uid=uid, seed=seed, now=now)
+            self._superseded.setdefault(run_id, set()).update(job.nodes)
+            return follower
+        if dispensable := self._job_limit.claim(run_id, now):
+            self._post(dispensable, Envelope(TimePassed()))
+            raise NoRoom(f"job {dispensable!r}, which is over, makes room for job {run_id!r}")
+        return found(run_id, report, uid=uid, seed=seed, now=now, remembers=self.shared is not None)
 
     def _let_wait(self, run_id: str, job: Job | None, report: NodeReport, stream: Stream | None, now: float) -> None:
         """Let a node wait for the end of this job, which is another one than its own."""

@@ -43,6 +43,7 @@ class Recorded(Struct, frozen=True, gc=False):
     seq: int  # grows with each event of the job
     unix_s: float
     event: JobEvent
+    users: tuple[int, ...] = ()  # of the job at that time
 
     @property
     def size(self) -> int:
@@ -319,7 +320,7 @@ class History:
 
     def _add(self, job: Job, history: JobHistory, event: JobEvent) -> None:
         history.seq += 1
-        recorded = Recorded(job.run_id, job.uid, history.seq, self.unix(), event)
+        recorded = Recorded(job.run_id, job.uid, history.seq, self.unix(), event, job.users)
         history.events.append(recorded)
         self._bytes += recorded.size
         if len(history.events) > EVENTS_MAX:

@@ -10,20 +10,23 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from aiohttp import web
 
 from rendezvousd.common import aio
 from rendezvousd.config.load import Address, CannotListen
-from rendezvousd.core.errors import NoSuchJob, NotLeader, Refusal
+from rendezvousd.core.errors import Forbidden, NoSuchJob, NotLeader, Refusal
 from rendezvousd.core.model import Job
+from rendezvousd.core.users import Caller, not_yours
 from rendezvousd.engine.accounts import LISTED_MAX, Account
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.http import rounds, shown
 from rendezvousd.http.login import IS_OPERATOR, JOBS, STILL_ALLOWED, protected, routes
 from rendezvousd.http.metrics import CONTENT_TYPE, Metrics
+from rendezvousd.http.visitors import caller_of, local_only
+from rendezvousd.rpc.callers import Callers
 from rendezvousd.rpc.shared_port import listen
 from rendezvousd.rpc.tokens import Tokens
 from rendezvousd.rpc.views import Views
@@ -47,7 +50,9 @@ HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-cache",
 }
+STATUS = {Forbidden: 403, NoSuchJob: 404, NotLeader: 503}
 
+Owned = TypeVar("Owned", Job, Account)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
@@ -61,10 +66,15 @@ def _site(runner: web.AppRunner, address: Address, tls: ssl.SSLContext | None) -
 
 @contextlib.asynccontextmanager
 async def serving(
-    address: Address, leader_gate: LeaderGate, metrics: Metrics, tokens: Tokens | None, tls: ssl.SSLContext | None
+    address: Address,
+    leader_gate: LeaderGate,
+    metrics: Metrics,
+    guard: Tokens | Callers | None,
+    tls: ssl.SSLContext | None,
 ) -> AsyncIterator[Address]:
-    """Serve HTTP in this scope. Yields the bound address. `tokens`: None: callers need none. Raises CannotListen."""
-    pages = Pages(leader_gate, metrics, tokens)
+    """Serve HTTP in this scope. Yields the bound address. `guard`: decides who is served; None: all are.
+    Raises CannotListen."""
+    pages = Pages(leader_gate, metrics, guard)
     runner = web.AppRunner(pages.app(), access_log=None, handle_signals=False, shutdown_timeout=CLOSE_S)
     await runner.setup()
     try:
@@ -72,6 +82,8 @@ async def serving(
             await _site(runner, address, tls).start()
         except OSError as error:
             raise CannotListen(f"--http={address}: cannot listen there: {error.strerror or error}") from error
+        if isinstance(guard, Callers):
+            guard.listens_at([Address(*bound[:2]) for bound in runner.addresses])
         closing = asyncio.create_task(pages.close_idle_connections(runner))
         try:
             yield Address(address.host, runner.addresses[0][1])
@@ -99,12 +111,12 @@ class Kept:
 class Pages:
     """All routes."""
 
-    def __init__(self, leader_gate: LeaderGate, metrics: Metrics, tokens: Tokens | None) -> None:
+    def __init__(self, leader_gate: LeaderGate, metrics: Metrics, guard: Tokens | Callers | None) -> None:
         self._leader_gate = leader_gate
-        self._tokens = tokens
+        self._guard = guard
         self._metrics = metrics
         self._views: Views | None = None
-        self._kept: dict[tuple[str, str], Kept] = {}  # by run id, or by the pattern of a list
+        self._kept: dict[tuple[str, str, Caller], Kept] = {}  # by run id, or by the pattern of a list
         self._making = asyncio.Lock()
         self._streams = 0
         self._busy: set[Any] = set()  # connections with a request
@@ -113,9 +125,11 @@ class Pages:
     def app(self) -> web.Application:
         app = web.Application(middlewares=[self._bound, _answer_refusals])
         app.on_response_prepare.append(_add_headers)
-        if self._tokens is not None:
-            app.middlewares.append(protected(self._tokens))
-            app.add_routes(routes(self._tokens))
+        if isinstance(self._guard, Tokens):
+            app.middlewares.append(protected(self._guard))
+            app.add_routes(routes(self._guard))
+        elif self._guard is not None:
+            app.middlewares.append(local_only(self._guard))
         app.add_routes(
             [
                 web.get("/", self.page),
@@ -184,7 +198,7 @@ class Pages:
         """Reply with all ended jobs of the token. The state of all jobs has only the latest ones."""
         accounts = self._accounts_of(request.get(JOBS, "*"))
         async with self._making:
-            body = await asyncio.to_thread(lambda: shown.encode(shown.summaries(accounts)))
+            body = await asyncio.to_thread(lambda: shown.encode(shown.summaries(accounts, caller_of(request))))
         return web.Response(body=body, content_type="application/json")
 
     def _accounts_of(self, pattern: str) -> list[Account]:
@@ -198,7 +212,7 @@ class Pages:
         if (account := self._account(request)) is not None:
             found = rounds.kept_details(account, number, with_stacks=with_stacks)
         else:
-            timeline = engine.history.timeline(engine.job_entry(query.get("id", "")).job)
+            timeline = engine.history.timeline(_own(caller_of(request), engine.job_entry(query.get("id", "")).job))
             found = rounds.details(timeline, number, with_stacks=with_stacks)
         return web.Response(body=shown.encode(found), content_type="application/json")
 
@@ -230,7 +244,7 @@ class Pages:
 
     def _account(self, request: web.Request) -> Account | None:
         """Return the account of the job `id` with this `uid`, or else its newest one. None: the request is for the
-        engine. Raises NotLeader, NoSuchJob."""
+        engine. Raises NotLeader, NoSuchJob, Forbidden."""
         run_id = request.query.get("id", "")
         uid = request.query.get("uid", "")
         engine = self._leader_gate.engine
@@ -246,42 +260,50 @@ class Pages:
         )
         if found is None and uid:
             raise NoSuchJob("this daemon no longer has the account of this job")
-        return found
+        return None if found is None else _own(caller_of(request), found)
 
     async def _state(self, request: web.Request) -> bytes:
-        """Return one job with its nodes and events, or all jobs of the token. Raises NotLeader, NoSuchJob."""
-        run_id = request.query.get("id", "")
+        """Return one job with its nodes and events, or all jobs of the token. Raises Refusal."""
+        run_id, caller = request.query.get("id", ""), caller_of(request)
         if (account := self._account(request)) is not None:
-            return await asyncio.to_thread(shown.kept_job, account, self._leader_gate.accounts.of(run_id))
+            return await asyncio.to_thread(shown.kept_job, account, self._leader_gate.accounts.of(run_id), caller)
         pattern = "" if run_id else request.get(JOBS, "*")
         engine, now = self._leader_gate.engine, asyncio.get_running_loop().time
         async with self._making:  # one page makes it, and the others use it
-            kept, job = self._kept.get((run_id, pattern)), engine.job_entry(run_id).job if run_id else None
+            kept, job = self._kept.get((run_id, pattern, caller)), engine.job_entry(run_id).job if run_id else None
             if kept is None or not kept.is_fresh(engine, job, now()):
                 self._kept = {name: it for name, it in self._kept.items() if now() < it.stale_at}
                 nodes = len(job.nodes) if job is not None else 0
-                data, made_at = await self._make(engine, run_id, pattern), now()
+                data, made_at = await self._make(engine, run_id, pattern, caller), now()
                 rests_until = made_at + max(FRESH_S, nodes * FRESH_NODE_S)
                 stale_at = made_at + max(FRESH_S, nodes * UNCHANGED_NODE_S)
-                kept = self._kept[run_id, pattern] = Kept(engine, job, data, rests_until, stale_at)
+                kept = self._kept[run_id, pattern, caller] = Kept(engine, job, data, rests_until, stale_at)
             return kept.data
 
-    async def _make(self, engine: Engine, run_id: str, pattern: str) -> bytes:
+    async def _make(self, engine: Engine, run_id: str, pattern: str, caller: Caller) -> bytes:
         if self._views is None or self._views.engine is not engine:
             self._views = Views(engine)
         if not run_id:
-            jobs = pb.ListJobsReply.FromString(await self._views.jobs(lambda it: fnmatchcase(it, pattern))).jobs
-            ended = shown.summaries(self._accounts_of(pattern)[:LISTED_MAX])
+            jobs = pb.ListJobsReply.FromString(await self._views.jobs(lambda it: fnmatchcase(it, pattern), caller)).jobs
+            ended = shown.summaries(self._accounts_of(pattern)[:LISTED_MAX], caller)
             return shown.encode(
                 {"jobs": [shown.job(view) for view in jobs], "ended": ended, "daemon": self._leader_gate.explain()}
             )
         job_entry = engine.job_entry(run_id)
-        view = await self._views.job(job_entry)
+        view = await self._views.job_for(caller, job_entry)
+        _own(caller, job_entry.job)
         spent, events = engine.history.time_spent(job_entry.job), engine.history.of(job_entry.job)
         more = shown.beyond_view(job_entry.job, engine.history)
-        more["earlier"] = shown.summaries(self._leader_gate.accounts.of(run_id))
+        more["earlier"] = shown.summaries(self._leader_gate.accounts.of(run_id), caller)
         # in a thread, because nodes must not wait while thousands of rows are made
         return await asyncio.to_thread(shown.job_with_nodes, view, spent, events, more)
+
+
+def _own(caller: Caller, job: Owned) -> Owned:
+    """Return the job or the account, if it is the caller's. Raises Forbidden."""
+    if not caller.owns(job.users):
+        raise Forbidden(not_yours(job.run_id))
+    return job
 
 
 @web.middleware
@@ -289,7 +311,7 @@ async def _answer_refusals(request: web.Request, handler: Handler) -> web.Stream
     try:
         return await handler(request)
     except Refusal as refusal:
-        status = 404 if isinstance(refusal, NoSuchJob) else 503 if isinstance(refusal, NotLeader) else 500
+        status = next((code for kind, code in STATUS.items() if isinstance(refusal, kind)), 500)
         return web.json_response({"problem": str(refusal)}, status=status)
 
 

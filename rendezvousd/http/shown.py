@@ -15,9 +15,11 @@ from rendezvousd.common.text import headline, listed, snapshots, upper_bound
 from rendezvousd.common.trainings import how_to_continue
 from rendezvousd.core.goodput import Spent
 from rendezvousd.core.model import Job
+from rendezvousd.core.users import Caller
 from rendezvousd.engine.accounts import Account
 from rendezvousd.engine.history import History, Recorded
 from rendezvousd.http import rounds
+from rendezvousd.rpc.own_jobs import summary_for
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import OUTCOME_NAMES
 
@@ -102,15 +104,15 @@ def _partners(shown_job: Job) -> list[tuple[str, str]]:
     return [(names.get(uid, ""), names.get(partner, "")) for uid, partner in round_.pairing.partners.items()]
 
 
-def summaries(accounts: Iterable[Account]) -> list[dict[str, Any]]:
+def summaries(accounts: Iterable[Account], caller: Caller) -> list[dict[str, Any]]:
     """Return the jobs of these accounts without their nodes, each with the Unix time of its end."""
-    return [job(pb.JobView.FromString(account.summary)) for account in accounts]
+    return [job(pb.JobView.FromString(summary_for(caller, account))) for account in accounts]
 
 
-def kept_job(account: Account, same_id: Iterable[Account]) -> bytes:
+def kept_job(account: Account, same_id: Iterable[Account], caller: Caller) -> bytes:
     """Return the page of an account."""
     earlier = (other for other in same_id if other.ended_unix_s < account.ended_unix_s)
-    return encode(msgspec.json.decode(zlib.decompress(account.page)) | {"earlier": summaries(earlier)})
+    return encode(msgspec.json.decode(zlib.decompress(account.page)) | {"earlier": summaries(earlier, caller)})
 
 
 def nodes(view: pb.JobView) -> list[list[Any]]:

@@ -6,8 +6,10 @@ from collections.abc import AsyncIterator
 
 from rendezvousd.core.errors import LimitExceeded, NotLeader
 from rendezvousd.core.history import Activity, JobEventKind
+from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import STOPPED, LeaderGate
+from rendezvousd.rpc.own_jobs import CALLER
 from rendezvousd.rpc.permissions import may_see
 from rendezvousd.rpc.replies import CAUSES
 from rendezvousd.rpc.status import Context, refusals
@@ -38,7 +40,7 @@ class EventStreams:
             self._open += 1
             try:
                 while (recorded := await reader.next()) is not None:
-                    if may_see(recorded.run_id):
+                    if may_see(recorded.run_id) and CALLER.get().owns(_users(engine, recorded)):
                         yield event_pb(recorded)
                 if reader.too_slow:
                     raise LimitExceeded("this stream was read too slowly; resume after the last event")
@@ -47,6 +49,12 @@ class EventStreams:
             finally:
                 self._open -= 1
                 engine.history.close(reader)
+
+
+def _users(engine: Engine, recorded: Recorded) -> tuple[int, ...]:
+    """Return the users of an event's job, which may have been dropped or replaced since."""
+    job_entry = engine.job_entries.get(recorded.run_id)
+    return job_entry.job.users if job_entry is not None and job_entry.job.uid == recorded.job_uid else recorded.users
 
 
 def event_pb(recorded: Recorded) -> pb.JobEvent:

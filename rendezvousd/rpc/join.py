@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NoReturn
 
 import grpc
 from msgspec.structs import replace
@@ -18,9 +18,11 @@ from msgspec.structs import replace
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN, USAGE
 from rendezvousd.core.command import OTHER_COMMAND
 from rendezvousd.core.errors import BadRequest, Forbidden, NoRoom, NotLeader, NotServed
-from rendezvousd.core.hosting import LEFTOVER, STANDING, Hosting
+from rendezvousd.core.hosting import LEFTOVER, OTHER_USER, STANDING, Hosting
 from rendezvousd.core.model import NodeReport, NodeUid
+from rendezvousd.core.rules.admit import Instance, instance
 from rendezvousd.core.settings import Limits
+from rendezvousd.core.users import is_member, taken
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.job_log import describe
 from rendezvousd.engine.leader_gate import LeaderGate
@@ -29,6 +31,7 @@ from rendezvousd.logging_setup import LineLimit
 from rendezvousd.rpc.admission import Shares
 from rendezvousd.rpc.batches import Batches
 from rendezvousd.rpc.convert import read_end, read_report, read_tally
+from rendezvousd.rpc.own_jobs import CALLER
 from rendezvousd.rpc.permissions import check_job, refusal_of_open_call, token_name
 from rendezvousd.rpc.render import SEQ_BYTES, SEQ_TAG, Renderer
 from rendezvousd.rpc.shared_port import peer_host, real_peer
@@ -60,6 +63,7 @@ class JoinStream:
         self._context = context
         self._host = peer_host(context.peer())
         self._token = token_name()
+        self._caller = CALLER.get()
         self._writer: asyncio.Task[None] | None = None
         self._wanted = False
         self._extras: tuple[bytes, ...] = ()  # further fields for the next DesiredState
@@ -163,7 +167,7 @@ class JoinStream:
             self._specs = read_spec(state.spec, engine.timing, engine.limits, engine.takeover_s)
         if self._specs is None:
             raise BadRequest("the first message of a stream must have a spec")
-        report = read_report(state, self._specs, engine.limits, self._host, self._token)
+        report = self._with_user(read_report(state, self._specs, engine.limits, self._host, self._token))
         if state.HasField("spec"):
             self._earlier_host = state.spec.host_command
             self._meet(report, may_host=state.spec.may_host)
@@ -188,6 +192,28 @@ class JoinStream:
         self._row = self._engine.report(self.run_id, report, self, seen)
         if self._row is not None:
             self._note_signs(state, self._row)
+
+    def _with_user(self, report: NodeReport) -> NodeReport:
+        """Return the report with the user of this stream, if that user may join. Raises NotServed."""
+        if self._caller.uid is None:
+            return report
+        caller, job_entry = self._caller, self._engine.job_entries.get(self.run_id)
+        job = None if job_entry is None else job_entry.job
+        if self._renderer.hosting.run_id:  # the job is that of the daemon's user, on whichever host the daemon runs
+            if not caller.is_admin and (job is None or not is_member(job, report)):
+                self._refuse_for_now(OTHER_USER, self.run_id)
+            return report
+        report = replace(report, user=caller.uid, is_admin=caller.is_admin)
+        if not caller.is_admin and instance(job, report, self._engine.now()) is Instance.FOREIGN:
+            self._refuse_for_now(taken(self.run_id), self.run_id)
+        return report
+
+    def _refuse_for_now(self, why: str, run_id: str) -> NoReturn:
+        """Raise NotServed. The node retries if the job in its way has ended, because its run id or the port of its
+        hosted daemon is about to be free."""
+        job_entry = self._engine.job_entries.get(run_id)
+        self._passing = job_entry is not None and job_entry.job.ending is not None
+        raise NotServed(why)
 
     def _note_signs(self, state: pb.NodeReport, row: NodeLease) -> None:
         """Record the parts of a report that do not change its job."""
@@ -218,9 +244,7 @@ class JoinStream:
             return True
         command, jobs = report.command, self._engine.job_entries
         if why := self._renderer.hosting.refusal(command):
-            # A hosted daemon ends with its job, and the next command then gets the port.
-            self._passing = self.run_id in jobs and jobs[self.run_id].job.ending is not None
-            raise NotServed(why)
+            self._refuse_for_now(why, self.run_id)
         own = jobs.get(command.own_run_id) if command is not None else None
         if own is not None and own.job.ending is None and own.job.nodes:  # the first job may have ended since
             self.refuse(OTHER_COMMAND, USAGE)
@@ -228,7 +252,11 @@ class JoinStream:
         return True
 
     def _check_identity(self, state: pb.NodeReport) -> None:
-        state.run_id = self._renderer.hosting.job_of(state.run_id)
+        hosting = self._renderer.hosting
+        try:
+            state.run_id = hosting.job_of(state.run_id)
+        except NotServed as refusal:
+            self._refuse_for_now(str(refusal), "" if state.run_id else hosting.run_id)
         if not self.run_id:
             check_job(state.run_id)
             self._shares.refused_nodes.overcome(self._host, state.run_id)

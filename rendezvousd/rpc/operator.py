@@ -19,6 +19,7 @@ from rendezvousd.engine.accounts import LISTED_MAX
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import STOPPED, LeaderGate
 from rendezvousd.rpc.bounds import DURATION_MAX_S, cut
+from rendezvousd.rpc.own_jobs import CALLER, summary_for
 from rendezvousd.rpc.permissions import may_see
 from rendezvousd.rpc.shared_port import peer_host, real_peer
 from rendezvousd.rpc.spec import check_shape
@@ -162,23 +163,24 @@ class OperatorService:
         """Return a JobView, serialised."""
         async with refusals(context):
             views = self._current_views()
-            return await views.job(views.engine.job_entry(request.run_id))
+            return await views.job_for(CALLER.get(), views.engine.job_entry(request.run_id))
 
     async def list_jobs(self, _request: pb.ListJobsRequest, context: Context) -> bytes:
         """Return a ListJobsReply, serialised."""
         async with refusals(context):
-            return await self._current_views().jobs(may_see)
+            return await self._current_views().jobs(may_see, CALLER.get())
 
     async def get_accounts(self, request: pb.GetAccountsRequest, _context: Context) -> pb.GetAccountsReply:
         accounts = self._leader_gate.accounts
         reply = pb.GetAccountsReply()
-        if request.run_id:
-            for account in accounts.of(request.run_id):
+        found = accounts.of(request.run_id) if request.run_id else accounts.latest(may_see)[request.skip :][:LISTED_MAX]
+        for account in found:
+            if request.run_id and CALLER.get().owns(account.users):
                 reply.accounts.add().ParseFromString(zlib.decompress(account.message))
                 await asyncio.sleep(0)
-        else:
-            for account in accounts.latest(may_see)[request.skip :][:LISTED_MAX]:
-                reply.accounts.add(ended_unix_ms=int(account.ended_unix_s * 1000)).job.ParseFromString(account.summary)
+            else:
+                summary = summary_for(CALLER.get(), account)
+                reply.accounts.add(ended_unix_ms=int(account.ended_unix_s * 1000)).job.ParseFromString(summary)
         return reply
 
     async def watch_job(self, request: pb.GetJobRequest, context: Context) -> AsyncIterator[bytes]:
@@ -193,7 +195,7 @@ class OperatorService:
             try:
                 while views.engine.job_entries.get(request.run_id) is job_entry:
                     changed.clear()
-                    yield await views.job(job_entry)
+                    yield await views.job_for(CALLER.get(), job_entry)
                     await changed.wait()
                     await asyncio.sleep(WATCH_WINDOW_S)
                     if self._leader_gate.engine is not views.engine:  # it leads again

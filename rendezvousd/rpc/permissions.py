@@ -17,7 +17,7 @@ from rendezvousd.common.calls import OPERATOR, RENDEZVOUS, STORE
 from rendezvousd.common.token_lines import WORKER
 from rendezvousd.core.errors import Forbidden
 from rendezvousd.rpc.local_clients import is_direct_client
-from rendezvousd.rpc.shared_port import peer_host, real_peer
+from rendezvousd.rpc.shared_port import peer_host, peer_port
 from rendezvousd.rpc.status import Context
 from rendezvousd.rpc.tokens import LOOK_S, Grant, Tokens
 
@@ -182,7 +182,7 @@ class Permissions(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                 async for reply in call(request, context):
                     yield reply
 
-        return _replaced(handler, many_replies if inspect.isasyncgenfunction(call) else one_reply)
+        return replaced(handler, many_replies if inspect.isasyncgenfunction(call) else one_reply)
 
     @contextlib.asynccontextmanager
     async def _allowed(self, method: str, context: Context, request: Any = None) -> AsyncIterator[None]:
@@ -231,16 +231,15 @@ class LocalOperators(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             async for reply in handler.unary_stream(request, context):
                 yield reply
 
-        return _replaced(handler, stream if handler.response_streaming else unary)
+        return replaced(handler, stream if handler.response_streaming else unary)
 
     async def _is_local(self, context: Context) -> bool:
-        peer = real_peer(context.peer())
         if not is_ours(peer_host(context.peer())):
             return False
         if presence.is_proof(_header(context, presence.KEY)):
             return True
         async with self._inspecting:
-            return await asyncio.to_thread(is_direct_client, int(peer.rpartition(":")[2]))
+            return await asyncio.to_thread(is_direct_client, peer_port(context.peer()))
 
 
 def _header(context: Context, name: str) -> str:
@@ -268,7 +267,7 @@ def _run_id(request: Any) -> str | None:
     return None
 
 
-def _replaced(handler: Any, function: Any) -> Any:
+def replaced(handler: Any, function: Any) -> Any:
     """Return a handler with the types of this one and another function."""
     kinds = {
         (False, False): grpc.unary_unary_rpc_method_handler,

@@ -118,3 +118,8 @@ def peer_host(peer: str) -> str:
     """Return the address in gRPC's name of a peer, without the port. Empty: it has none."""
     family, _, rest = unquote(real_peer(peer)).partition(":")
     return rest.rpartition(":")[0].strip("[]") if family in ("ipv4", "ipv6") else ""
+
+
+def peer_port(peer: str) -> int:
+    """Return the port in gRPC's name of a peer."""
+    return int(real_peer(peer).rpartition(":")[2])

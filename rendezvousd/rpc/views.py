@@ -26,10 +26,12 @@ from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Seat
 from rendezvousd.core.oddities import oddities
 from rendezvousd.core.progress import Straggler, straggler
 from rendezvousd.core.rules import alerts, growth, trainings, verdicts
+from rendezvousd.core.users import TRUSTED, Caller
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.cordons import explain as explain_cordons
 from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.rpc.events import ACTIVITY_NUMBERS
+from rendezvousd.rpc.own_jobs import state_of
 from rendezvousd.rpc.replies import CAUSES, ended_pb, last_cause_pb, waiting_pb, watermark_pb
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import PHASE_NUMBERS, alerts_pb, description_pb, progress_pb
@@ -100,7 +102,15 @@ class Views:
                 making = self._making[job_entry] = asyncio.create_task(self._make(job_entry, kept))
             await asyncio.shield(making)  # other callers need it too
 
-    async def jobs(self, is_shown: Callable[[str], bool] = lambda _: True) -> bytes:
+    async def job_for(self, caller: Caller, job_entry: JobEntry) -> bytes:
+        """Return the JobView of a job, as this caller may see it."""
+        if caller.owns(job_entry.job.users):
+            data = await self.job(job_entry)
+            if caller.owns(job_entry.job.users):  # another user's job may have replaced it meanwhile
+                return data
+        return state_of(self._head(job_entry))
+
+    async def jobs(self, is_shown: Callable[[str], bool] = lambda _: True, caller: Caller = TRUSTED) -> bytes:
         """Return the ListJobsReply: all jobs by run id without their nodes, and the jobs that are not served."""
         job_entries = [
             self.engine.job_entries[run_id] for run_id in sorted(self.engine.job_entries) if is_shown(run_id)
@@ -109,6 +119,7 @@ class Views:
         for slice_ in _slices(job_entries):
             for job_entry in slice_:
                 data = self._head(job_entry)
+                data = data if caller.owns(job_entry.job.users) else state_of(data)
                 pieces += (_JOBS_TAG, _varint(len(data)), data)
             await asyncio.sleep(0)
         others = self.engine.unserved.keys() | self.engine.cordons.jobs(self.engine.now())

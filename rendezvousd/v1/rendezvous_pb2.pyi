@@ -2182,7 +2182,7 @@ class Command(google.protobuf.message.Message):
     step: builtins.str
     """one call of the scheduler that has started several nodes, such as `srun`; empty: none"""
     user: builtins.str
-    """USER@HOST. A hosted daemon without a token refuses the other users of its host"""
+    """not read: the daemon asks the kernel for the user of a connection"""
     own_run_id: builtins.str
     """Set if the user has not named the job, and other commands may have the same run id. The node then joins no job of
     another command. It uses this run id instead: see Removed.other_command.

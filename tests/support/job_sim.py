@@ -154,7 +154,7 @@ class JobSim:
         match instance(self.job_or_none, report, self.now):
             case Instance.NEW:
                 self._new_job(report)
-            case Instance.SUPERSEDED | Instance.BESIDE:
+            case Instance.SUPERSEDED | Instance.BESIDE | Instance.FOREIGN:
                 self.node(report.uid).refuse()
                 return
             case Instance.WAITS:

@@ -9,6 +9,7 @@ interfaces.py     the network interface for gloo and TensorPipe
 node_name.py      the default name of a node
 channels.py       gRPC channels to a daemon
 credentials.py    tokens and certificates
+guessed.py        whether a default endpoint may get the token
 tls_problem.py    why a connection with TLS fails
 store_calls.py    calls of the daemon's Store service, with retries
 probe.py          checks whether a bootstrap store can be reached

@@ -7,18 +7,21 @@ and no cleaner of temporary folders removes it.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+import secrets
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
 from rdzv.compat.swallowed import suppress
+from rdzv.net import credentials
 from rendezvousd.common.memory_file import memory_file
 
 NAME = "rdzvrun-note"
 BYTES_MAX = 512 << 10
 HOSTS_MAX = 1024  # in a note
+JOB_TOKEN = "rdzv-job-"  # the beginning of a token that was made for one job, and that its user does not have
 
 
 class Note(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,10 +29,22 @@ class Note(msgspec.Struct, frozen=True, kw_only=True):
 
     run_id: str
     endpoint: str  # as for --endpoint
-    is_own: bool = False  # the daemon serves only this launcher, and has no TLS
-    token: str = ""  # of such a daemon, if the launcher has made it up. It opens no other one
+    is_own: bool = False  # the daemon serves only this launcher or its job, and has no TLS
+    token: str = ""  # of such a daemon, if it was made up for the job. It opens no other one
     hosts: tuple[str, ...] = ()  # the first nodes of `rdzvrun --hosts`, in the note of its command
+    is_guess: bool = False  # the user has not named the endpoint
     is_here: bool = False  # the reader sets it: the launcher has the same working directory
+
+
+def new_job_token(*environs: Mapping[str, str]) -> dict[str, str]:
+    """Return the variable that closes the hosted daemon of a new job. Empty: one of these environments has a token."""
+    return {} if any(map(credentials.is_given, environs)) else {credentials.TOKEN: JOB_TOKEN + secrets.token_hex(16)}
+
+
+def job_token() -> str:
+    """Return the token of this process if `new_job_token` has made it. Empty: it has none, or another one."""
+    token = os.environ.get(credentials.TOKEN, "")
+    return token if token.startswith(JOB_TOKEN) and not credentials.uses_tls() else ""
 
 
 class NoteFile:

@@ -18,12 +18,14 @@ from rdzv.net.address import addresses
 from rdzv.net.arbiters import Place
 from rdzv.net.channels import OPTIONS
 from rdzv.net.endpoints import Endpoint, grpc_target, is_loopback, parse_endpoint
+from rdzv.net.guessed import why_no_token
 from rdzv.net.resolver import Resolver
 from rdzv.net.tls_problem import tls_problem
 from rdzv.operator.failures import Denied, ExitCode, Failure, TooOld
 from rendezvousd.common import presence
 from rendezvousd.common.calls import GET_DAEMON, OPERATOR, REFUSAL_KEY, plain, serialize, trailing
 from rendezvousd.common.hints import Hint
+from rendezvousd.common.tcp_sockets import other_listener
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 Reply = TypeVar("Reply", bound=Message)
@@ -57,17 +59,33 @@ class Client:
     """Calls the leading daemon. All methods raise Failure."""
 
     def __init__(
-        self, place: Place, run_id: str = "", *, may_be_node: bool = False, environ: Mapping[str, str] | None = None
+        self,
+        place: Place,
+        run_id: str = "",
+        *,
+        may_be_node: bool = False,
+        environ: Mapping[str, str] | None = None,
+        is_guess: bool = False,
     ) -> None:
         """`run_id`: the job whose leader an arbiter names; empty: the only one that has a leader. `may_be_node`:
-        `run_id` may be the name of a node of that only job. `environ`: has the token and the certificates."""
+        `run_id` may be the name of a node of that only job. `environ`: has the token and the certificates.
+        `is_guess`: the user has not named the place."""
+        self._is_guess = is_guess
         self._environ = environ
         self._place, self._run_id, self._may_be_node = place, run_id, may_be_node
         self._channels: dict[Endpoint, grpc.Channel] = {}
         self._leader: Answer | None = None
 
-    @cached_property
+    def _withheld(self) -> str:
+        """Return why no token is sent now. Empty: it is."""
+        return why_no_token(self._endpoints[0], "--endpoint", self._environ) if self._is_guess else ""
+
+    @property
     def _metadata(self) -> tuple[tuple[str, str], ...]:
+        return presence.proof() if self._withheld() else self._with_token
+
+    @cached_property
+    def _with_token(self) -> tuple[tuple[str, str], ...]:
         try:
             token = credentials.metadata(self._environ) if self._resolver is None else self._resolver.metadata()
             return (*token, *presence.proof())
@@ -148,7 +166,9 @@ class Client:
 
     def accepting(self, secret: str) -> list[Endpoint]:
         """Return the daemons that reply, and accept this secret."""
-        found = []
+        found: list[Endpoint] = []
+        if self._is_guess and other_listener(self._endpoints[0].port) is not None:
+            return found
         for endpoint in (each for listed in self._endpoints for each in addresses(listed)):
             stub = self._channel(endpoint).unary_unary(GET_DAEMON)
             with contextlib.suppress(grpc.RpcError):
@@ -211,7 +231,7 @@ class Client:
             endpoint, future = done.get()
             error = future.exception()
             if error is not None and error.code() in DENIED:
-                raise Denied(f"{endpoint}: {plain(error)}")
+                raise Denied(self._withheld() or f"{endpoint}: {plain(error)}")
             if error is not None and (problem := tls_problem(endpoint)):
                 raise Failure(ExitCode.USAGE, problem)
             view = future.result() if error is None else None

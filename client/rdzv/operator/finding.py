@@ -33,6 +33,7 @@ class Found:
 
     place: Place
     note: Note | None = None
+    is_guess: bool = False  # the place is a default of rdzvctl, or of the launcher
 
     @property
     def run_id(self) -> str:
@@ -40,9 +41,9 @@ class Found:
 
     def client(self, run_id: str = "", *, may_be_node: bool = False) -> Client:
         if self.note is None:
-            return Client(self.place, run_id, may_be_node=may_be_node)
+            return Client(self.place, run_id, may_be_node=may_be_node, is_guess=self.is_guess)
         if not self.note.is_own:
-            return Client(self.place, self.run_id)
+            return Client(self.place, self.run_id, is_guess=self.is_guess)
         # The user's files of tokens and certificates are for another daemon.
         token = self.note.token or os.environ.get(credentials.TOKEN, "")
         return Client(self.place, self.run_id, environ={credentials.TOKEN: token})
@@ -69,7 +70,7 @@ def _of_notes() -> list[Found]:
         if not note.is_own and (note.run_id, note.endpoint.rpartition(":")[2]) in own:
             continue  # a node of `rdzvrun --hosts` on the command's machine, whose note has the token
         with contextlib.suppress(ValueError):  # a launcher of a later release may know other kinds of endpoints
-            found.append(Found(parse_place(note.endpoint), note))
+            found.append(Found(parse_place(note.endpoint), note, note.is_guess))
     return found
 
 
@@ -80,15 +81,20 @@ def _is_same(one: Place, other: Place) -> bool:
     return one == other or bool(local[0] & local[1])
 
 
+def _beyond(default: Found, noted: list[Found]) -> list[Found]:
+    """Return the jobs of notes that the default endpoint does not show, or only with the token of their note."""
+    return [job for job in noted if (job.note and job.note.token) or not _is_same(job.place, default.place)]
+
+
 def find(options: Namespace) -> Found:
     """Return the daemon for this command. If it is that of a note, `options.job` becomes its job. Raises Failure."""
-    given, noted = Found(options.endpoints), _of_notes()
+    given, noted = Found(options.endpoints, is_guess=not options.has_endpoint), _of_notes()
     if not options.has_endpoint and options.command in OF_HOSTS and (found := _with_host(options.host, given, noted)):
         return found
     if options.has_endpoint or options.command in OF_CLUSTER:
         own = (job for job in noted if job.note is not None and job.note.is_own)
         return next((job for job in own if _is_same(job.place, given.place)), given)
-    chosen = _choose(options, given, [job for job in noted if not _is_same(job.place, given.place)])
+    chosen = _choose(options, given, _beyond(given, noted))
     if chosen.run_id and getattr(options, "job", "") is None:
         options.job = chosen.run_id
     return chosen
@@ -133,8 +139,8 @@ def _choose(options: Namespace, default: Found, noted: list[Found]) -> Found:
 
 def jobs_of_notes(options: Namespace) -> list[Job]:
     """Return the jobs at the default port and those of the notes. Empty: the notes add none for this command."""
-    default = Found(options.endpoints)
-    noted = [] if options.has_endpoint else [job for job in _of_notes() if not _is_same(job.place, default.place)]
+    default = Found(options.endpoints, is_guess=True)
+    noted = [] if options.has_endpoint else _beyond(default, _of_notes())
     read = partial(job_list.read, options=options)
     jobs = [job for found in noted for job in found.jobs(read)]
     return list({job.uid: job for job in (*default.jobs(read), *jobs)}.values()) if jobs else []

@@ -20,6 +20,7 @@ from rendezvousd.core.rules import decisions, lost, restored, trainings, worker_
 from rendezvousd.core.rules.recover import begin, is_sole_member
 from rendezvousd.core.settings import Limits
 from rendezvousd.core.streak import Streak
+from rendezvousd.core.users import is_stranger, with_user
 
 DAEMON = "rendezvousd"
 # The keys of --rdzv-conf that set these.
@@ -43,6 +44,7 @@ class Instance(enum.Enum):
     WAITS = "waits"  # a new submission that must wait until the existing job is over
     SUPERSEDED = "superseded"  # an earlier job that was replaced
     BESIDE = "beside"  # another command, which runs at the same time with its own run id
+    FOREIGN = "foreign"  # another user's job has the run id
 
 
 def instance(job: Job | None, report: NodeReport, now: float) -> Instance:
@@ -60,9 +62,16 @@ def instance(job: Job | None, report: NodeReport, now: float) -> Instance:
     """
     if job is None:
         return Instance.NEW
+    if is_stranger(job, report):
+        is_over = job.ending is not None and not in_the_way(job, now) and report.watermark.job_uid != job.uid
+        return Instance.NEW if is_over else Instance.FOREIGN
     if report.uid in job.nodes or report.uid in job.gone or report.watermark.job_uid == job.uid:
         return Instance.THIS
-    job = lost.for_newcomer(job)
+    return _for_newcomer(lost.for_newcomer(job), report, now)
+
+
+def _for_newcomer(job: Job, report: NodeReport, now: float) -> Instance:
+    """Return which job a node belongs to that this job does not know."""
     if restored.is_outdated(job, report):
         return Instance.NEW
     if yields_to(job, report, now):
@@ -218,7 +227,7 @@ def found(run_id: str, report: NodeReport, *, uid: JobUid, seed: str, now: float
         exclusive=report.submission if report.exclusive else "",
         provisional_until_at=0.0 if remembers or watermark.round else report.job_spec.timing.recovery_max_s,
     )
-    job = worker_lease.note_lease(job, report.lease_s)
+    job = worker_lease.note_lease(with_user(job, report), report.lease_s)
     if not remembers:
         job = worker_lease.drop_expired(worker_lease.wait_for_unknown(job), now)
     return begin(job, watermark, now) if watermark.round else job
@@ -230,7 +239,10 @@ def superseding(old: Job, report: NodeReport, *, uid: JobUid, seed: str, now: fl
     Round numbers continue, so offers for `old` are not valid. Nodes that were removed stay out: a launcher that has not
     yet read that it was removed cannot distinguish the new job from the old one.
     """
-    job = replace(found(old.run_id, report, uid=uid, seed=seed, now=now), trainings=trainings.inherited(old, report))
+    job = found(old.run_id, report, uid=uid, seed=seed, now=now)
+    if is_stranger(old, report):
+        return job
+    job = replace(job, trainings=trainings.inherited(old, report))
     if restored.is_outdated(old, report):
         return job  # it has replaced `old` before, and its round may run
     job = decisions.inherit(job, old)

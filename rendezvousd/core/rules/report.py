@@ -28,6 +28,7 @@ from rendezvousd.core.rules.admit import admit, block, merge_watermark, yield_to
 from rendezvousd.core.rules.recover import add_report
 from rendezvousd.core.rules.root_cause import add_cause, end_membership, give_up_seat, has_saved, is_missed
 from rendezvousd.core.settings import Limits
+from rendezvousd.core.users import with_user
 
 # How a membership ended, by the phase of the worker group. STARTING, RUNNING and STOPPING are not ends.
 ENDS = {
@@ -52,6 +53,7 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
     job, node = _admitted(job, report, limits, now)
     if node is None:
         return job
+    job = with_user(job, report)
     if job.command is None and report.command is not None:
         job = replace(job, command=report.command)
     if job.round is not None:

@@ -1,4 +1,4 @@
-"""What this node runs. A daemon compares it to keep the jobs of different commands and users apart."""
+"""What this node runs. A daemon compares it to keep the jobs of different commands apart."""
 
 from __future__ import annotations
 
@@ -42,7 +42,6 @@ class Command:
     arguments: str = ""
     directory: str = ""
     step: str = ""
-    user: str = ""
     own_run_id: str = ""
 
 
@@ -59,7 +58,6 @@ def describe(
         arguments=arguments,
         directory=_digest(folder),
         step=step,
-        user=f"{os.getuid()}@{os.uname().nodename}",
         own_run_id="" if shared_run_id is None else f"{shared_run_id}-{suffix[:8]}",
     )
 

@@ -112,6 +112,7 @@ class Identity:
     submission: str = ""
     exclusive: bool = False  # do not join a job of another submission while it is live
     is_named: bool = True  # the user has given the run id
+    has_guessed_endpoint: bool = False
 
 
 def identity(options: NodeOptions, node_uid: str) -> Identity:
@@ -149,6 +150,7 @@ def identity(options: NodeOptions, node_uid: str) -> Identity:
         submission=options.submission,
         exclusive=conf.submission is not None or not options.run_id_given,
         is_named=options.run_id_given,
+        has_guessed_endpoint=options.is_default_endpoint,
         spec=spec,
     )
 

@@ -26,6 +26,7 @@ from rdzv.net.address import local_address
 from rdzv.net.arbiters import ETCD_PORT
 from rdzv.net.channels import CONNECT_S
 from rdzv.net.endpoints import Endpoint
+from rdzv.net.guessed import why_no_token
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.node.agent.lease import SentHeartbeats
@@ -290,6 +291,10 @@ class Session:
     async def _run_stream(self, endpoint: Endpoint) -> None:
         """Run one stream until it ends. It always ends with _Left, _Refused or OSError."""
         await self._find_address(endpoint)
+        if self._identity.has_guessed_endpoint:
+            why = await run_blocking(lambda: why_no_token(endpoint, "--rdzv-endpoint"), within_s=None)
+            if why:
+                raise (_Left if self._leader.daemon_id else _Refused)(why)
         channel = await self._channel_to(endpoint)
         call = channel.stream_stream(JOIN)(metadata=credentials.metadata())
         self._stream_no += 1

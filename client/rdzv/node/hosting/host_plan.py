@@ -100,6 +100,7 @@ def host_plan(options: NodeOptions) -> HostPlan | None:
         rule=rule,
         run_id=options.run_id,
         node_name=options.node_name,
+        is_named=options.run_id_given and options.run_id != NO_RUN_ID,
         command=options.command,
         expects_survivors=options.rdzv_conf.last_call_max_s is None
         or options.rdzv_conf.last_call_max_s >= QUIET_BOUND_S,

@@ -6,7 +6,7 @@ import asyncio
 import json
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from rdzv.net import credentials
@@ -38,6 +38,7 @@ class HostPlan:
     rule: HostRule
     run_id: str  # empty: the daemon names the job after its endpoint, which a restarted host does too
     node_name: str
+    is_named: bool = False  # the user has given the run id, so each node must give it
     expects_survivors: bool = True  # False: the user has lowered the longest wait before a first round
     command: Command | None = None  # None: unknown
     shares_port: bool = False  # scripts may expect the bootstrap store at the endpoint
@@ -100,13 +101,13 @@ class DaemonHost:
 
     def _options(self) -> list[str]:
         plan = self._plan
-        found = ["--insecure"] if not credentials.is_given() else []
-        found += [f"--only-job={plan.run_id or plan.rule.endpoints[0]}", f"--hosted-by={plan.node_name}"]
+        found = [f"--only-job={plan.run_id or plan.rule.endpoints[0]}", f"--hosted-by={plan.node_name}"]
+        if plan.is_named:
+            found.append("--named-job")
         if plan.expects_survivors and may_have_moved(plan.rule.endpoints[0].host, os.environ):
             found.append(f"--first-round-delay={STALE_NAME_S}")
         if plan.command is not None:
-            command = replace(plan.command, user="") if credentials.is_given() else plan.command  # the token decides
-            found.append(f"--host-command={json.dumps(asdict(command))}")
+            found.append(f"--host-command={json.dumps(asdict(plan.command))}")
         return [*found, "--share-port"] if plan.shares_port else found
 
     @property

@@ -202,8 +202,7 @@ class MovingHost:
 
     def _options(self) -> list[str]:
         meeting, arbiter = self._meeting, self._meeting.arbiter
-        found = [] if credentials.is_given() else ["--insecure"]
-        found += [f"--only-job={meeting.run_id}", f"--hosted-by={meeting.node_name}"]
+        found = [f"--only-job={meeting.run_id}", f"--hosted-by={meeting.node_name}"]
         if meeting.certified_name:
             found.append(f"--advertise={Endpoint(meeting.certified_name, 0)}")
         if isinstance(arbiter, Folder):

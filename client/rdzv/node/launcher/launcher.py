@@ -26,7 +26,7 @@ from rdzv.net.address import store_address
 from rdzv.net.arbiters import format_place
 from rdzv.net.channels import RESOLVER
 from rdzv.net.endpoints import Endpoint, is_loopback
-from rdzv.net.job_notes import Note, NoteFile
+from rdzv.net.job_notes import Note, NoteFile, job_token
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import bad_host, facts, messages, model, orders
 from rdzv.node.agent import step as agents
@@ -372,8 +372,9 @@ class Launcher(NodeDriver):
 
     def _write_note(self, run_id: str) -> None:
         endpoint = format_place(self._options.arbiter or self._endpoints)
-        is_own = self._options.standalone
-        self._note.write(Note(run_id=run_id, endpoint=endpoint, is_own=is_own, token=credentials.own_token()))
+        token, is_guess = credentials.own_token() or job_token(), self._options.is_default_endpoint
+        is_own = self._options.standalone or bool(token)
+        self._note.write(Note(run_id=run_id, endpoint=endpoint, is_own=is_own, token=token, is_guess=is_guess))
 
     async def _has_workers(self) -> None:
         """Return when this node may join the job. Here workers are started for each round."""

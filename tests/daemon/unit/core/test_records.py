@@ -249,7 +249,7 @@ def as_stored(job: Job) -> Job:
         expects_until_at=0.0,
         notice="",
         command=None,
-        commands=tuple(replace(it, step="", user="", own_run_id="") for it in job.commands),
+        commands=tuple(replace(it, step="", own_run_id="") for it in job.commands),
         age_s=0.0,
     )
     nodes = {}

@@ -10,6 +10,7 @@ from tests.chaos import sandbox
 from tests.support.e2e.harness import RDZVRUN, STAND_IN, WORKERS
 from tests.support.e2e.named_hosts import named_hosts
 from tests.support.ports import free_port
+from tests.support.users import as_user
 
 AT_URL = ("--start-method=zygote", "--max-restarts=2", str(WORKERS / "at_url.py"))
 ECHO = ("--no-python", "sh", "-c", "echo ran as $TORCHELASTIC_RUN_ID, $RANK of $WORLD_SIZE")
@@ -37,7 +38,7 @@ def test_only_the_same_user_and_command_join_at_the_default_endpoint(hosts, jobs
     line, here = ("--nnodes=1:4", "--max_restarts=3", *STAND_IN), hosts[0].inside
     first = jobs.run("a", *line, before=here)
     alone = jobs.world(1)
-    user = jobs.run("user", *line, before=(*here, "unshare", "--map-user=1234"))
+    user = jobs.run("user", *line, before=(*here, *as_user(1234)))
     other = jobs.run("other", *line, "--report", before=here)
     assert (user.ends(), other.ends()) == (2, 2)
     assert user.printed("another user's job has this port; choose another one")

@@ -98,13 +98,6 @@ def test_a_spare_succeeds_only_if_a_node_ran_its_command(members, spare, succeed
     assert end == sim.ending if succeeds else (end.exit_code, end.reason) == (2, NOT_RUN)
 
 
-def test_a_hosted_daemon_refuses_the_other_users_of_its_host():
-    mine = replace(command("--rdzv-id=123 a"), user="1000@here")
-    assert "another user's job" in Hosting(command=mine).refusal(replace(mine, user="1001@here"))
-    assert not Hosting(command=mine).refusal(replace(mine, user="1001@there"))
-    assert not Hosting(command=replace(mine, user="")).refusal(mine)
-
-
 def test_several_nodes_meet_at_torchruns_default_unless_they_are_on_several_hosts():
     assert list(map(str, options("--nnodes=1:4 a", {}).endpoints)) == ["127.0.0.1:29500"]
     assert list(map(str, options("--nnodes=2 --master_port=5 a", {}).endpoints)) == ["127.0.0.1:5"]
