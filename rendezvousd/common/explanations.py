@@ -20,8 +20,14 @@ class About(enum.Enum):
     NO_ROOM = "no-room"  # this node is a spare of a running round
     BEHIND_JOB = "behind-job"  # this node waits until the nodes of another job with its run id are gone
     OWN_UNFIT = "own-unfit"  # a round runs, and this node is unfit
+    OTHER_USER = "other-user"  # only in the view of a job, which then has only its state
 
 
 def about(kind: str) -> About:
     """Return the meaning of an `explain_kind`."""
     return next((known for known in About if known.value == kind), About.OTHER)
+
+
+def not_yours(run_id: str) -> str:
+    """Return why a user may not read or control this job."""
+    return f"job {run_id!r} belongs to another user: ask as that user or as root, or share the job with a token"

@@ -51,11 +51,6 @@ def with_user(job: Job, report: NodeReport) -> Job:
     return job if report.user is None or report.user in job.users else replace(job, users=(*job.users, report.user))
 
 
-def not_yours(run_id: str) -> str:
-    """Return why a caller may not read or control this job."""
-    return f"job {run_id!r} belongs to another user: ask as that user or as root, or share the job with a token"
-
-
 def taken(run_id: str) -> str:
     """Return why a node may not join this job."""
     return f"job {run_id!r} belongs to another user: choose another --rdzv-id; to share one job, use a token"

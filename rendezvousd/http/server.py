@@ -15,10 +15,11 @@ from typing import Any, TypeVar
 from aiohttp import web
 
 from rendezvousd.common import aio
+from rendezvousd.common.explanations import not_yours
 from rendezvousd.config.load import Address, CannotListen
 from rendezvousd.core.errors import Forbidden, NoSuchJob, NotLeader, Refusal
 from rendezvousd.core.model import Job
-from rendezvousd.core.users import Caller, not_yours
+from rendezvousd.core.users import Caller
 from rendezvousd.engine.accounts import LISTED_MAX, Account
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import LeaderGate

@@ -11,9 +11,10 @@ from typing import Any
 import grpc
 
 from rendezvousd.common.calls import OPERATOR, RENDEZVOUS, STORE
+from rendezvousd.common.explanations import About, not_yours
 from rendezvousd.core.errors import Forbidden, NotServed
 from rendezvousd.core.model import Job
-from rendezvousd.core.users import NOBODY, TRUSTED, Caller, not_yours
+from rendezvousd.core.users import NOBODY, TRUSTED, Caller
 from rendezvousd.engine.accounts import Account
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.rpc.callers import Callers
@@ -30,7 +31,7 @@ NOT_ADMIN = "only the daemon's user and root may change cordons: ask as one of t
 # The fields of a JobView that each user may read.
 STATE = frozenset(
     {"run_id", "phase", "waits_for", "min_nodes", "max_nodes", "max_restarts", "target_nodes", "node_count"}
-    | {"service_count", "world_size", "age_ms", "round_age_ms", "ended_unix_ms"}
+    | {"needs", "service_count", "world_size", "age_ms", "round_age_ms", "ended_unix_ms"}
 )
 
 
@@ -38,10 +39,12 @@ def state_of(data: bytes, job_uid: str = "") -> bytes:
     """Return what other users see of a JobView. The uid of a job opens its store, so they get another one, or
     `job_uid`."""
     view = pb.JobView.FromString(data)
+    marks = view.watermark
     shown = pb.JobView(
         job_uid=job_uid or hashlib.blake2b(view.job_uid.encode(), digest_size=8).hexdigest(),
         explain="it belongs to another user",
-        watermark=pb.JobWatermark(round=view.watermark.round, restarts_used=view.watermark.restarts_used),
+        explain_kind=About.OTHER_USER.value,
+        watermark=pb.JobWatermark(round=marks.round, group_size=marks.group_size, restarts_used=marks.restarts_used),
         **{name: getattr(view, name) for name in STATE},
     )
     if view.HasField("ended"):

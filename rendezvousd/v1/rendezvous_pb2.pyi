@@ -4700,7 +4700,7 @@ class JobView(google.protobuf.message.Message):
     service_count: builtins.int
     """the part of `node_count` that runs a service"""
     explain_kind: builtins.str
-    """as in DesiredState, "health-checks" and "awaits-service" """
+    """as in DesiredState, "health-checks", "awaits-service" and "other-user" """
     growth_needs: builtins.str
     """for people: what spares lack to join the round; empty: nothing"""
     ended_unix_ms: builtins.int

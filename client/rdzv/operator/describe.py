@@ -7,14 +7,14 @@ from argparse import Namespace
 from rdzv.operator.client import Client
 from rdzv.operator.printer import Printer
 from rdzv.operator.records import Description
-from rdzv.operator.show import get_job
+from rdzv.operator.show import get_job, own
 from rendezvousd.common.text import listed
 
 COLUMNS_MAX = 4  # groups of equal nodes in the table
 
 
 def describe(client: Client, options: Namespace, printer: Printer) -> None:
-    job = get_job(client, options.job)
+    job = own(get_job(client, options.job))
     names: dict[tuple[tuple[str, str], ...], list[str]] = {}
     for node in job.nodes or []:
         if node.description:

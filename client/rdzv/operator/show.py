@@ -19,6 +19,7 @@ from rdzv.operator.printer import Printer
 from rdzv.operator.records import Daemon, Diagnosis, Event, Job, Node
 from rdzv.operator.topics import Topic
 from rendezvousd.common.command_line import closest
+from rendezvousd.common.explanations import About, about, not_yours
 from rendezvousd.common.manual import page_path
 from rendezvousd.common.text import listed, upper_bound
 from rendezvousd.common.vitals import BY_CHAOS
@@ -35,6 +36,9 @@ def status(client: Client, options: Namespace, printer: Printer) -> None:
     if printer.form != "name":
         for line in summary(job):
             printer.text(line)
+        if _is_foreign(job):
+            printer.text(sentence(job.explain))
+            return
         found = why_job(facts(client, job))
         if found.topic is not Topic.RUNNING:
             explain(found, printer, brief=job.state in ("running", "succeeded"))
@@ -65,7 +69,7 @@ def summary(job: Job) -> list[str]:
 
 
 def nodes(client: Client, options: Namespace, printer: Printer) -> None:
-    wanted = [get_job(client, options.job)] if options.job else jobs_with_nodes(client)
+    wanted = [own(get_job(client, options.job))] if options.job else jobs_with_nodes(client)
     found = [node for job in wanted for node in job.nodes or []]
     print_nodes(found, printer, with_job=not options.job)
 
@@ -141,6 +145,7 @@ def _why_with_past(client: Client, job: Job) -> Diagnosis:
 
 def facts(client: Client, job: Job) -> Facts:
     """Return what the daemon knows about a job."""
+    own(job)
     daemon = client.daemon()
     trouble, refused = daemon.trouble, [(it.address, it.reason, it.age_ms / 1000) for it in daemon.refused_nodes]
     if job.state == "not-served":
@@ -151,7 +156,7 @@ def facts(client: Client, job: Job) -> Facts:
 
 
 def goodput(client: Client, options: Namespace, printer: Printer) -> None:
-    job = last_job(client, options.job)
+    job = own(last_job(client, options.job))
     if printer.for_programs:
         printer.value(job)
         return
@@ -268,6 +273,17 @@ def get_job(client: Client, name: str | None) -> Job:
         if failure.code is ExitCode.NOT_FOUND:
             raise not_found(client, name) from None
         raise
+
+
+def own(job: Job) -> Job:
+    """Return the job, for a command that needs more than its state. Raises Denied."""
+    if _is_foreign(job):
+        raise Denied(not_yours(job.id))
+    return job
+
+
+def _is_foreign(job: Job) -> bool:
+    return about(job.explain_kind) is About.OTHER_USER
 
 
 def last_job(client: Client, name: str | None) -> Job:

@@ -240,12 +240,11 @@ def superseding(old: Job, report: NodeReport, *, uid: JobUid, seed: str, now: fl
     yet read that it was removed cannot distinguish the new job from the old one.
     """
     job = found(old.run_id, report, uid=uid, seed=seed, now=now)
-    if is_stranger(old, report):
-        return job
-    job = replace(job, trainings=trainings.inherited(old, report))
+    is_own = not is_stranger(old, report)
+    job = replace(job, trainings=trainings.inherited(old, report) if is_own else ())
     if restored.is_outdated(old, report):
         return job  # it has replaced `old` before, and its round may run
-    job = decisions.inherit(job, old)
+    job = decisions.inherit(job, old) if is_own else job
     old = worker_lease.wait_for_all(old, now if old.ending is None else old.ending.at)
     job = replace(
         job, gone=old.gone, departures=old.departures, recovering=None, unreachable_waits=old.unreachable_waits

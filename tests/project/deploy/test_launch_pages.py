@@ -54,6 +54,20 @@ def test_torchx_starts_nodes_at_a_daemon(jobs: JobHarness) -> None:
     assert text.count("--rdzv-endpoint=head train.py") == 3  # of the app, and of each node
 
 
+def test_torchx_makes_a_token_if_a_node_hosts_the_daemon_and_the_user_has_none(monkeypatch) -> None:
+    pytest.importorskip("torchx")
+    from rdzv.torchx import ddp
+
+    def token(j: str = "2x1", **more) -> str | None:
+        return ddp(script="train.py", j=j, **more).roles[0].env.get("RENDEZVOUSD_TOKEN")
+
+    assert len({token(), token(), None}) == 3
+    assert token(env={"RENDEZVOUSD_TOKEN": "mine"}) == "mine"
+    assert {token("1x2"), token(rdzv_endpoint="head"), token(env={"RENDEZVOUSD_TOKEN_FILE": "/mine"})} == {None}
+    monkeypatch.setenv("RENDEZVOUSD_TOKEN", "mine")
+    assert token() is None
+
+
 @pytest.mark.slow
 def test_ray_runs_a_node_in_each_task(jobs: JobHarness) -> None:
     text = run(command("ray").replace("--gpus=8", "--gpus=0"), jobs)
