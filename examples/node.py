@@ -5,10 +5,13 @@
 It exits if it loses the daemon. A full client keeps its workers, and connects again.
 """
 
+import hashlib
 import os
 import queue
+import re
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import threading
@@ -87,12 +90,29 @@ class Node:
             self.worker, self.report.worker_group.phase, self.report.worker_group.alive = None, pb.STOPPED, 0
 
 
+def connect(endpoint: str, token: str) -> grpc.Channel:
+    """Use TLS if the token ends with the digest of the daemon's certificate."""
+    options = [("grpc.enable_http_proxy", 0)]
+    if not (digest := re.search(r"_tls_([0-9a-f]{64})$", token)):
+        return grpc.insecure_channel(endpoint, options)
+    host, _, port = endpoint.rpartition(":")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # the digest decides
+    context.set_alpn_protocols(["h2"])
+    with context.wrap_socket(socket.create_connection((host.strip("[]"), int(port)), timeout=10)) as connection:
+        certificate = connection.getpeercert(binary_form=True) or b""
+    if hashlib.sha256(certificate).hexdigest() != digest[1]:
+        sys.exit(f"the token is not for the server at {endpoint}")
+    root = grpc.ssl_channel_credentials(ssl.DER_cert_to_PEM_cert(certificate).encode())
+    return grpc.secure_channel(endpoint, root, [*options, ("grpc.ssl_target_name_override", "rendezvousd")])
+
+
 def run(node: Node, endpoint: str) -> int:
     """Take part in the job, and return the exit code."""
     reports: queue.Queue[bytes] = queue.Queue()
     replies: queue.Queue[pb.DesiredState] = queue.Queue()
-    token = os.environ.get("RENDEZVOUSD_TOKEN")
-    channel = grpc.insecure_channel(endpoint, [("grpc.enable_http_proxy", 0)])
+    token = os.environ.get("RENDEZVOUSD_TOKEN", "")
+    channel = connect(endpoint, token)
     join = channel.stream_stream("/rendezvousd.v1.Rendezvous/Join", response_deserializer=pb.DesiredState.FromString)
     stream = join(iter(reports.get, None), metadata=[("authorization", f"Bearer {token}")] if token else [])
 

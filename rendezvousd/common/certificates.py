@@ -7,6 +7,7 @@ import ssl
 from datetime import datetime, timezone
 
 NAME = "rendezvousd"  # in each of them, whatever the host's name is
+NEVER = datetime(9999, 12, 31, 23, 59, 59, tzinfo=timezone.utc)  # RFC 5280: no end
 
 
 def make_certificate() -> str:
@@ -21,10 +22,16 @@ def make_certificate() -> str:
     builder = x509.CertificateBuilder().subject_name(name).issuer_name(name).public_key(key.public_key())
     builder = builder.serial_number(x509.random_serial_number())
     builder = builder.not_valid_before(datetime(2000, 1, 1, tzinfo=timezone.utc))
-    builder = builder.not_valid_after(datetime(9999, 12, 31, 23, 59, 59, tzinfo=timezone.utc))  # RFC 5280: never
+    builder = builder.not_valid_after(NEVER)
     builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(NAME)]), critical=False)
     certificate = builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
     return (key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()) + certificate).decode()
+
+
+def looks_ours(pem: str) -> bool:
+    """Return whether a certificate has the name and the end of those that we make. This proves nothing."""
+    der = ssl.PEM_cert_to_DER_cert(first_certificate(pem))
+    return NAME.encode() in der and f"{NEVER:%Y%m%d%H%M%SZ}".encode() in der
 
 
 def first_certificate(pem: str) -> str:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from rendezvousd.common.text_files import read_text
-from rendezvousd.common.token_file import KEY, NAME, default_path, key_digest, key_path
+from rendezvousd.common.token_file import KEY, default_path, key_digest, key_path
 from rendezvousd.common.token_lines import ROLES, Token, digest_in, parse
 from rendezvousd.config.options import TOKEN_VARIABLE, Config
 
@@ -17,7 +17,8 @@ from rendezvousd.config.options import TOKEN_VARIABLE, Config
 def encrypted(config: Config, environ: Mapping[str, str]) -> Config:
     """Return the configuration with the certificate that its secrets name. Raises ValueError if its key is missing."""
     tokens = [Token(TOKEN_VARIABLE, frozenset(), "*", config.token)]
-    if os.path.isfile(config.token_file):
+    is_overridden = bool(config.only_job and config.token)  # as it is for the launcher that hosts this daemon
+    if os.path.isfile(config.token_file) and not is_overridden:
         with contextlib.suppress(OSError, ValueError):  # reported when the tokens are loaded
             tokens += parse(read_text(config.token_file), one_job=bool(config.only_job))
     if not (digests := {digest_in(it.secret) for it in tokens} - {""}):
@@ -28,12 +29,17 @@ def encrypted(config: Config, environ: Mapping[str, str]) -> Config:
         return config
     key = key_path(config.token_file or str(default_path(environ)))
     config = replace(config, tls_cert=key, tls_key=key, is_pinned=True)
-    if problem := key_problem(config, tokens):
+    if problem := _lacking(config, tokens):
         raise ValueError(problem)
     return config
 
 
 def key_problem(config: Config, tokens: Iterable[Token]) -> str:
+    """Return a warning about the tokens of a running daemon. Those of a launcher's daemon may be for its page only."""
+    return "" if config.only_job else _lacking(config, tokens)
+
+
+def _lacking(config: Config, tokens: Iterable[Token]) -> str:
     """Return why the clients of one of these tokens would not accept this daemon, and what to do. Empty: all would."""
     pinned = [it for it in tokens if digest_in(it.secret)]
     if not pinned or (config.tls_cert and not config.is_pinned):
@@ -46,9 +52,12 @@ def key_problem(config: Config, tokens: Iterable[Token]) -> str:
         name, why = pinned[0].name, error.strerror
     else:
         name, why = next((it.name for it in pinned if digest_in(it.secret) != served), ""), "it has another key"
-    copy = f"copy {NAME}{KEY} from beside the token file in which it was made to {config.tls_key} ({why})"
-    own = f"give the job's nodes a secret of their own in {TOKEN_VARIABLE}, from `openssl rand -hex 16`, or "
-    return f"token {name} needs the key of its daemon: {own if config.only_job else ''}{copy}" if name else ""
+    if not name:
+        return ""
+    cure = f"copy the {KEY} file that is beside the original token file to that path"
+    if config.only_job:
+        cure = f"set {TOKEN_VARIABLE} on all nodes to one output of `openssl rand -hex 16`, or {cure}"
+    return f"token {name} needs its daemon's key in {config.tls_key} ({why}): {cure}"
 
 
 def plain_text_line(config: Config) -> str:

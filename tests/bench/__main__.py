@@ -75,7 +75,8 @@ benchmarks:
   slow_script the same with a script that needs 5 s to its first step; also launcher SIGKILL, 2:3
   late_seats  worker SIGKILL with a long set-up -> the survivors' pause; with --late-seats, torchrun and torchft
   join        a third node joins a job on two nodes (1:3) -> first all-reduce of three
-  scale       N simulated nodes on real streams against a real daemon, and against a bare echo server or release 0.12
+  scale       N simulated nodes on real streams against a real daemon, and against a bare echo server or release 0.12;
+              the sides token and tls give each node its own connection, in plain text and encrypted
   watch       what 200 watchers and the page add to the CPU of the daemon of a large job
   takeover    the leader of two daemons on etcd SIGKILL -> 8 nodes attended by the next one
   adopt       a memory daemon SIGKILL and started again -> 8 nodes attended
@@ -123,7 +124,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
         "--side",
         action="append",
         default=[],
-        choices=[*failure.SIDES, "echo", scale.RELEASE, *measure.SIDES],
+        choices=[*failure.SIDES, "echo", *scale.PROTECTED, scale.RELEASE, *measure.SIDES],
         help="measure only this side; may be repeated. The side rescue alone is compared with the last plain run",
     )
     parser.add_argument(

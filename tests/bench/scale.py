@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Sequence
 
+from rdzv.net import credentials
+from rendezvousd.common.token_file import make_token_file
 from tests.bench.harness import BenchFailed, scenario, start_daemon, start_server
 from tests.bench.report import median
 from tests.releases import LAST, check_out
@@ -15,10 +18,13 @@ from tests.support.ports import free_port
 
 SWARM_BOUND_S = 600.0
 RELEASE = LAST  # measured only if --side names it
+PROTECTED = ("token", "tls")  # the same: a daemon with a token in plain text, and one of --secure
 
 Figures = dict[str, float]  # swarm.Figures
 
 ROWS = (
+    ("connect_s", "connections, one after the other", "s"),
+    ("connect_cpu_us", "server CPU a node, connections", "us"),
     ("first_s", "first round", "s"),
     ("stop_received_s", "every node knows that it must stop", "s"),
     ("next_s", "next round", "s"),
@@ -42,8 +48,8 @@ ROWS = (
 def measure(kind: str, nodes: int, idle_s: float, options: Sequence[str] = (), http_port: int = 0) -> Figures:
     """Return the figures of one run with a new server. Raises BenchFailed.
 
-    `kind` is "daemon", which gets the `options`, "echo", or RELEASE for the daemon and the launchers of that release.
-    `http_port`: where the daemon serves the page, to measure also while the job is watched.
+    `kind` is "daemon", which gets the `options`, "echo", one of PROTECTED, or RELEASE for the daemon and the launchers
+    of that release. `http_port`: where the daemon serves the page, to measure also while the job is watched.
     """
     with scenario() as scene:
         port = free_port()
@@ -51,7 +57,12 @@ def measure(kind: str, nodes: int, idle_s: float, options: Sequence[str] = (), h
         python = ["env", f"--chdir={scene.folder}", *(f"{name}={value}" for name, value in variables.items())]
         python.append(sys.executable)
         recording = subprocess.check_output([*python, ROOT / "tests/bench/recording.py", str(nodes)], text=True)
-        if kind == "daemon":
+        env = credentials.without_token(os.environ)
+        if kind in PROTECTED:
+            make_token_file(tokens := scene.folder / "tokens", with_key=kind == "tls")
+            env[credentials.TOKEN_FILE] = str(tokens)
+            server = start_daemon(scene, port, f"--token-file={tokens}", *options)
+        elif kind == "daemon":
             server = start_daemon(scene, port, *options)
         elif kind == RELEASE:
             server = start_server(scene, "release", [*python, "-m", "rendezvousd", f"--listen=127.0.0.1:{port}"], port)
@@ -62,7 +73,14 @@ def measure(kind: str, nodes: int, idle_s: float, options: Sequence[str] = (), h
         swarm = [sys.executable, "-m", "tests.bench.swarm", "echo" if kind == "echo" else "daemon", *numbers]
         try:
             done = subprocess.run(
-                swarm, cwd=ROOT, input=recording, capture_output=True, text=True, timeout=SWARM_BOUND_S, check=False
+                swarm,
+                cwd=ROOT,
+                env=env,
+                input=recording,
+                capture_output=True,
+                text=True,
+                timeout=SWARM_BOUND_S,
+                check=False,
             )
         except subprocess.TimeoutExpired:
             raise BenchFailed(f"{nodes} nodes, {kind}: not done after {SWARM_BOUND_S:.0f} s") from None
@@ -76,8 +94,7 @@ def run(sizes: Sequence[int], repeat: int, idle_s: float, only: Sequence[str]) -
     """Measure each size, with daemon and echo in turns, and print a table for each. Return all figures, by size and
     kind."""
     kinds = [kind for kind, side in (("echo", "echo"), ("daemon", "ours")) if not only or side in only]
-    if RELEASE in only:
-        kinds.append(RELEASE)
+    kinds += [kind for kind in (*PROTECTED, RELEASE) if kind in only]
     found: dict[str, dict[str, list[Figures]]] = {}
     for size in sizes:
         runs: dict[str, list[Figures]] = {kind: [] for kind in kinds}

@@ -8,6 +8,7 @@ Requests are not compressed, headers of the server are ignored, and the server m
 from __future__ import annotations
 
 import asyncio
+import ssl
 import struct
 from collections.abc import Callable
 from typing import cast
@@ -33,7 +34,7 @@ def frame(kind: int, flags: int, stream: int, body: bytes = b"") -> bytes:
     return U32.pack(len(body) << 8 | kind) + bytes([flags]) + U32.pack(stream) + body
 
 
-def request_headers(authority: str, method: str) -> bytes:
+def request_headers(authority: str, method: str, token: str) -> bytes:
     """Return the header block of a gRPC call (HPACK, RFC 7541): entries of the static table, and literals that are not
     indexed."""
 
@@ -43,14 +44,16 @@ def request_headers(authority: str, method: str) -> bytes:
 
     post, http, path, host, content_type, other = b"\x83", b"\x86", b"\x04", b"\x01", b"\x0f\x10", b"\x00"
     fields = [path + literal(method), host + literal(authority), content_type + literal("application/grpc")]
+    if token:
+        fields.append(other + literal("authorization") + literal(f"Bearer {token}"))
     return b"".join([post, http, *fields, other + literal("te") + literal("trailers")])
 
 
 class Http2Connection(asyncio.Protocol):
     """Many streams to one server."""
 
-    def __init__(self, authority: str) -> None:
-        self._authority = authority
+    def __init__(self, authority: str, token: str) -> None:
+        self._authority, self._token = authority, token
         self._transport: asyncio.Transport | None = None
         self._unread = b""
         self._on_message: dict[int, Heard] = {}
@@ -76,7 +79,7 @@ class Http2Connection(asyncio.Protocol):
         `send`."""
         stream, self._next = self._next, self._next + 2
         self._on_message[stream], self._ended[stream], self._windows[stream] = on_message, ended, self._stream_window
-        self._write(frame(HEADERS, END_HEADERS, stream, request_headers(self._authority, method)))
+        self._write(frame(HEADERS, END_HEADERS, stream, request_headers(self._authority, method, self._token)))
         return stream
 
     def send(self, stream: int, message: bytes) -> None:
@@ -174,8 +177,8 @@ class Http2Connection(asyncio.Protocol):
             self._end(stream, why)
 
 
-async def connect(host: str, port: int) -> Http2Connection:
+async def connect(host: str, port: int, token: str = "", tls: ssl.SSLContext | None = None) -> Http2Connection:
     """Open a connection. Raises OSError."""
     loop = asyncio.get_running_loop()
-    _, connection = await loop.create_connection(lambda: Http2Connection(f"{host}:{port}"), host, port)
+    _, connection = await loop.create_connection(lambda: Http2Connection(f"{host}:{port}", token), host, port, ssl=tls)
     return connection

@@ -2,6 +2,8 @@
 
     python -m tests.bench.swarm daemon|echo PORT SERVER_PID NODES IDLE_S HTTP_PORT
 
+With a token in the environment, each node has its own connection, as a launcher has.
+
 Reads a `Recording` of recording.py from stdin, and prints `Figures` as one JSON object. Each node sends the recorded
 reports with its own name and seat. The echo server gets a survivor's reports, and its nodes only count the echoes.
 
@@ -16,6 +18,8 @@ import functools
 import gc
 import heapq
 import json
+import resource
+import ssl
 import struct
 import subprocess
 import sys
@@ -24,14 +28,16 @@ from collections import Counter
 from dataclasses import asdict, dataclass
 from typing import Any
 
-import grpc
 import msgspec
 import psutil
 import uvloop
 
+from rdzv.net import credentials, pinning
+from rdzv.net.endpoints import Endpoint
 from rdzv.node.agent.urgency import victim_wait_s
 from rendezvousd.common import aio
 from rendezvousd.common.releases import RESCUE_WIRE
+from rendezvousd.common.token_lines import digest_in
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.bench.harness import BenchFailed
 from tests.bench.recording import WORKERS, Recording, Stage, restart_of
@@ -50,6 +56,8 @@ OPEN_AT_ONCE = 50  # streams; the open ones send heartbeats between these portio
 class Figures:
     """The results of one run. CPU is the server's, user and system. Messages are per node."""
 
+    connect_s: float = 0.0  # until all connections are open
+    connect_cpu_us: float = 0.0  # per node
     first_s: float = 0.0  # first message sent -> every node has its assignment (echo: its echoes)
     stop_received_s: float = 0.0  # a node reports a failure -> every node has received the request to stop
     next_s: float = 0.0  # the same -> every node has its next assignment (echo: its echoes)
@@ -360,7 +368,9 @@ async def measure(kind: str, port: int, server: ServerProcess, size: int, idle_s
     nodes = [make(swarm, index, recording.survivor if index else recording.writer) for index in range(size)]
     figures.reports = len(restart_of(recording.survivor))
     figures.reports_kb = sum(map(len, restart_of(recording.survivor))) / 1000
-    connections = [await connect("127.0.0.1", port) for _ in range(CONNECTIONS)]
+    meter, began = Meter(swarm, server), time.perf_counter()
+    connections = await open_connections(port, size)
+    figures.connect_s, figures.connect_cpu_us = time.perf_counter() - began, meter.read()[0]
     gc.collect()
     gc.freeze()
     gc.disable()  # this process is short
@@ -371,7 +381,7 @@ async def measure(kind: str, port: int, server: ServerProcess, size: int, idle_s
         meter, began = Meter(swarm, server), time.perf_counter()
         tasks = [group.create_task(keep_speaking(nodes))] if kind == "daemon" else []
         for node in nodes:
-            node.live(connections[node.index % CONNECTIONS])
+            node.live(connections[node.index % len(connections)])
             if node.index % OPEN_AT_ONCE == 0:
                 await asyncio.sleep(0)
         if kind == "daemon":
@@ -391,6 +401,22 @@ async def measure(kind: str, port: int, server: ServerProcess, size: int, idle_s
     for connection in connections:
         connection.close()
     return figures
+
+
+async def open_connections(port: int, size: int) -> list[Http2Connection]:
+    """Connect, one node after the other. If the token has a digest, each node first fetches the certificate."""
+    token, tls = credentials.token(), None
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    if digest := digest_in(token):
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+        tls.set_alpn_protocols(["h2"])
+    connections = []
+    for _ in range(size if token else CONNECTIONS):
+        if digest:
+            pinning.check(digest, Endpoint("127.0.0.1", port), PHASE_BOUND_S)
+        connections.append(await connect("127.0.0.1", port, token, tls))
+    return connections
 
 
 async def until(failed: asyncio.Future[None]) -> None:
@@ -458,12 +484,14 @@ async def watched(port: int, http_port: int, server: ServerProcess, figures: Fig
 
 async def view(port: int, run_id: str, figures: Figures) -> None:
     """Measure the view of the whole job that operators read."""
-    options = [("grpc.max_receive_message_length", -1), ("grpc.enable_http_proxy", 0)]
-    async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=options) as channel:
+    options = (("grpc.max_receive_message_length", -1), ("grpc.enable_http_proxy", 0))
+    async with await credentials.aio_channel(Endpoint("127.0.0.1", port), options) as channel:
         await channel.channel_ready()
         began = time.perf_counter()
         request = pb.GetJobRequest(run_id=run_id).SerializeToString()
-        data: bytes = await channel.unary_unary("/rendezvousd.v1.Operator/GetJob")(request)
+        data: bytes = await channel.unary_unary("/rendezvousd.v1.Operator/GetJob")(
+            request, metadata=credentials.metadata()
+        )
         figures.view_s, figures.view_mb = time.perf_counter() - began, len(data) / 1e6
 
 

@@ -23,6 +23,7 @@ class Proxy:
         self.mute = False  # replies are lost
         self.saw: Callable[[bytes], None] = lambda reply: None  # called after a reply was delivered
         self.loses: Callable[[bytes], bool] = lambda reply: False  # True: cut the connections instead of delivering it
+        self.record: Callable[[bytes], None] = lambda data: None  # called with all data, of both directions
         self._target = target
         self._passes = asyncio.Event()
         self._passes.set()
@@ -96,6 +97,7 @@ class Proxy:
     async def _carry(self, source: socket.socket, sink: socket.socket, *, are_replies: bool) -> None:
         with contextlib.suppress(OSError):
             while data := await self.loop.sock_recv(source, 1 << 16):
+                self.record(data)
                 await self._passes.wait()
                 if not are_replies:
                     await self.loop.sock_sendall(sink, data)
@@ -124,6 +126,12 @@ class ThreadedProxy:
 
     def release(self) -> None:
         self._call(self._proxy.release)
+
+    def record(self) -> bytearray:
+        """Return a buffer that gets all further data, of both directions."""
+        captured = bytearray()
+        self._proxy.record = captured.extend
+        return captured
 
     def mute(self) -> None:
         """Lose the replies until `cut_and_unmute`."""

@@ -9,6 +9,7 @@ interfaces.py     the network interface for gloo and TensorPipe
 node_name.py      the default name of a node
 channels.py       gRPC channels to a daemon
 credentials.py    tokens and certificates
+pinning.py        the certificate whose digest a token has
 tls_problem.py    why a connection with TLS fails
 store_calls.py    calls of the daemon's Store service, with retries
 probe.py          checks whether a bootstrap store can be reached

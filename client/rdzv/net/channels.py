@@ -1,11 +1,11 @@
-"""gRPC channels to a daemon: targets and options."""
+"""gRPC channels to a daemon: their options."""
 
 from __future__ import annotations
 
 import json
 
 from rdzv.net.address import addresses
-from rdzv.net.endpoints import Endpoint, grpc_target
+from rdzv.net.endpoints import Endpoint
 from rendezvousd.common.calls import RENDEZVOUS
 
 Options = tuple[tuple[str, int | str], ...]
@@ -37,8 +37,8 @@ _FOLLOW_THE_LEAD = {
 }
 
 
-def target(endpoint: Endpoint) -> tuple[str, Options]:
-    """Return the gRPC target and the channel options for an endpoint. Looks up its name, which may block."""
+def options(endpoint: Endpoint) -> Options:
+    """Return the channel options for an endpoint. Looks up its name, which may block."""
     if len(addresses(endpoint)) == 1:
-        return grpc_target(endpoint), OPTIONS
-    return grpc_target(endpoint), (*OPTIONS, ("grpc.service_config", json.dumps(_FOLLOW_THE_LEAD)))
+        return OPTIONS
+    return (*OPTIONS, ("grpc.service_config", json.dumps(_FOLLOW_THE_LEAD)))

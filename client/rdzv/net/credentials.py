@@ -10,16 +10,29 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Mapping, MutableMapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from rdzv.compat.swallowed import suppress
+from rdzv.net.endpoints import Endpoint, grpc_target
 from rendezvousd.common.text_files import read_text
-from rendezvousd.common.token_lines import WORKER, fields_of, has_header, key_id, names_certificates, worker_proof
+from rendezvousd.common.token_lines import (
+    WORKER,
+    digest_in,
+    fields_of,
+    has_header,
+    key_id,
+    names_certificates,
+    with_digest,
+    worker_proof,
+)
 
 if TYPE_CHECKING:
     import ssl
 
     import grpc
+
+    from rdzv.net.channels import Options
 
 TOKEN = "RENDEZVOUSD_TOKEN"  # a secret, or a worker's token
 TOKEN_FILE = "RENDEZVOUSD_TOKEN_FILE"  # a file with a secret, or a token file of a daemon
@@ -28,6 +41,7 @@ CA, CERT, KEY = "RENDEZVOUSD_CLIENT_CA", "RENDEZVOUSD_CLIENT_CERT", "RENDEZVOUSD
 CONF = {"token_file": TOKEN_FILE, "tls_ca": CA, "tls_cert": CERT, "tls_key": KEY}
 
 _made_up: set[str] = set()  # by `use_own`
+_unchecked: dict[Endpoint, str] = {}  # certificates, from `finds_encryption`
 
 
 class CredentialsError(OSError):
@@ -72,9 +86,11 @@ def may_be_replaced(environ: Mapping[str, str] | None = None) -> bool:
 
 
 def metadata(environ: Mapping[str, str] | None = None) -> tuple[tuple[str, str], ...]:
-    """Return what proves the token with each call. Raises CredentialsError."""
+    """Return what proves the token with each call. A token with a digest is part of its channel instead, so that no
+    older channel sends it. Raises CredentialsError."""
     found = token(environ)
-    return (("authorization", f"Bearer {found}"),) if found else ()
+    is_in_channel = digest_in(found) and not has_certificates(environ)
+    return (("authorization", f"Bearer {found}"),) if found and not is_in_channel else ()
 
 
 def worker_token(run_id: str, environ: Mapping[str, str] | None = None) -> str:
@@ -83,7 +99,7 @@ def worker_token(run_id: str, environ: Mapping[str, str] | None = None) -> str:
     secret = token(environ)
     if not secret or secret.startswith(f"{WORKER}."):
         return secret
-    return f"{WORKER}.{key_id(secret)}.{worker_proof(secret, run_id)}"
+    return with_digest(f"{WORKER}.{key_id(secret)}.{worker_proof(secret, run_id)}", digest_in(secret))
 
 
 def for_workers(run_id: str, environ: Mapping[str, str], token_file: str = "") -> dict[str, str]:
@@ -109,14 +125,16 @@ def use(conf: Mapping[str, str], environ: MutableMapping[str, str] | None = None
         environ[CONF[key]] = os.path.abspath(path)
 
 
-def use_own(environ: MutableMapping[str, str] | None = None) -> None:
-    """Use a token that only this launcher has, for a daemon of its own on this machine. A secret in RENDEZVOUSD_TOKEN
-    stays, so that its owner can ask this daemon too. The other settings are for another daemon."""
+def use_own(environ: MutableMapping[str, str] | None = None, *, digest: str = "") -> None:
+    """Use a token that only this launcher has, for a daemon of its own on this machine. `digest`: of that daemon's
+    certificate. A secret of the user's choice in RENDEZVOUSD_TOKEN stays, so that its owner can ask this daemon too.
+    The other settings are for another daemon."""
     environ = os.environ if environ is None else environ
     for name in CONF.values():
         environ.pop(name, None)
-    if not environ.get(TOKEN, "").strip() or environ[TOKEN].startswith(f"{WORKER}."):
-        environ[TOKEN] = secrets.token_hex()
+    given = environ.get(TOKEN, "").strip()
+    if not given or given.startswith(f"{WORKER}.") or digest_in(given):
+        environ[TOKEN] = with_digest(secrets.token_hex(), digest)
         _made_up.add(environ[TOKEN])
 
 
@@ -126,15 +144,27 @@ def own_token() -> str:
 
 
 def uses_tls(environ: Mapping[str, str] | None = None) -> bool:
-    """Return whether connections to the daemon use TLS."""
+    """Return whether connections to the daemon must use TLS."""
+    return has_certificates(environ) or bool(_pinning_token(environ))
+
+
+def _pinning_token(environ: Mapping[str, str] | None) -> str:
+    """Return the token if it has a digest. Empty: it has none, or cannot be read, which the connection reports."""
+    with suppress(CredentialsError):
+        return found if digest_in(found := token(environ)) else ""
+    return ""
+
+
+def has_certificates(environ: Mapping[str, str] | None = None) -> bool:
+    """Return whether the user has given certificates. They take the place of a token's digest."""
     environ = os.environ if environ is None else environ
     return bool(environ.get(CA) or environ.get(CERT))
 
 
 def certificates(environ: Mapping[str, str] | None = None) -> tuple[object, ...]:
-    """Return a value that changes when a file with a certificate is replaced."""
+    """Return a value that changes when a channel is out of date, as after a file with a certificate is replaced."""
     environ = os.environ if environ is None else environ
-    found: list[object] = []
+    found: list[object] = [_pinning_token(environ), *_unchecked.values()]
     for path in filter(None, (environ.get(name) for name in (CA, CERT, KEY))):
         with contextlib.suppress(OSError):
             status = os.stat(path)
@@ -178,36 +208,69 @@ def ssl_context(environ: Mapping[str, str] | None = None) -> ssl.SSLContext:
     return context
 
 
-def tls(environ: Mapping[str, str] | None = None) -> Any:
-    """Return gRPC's credentials for TLS. None: the daemon has no TLS. Raises CredentialsError."""
-    environ = os.environ if environ is None else environ
+def finds_encryption(endpoint: Endpoint, environ: Mapping[str, str] | None = None) -> bool:
+    """After a failed connection, return whether the next one to this endpoint differs. A client without a digest and
+    without certificates begins in plain text. If the daemon has made its own certificate, the client takes that one
+    unchecked, so that a secret of the user's choice works there too. Blocks."""
+    from rdzv.net import pinning  # options are read before ssl is loaded
+    from rendezvousd.common.certificates import looks_ours
+
+    before = _unchecked.get(endpoint, "")
     if not uses_tls(environ):
-        return None
+        with suppress(OSError):
+            found = pinning.fetch(endpoint)
+            _unchecked[endpoint] = found if looks_ours(found) else ""
+    return _unchecked.get(endpoint, "") != before
+
+
+def is_unchecked(endpoint: Endpoint) -> bool:
+    """Return whether `finds_encryption` has found a certificate at this endpoint."""
+    return bool(_unchecked.get(endpoint))
+
+
+def tls(endpoints: Sequence[Endpoint], environ: Mapping[str, str] | None = None) -> tuple[Any, Options]:
+    """Return gRPC's credentials for the first endpoint, and the options that they need. None: plain text. The other
+    endpoints have the same certificate. Blocks. Raises CredentialsError, and the errors of `pinning.pinned`."""
     import grpc
 
-    ssl_context(environ)  # gRPC only logs that a file cannot be used
-    files = [_read(name, environ[name]) if environ.get(name) else None for name in (CA, KEY, CERT)]
-    return grpc.ssl_channel_credentials(*files)
+    environ = os.environ if environ is None else environ
+    if has_certificates(environ):
+        ssl_context(environ)  # gRPC only logs that a file cannot be used
+        files = [_read(name, environ[name]) if environ.get(name) else None for name in (CA, KEY, CERT)]
+        return grpc.ssl_channel_credentials(*files), ()
+    secret = token(environ)
+    if not digest_in(secret) and not is_unchecked(endpoints[0]):
+        return None, ()
+    from rdzv.net.pinning import pinned
+    from rendezvousd.common.certificates import NAME
+
+    named = (("grpc.ssl_target_name_override", NAME),)
+    if not digest_in(secret):
+        return grpc.ssl_channel_credentials(_unchecked[endpoints[0]].encode()), named
+    root = grpc.ssl_channel_credentials(pinned(digest_in(secret), endpoints).encode())
+    return grpc.composite_channel_credentials(root, grpc.access_token_call_credentials(secret)), named
 
 
-def aio_channel(target: str, options: Any) -> grpc.aio.Channel:
-    """Return a channel with TLS, if certificates are set. Raises CredentialsError."""
+async def aio_channel(endpoint: Endpoint, options: Options) -> grpc.aio.Channel:
+    """Return a channel to a daemon. Raises like `tls`."""
     import grpc
 
-    credentials = tls()
+    from rdzv.net.run_blocking import run_blocking
+
+    credentials, more = await run_blocking(lambda: tls([endpoint]), within_s=None)
     if credentials is None:
-        return grpc.aio.insecure_channel(target, options=options)
-    return grpc.aio.secure_channel(target, credentials, options=options)
+        return grpc.aio.insecure_channel(grpc_target(endpoint), options=options)
+    return grpc.aio.secure_channel(grpc_target(endpoint), credentials, options=(*options, *more))
 
 
-def channel(target: str, options: Any, environ: Mapping[str, str] | None = None) -> grpc.Channel:
-    """Return a blocking channel with TLS, if certificates are set. Raises CredentialsError."""
+def channel(endpoint: Endpoint, options: Options, environ: Mapping[str, str] | None = None) -> grpc.Channel:
+    """Return a blocking channel to a daemon. Blocks. Raises like `tls`."""
     import grpc
 
-    credentials = tls(environ)
+    credentials, more = tls([endpoint], environ)
     if credentials is None:
-        return grpc.insecure_channel(target, options=options)
-    return grpc.secure_channel(target, credentials, options=options)
+        return grpc.insecure_channel(grpc_target(endpoint), options=options)
+    return grpc.secure_channel(grpc_target(endpoint), credentials, options=(*options, *more))
 
 
 def _read(name: str, path: str) -> bytes:

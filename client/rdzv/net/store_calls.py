@@ -104,7 +104,11 @@ class Caller:
                 new_token_by = (new_token_by or time.monotonic() + NEW_TOKEN_S) if denied else 0.0
                 refusal, text = ("", _text(error)) if time.monotonic() < new_token_by else _read(error)
                 no_room[at] = text if trailing(error, REFUSAL_KEY) == "NoRoom" else ""
-            except OSError as error:  # a file is just being replaced, or the arbiter names no leader
+                is_unreached = error.code() is grpc.StatusCode.UNAVAILABLE and not trailing(error, REFUSAL_KEY)
+                if is_unreached and credentials.is_given() and credentials.finds_encryption(self._endpoints[at]):
+                    self._connections.renew(at)
+                    continue
+            except OSError as error:  # a file is just being replaced, or the leader or its certificate is not found
                 refusal, text = "", str(error)
             else:
                 return answer
@@ -134,7 +138,7 @@ class Caller:
         return self._at
 
     def _try(self, at: int, method: str, request: Any, reply: type[Reply], timeout_s: float) -> Reply:
-        """Raises grpc.RpcError and CredentialsError."""
+        """Raises grpc.RpcError and OSError."""
         stub = self._connections.stub(at, method, reply)
         job_uid = request.scope.job_uid
         request.scope.position = self._positions.get(job_uid, "")
@@ -191,8 +195,8 @@ class _Connections:
     def _channel(self, at: int) -> grpc.Channel:
         if at not in self._channels:
             self._files[at] = credentials.certificates()
-            target, options = channels.target(self._endpoints[at])
-            self._channels[at] = credentials.channel(target, (*options, *_UNLIMITED))
+            endpoint = self._endpoints[at]
+            self._channels[at] = credentials.channel(endpoint, (*channels.options(endpoint), *_UNLIMITED))
         return self._channels[at]
 
     def renew(self, at: int) -> None:

@@ -5,41 +5,37 @@ from __future__ import annotations
 import os
 import socket
 import ssl
+from collections.abc import Mapping
 from typing import Any
 
-from rdzv.net.credentials import CA, CERT, KEY, CredentialsError, ssl_context, uses_tls
+from rdzv.compat.swallowed import log_swallowed
+from rdzv.net import credentials
+from rdzv.net.credentials import CA, CERT, KEY, CredentialsError, ssl_context
 from rdzv.net.endpoints import Endpoint
+from rdzv.net.pinning import LOOK_S, NOT_TLS, REPLY_S, WrongDaemon, check, fetch
+from rendezvousd.common.certificates import looks_ours
 from rendezvousd.common.tls_files import WRONG_ADDRESS, WRONG_NAME
+from rendezvousd.common.token_lines import digest_in
 
-CONNECT_S = 0.5
-REPLY_S = 1.0  # a daemon sends its settings at once
 # OpenSSL's numbers for certificates that cannot be verified (X509_V_ERR_*)
 NOT_YET_VALID, EXPIRED = 9, 10
-NOT_TLS = "WRONG_VERSION_NUMBER"  # the peer replies in another protocol
 
 
-def tls_problem(endpoint: Endpoint) -> str:
+def tls_problem(endpoint: Endpoint, environ: Mapping[str, str] | None = None) -> str:
     """Return why TLS prevents connections to a daemon, and what to do. Empty: it does not, or no program answers.
     Blocks for a few seconds at most."""
     try:
-        return _problem_with_tls(endpoint) if uses_tls() else _problem_without(endpoint)
-    except CredentialsError as error:
+        if credentials.has_certificates(environ):
+            return _problem_with_tls(endpoint)
+        if digest := digest_in(credentials.token(environ)):
+            check(digest, endpoint)
+        elif (found := fetch(endpoint)) and not looks_ours(found):
+            return f"the daemon at {endpoint} uses TLS: set {CA} (tls_ca)"
+    except (CredentialsError, WrongDaemon) as error:
         return str(error)
     except OSError:  # the host cannot be reached
-        return ""
-
-
-def _problem_without(endpoint: Endpoint) -> str:
-    """Return whether the daemon expects TLS."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # without the system's CAs, which take 60 ms to load
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    try:
-        _connect(endpoint, context)
-    except ssl.SSLError as error:
-        if error.reason == NOT_TLS:
-            return ""
-        raise
-    return f"the daemon at {endpoint} uses TLS: set {CA} (tls_ca)"
+        log_swallowed()
+    return ""
 
 
 def _problem_with_tls(endpoint: Endpoint) -> str:
@@ -67,6 +63,8 @@ def _distrusted(endpoint: Endpoint, error: ssl.SSLCertVerificationError, context
         return f"{its} has expired: replace its --tls-cert"
     if error.verify_code == NOT_YET_VALID:
         return f"{its} is not valid yet: check the clocks of both hosts"
+    if looks_ours(fetch(endpoint)):
+        return f"{its} is its own, which its tokens name: unset {CA} and {CERT} (tls_ca and tls_cert)"
     if error.verify_code in (WRONG_NAME, WRONG_ADDRESS):
         context.check_hostname = False
         with _tls(endpoint, context) as connection:
@@ -88,7 +86,7 @@ def _connect(endpoint: Endpoint, context: ssl.SSLContext) -> bytes:
 
 def _tls(endpoint: Endpoint, context: ssl.SSLContext) -> ssl.SSLSocket:
     context.set_alpn_protocols(["h2"])
-    plain = socket.create_connection((endpoint.host, endpoint.port), timeout=CONNECT_S)
+    plain = socket.create_connection((endpoint.host, endpoint.port), timeout=LOOK_S)
     try:
         plain.settimeout(REPLY_S)
         return context.wrap_socket(plain, server_hostname=endpoint.host)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import queue
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,7 +18,8 @@ from rdzv.net import credentials
 from rdzv.net.address import addresses
 from rdzv.net.arbiters import Place
 from rdzv.net.channels import OPTIONS
-from rdzv.net.endpoints import Endpoint, grpc_target, is_loopback, parse_endpoint
+from rdzv.net.endpoints import Endpoint, is_loopback, parse_endpoint
+from rdzv.net.pinning import WrongDaemon
 from rdzv.net.resolver import Resolver
 from rdzv.net.tls_problem import tls_problem
 from rdzv.operator.failures import Denied, ExitCode, Failure, TooOld
@@ -149,10 +151,14 @@ class Client:
     def accepting(self, secret: str) -> list[Endpoint]:
         """Return the daemons that reply, and accept this secret."""
         found = []
+        environ = {**(os.environ if self._environ is None else self._environ), credentials.TOKEN: secret}
         for endpoint in (each for listed in self._endpoints for each in addresses(listed)):
-            stub = self._channel(endpoint).unary_unary(GET_DAEMON)
-            with contextlib.suppress(grpc.RpcError):
-                stub(b"", timeout=LOOK_S, metadata=(("authorization", f"Bearer {secret}"),))
+            credentials.finds_encryption(endpoint, environ)
+            with (
+                contextlib.suppress(grpc.RpcError, OSError),
+                credentials.channel(endpoint, OPTIONS, environ) as channel,
+            ):
+                channel.unary_unary(GET_DAEMON)(b"", timeout=LOOK_S, metadata=credentials.metadata(environ))
                 found.append(endpoint)
         return found
 
@@ -201,6 +207,13 @@ class Client:
 
     def _ask(self, endpoints: Sequence[Endpoint], *, everywhere: bool) -> list[Answer]:
         """Call GetDaemon at all these endpoints at the same time."""
+        try:
+            if endpoints:
+                credentials.tls(endpoints, self._environ)  # one of them is enough to get the certificate of all
+        except (credentials.CredentialsError, WrongDaemon) as refusal:
+            raise Failure(ExitCode.USAGE, str(refusal)) from None
+        except OSError as silence:
+            return [Answer(endpoint, None, silence.strerror or str(silence)) for endpoint in endpoints]
         done: queue.SimpleQueue[tuple[Endpoint, Any]] = queue.SimpleQueue()
         for endpoint in endpoints:
             stub = self._channel(endpoint).unary_unary(GET_DAEMON, serialize, pb.DaemonView.FromString)
@@ -212,7 +225,10 @@ class Client:
             error = future.exception()
             if error is not None and error.code() in DENIED:
                 raise Denied(f"{endpoint}: {plain(error)}")
-            if error is not None and (problem := tls_problem(endpoint)):
+            if error is not None and credentials.finds_encryption(endpoint, self._environ):
+                self._channels.pop(endpoint).close()
+                return self._ask(endpoints, everywhere=everywhere)
+            if error is not None and (problem := tls_problem(endpoint, self._environ)):
                 raise Failure(ExitCode.USAGE, problem)
             view = future.result() if error is None else None
             answers[endpoint] = Answer(endpoint, view, "" if error is None else plain(error))
@@ -224,8 +240,8 @@ class Client:
         if endpoint not in self._channels:
             try:
                 options = (*OPTIONS, *UNLIMITED)
-                self._channels[endpoint] = credentials.channel(grpc_target(endpoint), options, self._environ)
-            except credentials.CredentialsError as error:
+                self._channels[endpoint] = credentials.channel(endpoint, options, self._environ)
+            except OSError as error:
                 raise Failure(ExitCode.USAGE, str(error)) from None
         return self._channels[endpoint]
 

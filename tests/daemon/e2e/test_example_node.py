@@ -7,12 +7,13 @@ import sys
 
 import pytest
 
+from rdzv.net import credentials
+from rendezvousd.common.token_file import make_token_file
 from tests.support.e2e.harness import STAND_IN, JobHarness, LauncherProcess
 from tests.support.paths import ROOT
 
 EXAMPLE = ROOT / "examples/node.py"
 WORKER = (*STAND_IN, "--all-reduce")
-TOKEN = {"RENDEZVOUSD_TOKEN": "0123456789abcdef"}
 
 
 def test_it_uses_only_the_stubs_of_this_project() -> None:
@@ -27,12 +28,12 @@ def test_it_trains_beside_a_launcher_through_a_kill(jobs: JobHarness, order: tup
         if name == "launcher":
             endpoint = served.endpoint
             options = (f"--rdzv-endpoint={endpoint}", "--rdzv-id=job", "--nnodes=1:2", "--max-restarts=1")
-            return jobs.run(name, *options, *WORKER, env=TOKEN)
+            return jobs.run(name, *options, *WORKER, env=token)
         command = (sys.executable, str(EXAMPLE), served.endpoint, "job", "1:2", "1", sys.executable, *WORKER)
-        return jobs.start(name, *command, env=TOKEN | {"NODE_ADDRESS": "127.0.0.1"})
+        return jobs.start(name, *command, env=token | {"NODE_ADDRESS": "127.0.0.1"})
 
-    (tokens := jobs.directory / "tokens").write_text(f"nodes:node:job:{TOKEN['RENDEZVOUSD_TOKEN']}\n")
-    tokens.chmod(0o600)
+    make_token_file(tokens := jobs.directory / "tokens", with_key=order[0] == "example")  # with TLS, and without
+    token = {credentials.TOKEN: credentials.token({credentials.TOKEN_FILE: str(tokens)})}
     served = jobs.daemon(f"--token-file={tokens}", "--last-call-timeout=0", "--growth-delay=0")
     first = start(order[0])
     alone = jobs.world(1)

@@ -12,6 +12,7 @@ import pytest
 
 from rdzv.net import credentials
 from rendezvousd.common.exit_codes import USAGE
+from rendezvousd.common.token_file import make_token_file
 from tests.chaos import sandbox
 from tests.support.certificates import make_certificates
 from tests.support.e2e.harness import LIMIT_S, RDZVRUN, STAND_IN, TOGETHER, WITH_STORE, JobHarness
@@ -20,6 +21,7 @@ from tests.support.e2e.stock_torchrun import torchrun
 from tests.support.e2e.store_users import check_store_users
 from tests.support.paths import ROOT
 from tests.support.ports import free_port
+from tests.support.proxy import threaded_proxy
 from tests.support.slow import slow
 from tests.support.wire.ctl import Rdzvctl
 
@@ -57,6 +59,44 @@ def test_a_job_with_stores_runs_over_mutual_tls_with_a_token(jobs: JobHarness) -
     assert SECRET not in node.text()
     assert stranger.ends() == USAGE
     stranger.prints(r"the daemon at \S+ requires a certificate: set RENDEZVOUSD_CLIENT_CERT")
+
+
+@pytest.mark.parametrize(
+    ("launch", "is_chosen"), [(JobHarness.launch, False), (JobHarness.launch, True), slow(torchrun, False)]
+)
+def test_a_capture_of_the_port_of_a_secure_daemon_has_no_token(jobs, monkeypatch, launch, is_chosen):
+    """The launcher, its worker's store and rdzvctl have only the secret. It is ours, or one that the user has added."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(jobs.directory))
+    served, tokens = jobs.daemon("--secure"), jobs.directory / "rendezvousd/tokens"
+    secret = SECRET if is_chosen else credentials.token({credentials.TOKEN_FILE: str(tokens)})
+    tokens.write_text(f"{tokens.read_text()}mine:node,reader:*:{SECRET}\n")
+    with threaded_proxy(served.port) as relay:
+        captured = relay.record()
+        node = launch(jobs, "a", "1", endpoint=relay.endpoint, worker=WITH_STORE, env={credentials.TOKEN: secret})
+        jobs.goes_on(jobs.world(1))
+        monkeypatch.setenv(credentials.TOKEN, secret)
+        assert "running" in Rdzvctl(relay.endpoint).run("jobs").out
+        jobs.order("finish")
+        assert node.ends() == 0, node.text()
+    assert captured
+    assert not [text for text in (secret[:16], "Bearer", "rendezvousd.v1") if text.encode() in captured]
+
+
+@pytest.mark.torch(False)
+def test_a_launcher_hosts_a_daemon_for_a_secret_with_a_digest_only_with_its_key(jobs: JobHarness) -> None:
+    make_token_file(tokens := jobs.directory / "tokens", with_key=True)
+    (copy := jobs.directory / "copy").write_text(tokens.read_text())
+    lacking = {credentials.TOKEN_FILE: str(copy)}
+    refused = jobs.launch("refused", endpoint=f"localhost:{free_port()}", env=lacking)
+    assert refused.ends() == USAGE
+    refused.prints(rf"token owner needs its daemon's key in {copy}\.key .*: set RENDEZVOUSD_TOKEN on all nodes")
+    ordinary = [
+        jobs.launch("with-key", endpoint=f"localhost:{free_port()}", env={credentials.TOKEN_FILE: str(tokens)}),
+        jobs.launch("as-advised", endpoint=f"localhost:{free_port()}", env=lacking | {credentials.TOKEN: SECRET}),
+        jobs.run("alone", *STAND_IN, env={credentials.TOKEN: credentials.token(lacking)}),
+    ]
+    jobs.order("finish")
+    assert [node.ends() for node in ordinary] == [0, 0, 0]
 
 
 @pytest.mark.parametrize(

@@ -92,7 +92,7 @@ def test_a_file_in_another_encoding_is_named(tmp_path, encoding):
         credentials.token({credentials.TOKEN_FILE: str(path)})
     for name in (credentials.CA, credentials.CERT):
         with pytest.raises(credentials.CredentialsError, match=f"{name}={line}"):
-            credentials.tls({name: str(path)})
+            credentials.tls((), {name: str(path)})
     for options in (["--config", str(path)], [f"--tls-cert={path}", f"--tls-key={path}"]):
         with pytest.raises(config.ConfigError, match=line):
             config.load(options, {})

@@ -16,6 +16,7 @@ import pytest
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from rdzv.net import credentials
+from rdzv.net.endpoints import parse_endpoint
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
 from tests.support import needs
@@ -92,7 +93,7 @@ def test_each_call_needs_a_token_with_its_role_for_its_job(tmp_path: Path) -> No
 
 def reply(endpoint: str, method: str, request: Any) -> str:
     """Call with the token and certificates of the environment. Return "OK", or the status code and its text."""
-    channel = credentials.channel(endpoint, ())
+    channel = credentials.channel(parse_endpoint(endpoint), ())
     try:
         stub = channel.unary_unary(f"/rendezvousd.v1.{method}", request_serializer=type(request).SerializeToString)
         stub(request, timeout=30, metadata=credentials.metadata())

@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 import rdzv
+from rendezvousd.common.token_lines import digest_in
 from tests.support.certificates import make_certificate, make_certificates
 from tests.support.e2e.harness import STAND_IN, WORKERS, JobHarness, LauncherProcess, until
 from tests.support.e2e.ssh_hosts import SshHosts, missing, ssh_hosts
@@ -49,6 +50,7 @@ def test_a_job_survives_a_host_which_returns_and_ends_everywhere_at_ctrl_c(jobs:
     assert first.nodes == ("n1", "n2")
     command.prints("^this node waits as a spare$")
     [token] = {it.environ()["RENDEZVOUSD_TOKEN"] for it in jobs.alive(what="--node-name=")}
+    assert digest_in(token), "its holders use TLS"
     assert not [it for it in psutil.process_iter(["cmdline"]) if token in " ".join(it.info["cmdline"] or ())]
 
     hosts.kill("n1")

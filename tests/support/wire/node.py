@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 
 from rdzv.net import credentials
+from rdzv.net.endpoints import parse_endpoint
 from rendezvousd.common import aio
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
@@ -167,7 +168,7 @@ async def cast(endpoint: str) -> AsyncIterator[Callable[..., WireNode]]:
 
         async def channel() -> grpc.aio.Channel:
             options = [("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0)]
-            return await stack.enter_async_context(credentials.aio_channel(endpoint, options))
+            return await stack.enter_async_context(await credentials.aio_channel(parse_endpoint(endpoint), options))
 
         shared = await channel()
 

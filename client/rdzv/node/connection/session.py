@@ -26,6 +26,7 @@ from rdzv.net.address import local_address
 from rdzv.net.arbiters import ETCD_PORT
 from rdzv.net.channels import CONNECT_S
 from rdzv.net.endpoints import Endpoint
+from rdzv.net.pinning import WrongDaemon
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.node.agent.lease import SentHeartbeats
@@ -290,7 +291,12 @@ class Session:
     async def _run_stream(self, endpoint: Endpoint) -> None:
         """Run one stream until it ends. It always ends with _Left, _Refused or OSError."""
         await self._find_address(endpoint)
-        channel = await self._channel_to(endpoint)
+        try:
+            channel = await self._channel_to(endpoint)
+        except WrongDaemon as error:
+            raise (_Left if self._leader.daemon_id or self._tries < TLS_TRIES else _Refused)(str(error)) from None
+        except (ConnectionError, TimeoutError) as error:
+            raise _Unreached(messages.problem(error)) from None
         call = channel.stream_stream(JOIN)(metadata=credentials.metadata())
         self._stream_no += 1
         self._tracebacks = SentTracebacks()
@@ -319,10 +325,10 @@ class Session:
 
     async def _channel_to(self, endpoint: Endpoint) -> grpc.aio.Channel:
         try:
-            target, options = await run_blocking(lambda: channels.target(endpoint), within_s=LOOK_UP_S)
+            options = await run_blocking(lambda: channels.options(endpoint), within_s=LOOK_UP_S)
         except TimeoutError:
             raise OSError(f"looking up {endpoint.host} takes more than {LOOK_UP_S:g} s") from None
-        return credentials.aio_channel(target, options)
+        return await credentials.aio_channel(endpoint, options)
 
     async def _find_address(self, endpoint: Endpoint) -> None:
         if self._given_address is not None:

@@ -16,7 +16,7 @@ from rdzv.compat.swallowed import log_swallowed
 from rdzv.net import credentials
 from rdzv.net.address import addresses
 from rdzv.net.channels import OPTIONS
-from rdzv.net.endpoints import Endpoint, grpc_target
+from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
 from rendezvousd.common.calls import GET_DAEMON, serialize
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -80,7 +80,7 @@ async def foreign_daemon(endpoints: Sequence[Endpoint], daemon_id: str) -> str:
 async def get_daemon(endpoint: Endpoint) -> pb.DaemonView | None:
     """Return the daemon's description of itself. None: it has not replied."""
     try:
-        async with credentials.aio_channel(grpc_target(endpoint), OPTIONS) as channel:
+        async with await credentials.aio_channel(endpoint, OPTIONS) as channel:
             call = channel.unary_unary(GET_DAEMON, serialize, pb.DaemonView.FromString)
             view: pb.DaemonView = await call(pb.GetDaemonRequest(), timeout=REPLY_S, metadata=credentials.metadata())
             return view

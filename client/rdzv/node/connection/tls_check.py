@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rdzv.compat.swallowed import suppress
+from rdzv.net.credentials import finds_encryption
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
 
@@ -10,9 +11,9 @@ TLS_S = 2.0
 
 
 async def find_tls_problem(endpoint: Endpoint) -> str:
-    """Return why TLS prevents a connection; empty: it does not."""
+    """Return why TLS prevents a connection; empty: it does not, or the next one will use it."""
     from rdzv.net.tls_problem import tls_problem  # most nodes connect at once
 
     with suppress(TimeoutError):
-        return await run_blocking(lambda: tls_problem(endpoint), within_s=TLS_S)
+        return await run_blocking(lambda: "" if finds_encryption(endpoint) else tls_problem(endpoint), within_s=TLS_S)
     return ""

@@ -19,9 +19,11 @@ from rdzv.compat.swallowed import log_swallowed, suppress
 from rdzv.net import credentials
 from rdzv.net.endpoints import Endpoint, is_loopback
 from rdzv.net.listener import Listener, listener
+from rdzv.net.pinning import fetch
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.connection.tls_check import find_tls_problem
 from rendezvousd.common.addresses import is_ours, look_up
+from rendezvousd.common.certificates import looks_ours
 
 LOOK_S = 0.1
 LOOK_MAX_S = 30.0  # a name server may be slow, and several addresses may not respond
@@ -143,8 +145,12 @@ def _look(rule: HostRule) -> tuple[_Name, Listener]:
 
 def _listener(endpoint: Endpoint) -> Listener:
     found = listener(endpoint)
-    # a daemon with TLS does not reply to a connection without
-    return Listener.GRPC if found is Listener.OTHER and credentials.uses_tls() else found
+    if found is not Listener.OTHER:  # a daemon with TLS does not reply to a connection without
+        return found
+    with suppress(OSError):
+        if credentials.has_certificates() or looks_ours(fetch(endpoint)):
+            return Listener.GRPC
+    return found
 
 
 def _resolve(endpoint: Endpoint) -> _Name:

@@ -26,9 +26,9 @@ AGAIN_S = 0.5  # between two looks at a daemon that answers at the endpoint
 
 
 def lacks_certificate(environ: Mapping[str, str] | None = None) -> bool:
-    """Return whether this node needs TLS, and a daemon that it hosts would have none."""
+    """Return whether this node has certificates for TLS, and a daemon that it hosts would have none."""
     environ = os.environ if environ is None else environ
-    return credentials.uses_tls(environ) and not environ.get(SERVER_CERT)
+    return credentials.has_certificates(environ) and not environ.get(SERVER_CERT)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

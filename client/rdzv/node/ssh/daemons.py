@@ -20,7 +20,7 @@ from rdzv.compat.swallowed import suppress
 from rdzv.net import credentials
 from rdzv.net.arbiters import Place
 from rdzv.net.channels import OPTIONS
-from rdzv.net.endpoints import Endpoint, grpc_target
+from rdzv.net.endpoints import Endpoint
 from rdzv.net.resolver import Resolver
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.cli.command import describe
@@ -31,7 +31,7 @@ from rdzv.node.ssh.course import Sight
 from rdzv.node.ssh.plan import Plan
 from rdzv.node.ssh.protocol import SILENT_S
 from rdzv.node.ssh.screen import Screen
-from rendezvousd.common import presence, token_lines
+from rendezvousd.common import certificates, presence, token_lines
 from rendezvousd.common.addresses import format_endpoint, split_endpoint
 from rendezvousd.common.calls import OPERATOR, serialize
 from rendezvousd.common.hints import job_tag
@@ -46,14 +46,16 @@ PAGE = "RENDEZVOUSD_HTTP"
 
 @contextlib.asynccontextmanager
 async def own_daemon(plan: Plan, screen: Screen, address: str) -> AsyncIterator[int]:
-    """Run the command's daemon in this scope, with a fresh token, and yield its port. `address`: of this machine.
-    Raises NotServing."""
-    options = [*CLOSED, f"--only-job={plan.job.run_id}"]
+    """Run the command's daemon in this scope, with a fresh token and certificate, and yield its port. `address`: of
+    this machine. Raises NotServing."""
+    pem = await run_blocking(certificates.make_certificate, within_s=None)
+    key = _in_memory("rdzvrun-key", pem)
+    options = [*CLOSED, f"--tls-cert={key}", f"--tls-key={key}", f"--only-job={plan.job.run_id}"]
     reader = secrets.token_hex(16)
     if page := os.environ.get(PAGE):
         options.append(f"--token-file={_page_tokens(reader, screen.warn)}")
     os.environ.pop(credentials.TOKEN, None)
-    credentials.use_own()
+    credentials.use_own(digest=certificates.digest(pem))
     processes: list[subprocess.Popen[bytes]] = []
     log = DaemonLog(plan.options.log_dir, screen.warn)
     log.open()
@@ -88,9 +90,14 @@ def _page_tokens(reader: str, warn: Callable[[str], None]) -> str:
             lines.append(line)
     except (OSError, ValueError) as error:
         warn(f"your token does not open the dashboard: {str(error).removeprefix('line 1: ')}")
-    fd = memory_file("rdzvrun-tokens")
+    return _in_memory("rdzvrun-tokens", "\n".join(lines))
+
+
+def _in_memory(name: str, text: str) -> str:
+    """Return the path of a file with this text, which only this user can read, and which ends with this process."""
+    fd = memory_file(name)
     os.fchmod(fd, 0o600)
-    os.write(fd, "\n".join(lines).encode())
+    os.write(fd, text.encode())
     return f"/proc/{os.getpid()}/fd/{fd}"
 
 
@@ -119,6 +126,7 @@ class Asker:
         self._options, self._run_id = plan.options, plan.job.run_id
         self._endpoints = place if isinstance(place, tuple) else ()
         self._resolver = None if isinstance(place, tuple) else Resolver(place, self._run_id)
+        self._served: set[Endpoint] = set()  # these have replied
         script, arguments = plan.options.training_script, plan.options.training_script_args
         self._command = describe(script, arguments, directory=plan.folder, step="", shared_run_id=None)
 
@@ -173,11 +181,14 @@ class Asker:
             with suppress(OSError):
                 endpoints = (await run_blocking(self._resolver.leader, within_s=None),)
         for endpoint in endpoints:
+            if endpoint not in self._served:
+                await run_blocking(partial(credentials.finds_encryption, endpoint), within_s=None)
             with suppress(grpc.aio.AioRpcError, OSError):
                 proof = (*await run_blocking(metadata, within_s=None), *presence.proof())
                 options = (*OPTIONS, ("grpc.max_receive_message_length", -1))
-                async with credentials.aio_channel(grpc_target(endpoint), options) as channel:
+                async with await credentials.aio_channel(endpoint, options) as channel:
                     call = channel.unary_unary(f"/{OPERATOR}/{method}", serialize, reply.FromString)
                     found: Reply = await call(request, timeout=ASK_S, metadata=proof)
+                    self._served.add(endpoint)
                     return found
         return None

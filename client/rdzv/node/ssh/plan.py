@@ -228,8 +228,8 @@ def _warnings(line: CommandLine, hosts: list[SshHost], environ: Mapping[str, str
     if unread := list(dict.fromkeys(f"{key}=" for host in hosts for key in host.unread)):
         advice = "; set ports and users in ~/.ssh/config" if {"port=", "user=", "username="} & {*unread} else ""
         found.append(f"these keys of the host file have no effect: {listed(unread)}{advice}")
-    if credentials.uses_tls(environ) and not line.text("rdzv_endpoint"):
-        found.append("your certificates have no effect: the daemon of this command has a token, and no TLS")
+    if credentials.has_certificates(environ) and not line.text("rdzv_endpoint"):
+        found.append("your certificates have no effect: the daemon of this command makes its own")
     name = environ.get("DS_ENV_FILE") or _DEEPSPEED_ENV
     paths = dict.fromkeys(os.path.abspath(os.path.join(folder, name)) for folder in (".", environ.get("HOME", ".")))
     found += [f"{path} is not read: export its variables instead" for path in paths if os.path.isfile(path)]

@@ -18,9 +18,9 @@ import secrets
 import socket
 import ssl
 from contextlib import ExitStack
-from datetime import datetime, timezone
 
 from rdzv.rescue.storage.mover.wire import SILENCE_S, Connection, read
+from rendezvousd.common import certificates
 from rendezvousd.common.memory_file import memory_file
 from rendezvousd.common.partners import Peer
 
@@ -112,23 +112,11 @@ def _client_context() -> ssl.SSLContext:
 
 def _server_context() -> tuple[ssl.SSLContext, bytes]:
     """Return a context with a new certificate, and its fingerprint. The private key is never on a disk."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "mover")])
-    builder = x509.CertificateBuilder().subject_name(name).issuer_name(name).public_key(key.public_key())
-    builder = builder.serial_number(x509.random_serial_number())
-    builder = builder.not_valid_before(datetime(2000, 1, 1, tzinfo=timezone.utc))
-    builder = builder.not_valid_after(datetime(9999, 1, 1, tzinfo=timezone.utc))
-    certificate = builder.sign(key, hashes.SHA256())
+    pem = certificates.make_certificate()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.num_tickets = 0
     with open(memory_file("rdzv-certificate"), "wb", buffering=0) as file:
-        file.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
-        file.write(certificate.public_bytes(Encoding.PEM))
+        file.write(pem.encode())
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
-    return context, certificate.fingerprint(hashes.SHA256())
+    return context, bytes.fromhex(certificates.digest(pem))
