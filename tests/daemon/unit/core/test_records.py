@@ -102,6 +102,7 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "PeerCheck": st.just(PeerCheck()),
     "tuple[Command, ...]": st.just(()),
     "tuple[str, ...]": st.lists(TEXT, max_size=2).map(tuple),
+    "tuple[int, ...]": st.lists(st.integers(0, 2**32 - 1), max_size=2).map(tuple),
     "str": TEXT,
     "int": st.integers(0, 99),
     "bool": st.booleans(),

@@ -4,19 +4,25 @@ import pytest
 from msgspec.structs import replace
 
 from rendezvousd.core.errors import NotServed
+from rendezvousd.core.events import NodeReported
 from rendezvousd.core.hosting import Hosting
+from rendezvousd.core.machine import step
+from rendezvousd.core.rules.admit import Instance, found, instance
 from rendezvousd.core.users import Caller
 from tests.support.job_sim import JobSim
 
 ROOT, ALICE, BOB = 0, 1001, 1002
 
 
-class UsersSim(JobSim):
-    """The name of each node is the uid of its user, or else it is on another host."""
+def with_user_of(report):
+    """The name of a node is the uid of its user, or else it is on another host."""
+    user = int(report.name) if report.name.isdecimal() else None
+    return replace(report, user=user, is_admin=user == ROOT)
 
+
+class UsersSim(JobSim):
     def deliver(self, report):
-        user = int(report.name) if report.name.isdecimal() else None
-        super().deliver(replace(report, user=user, is_admin=user == ROOT))
+        super().deliver(with_user_of(report))
 
 
 @pytest.mark.parametrize(("name", "joins"), [(f"0{ALICE}", True), (str(ROOT), True), ("far", True), (str(BOB), False)])
@@ -33,10 +39,10 @@ def test_own_jobs_admit_their_user_root_and_other_hosts(name, joins):
 def test_own_jobs_keep_their_nodes_whichever_returns_first_to_a_restarted_daemon(order):
     sim = UsersSim("2")
     nodes = sim.run(str(ALICE), str(ROOT))
-    sim.forget()
-    for node in nodes[::order]:
-        sim.report(node)
-    assert (set(sim.job.users), sim.job.running.number) == ({ALICE, ROOT}, 1)
+    first, second = (with_user_of(node.state(sim.now)) for node in nodes[::order])
+    job = step(found("run", first, uid="new", seed="", now=0.0, remembers=False), NodeReported(first), 0.0)
+    assert instance(job, second, 0.0) is Instance.THIS
+    assert set(step(job, NodeReported(second), 0.0).users) == {ALICE, ROOT}
 
 
 def test_own_jobs_leave_their_run_id_to_another_user_when_they_have_ended():
