@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from rendezvousd.common.text_files import read_text
-from rendezvousd.common.token_lines import ROLES, file_text, with_digest
+from rendezvousd.common.token_lines import ROLES, with_digest, with_header
 from rendezvousd.common.whole_files import write_whole
 
 NAME = "tokens"
@@ -66,5 +66,5 @@ def make_token_file(path: Path, *, with_key: bool) -> None:
     if os.path.lexists(path):
         return
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    text = file_text([f"owner:{','.join(ROLES)}:*:{new_secret(make_key(str(path)) if with_key else '')}"])
-    write_whole(path, text.encode(), is_durable=True, mode=0o600, may_replace=False)
+    header, owner = with_header([f"owner:{','.join(ROLES)}:*:{new_secret(make_key(str(path)) if with_key else '')}"])
+    write_whole(path, f"{header}\n{owner}\n".encode(), is_durable=True, mode=0o600, may_replace=False)

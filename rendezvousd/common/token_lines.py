@@ -64,11 +64,10 @@ def has_header(text: str) -> bool:
     return found is not None
 
 
-def file_text(lines: list[str]) -> str:
-    """Return a file with these lines. Its header has the lowest version that they allow."""
+def with_header(lines: list[str]) -> list[str]:
+    """Return the lines of a file, after a header with the lowest version that they allow."""
     version = VERSION if any(digest_in(it[-1]) for it in map(fields_of, lines) if it) else 1
-    kept = (line for line in lines if not _HEADER.match(line))
-    return "".join(f"{line}\n" for line in (f"# rendezvousd tokens, version {version}", *kept))
+    return [f"# rendezvousd tokens, version {version}", *(line for line in lines if not _HEADER.match(line))]
 
 
 def fields_of(line: str) -> list[str]:

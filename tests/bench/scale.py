@@ -23,7 +23,7 @@ PROTECTED = ("token", "tls")  # the same: a daemon with a token in plain text, a
 Figures = dict[str, float]  # swarm.Figures
 
 ROWS = (
-    ("connect_s", "connections, one after the other", "s"),
+    ("connect_s", "all connections are open", "s"),
     ("connect_cpu_us", "server CPU a node, connections", "us"),
     ("first_s", "first round", "s"),
     ("stop_received_s", "every node knows that it must stop", "s"),

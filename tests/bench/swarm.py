@@ -32,7 +32,7 @@ import msgspec
 import psutil
 import uvloop
 
-from rdzv.net import credentials, pinning
+from rdzv.net import credentials
 from rdzv.net.endpoints import Endpoint
 from rdzv.node.agent.urgency import victim_wait_s
 from rendezvousd.common import aio
@@ -404,19 +404,22 @@ async def measure(kind: str, port: int, server: ServerProcess, size: int, idle_s
 
 
 async def open_connections(port: int, size: int) -> list[Http2Connection]:
-    """Connect, one node after the other. If the token has a digest, each node first fetches the certificate."""
+    """Connect, OPEN_AT_ONCE nodes at a time. If the token has a digest, each node first fetches the certificate."""
     token, tls = credentials.token(), None
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    if digest := digest_in(token):
+    if digest_in(token):
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
         tls.set_alpn_protocols(["h2"])
-    connections = []
-    for _ in range(size if token else CONNECTIONS):
-        if digest:
-            pinning.check(digest, Endpoint("127.0.0.1", port), PHASE_BOUND_S)
-        connections.append(await connect("127.0.0.1", port, token, tls))
-    return connections
+    turns = asyncio.Semaphore(OPEN_AT_ONCE)
+
+    async def open_one() -> Http2Connection:
+        async with turns:
+            if tls is not None:
+                (await asyncio.open_connection("127.0.0.1", port, ssl=tls))[1].transport.abort()
+            return await connect("127.0.0.1", port, token, tls)
+
+    return await asyncio.gather(*(open_one() for _ in range(size if token else CONNECTIONS)))
 
 
 async def until(failed: asyncio.Future[None]) -> None:

@@ -17,7 +17,7 @@ from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer
 from rendezvousd.common.text_files import read_text
 from rendezvousd.common.token_file import default_path, key_path, make_key, new_secret
-from rendezvousd.common.token_lines import ROLES, Token, digest_in, fields_of, file_text, names_certificates, parse
+from rendezvousd.common.token_lines import ROLES, Token, digest_in, fields_of, names_certificates, parse, with_header
 from rendezvousd.common.whole_files import write_whole
 
 CONFIRM_S = 3.0  # a daemon looks at its file once a second
@@ -51,7 +51,7 @@ def _create(path: str, options: Namespace) -> str:
     if any(it.name == options.name for it in tokens):
         raise Failure(ExitCode.USAGE, f"{path} has a token {options.name!r} already: revoke it first")
     secret = new_secret(_digest(path, tokens))
-    _write(path, [*lines, f"{options.name}:{options.roles}:{options.jobs}:{secret}"])
+    _write(path, with_header([*lines, f"{options.name}:{options.roles}:{options.jobs}:{secret}"]))
     return secret
 
 
@@ -82,7 +82,7 @@ def _revoke(client: Client, path: str, name: str, *, may_be_copy: bool) -> str:
     before = _accepting(client, revoked)
     if may_be_copy and not before:
         raise Failure(ExitCode.FAILED, f"{name} is not revoked. {copy}")
-    _write(path, [line for line in lines if _name(line) != name])
+    _write(path, with_header([line for line in lines if _name(line) != name]))
     still, give_up_at = before, time.monotonic() + CONFIRM_S
     while still and time.monotonic() < give_up_at:
         time.sleep(RETRY_S)
@@ -161,6 +161,8 @@ def _write(path: str, lines: list[str]) -> None:
     try:
         os.makedirs(directory, mode=0o700, exist_ok=True)
         # Root may run this, and the daemon another user.
-        write_whole(Path(path), file_text(lines).encode(), is_durable=True, mode=0o600, keeps_access=True)
+        write_whole(
+            Path(path), "".join(f"{line}\n" for line in lines).encode(), is_durable=True, mode=0o600, keeps_access=True
+        )
     except OSError as error:
         raise Failure(ExitCode.FAILED, f"{path}: {error.strerror}") from None

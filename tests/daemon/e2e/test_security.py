@@ -62,7 +62,7 @@ def test_a_job_with_stores_runs_over_mutual_tls_with_a_token(jobs: JobHarness) -
 
 
 @pytest.mark.parametrize(
-    ("launch", "is_chosen"), [(JobHarness.launch, False), (JobHarness.launch, True), slow(torchrun, False)]
+    ("launch", "is_chosen"), [(JobHarness.launch, False), slow(JobHarness.launch, True), slow(torchrun, False)]
 )
 def test_a_capture_of_the_port_of_a_secure_daemon_has_no_token(jobs, monkeypatch, launch, is_chosen):
     """The launcher, its worker's store and rdzvctl have only the secret. It is ours, or one that the user has added."""

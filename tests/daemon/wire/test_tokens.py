@@ -232,14 +232,17 @@ def test_tokens_are_created_and_revoked_while_the_daemon_runs(tmp_path: Path) ->
     with daemon(tmp_path, f"--token-file={tmp_path / 'tokens'}") as served:
 
         def code(secret: str) -> str:
-            return call(served.endpoint, "rendezvousd.v1.Operator/ListJobs", pb.ListJobsRequest(), secret)
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setenv(credentials.TOKEN, secret)
+                return reply(served.endpoint, "Operator/ListJobs", pb.ListJobsRequest()).partition(":")[0]
 
         assert code(first) == "OK"
         second = rdzvctl.run("token", "create", "alice", "--roles=reader,operator", file).out.strip()
         assert rdzvctl.run("token", "create", "alice", file).code == 2
         assert rdzvctl.run("token", "list", file).out == "page: reader, jobs *\nalice: reader,operator, jobs *\n"
         until(lambda: code(second) == "OK", "the second token is valid")
-        with grpc.insecure_channel(served.endpoint) as channel:
+        root = grpc.ssl_channel_credentials((tmp_path / "tokens.crt").read_bytes())
+        with grpc.secure_channel(served.endpoint, root, [("grpc.ssl_target_name_override", "rendezvousd")]) as channel:
             watch = channel.unary_stream(
                 "/rendezvousd.v1.Operator/WatchEvents", request_serializer=pb.WatchEventsRequest.SerializeToString
             )

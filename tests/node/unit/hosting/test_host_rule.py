@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rdzv.net import tls_problem
+from rdzv.net import pinning, tls_problem
 from rdzv.net.endpoints import Endpoint, parse_endpoints
 from rdzv.net.listener import Listener
 from rdzv.node.cli.options import parse
@@ -38,6 +38,8 @@ def network(monkeypatch: pytest.MonkeyPatch) -> dict[str, Listener]:
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     monkeypatch.setattr(host_rule, "is_ours", OURS.__contains__)
     monkeypatch.setattr(host_rule, "listener", lambda endpoint: found.get(endpoint.host, Listener.NONE))
+    for module in (host_rule, pinning):
+        monkeypatch.setattr(module, "fetch", lambda _: "")
     monkeypatch.setattr(tls_problem, "tls_problem", lambda _: "")
     return found
 
