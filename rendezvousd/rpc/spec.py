@@ -135,11 +135,10 @@ def _command(spec: pb.Spec) -> Command | None:
         raise BadRequest(f"spec.host_command has {len(spec.host_command)} characters, more than {COMMAND_MAX}")
     if not spec.HasField("command"):
         return None
-    texts = {name: getattr(spec.command, name) for name in Command.__struct_fields__}
-    for name, text in texts.items():
+    for field, text in spec.command.ListFields():
         if len(text) > COMMAND_MAX:
-            raise BadRequest(f"spec.command.{name} has {len(text)} characters, more than {COMMAND_MAX}")
-    return Command(**texts)
+            raise BadRequest(f"spec.command.{field.name} has {len(text)} characters, more than {COMMAND_MAX}")
+    return Command(**{name: getattr(spec.command, name) for name in Command.__struct_fields__})
 
 
 @functools.lru_cache(maxsize=64)
