@@ -2182,7 +2182,7 @@ class Command(google.protobuf.message.Message):
     step: builtins.str
     """one call of the scheduler that has started several nodes, such as `srun`; empty: none"""
     user: builtins.str
-    """USER@HOST. A hosted daemon without a token refuses the other users of its host"""
+    """not read: the daemon asks the kernel for the user of a connection"""
     own_run_id: builtins.str
     """Set if the user has not named the job, and other commands may have the same run id. The node then joins no job of
     another command. It uses this run id instead: see Removed.other_command.
@@ -4716,7 +4716,7 @@ class JobView(google.protobuf.message.Message):
     service_count: builtins.int
     """the part of `node_count` that runs a service"""
     explain_kind: builtins.str
-    """as in DesiredState, "health-checks" and "awaits-service" """
+    """as in DesiredState, "health-checks", "awaits-service" and "other-user" """
     growth_needs: builtins.str
     """for people: what spares lack to join the round; empty: nothing"""
     ended_unix_ms: builtins.int

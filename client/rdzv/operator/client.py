@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import queue
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,7 +18,9 @@ from rdzv.net import credentials
 from rdzv.net.address import addresses
 from rdzv.net.arbiters import Place
 from rdzv.net.channels import OPTIONS
-from rdzv.net.endpoints import Endpoint, grpc_target, is_loopback, parse_endpoint
+from rdzv.net.endpoints import Endpoint, is_loopback, parse_endpoint
+from rdzv.net.guessed import why_no_token
+from rdzv.net.pinning import WrongDaemon
 from rdzv.net.resolver import Resolver
 from rdzv.net.tls_problem import tls_problem
 from rdzv.operator.failures import Denied, ExitCode, Failure, TooOld
@@ -57,17 +60,33 @@ class Client:
     """Calls the leading daemon. All methods raise Failure."""
 
     def __init__(
-        self, place: Place, run_id: str = "", *, may_be_node: bool = False, environ: Mapping[str, str] | None = None
+        self,
+        place: Place,
+        run_id: str = "",
+        *,
+        may_be_node: bool = False,
+        environ: Mapping[str, str] | None = None,
+        is_guess: bool = False,
     ) -> None:
         """`run_id`: the job whose leader an arbiter names; empty: the only one that has a leader. `may_be_node`:
-        `run_id` may be the name of a node of that only job. `environ`: has the token and the certificates."""
+        `run_id` may be the name of a node of that only job. `environ`: has the token and the certificates.
+        `is_guess`: the user has not named the place."""
+        self._is_guess = is_guess
         self._environ = environ
         self._place, self._run_id, self._may_be_node = place, run_id, may_be_node
         self._channels: dict[Endpoint, grpc.Channel] = {}
         self._leader: Answer | None = None
 
-    @cached_property
+    def _withheld(self, environ: Mapping[str, str] | None) -> str:
+        """Return why no token is sent now. Empty: it is."""
+        return why_no_token(self._endpoints[0], "--endpoint", environ) if self._is_guess else ""
+
+    @property
     def _metadata(self) -> tuple[tuple[str, str], ...]:
+        return presence.proof() if self._withheld(self._environ) else self._with_token
+
+    @cached_property
+    def _with_token(self) -> tuple[tuple[str, str], ...]:
         try:
             token = credentials.metadata(self._environ) if self._resolver is None else self._resolver.metadata()
             return (*token, *presence.proof())
@@ -148,11 +167,17 @@ class Client:
 
     def accepting(self, secret: str) -> list[Endpoint]:
         """Return the daemons that reply, and accept this secret."""
+        environ = {**(os.environ if self._environ is None else self._environ), credentials.TOKEN: secret}
+        if self._withheld(environ):
+            return []
         found = []
         for endpoint in (each for listed in self._endpoints for each in addresses(listed)):
-            stub = self._channel(endpoint).unary_unary(GET_DAEMON)
-            with contextlib.suppress(grpc.RpcError):
-                stub(b"", timeout=LOOK_S, metadata=(("authorization", f"Bearer {secret}"),))
+            credentials.finds_encryption(endpoint, environ)
+            with (
+                contextlib.suppress(grpc.RpcError, OSError),
+                credentials.channel(endpoint, OPTIONS, environ) as channel,
+            ):
+                channel.unary_unary(GET_DAEMON)(b"", timeout=LOOK_S, metadata=credentials.metadata(environ))
                 found.append(endpoint)
         return found
 
@@ -201,6 +226,13 @@ class Client:
 
     def _ask(self, endpoints: Sequence[Endpoint], *, everywhere: bool) -> list[Answer]:
         """Call GetDaemon at all these endpoints at the same time."""
+        try:
+            if endpoints:
+                credentials.tls(endpoints, self._environ)  # one of them is enough to get the certificate of all
+        except (credentials.CredentialsError, WrongDaemon) as refusal:
+            raise Failure(ExitCode.USAGE, str(refusal)) from None
+        except OSError as silence:
+            return [Answer(endpoint, None, silence.strerror or str(silence)) for endpoint in endpoints]
         done: queue.SimpleQueue[tuple[Endpoint, Any]] = queue.SimpleQueue()
         for endpoint in endpoints:
             stub = self._channel(endpoint).unary_unary(GET_DAEMON, serialize, pb.DaemonView.FromString)
@@ -211,8 +243,11 @@ class Client:
             endpoint, future = done.get()
             error = future.exception()
             if error is not None and error.code() in DENIED:
-                raise Denied(f"{endpoint}: {plain(error)}")
-            if error is not None and (problem := tls_problem(endpoint)):
+                raise Denied(self._withheld(self._environ) or f"{endpoint}: {plain(error)}")
+            if error is not None and credentials.finds_encryption(endpoint, self._environ):
+                self._channels.pop(endpoint).close()
+                return self._ask(endpoints, everywhere=everywhere)
+            if error is not None and (problem := tls_problem(endpoint, self._environ)):
                 raise Failure(ExitCode.USAGE, problem)
             view = future.result() if error is None else None
             answers[endpoint] = Answer(endpoint, view, "" if error is None else plain(error))
@@ -224,8 +259,8 @@ class Client:
         if endpoint not in self._channels:
             try:
                 options = (*OPTIONS, *UNLIMITED)
-                self._channels[endpoint] = credentials.channel(grpc_target(endpoint), options, self._environ)
-            except credentials.CredentialsError as error:
+                self._channels[endpoint] = credentials.channel(endpoint, options, self._environ)
+            except OSError as error:
                 raise Failure(ExitCode.USAGE, str(error)) from None
         return self._channels[endpoint]
 

@@ -24,7 +24,7 @@ SECRET = "0123456789abcdef"
         (f"a:node:{SECRET}", "expected name:roles:jobs:secret"),
         (f"a:admin:*:{SECRET}", "role admin: expected node, operator, reader, separated by commas"),
         ("a:node:*:short", "the secret is too short: expected at least 16 characters"),
-        ("# rendezvousd tokens, version 2", "its version is 2"),
+        ("# rendezvousd tokens, version 3", "its version is 3"),
     ],
 )
 def test_a_wrong_line_is_named_without_its_secret(line: str, why: str) -> None:
@@ -92,7 +92,7 @@ def test_a_file_in_another_encoding_is_named(tmp_path, encoding):
         credentials.token({credentials.TOKEN_FILE: str(path)})
     for name in (credentials.CA, credentials.CERT):
         with pytest.raises(credentials.CredentialsError, match=f"{name}={line}"):
-            credentials.tls({name: str(path)})
+            credentials.tls((), {name: str(path)})
     for options in (["--config", str(path)], [f"--tls-cert={path}", f"--tls-key={path}"]):
         with pytest.raises(config.ConfigError, match=line):
             config.load(options, {})

@@ -102,6 +102,7 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "PeerCheck": st.just(PeerCheck()),
     "tuple[Command, ...]": st.just(()),
     "tuple[str, ...]": st.lists(TEXT, max_size=2).map(tuple),
+    "tuple[int, ...]": st.lists(st.integers(0, 2**32 - 1), max_size=2).map(tuple),
     "str": TEXT,
     "int": st.integers(0, 99),
     "bool": st.booleans(),
@@ -249,7 +250,7 @@ def as_stored(job: Job) -> Job:
         expects_until_at=0.0,
         notice="",
         command=None,
-        commands=tuple(replace(it, step="", user="", own_run_id="") for it in job.commands),
+        commands=tuple(replace(it, step="", own_run_id="") for it in job.commands),
         age_s=0.0,
     )
     nodes = {}
