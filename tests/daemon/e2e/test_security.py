@@ -70,11 +70,11 @@ def test_a_capture_of_the_port_of_a_secure_daemon_has_no_token(jobs, monkeypatch
     served, tokens = jobs.daemon("--secure"), jobs.directory / "rendezvousd/tokens"
     secret = SECRET if is_chosen else credentials.token({credentials.TOKEN_FILE: str(tokens)})
     tokens.write_text(f"{tokens.read_text()}mine:node,reader:*:{SECRET}\n")
+    monkeypatch.setenv(credentials.TOKEN, secret)
     with threaded_proxy(served.port) as relay:
         captured = relay.record()
-        node = launch(jobs, "a", "1", endpoint=relay.endpoint, worker=WITH_STORE, env={credentials.TOKEN: secret})
+        node = launch(jobs, "a", "1", endpoint=relay.endpoint, worker=WITH_STORE)
         jobs.goes_on(jobs.world(1))
-        monkeypatch.setenv(credentials.TOKEN, secret)
         assert "running" in Rdzvctl(relay.endpoint).run("jobs").out
         jobs.order("finish")
         assert node.ends() == 0, node.text()
