@@ -179,7 +179,7 @@ def test_the_table_of_ten_thousand_nodes_is_searched_and_shows_trouble_first(bro
 
 def test_two_thousand_jobs_are_filtered_and_come_in_pages(browser, tmp_path):
     port = free_port()
-    job = {"phase": "succeeded", "explain": "the job succeeded", "restarts": [0, 3], "age": 60}
+    job = {"phase": "succeeded", "explain": "the job succeeded", "restarts": [0, 3], "age": 60, "alerts": []}
     ended = [job | {"id": f"sweep-{n}", "uid": str(n), "endedAt": 10_000 - n} for n in range(2000)]
     ended[1500] |= {"phase": "failed", "explain": "the job failed", "exception": "ValueError: <b>row 17</b>"}
     state = {"jobs": [job | {"id": "live", "uid": "u", "phase": "running"}], "ended": ended[:100], "daemon": ""}
