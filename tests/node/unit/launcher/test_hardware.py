@@ -338,3 +338,5 @@ def test_a_slow_nvml_is_waited_for_while_it_answers(node, monkeypatch):
     monkeypatch.setattr(gpus_module, "QUERY_S", 1.5)
     node.host.set(query_ms=10, nvml_takes_turns=1)  # over 200 queries
     assert (node.check(), node.warnings, len(node.reading.gpus)) == ([], [], 8)
+    monkeypatch.setattr(gpus_module, "START_S", 1.0)
+    assert (node.check(), node.warnings) == ([], ["the GPUs are not checked: NVML does not answer within 1 s"])

@@ -84,13 +84,13 @@ class Gpus:
                 self._end_probe()
             limit_s = QUERY_S if self._probe is not None else START_S
             try:
-                async with aio.timeout(START_S):
+                async with aio.timeout(START_S) as whole:
                     reader, writer = self._probe or await self._start()
                     writer.write(json.dumps({"gpus": self._wanted, "count": self._count}).encode() + b"\n")
                     xids = tuple((self._name(at), xid) for at, xid in (await _reply(reader, limit_s))["xids"])
                     reply = await _reply(reader, limit_s)
             except TimeoutError:
-                reply = {"error": f"NVML does not answer within {limit_s:g} s"}
+                reply = {"error": f"NVML does not answer within {START_S if whole.expired() else limit_s:g} s"}
             except (OSError, ValueError, SpawnError):
                 log_swallowed()
                 reply = {"error": "the process that queries NVML has failed; is nvidia-ml-py installed?"}
