@@ -31,7 +31,10 @@ _NO_FILE = (  # as Python names the path, and then as libraries do
     re.compile(r"""FileNotFoundError: [^'"]*(['"])(?P<path>.+?)\1"""),
     re.compile(r"FileNotFoundError: .*?(?P<path>\S*[/.]\w+)"),
 )
-_ON_GPU = re.compile(r"Process (\d+) has ([\d.]+ \w+) memory in use")  # from CUDACachingAllocator.cpp
+# These two are from CUDACachingAllocator.cpp.
+_ON_GPU = re.compile(r"Process (\d+) has (\d+(?:\.\d+)? \w+) memory in use")
+_OF_TORCH = re.compile(r"\b(\d+(?:\.\d+)? \w+) is (?:allocated|reserved) by PyTorch")
+_UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 _IMPORT_ERROR = re.compile(r"\b(?:ModuleNotFoundError|ImportError): ")
 _LOCAL_RANK_OPTION = re.compile(r"--local[-_]rank\b")
 _DECLARES_LOCAL_RANK = re.compile(r"""^[^#\n]*add_argument\([^)]*?['"](--local[-_]rank)['"]""", re.MULTILINE)
@@ -69,9 +72,25 @@ def of_failure(
 
 
 def others_on_gpu(text: str) -> dict[int, str]:
-    """Return the memory of each other process on a GPU that is full, by the pid in torch's error."""
+    """Return the memory of each other process on a GPU that is full, by the pid in torch's error.
+
+    In a container, torch does not recognise its own process, and lists it like another one. That is then the one whose
+    memory is the least that covers torch's own count.
+    """
     error = headline(text)
-    return {int(pid): size for pid, size in _ON_GPU.findall(error)} if "out of memory" in error else {}
+    sizes = {int(pid): size for pid, size in _ON_GPU.findall(error)} if "out of memory" in error else {}
+    if "this process has" not in error:
+        own_bytes = sum(map(_bytes, _OF_TORCH.findall(error)))
+        large_enough = [pid for pid in sizes if _bytes(sizes[pid]) >= own_bytes > 0]
+        if large_enough:
+            del sizes[min(large_enough, key=lambda pid: _bytes(sizes[pid]))]
+    return sizes
+
+
+def _bytes(size: str) -> float:
+    """Return the value of a text like "21.40 GiB"."""
+    number, _, unit = size.partition(" ")
+    return float(number) * _UNITS.get(unit, 1)
 
 
 def of_full_gpu(who: str, sizes: Mapping[int, str], ranks: Mapping[int, int], names: Mapping[int, str]) -> Alerted:

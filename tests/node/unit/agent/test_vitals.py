@@ -135,6 +135,24 @@ def test_a_failure_is_named_with_its_cure(text, more, expected):
     assert found is None if expected is None else expected in found.text
 
 
+@pytest.mark.parametrize(
+    ("users", "expected"),
+    [
+        ({"Process 7": "40.50 GiB"}, []),
+        ({"Process 7": "40.50 GiB", "Process 8": "520.00 MiB", "Process 9": "50.00 GiB"}, [8, 9]),
+        ({"Including non-PyTorch memory, this process": "40.50 GiB", "Process 9": "50.00 GiB"}, [9]),
+    ],
+)
+def test_a_worker_in_a_container_is_not_another_process_on_its_own_gpu(users, expected):
+    text = (
+        "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB. "
+        + "".join(f"{user} has {size} memory in use. " for user, size in users.items())
+        + "Of the allocated memory 39.00 GiB is allocated by PyTorch, and 900.00 MiB is reserved by PyTorch but "
+        "unallocated."
+    )
+    assert list(symptoms.others_on_gpu(text)) == expected
+
+
 TWO = {"SLURM_STEP_NUM_NODES": "2", "SLURM_STEP_NUM_TASKS": "2"}
 
 
