@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 import os
 import socket
+import subprocess
+import sys
+import threading
 from collections import Counter
 from types import SimpleNamespace
 
 import pytest
 
-from rdzv.node.launcher.watch import samples, service_state
+from rdzv.node.launcher.watch import profiles, samples, service_state
 from rdzv.operator import bottlenecks
 from rdzv.operator.profile import HOST_ONLY, _rank_time, profile
 from rendezvousd.common import waits
@@ -121,3 +124,11 @@ def test_a_profile_of_gpus_without_a_finding_says_what_it_cannot_see(has_gpu):
     printer = SimpleNamespace(form="", for_programs=False, text=lambda line, **_: lines.append(line))
     profile(SimpleNamespace(call=lambda *_, **__: reply), SimpleNamespace(job="job", seconds=10), printer)
     assert (lines[0], HOST_ONLY in lines) == (bottlenecks.NOTHING, has_gpu)
+
+
+def test_a_profile_is_cut_short_while_the_worker_still_frees_its_memory():
+    code = "import os, time; data = b'1' * (400 << 20); print(flush=True); time.sleep(2); os.kill(os.getpid(), 9)"
+    with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE) as worker:
+        worker.stdout.readline()
+        found = profiles.record(0, worker.pid, 60, threading.Event(), stack_bytes=0)
+    assert "the worker ended after" in found.problem

@@ -18,7 +18,6 @@ from typing import Any
 import grpc
 import msgspec
 
-from rdzv.bare.proc_tree import process_state
 from rdzv.compat.swallowed import suppress
 from rdzv.net import credentials
 from rdzv.net.run_blocking import run_blocking
@@ -95,7 +94,8 @@ def record(rank: int, pid: int, seconds: int, is_dropped: threading.Event, *, st
             path = Path(folder, "samples.json")
             errors = _run([*command, f"--output={path}"], seconds, is_dropped)
             took_s = time.monotonic() - began_at
-            has_ended = took_s < seconds and process_state(pid) in ("", "Z", "X")
+            # A process loses its command line at once, and becomes a zombie only when all its memory is free.
+            has_ended = took_s < seconds and not read_or_empty(f"/proc/{pid}/cmdline")
             cut = f"the worker ended after {took_s:.0f} of {seconds} s, as in a restart" if has_ended else ""
             if not path.exists() or not path.stat().st_size:
                 return pb.RankProfile(rank=rank, problem=cut or f"py-spy: {last_line(errors)}"[:PROBLEM_CHARS])
