@@ -19,7 +19,7 @@ from rdzv.node.launcher.watch import evidence, recorder, timeouts
 from rdzv.node.launcher.watch.debugging import DebuggedWorkers
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.node.output.failure_report import last_words
-from rdzv.page.layout import PATH, Word
+from rdzv.page.layout import PATH, SOCKET, Word
 from rendezvousd.common import waits
 from rendezvousd.common.model import Collective, WorkerEvidence
 from tests.support.e2e.harness import until
@@ -90,6 +90,34 @@ def test_a_worker_writes_its_stack_for_a_signal(page: WorkerPage, worker: subpro
         assert [frame.partition(" ")[0] for frame in found.stack] == ["load", "<module>"]
     assert collect(page, worker.pid, may_signal=False).stack == ()
     assert worker.poll() is None
+
+
+def collect_with_threads(page, monkeypatch, *threads):
+    text = "\n\n".join("\n".join([thread.name, *thread.frames]) for thread in threads)
+    monkeypatch.setattr(evidence, "py_spy", lambda pid: (text, tuple(threads[0].frames), list(threads)))
+    return collect(page, os.getpid(), may_signal=False)
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize(
+    ("frame", "expected"),
+    [("_compile (/site-packages/torch/_dynamo/convert_frame.py:9)", waits.COMPILER), ("f (/a.py:1)", waits.GIL)],
+)
+def test_a_worker_that_sends_no_collectives_is_still_seen_to_compile(page, monkeypatch, frame, expected):
+    Path(page.path + SOCKET).touch()
+    main = evidence.Thread("MainThread", [frame], holds_gil=True)
+    assert collect_with_threads(page, monkeypatch, main).waits_for == expected
+
+
+@pytest.mark.usefixtures("patient")
+def test_the_thread_of_the_recorder_is_not_among_the_living_threads(page, monkeypatch):
+    stacks = {
+        "MainThread": ["_shutdown (/lib/python3.11/threading.py:1)"],
+        "thread": ["accept (/lib/python3.11/socket.py:2)", "_run (/site-packages/rdzv/page/recorder.py:3)"],
+        "uploader": ["upload (/train.py:4)"],
+    }
+    threads = (evidence.Thread(name, frames, holds_gil=False) for name, frames in stacks.items())
+    assert collect_with_threads(page, monkeypatch, *threads).living_threads == ("uploader at upload (train.py:4)",)
 
 
 @pytest.mark.usefixtures("patient")

@@ -97,7 +97,7 @@ def collect(
         if found is not None:
             loader_pid, text, stack = found[0], f"{text}\n\nloader process {found[0]}\n{found[1]}", found[2]
     calls = None if dump is None else dump.wait(began_at + recorder_s - time.monotonic())
-    # Python code gives the GIL to the recorder's thread within milliseconds.
+    # Python code gives the GIL to the recorder's thread within milliseconds. But an old torch has nothing to send.
     holds_gil = calls is None and os.path.exists(page + SOCKET) and any(thread.holds_gil for thread in threads[:1])
     if text:
         save(text)
@@ -118,7 +118,7 @@ def collect(
         no_stack="" if stack else no_stack,
         loader_pid=loader_pid,
         pause=about.pause,
-        waits_for=waits.GIL if holds_gil else _waits_for(pid, text, stack, has_services=has_services),
+        waits_for=_waits_for(pid, text, stack, has_services=has_services) or (waits.GIL if holds_gil else ""),
         living_threads=_living(threads),
     )
 
@@ -130,9 +130,14 @@ def _living(threads: list[Thread]) -> tuple[str, ...]:
     """
     if not threads or not any(map(_WAITS_FOR_THREADS.match, threads[0].frames)):
         return ()
-    others = [thread for thread in threads[1:] if thread.frames and not thread.name.startswith("rdzv-")]
+    others = [thread for thread in threads[1:] if thread.frames and not _is_ours(thread)]
     others.sort(key=lambda thread: not any(map(is_own, thread.frames)))
     return tuple(f"{thread.name} at {own_line(thread.frames)}" for thread in others[:THREADS_MAX])
+
+
+def _is_ours(thread: Thread) -> bool:
+    """The recorder's thread has no name, because `threading` does not know it."""
+    return thread.name.startswith("rdzv-") or "/rdzv/page/recorder.py:" in thread.frames[-1]
 
 
 def _waits_for(pid: int, text: str, stack: tuple[str, ...], *, has_services: bool) -> str:
