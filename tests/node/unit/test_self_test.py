@@ -108,7 +108,7 @@ def test_the_nominal_rate_is_that_of_the_active_ports(tmp_path):
         for name, text in (("state", "4: ACTIVE"), ("rate", "400 Gb/sec (4X NDR)"), ("link_layer", "InfiniBand")):
             (port / name).write_text(f"{text}\n")
     assert active_ports(str(tmp_path)) == dict.fromkeys(("mlx5_0:1", "mlx5_1:1"), ("InfiniBand", 50e9))
-    assert rates.nominal([100e9, 100e9]) == "; the RDMA ports of a node have a nominal 100.0 GB/s"
+    assert rates.nominal([100e9, 100e9]) == "; all active RDMA ports of a node have a nominal 100.0 GB/s"
     assert rates.nominal([100e9, 0.0]) == ""
 
 

@@ -112,7 +112,8 @@ class Checks:
         began_at = time.monotonic()
         workers = self._try(check_all_reduce, everything)
         took_s = time.monotonic() - began_at
-        self._note_start(workers)
+        if not any(worker["is_first"] and not worker["has_hung"] for worker in workers):  # else NCCL is still cold
+            self._note_start(workers)
         text = f"{backend}, {member.size} ranks"
         if not (problem := _first_problem(workers)):
             member.record(Row(report.ALL_REDUCE, OK, took_s, text))

@@ -67,7 +67,7 @@ def summary(best: Mapping[str, float], kinds: Kinds) -> str:
 
 def nominal(of_nodes: Collection[float]) -> str:
     """Return the end of a summary, for nodes whose ports add up to these rates. Empty: a node has no port."""
-    return f"; the RDMA ports of a node have a nominal {_span(of_nodes)}" if all(of_nodes) else ""
+    return f"; all active RDMA ports of a node have a nominal {_span(of_nodes)}" if all(of_nodes) else ""
 
 
 def _span(rates: Collection[float]) -> str:
