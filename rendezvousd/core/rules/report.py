@@ -26,7 +26,14 @@ from rendezvousd.core.model import (
 from rendezvousd.core.rules import bad_hosts, hangs, health, releases, services, vitals, work, worker_lease
 from rendezvousd.core.rules.admit import admit, block, merge_watermark, yield_to, yields_to
 from rendezvousd.core.rules.recover import add_report
-from rendezvousd.core.rules.root_cause import add_cause, end_membership, give_up_seat, has_saved, is_missed
+from rendezvousd.core.rules.root_cause import (
+    add_cause,
+    end_membership,
+    give_up_seat,
+    has_saved,
+    is_missed,
+    restate_cause,
+)
 from rendezvousd.core.settings import Limits
 from rendezvousd.core.users import with_user
 
@@ -223,10 +230,12 @@ def _end(node: Node, round_uid: RoundUid, latest_uid: RoundUid, *, leaves: bool)
 def _failures(
     job: Job, node: Node, worker_group: WorkerGroupStatus, before: WorkerGroupStatus | None, now: float
 ) -> Job:
-    """Add the failures that the node did not report before."""
-    reported = {f.rank for f in before.failures} if before is not None else set()
+    """Add the failures that the node did not report before. One of a victim comes again if a peer has then finished."""
+    reported = {f.rank: f.kind for f in before.failures} if before is not None else {}
     for failure in worker_group.failures:
-        if failure.rank not in reported:
+        if failure.kind == ALONE and reported.get(failure.rank) == "":
+            job = restate_cause(job, worker_failed(node, failure, now - failure.age_s), now)
+        elif failure.rank not in reported:
             if failure.kind == UNREADY and job.round is not None and job.round.services:
                 job = add_cause(job, services.too_late(job, failure, now - failure.age_s), now)
                 continue

@@ -36,6 +36,16 @@ def add_cause(job: Job, cause: Cause, now: float) -> Job:
     return recompute(replace(job, round=round_, short_at=None, enough_at=None, waiting_at=None), now)
 
 
+def restate_cause(job: Job, cause: Cause, now: float) -> Job:
+    """Return the job with this cause in place of the earlier one of the same worker."""
+    round_ = job.round
+    if job.ending is not None or round_ is None or round_.final or cause.failure is None:
+        return job
+    worker = (cause.uid, cause.failure.rank)
+    others = tuple(it for it in round_.causes if it.failure is None or (it.uid, it.failure.rank) != worker)
+    return add_cause(replace(job, round=replace(round_, causes=others)), cause, now)
+
+
 def end_membership(job: Job, uid: NodeUid, end: MembershipEnd) -> Job:
     """Return the job with the end of this membership in the last round. The first end that is reported stands."""
     round_ = job.round

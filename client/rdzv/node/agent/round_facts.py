@@ -275,6 +275,9 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
     worker_group = replace(worker_group, ended=worker_group.ended | {fact.local_rank}, step=step)
     if fact.exit_code == 0 and fact.signal == 0 and not agent.config.has_ready_check:
         worker_group = replace(worker_group, finished=True, stopped=worker_group.stopped or fact.stopped)
+        if worker_group.stop_at is None:  # a script closes its connections before it exits, so its victims are quicker
+            failures = (replace(it, kind=ALONE) if it.victim and not it.kind else it for it in worker_group.failures)
+            worker_group = replace(worker_group, failures=tuple(failures))
         if len(worker_group.ended) < worker_group.assignment.slots:
             return worker_group
         end = WorkerGroupPhase.DRAINED if worker_group.stopped else WorkerGroupPhase.SUCCEEDED

@@ -32,6 +32,15 @@ def test_the_failure_that_ends_later_is_reported_on_this_node_and_on_another(sim
         assert [it.local_rank for it in node.worker_group.failures if not it.victim] == [1]
 
 
+@pytest.mark.parametrize(("is_stopped", "kind"), [(False, "alone"), (True, "")])
+def test_a_victim_was_alone_if_a_peer_then_finishes_by_itself(sim, is_stopped, kind):
+    if is_stopped:
+        sim.now = wakes_at(sim.agent)
+        only(sim.receive(TimePassed()), Stop)
+    sim.ended(1)
+    assert [it.kind for it in sim.worker_group.failures] == [kind]
+
+
 def test_the_wait_is_short_and_a_part_of_the_grace(sim):
     sim.now = wakes_at(sim.agent)
     assert only(sim.receive(TimePassed()), Stop).grace_s == 28

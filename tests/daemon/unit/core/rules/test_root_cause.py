@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
 from rendezvousd.common.model import Outcome, WaitReason, WorkerGroupPhase
@@ -141,6 +142,22 @@ def test_root_cause_can_be_a_node_that_has_finished_too_early(secondary: bool, w
     b.fail(sim.now, failure(rank=1, exit_code=1, likely_secondary=secondary))
     sim.report(b)
     assert cause(sim).text == f"rank 1 on b exited with code 1{why}"
+
+
+def test_a_victim_is_told_that_a_peer_on_its_node_has_finished_just_after_it() -> None:
+    sim = JobSim("1", max_restarts=0)
+    (a,) = sim.run("a", slots=2)
+    victim = failure(rank=1, exit_code=1, likely_secondary=True)
+    for kind, alive in (("", True), ("alone", False)):
+        a.worker_group = WorkerGroupStatus(
+            round_uid=sim.round.uid,
+            round=1,
+            phase=WorkerGroupPhase.FAILED,
+            alive=alive,
+            failures=(replace(victim, kind=kind),),
+        )
+        sim.report(a)
+    assert sim.ending.cause.text == "rank 1 on a exited with code 1: a peer had finished"
 
 
 def test_root_cause_can_be_a_node_that_reports_a_failure_without_details() -> None:
