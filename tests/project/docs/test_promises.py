@@ -16,6 +16,11 @@ def test_there_are_promises() -> None:
     assert len(NAMED) > 10
 
 
+def test_the_page_ends_with_how_to_report_a_vulnerability() -> None:
+    headings = re.findall(r"^## (.+)$", (ROOT / "SECURITY.md").read_text(), re.MULTILINE)
+    assert headings[-2:] == ["Supported versions", "How to report a vulnerability"]
+
+
 @pytest.mark.parametrize(("path", "name"), NAMED)
 def test_the_named_test_exists(path: str, name: str) -> None:
     tree = ast.parse((ROOT / path).read_text())
