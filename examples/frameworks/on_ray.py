@@ -10,19 +10,22 @@ from __future__ import annotations
 
 import argparse
 import os
+import secrets
 import subprocess
 
 import ray
 from ray.util.placement_group import placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from rdzv.net.job_notes import new_job_token
-
 
 @ray.remote
 def meeting() -> tuple[str, dict[str, str]]:
     """Return the address of the node where this runs, and a token for the job unless the node has one."""
-    return str(ray.util.get_node_ip_address()), new_job_token(os.environ)
+    address = str(ray.util.get_node_ip_address())
+    if os.environ.get("RENDEZVOUSD_TOKEN", "").strip() or os.environ.get("RENDEZVOUSD_TOKEN_FILE"):
+        return address, {}
+    # With this prefix, the launcher passes the token to its user's rdzvctl on the same node.
+    return address, {"RENDEZVOUSD_TOKEN": f"rdzv-job-{secrets.token_hex(16)}"}
 
 
 @ray.remote(max_retries=3)

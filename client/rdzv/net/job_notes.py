@@ -21,7 +21,8 @@ from rendezvousd.common.memory_file import memory_file
 NAME = "rdzvrun-note"
 BYTES_MAX = 512 << 10
 HOSTS_MAX = 1024  # in a note
-JOB_TOKEN = "rdzv-job-"  # the beginning of a token that was made for one job, and that its user does not have
+# The beginning of a token that was made for one job, and that its user does not have. Copies of on_ray.py have it too.
+JOB_TOKEN = "rdzv-job-"
 
 
 class Note(msgspec.Struct, frozen=True, kw_only=True):
