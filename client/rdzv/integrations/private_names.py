@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from packaging.version import Version
+from packaging.version import InvalidVersion, Version
 
 from rdzv.compat import patching
 
@@ -49,4 +49,8 @@ class PrivateNames:
 
 
 def _numbers(version: str) -> tuple[int, ...]:
-    return Version(version).release[:2]
+    """Empty: the framework names no version, as in a copy of its source."""
+    try:
+        return Version(version).release[:2]
+    except InvalidVersion:
+        return ()
