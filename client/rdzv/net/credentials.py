@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from rdzv.compat.swallowed import suppress
 from rdzv.net.endpoints import Endpoint, grpc_target
 from rendezvousd.common.text_files import read_text
+from rendezvousd.common.token_file import default_path, key_path
 from rendezvousd.common.token_lines import (
     WORKER,
     digest_in,
@@ -153,6 +154,12 @@ def _pinning_token(environ: Mapping[str, str] | None) -> str:
     with suppress(CredentialsError):
         return found if digest_in(found := token(environ)) else ""
     return ""
+
+
+def lacks_key() -> bool:
+    """Return whether the token is for a daemon that encrypts, and this host does not have that daemon's key."""
+    key = key_path(os.environ.get(TOKEN_FILE) or str(default_path(os.environ)))
+    return bool(_pinning_token(None)) and not has_certificates() and not os.path.exists(key)
 
 
 def has_certificates(environ: Mapping[str, str] | None = None) -> bool:

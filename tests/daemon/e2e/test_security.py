@@ -87,16 +87,17 @@ def test_a_launcher_hosts_a_daemon_for_a_secret_with_a_digest_only_with_its_key(
     make_token_file(tokens := jobs.directory / "tokens", with_key=True)
     (copy := jobs.directory / "copy").write_text(tokens.read_text())
     lacking = {credentials.TOKEN_FILE: str(copy)}
-    refused = jobs.launch("refused", endpoint=f"localhost:{free_port()}", env=lacking)
+    refused = jobs.launch("refused", "1:2", endpoint=f"localhost:{free_port()}", env=lacking)
     assert refused.ends() == USAGE
     refused.prints(rf"token owner needs its daemon's key in {copy}\.key .*: set RENDEZVOUSD_TOKEN on all nodes")
     ordinary = [
         jobs.launch("with-key", endpoint=f"localhost:{free_port()}", env={credentials.TOKEN_FILE: str(tokens)}),
         jobs.launch("as-advised", endpoint=f"localhost:{free_port()}", env=lacking | {credentials.TOKEN: SECRET}),
         jobs.run("alone", *STAND_IN, env={credentials.TOKEN: credentials.token(lacking)}),
+        jobs.launch("one-node", "1", endpoint=f"localhost:{free_port()}", env=lacking),
     ]
     jobs.order("finish")
-    assert [node.ends() for node in ordinary] == [0, 0, 0]
+    assert [node.ends() for node in ordinary] == [0, 0, 0, 0]
 
 
 @pytest.mark.parametrize(

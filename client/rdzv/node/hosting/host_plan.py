@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 
 from rdzv.compat.swallowed import suppress
+from rdzv.net import credentials
 from rdzv.net.arbiters import Etcd, Folder
 from rdzv.net.endpoints import DEFAULT_PORT, is_loopback
 from rdzv.net.interfaces import host_address
@@ -17,8 +18,8 @@ from rdzv.node.agent import messages
 from rdzv.node.cli.node_options import Described, NodeOptions
 from rdzv.node.cli.rdzv_conf import DEFAULT_JOIN_S, QUIET_BOUND_S
 from rdzv.node.cli.rendezvous import MASTER, NO_RUN_ID
-from rdzv.node.hosting.host_rule import HostRule, is_host
-from rdzv.node.hosting.hosting import SERVER_CERT, HostPlan, lacks_certificate
+from rdzv.node.hosting.host_rule import HostRule, find_host, is_host
+from rdzv.node.hosting.hosting import REFUSED_S, SERVER_CERT, HostPlan, lacks_certificate
 from rdzv.node.hosting.loopback import at_first_host, opens, stays_without_peers
 from rdzv.node.hosting.meeting import meet
 from rdzv.node.hosting.moving import Meeting
@@ -45,6 +46,7 @@ async def find_meeting(options: Described, warn: Callable[[str], None]) -> tuple
         if await stays_without_peers(options, os.environ) or needs_host_address(options):
             with suppress(TimeoutError):
                 options = replace(options, local_addr=await run_blocking(host_address, within_s=LOOK_UP_S) or None)
+        await _drop_foreign_token(options)
         return options, None
     options = replace(
         options, run_id=options.run_id or NO_RUN_ID, run_id_given=options.run_id_given or not options.run_id
@@ -56,6 +58,16 @@ async def find_meeting(options: Described, warn: Callable[[str], None]) -> tuple
     except TimeoutError:
         raise NotServing(slow) from None
     return replace(options, warnings=(*options.warnings, *meeting.warnings)), meeting
+
+
+async def _drop_foreign_token(options: NodeOptions) -> None:
+    """Let a job of one node that hosts its daemon use its own token, if the user's is only for another daemon."""
+    if options.has_peers or (plan := host_plan(options)) is None or not credentials.lacks_key():
+        return
+    with suppress(TimeoutError):
+        async with aio.timeout(LOOK_UP_S):
+            if await find_host(plan.rule, REFUSED_S):
+                credentials.use_own()
 
 
 async def _names_etcd(options: NodeOptions, etcd: Etcd, warn: Callable[[str], None]) -> bool:
