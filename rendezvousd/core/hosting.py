@@ -58,10 +58,13 @@ class Hosting(Struct, frozen=True, kw_only=True):
         """Return whether the reporting node hosts this daemon, and no other node can replace it."""
         return report.name == self.node and (not self.moves or report.is_alone)
 
-    def refusal(self, command: Command | None) -> str:
+    def refusal(self, command: Command | None, *, gives_id: bool = True) -> str:
         """Return why a node with this command does not belong to the job of the host. Empty: it does."""
         if self.command is None or command is None:
             return ""
+        is_of_scheduler = self.command.own_run_id.startswith(f"{self.run_id}-")
+        if is_of_scheduler and not gives_id and command.script != self.command.script:
+            return NAMED
         if command.own_run_id and not is_same(self.command, command):
             return (
                 f"a job with another script or other arguments has this port; {OTHER_PORT}; "
@@ -73,8 +76,10 @@ class Hosting(Struct, frozen=True, kw_only=True):
         """Return the run id of the job that a node with this run id, which may be empty, belongs to. Raises BadRequest
         without any, and NotServed for another job than the only one.
 
-        Rule "Named job": If the host's user has given a run id, a node must give it too.
-        Why: A person who has copied only the endpoint would join the job, and receive its weights.
+        Rule "Named job": If the host's user has given a run id, a node must give it too. If the scheduler has, a node
+        without one must run the same script.
+        Why: A person who has copied only the endpoint would join the job, and receive its weights. A node that was
+        started through ssh lacks the scheduler's variables.
         Checked in tests/daemon/unit/core/test_users.py.
         """
         if not run_id and self.is_named:

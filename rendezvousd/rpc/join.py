@@ -75,6 +75,7 @@ class JoinStream:
         self._row: NodeLease | None = None
         self._specs: Specs | None = None
         self._earlier_host = ""  # Spec.host_command
+        self._gives_id = True
         self.run_id = ""
         self.uid = NodeUid("")
         self.stream_no = 0
@@ -243,7 +244,7 @@ class JoinStream:
         if self.was_served:
             return True
         command, jobs = report.command, self._engine.job_entries
-        if why := self._renderer.hosting.refusal(command):
+        if why := self._renderer.hosting.refusal(command, gives_id=self._gives_id):
             self._refuse_for_now(why, self.run_id)
         own = jobs.get(command.own_run_id) if command is not None else None
         if own is not None and own.job.ending is None and own.job.nodes:  # the first job may have ended since
@@ -252,7 +253,7 @@ class JoinStream:
         return True
 
     def _check_identity(self, state: pb.NodeReport) -> None:
-        hosting = self._renderer.hosting
+        hosting, self._gives_id = self._renderer.hosting, bool(state.run_id)
         try:
             state.run_id = hosting.job_of(state.run_id)
         except NotServed as refusal:

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from rendezvousd.core.command import Command
 from rendezvousd.core.errors import NotServed
 from rendezvousd.core.events import NodeReported
 from rendezvousd.core.hosting import Hosting
@@ -63,3 +64,17 @@ def test_a_named_job_needs_its_run_id_and_does_not_reveal_it():
     with pytest.raises(NotServed, match="give its --rdzv-id") as refusal:
         named.job_of("")
     assert "private" not in str(refusal.value)
+
+
+@pytest.mark.parametrize(
+    ("own_run_id", "script", "gives_id", "joins"),
+    [
+        ("77-1a", "other", False, False),
+        ("77-1a", "train", False, True),  # started through ssh
+        ("77-1a", "other", True, True),
+        ("", "other", False, True),  # no scheduler
+    ],
+)
+def test_a_named_job_of_a_scheduler_refuses_another_script_without_its_id(own_run_id, script, gives_id, joins):
+    hosting = Hosting(run_id="77", node="a", command=Command(script="train", own_run_id=own_run_id))
+    assert (hosting.refusal(Command(script=script), gives_id=gives_id) == "") == joins
