@@ -114,7 +114,7 @@ def test_a_pair_without_a_link_is_named(jobs, tmp_path, cut_off, nnodes, text):
 @pytest.mark.slow
 def test_a_node_that_falls_silent_is_named_although_the_others_can_go_on(jobs):
     jobs.daemon()
-    nodes = [jobs.launch(it, "2:3", options=OPTIONS, worker=(), conf={"lease": "3"}) for it in "abc"]
+    nodes = [jobs.launch(it, "2:3", options=OPTIONS, worker=(), conf={"lease": "3", **ALL_AT_FIRST}) for it in "abc"]
     nodes[2].prints("round 1")
     nodes[2].send(signal.SIGSTOP)
     for node in nodes[:2]:
