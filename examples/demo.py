@@ -121,7 +121,7 @@ class Processes:
 
     def start_daemon(self) -> None:
         """Wait until the daemon accepts connections."""
-        self._start("daemon", [command("rendezvousd"), "--listen", f"127.0.0.1:{self.port}"])
+        self._start("daemon", [command("rendezvousd"), "--listen", f"127.0.0.1:{self.port}", "--backend=memory"])
         give_up_at = time.monotonic() + START_BOUND_S
         while not self._listens():
             self.check()

@@ -81,6 +81,18 @@ def _same_environment():
     os.environ.update(before.items() - os.environ.items())
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _no_state_in_home(tmp_path_factory):
+    """For daemons of fixtures that several cases share."""
+    os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
+
+
+@pytest.fixture(autouse=True)
+def _own_state(_no_state_in_home, _same_environment):
+    """Keep the daemons of each case apart, also if they get the same port. The folder is made when it is needed."""
+    os.environ["XDG_STATE_HOME"] = os.path.join(os.environ["XDG_STATE_HOME"], os.urandom(6).hex())
+
+
 @pytest.fixture
 def jobs(tmp_path, request):
     """Yield a harness. Afterwards all its processes are ended, and their output is printed if the test fails."""

@@ -4,25 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import zlib
 from functools import partial
-from typing import Any
 
-from rendezvousd.common.text import cut, headline
+from rendezvousd.common.text import cut, one_line
 from rendezvousd.core import reports
 from rendezvousd.core.errors import NoSuchNode
+from rendezvousd.core.history import JobEventKind
 from rendezvousd.core.model import Job, NodeUid
-from rendezvousd.engine.accounts import Account
 from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import LeaderGate
-from rendezvousd.http import rounds, shown
-from rendezvousd.rpc.events import event_pb
+from rendezvousd.http import rounds
+from rendezvousd.leader.make_account import account_of, page_of
 from rendezvousd.rpc.status import Context, refusals
 from rendezvousd.rpc.views import last_view
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 log = logging.getLogger("rendezvousd.ended_jobs")
-EXCEPTION_BYTES = 300  # in a list of jobs
+REPLACED = "it was replaced by a new submission"
+PATH_BYTES = 4096
 
 
 class EndedJobs:
@@ -30,15 +30,24 @@ class EndedJobs:
 
     def __init__(self, leader_gate: LeaderGate) -> None:
         self._leader_gate = leader_gate
-        leader_gate.on_open.append(lambda engine: engine.on_forget.append(partial(self._keep, engine)))
+        leader_gate.on_open.append(self._follow)
+
+    def _follow(self, engine: Engine) -> None:
+        engine.on_forget.append(partial(self._keep, engine))
+        engine.history.on_event.append(self._revive)
 
     def _keep(self, engine: Engine, job: Job) -> None:
         if job.ending is None and not job.watermark.round:
             return
         try:
-            self._leader_gate.accounts.add(_account(engine, job))
+            self._leader_gate.accounts.add(account_of(engine, job, REPLACED, engine.history.unix()))
         except Exception:  # the next job with this run id must not suffer
             log.exception("the account of the job is not kept", extra={"run_id": job.run_id})
+
+    def _revive(self, recorded: Recorded) -> None:
+        """Drop the account of a job whose nodes have returned late."""
+        if recorded.event.kind is JobEventKind.NODE_JOINED:
+            self._leader_gate.accounts.discard(recorded.job_uid)
 
     async def claim_report(self, request: pb.ClaimReportRequest, context: Context) -> pb.ClaimReportReply:
         async with refusals(context):
@@ -48,6 +57,10 @@ class EndedJobs:
             uid = NodeUid(request.node_uid)
             if uid not in job.nodes and (job.round is None or uid not in job.round.index):
                 raise NoSuchNode("only a node of the job can write its report")
+            if request.path:
+                name = job.nodes[uid].name if job.round is None or uid in job.nodes else job.round.seat_of(uid).name
+                engine.history.add_last_words(job, report=f"{cut(one_line(request.path), PATH_BYTES)} on {name}")
+                return pb.ClaimReportReply()
             claim = (job.uid, job.watermark.round)
             if job_entry.reported_round == claim:
                 return pb.ClaimReportReply()
@@ -59,47 +72,4 @@ class EndedJobs:
                 return pb.ClaimReportReply()
             job_entry.reported_round = claim
             causes = rounds.details_for_nodes(engine.history.timeline(job))
-            return pb.ClaimReportReply(page=_page(engine, job, last_view(engine, job), causes=causes))
-
-
-def _account(engine: Engine, job: Job) -> Account:
-    view = last_view(engine, job)
-    if job.ending is None:
-        _mark_replaced(view)
-        view.ended_unix_ms = int(engine.history.unix() * 1000)
-    events = map(event_pb, engine.history.of(job))
-    message = pb.Account(job=view, events=events, ended_unix_ms=view.ended_unix_ms)
-    timeline = engine.history.timeline(job)
-    causes = {number: rounds.details(timeline, str(number), with_stacks=True) for number in timeline.rounds}
-    page = _page(engine, job, view)
-    for field in ("nodes", "descriptions", "break_cause"):
-        view.ClearField(field)
-    if view.ended.root_cause.HasField("failure"):
-        exception = cut(headline(view.ended.root_cause.failure.text), EXCEPTION_BYTES)
-        view.ended.root_cause.failure.CopyFrom(pb.Failure(text=exception))
-    return Account(
-        run_id=job.run_id,
-        job_uid=job.uid,
-        ended_unix_s=view.ended_unix_ms / 1000,
-        summary=view.SerializeToString(),
-        message=zlib.compress(message.SerializeToString()),
-        page=zlib.compress(page),
-        causes=zlib.compress(shown.encode(causes)),
-        users=job.users,
-    )
-
-
-def _mark_replaced(view: pb.JobView) -> None:
-    view.phase = pb.JOB_ENDED
-    view.ended.outcome = pb.OUTCOME_CLOSED
-    view.explain = "it was replaced by a new submission"
-    if view.break_cause.text:
-        view.explain += f"; the last round broke because {view.break_cause.text}"
-    view.ClearField("waits_for")
-    view.ClearField("left_ms")
-
-
-def _page(engine: Engine, job: Job, view: pb.JobView, **more: Any) -> bytes:
-    history = engine.history
-    more |= shown.beyond_view(job, history)
-    return shown.job_with_nodes(view.SerializeToString(), history.time_spent(job), history.of(job), more)
+            return pb.ClaimReportReply(page=page_of(engine, job, last_view(engine, job), causes=causes))

@@ -20,6 +20,7 @@ import grpc
 
 import rendezvousd
 from rendezvousd.app.ended_jobs import EndedJobs
+from rendezvousd.app.event_command import sending_events
 from rendezvousd.app.event_log import logging_events
 from rendezvousd.app.garbage import keep_collector_away
 from rendezvousd.app.hosted import bootstrap_store, no_longer_needed, starts
@@ -27,6 +28,8 @@ from rendezvousd.app.service_manager import READY, STOPPING, notify
 from rendezvousd.app.traces import tracing
 from rendezvousd.common import aio
 from rendezvousd.common.addresses import is_ours
+from rendezvousd.common.extras import install_command
+from rendezvousd.common.token_file import state_folder
 from rendezvousd.common.token_lines import digest_in
 from rendezvousd.config.encryption import key_problem, plain_text_line
 from rendezvousd.config.load import Address, CannotListen, Config, ConfigError, is_local
@@ -34,7 +37,7 @@ from rendezvousd.core.kv import KvLimits
 from rendezvousd.core.settings import Limits
 from rendezvousd.engine.accounts import Accounts
 from rendezvousd.engine.leader_gate import LeaderGate
-from rendezvousd.leader.leadership import Services, advertised, serve_terms
+from rendezvousd.leader.leadership import WILDCARDS, Services, advertised, serve_terms
 from rendezvousd.rpc import shared_port
 from rendezvousd.rpc.admission import Admission, Shares
 from rendezvousd.rpc.call_times import CallTimes
@@ -105,18 +108,17 @@ async def running(
     """Run a daemon in this scope. Yields the addresses that it listens on. `tokens`: None: calls need none.
     `connections`: the most at a time. `not_needed` is called when a daemon with --control-fd can end."""
     leader_gate = LeaderGate(Accounts(config.account_s))
-    ended_jobs = EndedJobs(leader_gate)
     health = Health()
-    hosting = config.hosting
+    serves = asyncio.Event()
     shares = Shares(config.limits, () if tokens is None else tokens)
-    streams = RendezvousStreams(leader_gate, hosting, shares)
+    streams = RendezvousStreams(leader_gate, config.hosting, shares)
     store = StoreService(leader_gate, _store_limits(config.limits))
     metrics = _metrics(config, leader_gate, streams)
     permissions = None if tokens is None else Permissions(tokens)
     interceptors: list[Any] = [Admission(shares, permissions)]
     if metrics is not None:
         interceptors = [Admission(shares, permissions, metrics.count_refusal), CallTimes(metrics.rpc.observe)]
-    about = About(leader_gate, config.backend, hosting, shares.refused_nodes)
+    about = About(leader_gate, config.backend, config.hosting, shares.refused_nodes)
     callers = None if tokens is not None or config.insecure else _callers(config)
     interceptors += [permissions] if permissions is not None else _without_tokens(config, callers, leader_gate)
     server = grpc.aio.server(interceptors=interceptors, options=server_options(config.limits, connections))
@@ -127,7 +129,7 @@ async def running(
                 OperatorService(leader_gate),
                 about,
                 EventStreams(leader_gate),
-                ended_jobs.claim_report,
+                EndedJobs(leader_gate).claim_report,
                 LogCalls(leader_gate),
                 ProfileCalls(leader_gate),
             ),
@@ -141,7 +143,8 @@ async def running(
     addresses = await _open_ports(server, config, credentials, leader_gate, connections, forwarding)
     if callers is not None:
         callers.listens_at(addresses)
-    services = Services(leader_gate, streams, store, health, lambda: _print_state("serves", config, addresses))
+    leads = serves.set if config.backend == "local" else partial(_print_state, "serves", config, addresses)
+    services = Services(leader_gate, streams, store, health, leads, state_folder=_state_folder(addresses[0]))
     if metrics is not None:
         services = replace(services, on_etcd_call=metrics.etcd.observe)
     await server.start()
@@ -149,6 +152,7 @@ async def running(
         async with (
             _serving_http(config, leader_gate, metrics, tokens if callers is None else callers.for_another_server()),
             logging_events(config.event_log, leader_gate),
+            sending_events(config.on_event, leader_gate),
             tracing(os.environ, leader_gate),
             aio.TaskGroup() as group,
         ):
@@ -163,6 +167,8 @@ async def running(
                 needed.add_done_callback(lambda _: not_needed())
                 tasks.append(needed)
             try:
+                if config.backend == "local":  # no other daemon can lead, so ready means that this one serves
+                    await serves.wait()
                 yield addresses
             finally:
                 for task in tasks:
@@ -170,6 +176,13 @@ async def running(
     finally:
         await server.stop(STOP_GRACE_S)
         await forwarding.aclose()
+
+
+def _state_folder(address: Address) -> str:
+    """Return the folder of the local backend. Daemons on hosts with one home, or on one host, have different ones."""
+    is_usual = address.host in (*WILDCARDS, "127.0.0.1", "localhost")  # --secure must not change the folder
+    name = "_".join([socket.gethostname(), *([] if is_usual else [address.host]), str(address.port)])
+    return str(state_folder(os.environ).absolute() / "daemons" / name.replace("/", "-"))
 
 
 def _tokens(config: Config) -> Tokens | None:
@@ -217,7 +230,7 @@ def _metrics(config: Config, leader_gate: LeaderGate, streams: RendezvousStreams
 
         from rendezvousd.http.metrics import Metrics
     except ImportError as error:
-        text = f"--http needs the package {error.name}: pip install aiohttp prometheus-client"
+        text = f"--http needs the package {error.name}: {install_command('http')}"
         raise ConfigError(text) from None
     return Metrics(leader_gate, lambda: len(streams))
 
@@ -258,7 +271,7 @@ def announce(config: Config, addresses: list[Address]) -> None:
 
     With an arbiter, a daemon does not serve yet at this moment. It prints another line when it leads.
     """
-    _print_state("serves" if config.backend == "memory" else "listens", config, addresses)
+    _print_state("serves" if config.backend in ("local", "memory") else "listens", config, addresses)
     if line := plain_text_line(config):
         print(line, flush=True)  # noqa: T201
     if config.ready_fd is not None:

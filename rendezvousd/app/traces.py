@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING
 
 import rendezvousd
+from rendezvousd.common.extras import install_command
 from rendezvousd.common.redaction import without_secrets
 from rendezvousd.core.history import JobEventKind
 from rendezvousd.engine.history import Recovery
@@ -60,8 +61,7 @@ def _provider(environ: Mapping[str, str]) -> TracerProvider | None:
         from opentelemetry.sdk.trace import TracerProvider
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
     except ImportError as error:
-        packages = "opentelemetry-sdk opentelemetry-exporter-otlp-proto-http"
-        log.warning("%s is set, but traces need the package %s: pip install %s", given, error.name, packages)
+        log.warning("%s is set, but traces need the package %s: %s", given, error.name, install_command("otel"))
         return None
     service = {"service.name": environ.get("OTEL_SERVICE_NAME", "rendezvousd")}
     provider = TracerProvider(resource=Resource.create(service), shutdown_on_exit=False)

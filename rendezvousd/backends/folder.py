@@ -1,4 +1,4 @@
-"""Jobs and their stores in a folder, as tables (folder_state.py).
+"""Jobs and their stores in a folder, as tables (folder_state.py, local_state.py).
 
     jobs/<run id>        `head`, and `parts/<name>` (core/record_writer.py)
     <name>/<job uid>     the records of a store, a history, or the cordons
@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from rendezvousd.backends.base import Stored
-from rendezvousd.backends.folder_state import Tables
+from rendezvousd.backends.tables import TableSet
 from rendezvousd.common.model import JobUid
 from rendezvousd.core import record_reader, record_writer, records
 from rendezvousd.core.errors import NotLeader
@@ -36,7 +36,7 @@ class _Kept:
 class FolderBackend:
     """The records of all jobs. Each term needs a new object, and `load` must be called first."""
 
-    def __init__(self, tables: Tables, tree: str) -> None:
+    def __init__(self, tables: TableSet, tree: str) -> None:
         self._tables, self._tree = tables, tree
         self._kept: dict[str, _Kept] = {}
         self.unreadable: dict[str, str] = {}
@@ -93,7 +93,7 @@ class FolderStores:
     records_max = 4096
     bytes_max = 4 << 20
 
-    def __init__(self, tables: Tables, name: str) -> None:
+    def __init__(self, tables: TableSet, name: str) -> None:
         self._tables, self._prefix = tables, f"{name}/"
 
     async def load(self, job_uid: JobUid) -> dict[str, bytes]:

@@ -13,17 +13,15 @@ import logging
 import secrets
 import zlib
 from collections.abc import Mapping
-from typing import TypeAlias
 
 import msgspec
 
 from rendezvousd.backends.baton import Baton
 from rendezvousd.backends.folder_files import Files
+from rendezvousd.backends.tables import Changes, TableSet, merge
 from rendezvousd.common.folder_tree import MAJOR, MINOR, NO_STATE, FolderError, describe
 
 log = logging.getLogger(__name__)
-
-Changes: TypeAlias = dict[str, dict[str, bytes | None]]  # by table and name; None removes a record
 
 CHAIN_MAX = 16  # files that a new leader reads
 SMALL_BYTES = 64 << 10  # a state of this size is written whole, because the time goes into the syncs
@@ -36,12 +34,12 @@ class _Line(msgspec.Struct):
     chain: list[str] = []
 
 
-class Tables:
+class Tables(TableSet):
     """The state of one term. Call `load` first. Changes become durable while `write_for_ever` runs."""
 
     def __init__(self, files: Files, baton: Baton) -> None:
+        super().__init__()
         self._files, self._baton = files, baton
-        self._tables: dict[str, dict[str, bytes]] = {}  # with the changes that are not durable yet
         self._chain: list[str] = []
         self._first_bytes = self._later_bytes = 0  # of the first file of the chain, and of the others
         self._since_first: Changes = {}
@@ -50,7 +48,6 @@ class Tables:
         self._made = self._written = 0  # numbers of changes
         self._changed, self._moved = asyncio.Event(), asyncio.Event()
         self._durable = asyncio.Condition()
-        self.trouble = ""  # why the last write failed
 
     async def load(self) -> None:
         """Read the state that the baton points to. Raises OSError, also if a file is missing or damaged."""
@@ -79,25 +76,17 @@ class Tables:
             problem = f"damaged: {error}"
         raise FolderError(f"{path} is {problem}; restore it, or remove {self._files.tree} to start again")
 
-    def names(self, prefix: str) -> list[str]:
-        """Return the names of the tables that begin with this prefix."""
-        return [table for table in self._tables if table.startswith(prefix)]
-
     async def read(self, table: str) -> dict[str, bytes]:
         """Return the records of a table, once they are durable."""
         found = dict(self._tables.get(table, {}))
         await self._settled()
         return found
 
-    def removal(self, *tables: str) -> Changes:
-        """Return the changes that remove these tables."""
-        return {table: dict.fromkeys(self._tables[table]) for table in tables if table in self._tables}
-
     async def write(self, changes: Mapping[str, Mapping[str, bytes | None]]) -> None:
         """Make all changes at once, and return when they are durable. A full folder delays this."""
         if changes:
             self._apply(changes)
-            _merge(self._pending, changes)
+            merge(self._pending, changes)
             self._made += 1
             self._changed.set()
         await self._settled()
@@ -105,7 +94,7 @@ class Tables:
     async def replace_all(self, changes: Changes) -> None:
         """Keep only these records, and let the next file build on no other."""
         everything = self.removal(*self._tables)
-        _merge(everything, changes)
+        merge(everything, changes)
         self._wants_whole = True
         await self.write(everything)
 
@@ -114,24 +103,13 @@ class Tables:
         async with self._durable:
             await self._durable.wait_for(lambda: self._written >= wanted)
 
-    def _apply(self, changes: Mapping[str, Mapping[str, bytes | None]]) -> None:
-        for table, records in changes.items():
-            kept = self._tables.setdefault(table, {})
-            for name, data in records.items():
-                if data is None:
-                    kept.pop(name, None)
-                else:
-                    kept[name] = data
-            if not kept:
-                del self._tables[table]
-
     async def write_for_ever(self) -> None:
         """Write changes until cancelled. Raises OSError if the baton cannot be moved."""
         while True:
             await self._changed.wait()
             self._changed.clear()
             made, changes, self._pending = self._made, self._pending, {}
-            _merge(self._since_first, changes)
+            merge(self._since_first, changes)
             chain, body = self._next_file(changes)
             name = f"{self._baton.name.count + 1}-{secrets.token_hex(8)}"
             line = msgspec.json.encode(_Line((MAJOR, MINOR), zlib.crc32(body), chain))
@@ -163,7 +141,7 @@ class Tables:
         return self._chain, msgspec.msgpack.encode(changes)
 
     def _failed(self, error: OSError, changes: Changes) -> None:
-        _merge(changes, self._pending)
+        merge(changes, self._pending)
         self._pending = changes
         self._changed.set()
         before, self.trouble = self.trouble, describe(self._files.tree, error)
@@ -202,8 +180,3 @@ class Tables:
 def _count(name: str) -> int:
     count = name.partition("-")[0]
     return int(count) if count.isascii() and count.isdigit() else 0
-
-
-def _merge(into: Changes, changes: Mapping[str, Mapping[str, bytes | None]]) -> None:
-    for table, records in changes.items():
-        into.setdefault(table, {}).update(records)

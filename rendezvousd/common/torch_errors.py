@@ -13,4 +13,10 @@ NCCL2_PEER_FAILED = r"nccl hit async error"  # a peer has timed out first, and h
 GLOO_TIMEOUT = r"Timed out waiting \d+ms for (?:recv|send) operation"
 # The kernel's texts for a connection whose packets do not arrive.
 NO_CONNECTION = r"Connection timed out|No route to host|Network is unreachable"
+# Exceptions that the GPU or the network of one host can cause at any line of a script.
+OF_A_HOST = (
+    r"CUDA|NCCL|nccl|cuDNN|CUDNN|CUBLAS|HIP error|RCCL|\bECC\b|AcceleratorError|OutOfMemoryError|[Gg]loo|"
+    r"Dist(?:Backend|Network|Store)Error|Connection\w*Error|TimeoutError|gaierror|"
+    r"Connection (?:timed out|reset|refused)|No route to host|Network is unreachable"
+)
 STORE_TIMEOUT = r"wait timeout after"

@@ -32,6 +32,8 @@ class Recap(Struct, frozen=True, kw_only=True):
 
     ran_s: float = 0.0
     step: int | None = None  # the last finished one; None: they have reported none
+    counted_step: int = 0  # without `step`: the same by the optimizer's own count; 0: none is known
+    counts_from_round: bool = False  # the optimizer has no count, so `counted_step` has the steps of this round
     training: int = 0  # a digest of the training that the step belongs to
     has_resumed: bool = False  # from a rescue, or from a checkpoint that the script has not chosen
     unfit: str = ""  # why they cannot go on from their rescue

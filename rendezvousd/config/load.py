@@ -98,6 +98,8 @@ def load(argv: Sequence[str], environ: Mapping[str, str]) -> Config:
     )
     if "ended-job-ttl" in given:
         config = replace(config, account_s=config.timing.ended_job_ttl_s)
+    if config.backend == "local" and (config.only_job or config.hosted_by or config.control_fd is not None):
+        config = replace(config, backend="memory")  # a daemon that a launcher hosts ends with its job
     _check(config, given)
     try:
         return encrypted(_secured(config, environ) if config.secure else config, environ)

@@ -93,12 +93,13 @@ class Config:
     listen: tuple[Address, ...] = ()  # empty: see `addresses`
     log_level: Literal["debug", "info", "warning", "error"] = "info"
     log_format: Literal["text", "json"] = "text"
-    backend: Literal["memory", "etcd", "folder"] = "memory"
+    backend: Literal["local", "memory", "etcd", "folder"] = "local"
     folder: str = ""
     folder_ttl_s: float | None = None  # None: by the file system
     trust_folder: bool = False
     http: Address | None = None  # of the page, metrics and health checks; None: off
     event_log: str = ""  # file for the events of all jobs; empty: none
+    on_event: str = ""  # for `sh -c`; empty: none
     secure: bool = False  # make a token file if there is none
     insecure: bool = False  # accept every client
     token: str = field(default="", repr=False)  # of the environment
@@ -128,7 +129,7 @@ class Config:
     @property
     def moves(self) -> bool:
         """Return whether a launcher hosts this daemon, and the daemon of another launcher can take over."""
-        return bool(self.hosted_by and self.only_job) and self.backend != "memory"
+        return bool(self.hosted_by and self.only_job) and self.backend in ("etcd", "folder")
 
     @property
     def hosting(self) -> Hosting:
@@ -265,8 +266,8 @@ OPTIONS: tuple[Option, ...] = (
         "backend",
         "backend",
         "NAME",
-        "where the state of jobs is stored: memory, etcd or folder",
-        choice("memory", "etcd", "folder"),
+        "where the state of jobs is stored: local (below ~/.local/state/rendezvousd), memory, etcd or folder",
+        choice("local", "memory", "etcd", "folder"),
     ),
     Option(
         "folder", "folder", "PATH", "folder for --backend=folder; daemons that replace each other must share it", str
@@ -282,6 +283,13 @@ OPTIONS: tuple[Option, ...] = (
     Option("trust-folder", "trust_folder", "", "accept a folder whose file system is not known to be safe", boolean),
     Option("http", "http", "HOST:PORT", "serve a dashboard, metrics and health checks here (off)", _http),
     Option("event-log", "event_log", "FILE", "append the events of all jobs to this file as JSON lines (off)", str),
+    Option(
+        "on-event",
+        "on_event",
+        "COMMAND",
+        "run this shell command for a bad or lost host, an alert, an outage and the end of each job (off)",
+        str,
+    ),
     Option(
         "secure",
         "secure",

@@ -28,6 +28,10 @@ class NoRoom(Refusal):
     """This daemon or its backend has no room now for another job, call or write. Retry."""
 
 
+class NotStored(Refusal):
+    """The daemon's state folder cannot be written, so the change was not made."""
+
+
 class NoSuchNode(Refusal):
     """The job has no such node."""
 

@@ -85,6 +85,14 @@ class OptionsChanged(Struct, frozen=True, kw_only=True):
     scale_grace_s: float = 0.0  # as in JobSpec
 
 
+class StoreFilled(Struct, frozen=True):
+    """The job's own store has got its first key."""
+
+
+class StoreFoundEmpty(Struct, frozen=True):
+    """A worker has called the job's own store, whose keys this daemon lacks."""
+
+
 class TimePassed(Struct, frozen=True):
     pass
 
@@ -99,5 +107,7 @@ Event: TypeAlias = (
     | CloseRequested
     | OptionsChanged
     | StacksRequested
+    | StoreFilled
+    | StoreFoundEmpty
     | TimePassed
 )

@@ -21,6 +21,8 @@ from rendezvousd.core.events import (
     PulseTaken,
     RestartRequested,
     StacksRequested,
+    StoreFilled,
+    StoreFoundEmpty,
     StreamBroke,
     TimePassed,
 )
@@ -49,6 +51,7 @@ from rendezvousd.core.rules import (
     services,
     silence,
     steering,
+    store_loss,
     timeouts,
     unfit,
     verdicts,
@@ -81,6 +84,10 @@ def step(job: Job, event: Event, now: float, limits: Limits = DEFAULT_LIMITS) ->
             job = steering.change_options(job, event, now)
         case StacksRequested():
             job = hangs.request(job, now)
+        case StoreFilled():
+            job = decisions.note_store(job)
+        case StoreFoundEmpty():
+            job = store_loss.end(job, now)
         case TimePassed():
             pass
         case _:

@@ -497,6 +497,7 @@ class Ending(Struct, frozen=True, kw_only=True):
     cause: Cause | None = None
     may_exit: bool = False
     timed: bool = True  # False: it ended under an earlier daemon, some time before `at`
+    unix_s: float = 0.0  # for people; the engine sets it. 0: unknown
     silent_s: float = 0.0  # its nodes had been silent for this long at `at`. Not stored
     ran: tuple[Command, ...] = ()  # the commands that have succeeded; empty: unknown. Not stored
 

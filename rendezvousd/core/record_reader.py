@@ -139,6 +139,7 @@ def _job(head: StoredHead, parts: _Parts, seed: str, now: float, answered_until_
             exit_code=ending.exit_code,
             cause=_read_cause_or_none(causes.ending, now),
             may_exit=ending.may_exit,
+            unix_s=ending.unix_s,
             timed=False,
         ),
         # the window starts again, and members report again

@@ -239,7 +239,9 @@ def _head(job: Job) -> StoredHead:
         apart=job.apart_at is not None,
         ending=None
         if ending is None
-        else StoredEnding(outcome=ending.outcome, exit_code=ending.exit_code, may_exit=ending.may_exit),
+        else StoredEnding(
+            outcome=ending.outcome, exit_code=ending.exit_code, may_exit=ending.may_exit, unix_s=ending.unix_s
+        ),
     )
 
 

@@ -84,6 +84,7 @@ class StoredEnding(Stored, frozen=True, kw_only=True):
     outcome: Outcome
     exit_code: int
     may_exit: bool = False
+    unix_s: float = 0.0
 
 
 class StoredCommand(Stored, frozen=True, kw_only=True):

@@ -70,6 +70,19 @@ class Typo(Struct, frozen=True, omit_defaults=True):
     rounds: Count = 0
 
 
+class Sighting(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The rounds that one error of the script has broken at one step. See rules.recurring."""
+
+    error: Digest
+    step: Count  # that has failed
+    counts_from_round: bool = False  # as in Recap
+    count: Count = 0  # of the rounds
+    rounds: tuple[Count, ...] = ()  # the first few
+    last_round: Count = 0
+    hosts: tuple[tuple[str, str], ...] = ()  # the first few, each with the name of its node and of its machine
+    text: str = ""  # the exception, once it has come on two hosts
+
+
 class Streak(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state after a round whose root cause is known."""
 
@@ -83,6 +96,8 @@ class Streak(Struct, frozen=True, kw_only=True, omit_defaults=True):
     outage: Outage | None = None
     trial: Trial = Trial()
     typo: Typo | None = None  # None: the job may have trained
+    sightings: tuple[Sighting, ...] = ()  # the newest last
+    tries: Count = 0  # that have failed, of all outages
 
 
 class RoundEnd(Struct, frozen=True, kw_only=True):

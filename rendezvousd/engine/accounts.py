@@ -1,13 +1,15 @@
 """The accounts of ended jobs: what people can still read after the engine has dropped or replaced a job.
 
-An account is only bytes in this process. No rule reads it, so it blocks no run id and counts against no limit of jobs.
+No rule reads an account, so it blocks no run id and counts against no limit of jobs. leader/kept_accounts.py stores
+them.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+
+from msgspec import Struct
 
 from rendezvousd.core.settings import ACCOUNT_S
 
@@ -18,8 +20,9 @@ OF_ONE_ID_MAX = 20  # so that a job that is requeued all night does not displace
 LISTED_MAX = 100  # in one reply
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class Account:
+class Account(Struct, frozen=True, kw_only=True, eq=False):
+    """It is stored with these fields, so a new one needs a default."""
+
     run_id: str
     job_uid: str
     ended_unix_s: float
@@ -28,11 +31,12 @@ class Account:
     message: bytes  # the protocol's Account
     page: bytes  # JSON: the state of its page
     causes: bytes  # JSON: the traceback or the stacks of each round, by its number
+    lines: bytes = b""  # as in LastWords; not compressed
     users: tuple[int, ...] = ()  # as in Job
 
     @property
     def size(self) -> int:
-        return OVERHEAD_BYTES + sum(map(len, (self.summary, self.message, self.page, self.causes)))
+        return OVERHEAD_BYTES + sum(map(len, (self.summary, self.message, self.page, self.causes, self.lines)))
 
 
 class Accounts:
@@ -41,32 +45,43 @@ class Accounts:
     def __init__(self, keep_s: float = ACCOUNT_S, unix: Callable[[], float] = time.time) -> None:
         self._keep_s = keep_s
         self._unix = unix
-        self._kept: dict[Account, None] = {}  # oldest first
+        self._kept: dict[str, Account] = {}  # by job uid, oldest first
         self._bytes = 0
+        self.on_change: Callable[[], None] = lambda: None
 
     def add(self, account: Account) -> None:
-        self._kept[account] = None
+        """Keep an account, in place of an earlier one of the same job."""
+        self.discard(account.job_uid)
+        self._kept[account.job_uid] = account
         self._bytes += account.size
-        for surplus in self.of(account.run_id)[OF_ONE_ID_MAX:]:
-            self._remove(surplus)
-        while self._bytes > BYTES_MAX or len(self._kept) > COUNT_MAX:
-            self._remove(next(iter(self._kept)))
+        self._trim(self.of(account.run_id))
+        self.on_change()
+
+    def restore(self, stored: Iterable[Account]) -> None:
+        """Add the accounts of an earlier leader."""
+        merged = {account.job_uid: account for account in stored} | self._kept
+        self._kept = dict(sorted(merged.items(), key=lambda item: item[1].ended_unix_s))
+        self._bytes = sum(account.size for account in self._kept.values())
+        self._trim([])
+
+    def discard(self, job_uid: str) -> None:
+        if (account := self._kept.pop(job_uid, None)) is not None:
+            self._bytes -= account.size
+            self.on_change()
 
     def of(self, run_id: str) -> list[Account]:
         """Return the accounts with this run id, the newest first."""
-        self._expire()
-        return [account for account in reversed(self._kept) if account.run_id == run_id]
+        return self.latest(run_id.__eq__)
 
-    def latest(self, is_shown: Callable[[str], bool]) -> list[Account]:
+    def latest(self, is_shown: Callable[[str], bool] = lambda _: True) -> list[Account]:
         """Return the accounts whose run ids the caller may see, the newest first."""
-        self._expire()
-        return [account for account in reversed(self._kept) if is_shown(account.run_id)]
-
-    def _expire(self) -> None:
         oldest_s = self._unix() - self._keep_s
-        for expired in [account for account in self._kept if account.ended_unix_s <= oldest_s]:
-            self._remove(expired)
+        for expired in [account for account in self._kept.values() if account.ended_unix_s <= oldest_s]:
+            self.discard(expired.job_uid)
+        return [account for account in reversed(self._kept.values()) if is_shown(account.run_id)]
 
-    def _remove(self, account: Account) -> None:
-        del self._kept[account]
-        self._bytes -= account.size
+    def _trim(self, of_one_id: list[Account]) -> None:
+        for surplus in of_one_id[OF_ONE_ID_MAX:]:
+            self.discard(surplus.job_uid)
+        while self._bytes > BYTES_MAX or len(self._kept) > COUNT_MAX:
+            self.discard(next(iter(self._kept)))

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from rendezvousd.backends.base import Backend, Shared
 from rendezvousd.common import aio
 from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN, USAGE
-from rendezvousd.common.model import NO_ROUND, JobUid, Progress
+from rendezvousd.common.model import NO_ROUND, JobUid, Outcome, Progress
 from rendezvousd.core.assignment import active_round_uid
 from rendezvousd.core.command import OTHER_COMMAND
 from rendezvousd.core.errors import BadRequest, NoRoom, NoSuchJob, NotLeader, RoundOver, StillLearning, StoreLost
@@ -32,7 +32,7 @@ from rendezvousd.core.lease_math import Pace
 from rendezvousd.core.lookalikes import Lookalikes
 from rendezvousd.core.machine import step, step_in_crowd
 from rendezvousd.core.model import Job, NodeReport, NodeUid
-from rendezvousd.core.rules import restored, slow_write, worker_lease
+from rendezvousd.core.rules import recover, restored, slow_write, worker_lease
 from rendezvousd.core.rules.admit import Instance, found, instance, runs_another, superseding, why_it_waits
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.core.users import taken
@@ -72,6 +72,8 @@ class Engine:
         self._clock = Clock(asyncio.get_running_loop().time)
         self._began_at = self._clock.now()
         self.shared = shared
+        self.is_durable = shared is not None  # the stores of jobs and the cordons outlive this daemon
+        self.earlier: dict[str, Job] = {}  # by run id: stored jobs whose nodes may return; see leader/local_term.py
         self.takeover_s = 0.0 if shared is None else shared.takeover_s
         self.timing, self.limits = timing, limits
         self._leases = self.leases = NodeLeases(timing)
@@ -99,6 +101,7 @@ class Engine:
         self.host_uid = NodeUid("")  # the node whose launcher hosts this daemon, once it has reported
         self.before_losses: Callable[[list[NodeLease]], None] = lambda _: None  # may end the term with NotLeader
         self.on_forget: list[Callable[[Job], None]] = []  # called while the job's history is still there
+        self.on_change: list[Callable[[Job], None]] = []  # called after the change was recorded
         self._waiting_at = 0.0  # when the waiting nodes are checked next
 
     def take_over(self, job: Job, stored: int, now: float) -> None:
@@ -157,6 +160,8 @@ class Engine:
         job_entry = self.job_entries.get(run_id)
         if job_entry is None:
             self._faults.check(run_id)
+            if run_id in self.earlier and self.earlier[run_id].ending is None:
+                raise NoSuchJob(f"no node of job {shown(run_id)} has returned since the daemon was restarted")
             raise NoSuchJob(f"there is no job {shown(run_id)}; it never began, or ended some time ago")
         return job_entry
 
@@ -302,12 +307,14 @@ class Engine:
         Checked in tests/daemon/wire/test_store.py.
         """
         self._faults.check(run_id)
-        outlives = self.shared is not None and not round_uid
-        # checked first, because this daemon may not know the job yet
-        if generation and generation != self.term and not outlives:
-            raise StoreLost(f"the daemon was restarted; the store of job {shown(run_id)} has lost its content")
-        if self._learning(run_id):
+        outlives = self.is_durable and not round_uid
+        is_lost = bool(generation) and generation != self.term and not outlives
+        # The loss of a job's own store may end the job, so that call waits until this daemon knows the job.
+        if self._learning(run_id) and not (is_lost and round_uid):
             raise StillLearning(f"this daemon has just started, and is learning the state of job {shown(run_id)}")
+        known = self.job_entries.get(run_id)
+        if is_lost and (round_uid or known is None or not known.job.work.decisions.has_store):
+            raise StoreLost(f"the daemon was restarted; the store of job {shown(run_id)} has lost its content")
         job_entry = self.job_entry(run_id)
         if job_uid != job_entry.job.uid:
             raise NoSuchJob(f"job {run_id!r} was submitted again; the job that you belong to is over")
@@ -532,7 +539,13 @@ class Engine:
         if dispensable := self._job_limit.claim(run_id, now):
             self._post(dispensable, Envelope(TimePassed()))
             raise NoRoom(f"job {dispensable!r}, which is over, makes room for job {run_id!r}")
-        return found(run_id, report, uid=uid, seed=seed, now=now, remembers=self.shared is not None)
+        job = found(run_id, report, uid=uid, seed=seed, now=now, remembers=self.shared is not None)
+        stored = self.earlier.get(run_id)
+        if stored is None or stored.uid != job.uid:
+            return job
+        if stored.ending is not None and stored.ending.outcome is Outcome.CLOSED:
+            raise NoSuchJob(f"job {run_id!r} was closed before the daemon was restarted")
+        return self.history.recall(recover.with_record(job, stored))
 
     def _let_wait(self, run_id: str, job: Job | None, report: NodeReport, stream: Stream | None, now: float) -> None:
         """Let a node wait for the end of this job, which is another one than its own."""
@@ -579,6 +592,13 @@ class Engine:
             job_entry.held_back = active_round_uid(job_entry.job) not in (NO_ROUND, active_round_uid(job))
         if before is None or before.uid != job.uid:
             self._founding.add(job.run_id)
+        unix_s = self.history.unix()  # the write may take long
+        if (
+            job.ending is not None
+            and not job.ending.unix_s
+            and (before is None or before.uid != job.uid or not before.ending)
+        ):
+            job = replace(job, ending=replace(job.ending, unix_s=unix_s))
         stored = await self._backend.write(job, expected=0 if job_entry is None else job_entry.stored)
         job = slow_write.extend_waits(job, self._clock.now() - now)
         if job_entry is None:
@@ -588,19 +608,22 @@ class Engine:
             self._let_go(before, job, let_go)
         self._waiting.admitted(job, reporting)
         self._lifetimes.job_changed(before, job)
-        log_changes(job_entry, self._record(before, job, envelopes), self._clock.now())
+        log_changes(job_entry, self._record(before, job, envelopes, unix_s), self._clock.now())
         self._delivery.answer(job_entry, envelopes)
         self._delivery.announce(job_entry, before)
         for watcher in job_entry.watchers:
             watcher.set()
 
-    def _record(self, before: Job | None, job: Job, envelopes: list[Envelope]) -> list[JobEvent]:
+    def _record(self, before: Job | None, job: Job, envelopes: list[Envelope], unix_s: float) -> list[JobEvent]:
         """Record what has happened. A fault there does not affect the job."""
         try:
-            return self.history.record(before, job, [envelope.event for envelope in envelopes])
+            found = self.history.record(before, job, [envelope.event for envelope in envelopes], unix_s)
+            for listener in self.on_change:
+                listener(job)
         except Exception:
             log.exception("an event is not recorded", extra={"run_id": job.run_id})
             return []
+        return found
 
     async def _send_last_state(self, job_entry: JobEntry) -> None:
         """Let the nodes of an ended job exit, because a new submission replaces it."""

@@ -68,6 +68,13 @@ class Recovery:
         return self.trains_at - self.broke_at
 
 
+class LastWords(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a job's launchers leave at the daemon, because they end with the job."""
+
+    lines: bytes = b""  # a GetLogsReply with the workers that have failed last
+    report: str = ""  # as in JobView
+
+
 @dataclass(slots=True)
 class JobHistory:
     """The history of one job. Instants are seconds of a monotonic clock."""
@@ -86,6 +93,7 @@ class JobHistory:
     ledger: Ledger = field(default_factory=Ledger)
     timeline: Timeline = field(default_factory=Timeline)
     findings: Findings = field(default_factory=Findings)
+    last_words: LastWords = field(default_factory=LastWords)
     token: str = ""  # the name of that of the job's first node; empty: the daemon requires none
 
     def time_spent(self, now: float) -> Spent:
@@ -150,20 +158,24 @@ class History:
         self.on_activity: list[Callable[[Activity, float], None]] = []
         self.on_recovered: list[Callable[[Recovery], None]] = []
 
-    def record(self, before: Job | None, job: Job, events: Sequence[Event]) -> list[JobEvent]:
-        """Record what these events have changed, and return it."""
+    def record(self, before: Job | None, job: Job, events: Sequence[Event], unix_s: float = 0.0) -> list[JobEvent]:
+        """Record what these events have changed, and return it. `unix_s`: when that was; 0: now."""
         found = what_happened(before, job, events)
         history = self._of(job)
+        unix_s = unix_s or self.unix()
+        if found and not job.timed:  # a job that is learned from its nodes again repeats its last round
+            known = {(old.event.kind, old.event.round) for old in history.events if old.event.kind in LASTING}
+            found = [event for event in found if (event.kind, event.round) not in known]
         history.findings = findings_of(job)
         tokens = (event.report.token for event in events if isinstance(event, NodeReported) and event.uid in job.nodes)
         history.token = history.token or next(tokens, "")
-        history.timeline.follow(job, self.unix())
+        history.timeline.follow(job, unix_s)
         cause = job.last_cause if job.running is not None or job.round is None else job.round.cause
         doing = activity(job)
         self._turn(history, None if doing is None else (doing, None if cause is None else cause.kind))
         history.ledger = goodput.follow(history.ledger, job, history.by_state(self.now()))
         for event in found:
-            self._add(job, history, event)
+            self._add(job, history, event, unix_s)
         return found
 
     def progress(self, run_id: str, step: int | None, tally: Tally | None, counted_steps: int = 0) -> None:
@@ -201,16 +213,30 @@ class History:
             return job
         return replace(with_findings(job, history.findings), age_s=sum(history.time_spent(self.now()).values()))
 
+    def last_words(self, job: Job) -> LastWords:
+        return self._known(job).last_words
+
+    def add_last_words(self, job: Job, **changes: object) -> None:
+        history = self._known(job)
+        history.last_words = replace(history.last_words, **changes)
+
+    def ended_unix_s(self, job: Job) -> float:
+        """Return when a job has ended. If that is unknown, return when it was last seen."""
+        if job.ending is not None and job.ending.unix_s:
+            return job.ending.unix_s
+        history = self._known(job)
+        seen = [old.unix_s for old in history.events if old.event.kind is not JobEventKind.DAEMON_LEADS]
+        return max([*seen, *(unix_s for unix_s, _, _ in history.timeline.points[-1:])], default=self.unix())
+
     def takes_over(self, job: Job, text: str) -> None:
         """Record that this daemon serves a job that another one has served."""
-        event = JobEvent(
-            kind=JobEventKind.DAEMON_LEADS,
-            text=text,
-            round=job.watermark.round,
-            restarts_used=job.watermark.restarts_used,
-        )
-        self._add(job, self._of(job), event)
+        self.add(job, JobEvent(kind=JobEventKind.DAEMON_LEADS, text=text))
         self._of(job).timeline.follow(job, self.unix())
+
+    def add(self, job: Job, event: JobEvent) -> None:
+        """Record an event that has not changed the job."""
+        event = replace(event, round=job.watermark.round, restarts_used=job.watermark.restarts_used)
+        self._add(job, self._of(job), event, self.unix())
 
     def all(self) -> list[JobHistory]:
         """Return the histories of all jobs."""
@@ -318,9 +344,9 @@ class History:
         self._spent = goodput.add(self._spent.items(), history.time_spent(self.now()).items())
         self._bytes -= sum(it.size for it in history.events)
 
-    def _add(self, job: Job, history: JobHistory, event: JobEvent) -> None:
+    def _add(self, job: Job, history: JobHistory, event: JobEvent, unix_s: float) -> None:
         history.seq += 1
-        recorded = Recorded(job.run_id, job.uid, history.seq, self.unix(), event, job.users)
+        recorded = Recorded(job.run_id, job.uid, history.seq, unix_s, event, job.users)
         history.events.append(recorded)
         self._bytes += recorded.size
         if len(history.events) > EVENTS_MAX:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 
 from rendezvousd.common.text import first_few
 from rendezvousd.core.errors import NotLeader
+from rendezvousd.core.events import Event
 from rendezvousd.engine.accounts import Accounts
 from rendezvousd.engine.actor import Engine
 
@@ -88,6 +89,14 @@ class LeaderGate:
     def check(self, run_id: str, job_uid: str, round_uid: str, generation: str) -> None:
         """Return if the namespace of a store call exists. Raises NotLeader, NoSuchJob, RoundOver or StoreLost."""
         self.engine.check(run_id, job_uid, round_uid, generation)
+
+    def has_store(self, run_id: str) -> bool:
+        """Return whether the job has had keys in its own store. Raises NotLeader, NoSuchJob."""
+        return self.engine.job_entry(run_id).job.work.decisions.has_store
+
+    async def apply(self, run_id: str, event: Event) -> None:
+        """See Engine.apply."""
+        await self.engine.apply(run_id, event)
 
 
 def _reasons(unserved: Mapping[str, str]) -> list[str]:

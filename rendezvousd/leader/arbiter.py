@@ -39,7 +39,7 @@ class Storage(Protocol):
         """Remove what `retire` has kept."""
 
 
-STORES = ("stores", "history", "timelines", "formats", "tenure")
+STORES = ("stores", "history", "timelines", "formats", "tenure", "accounts")
 
 
 class Arbiter(Protocol):

@@ -1,7 +1,7 @@
 """What a daemon does while it leads.
 
-A term is one period of leadership. With the memory backend a daemon has one term, with an arbiter one for each time
-that it leads. The engine, the streams of nodes and the content of the store belong to a term and end with it.
+A term is one period of leadership. With the local or the memory backend a daemon has one term, with an arbiter one for
+each time that it leads. The engine, the streams of nodes and the content of the store belong to a term and end with it.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import logging
 import re
 import socket
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
 
 from rendezvousd.backends.base import Shared, Stores
@@ -25,7 +25,9 @@ from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.leader.arbiter import Arbiter
 from rendezvousd.leader.etcd_arbiter import EtcdArbiter
 from rendezvousd.leader.folder_arbiter import FolderArbiter
+from rendezvousd.leader.kept_accounts import KeptAccounts
 from rendezvousd.leader.kept_history import KeptHistories
+from rendezvousd.leader.local_term import LocalTerm
 from rendezvousd.leader.tenure import START_S, HandOver, Tenure
 from rendezvousd.rpc.health import Health
 from rendezvousd.rpc.join import RendezvousStreams
@@ -45,8 +47,9 @@ class Services:
     streams: RendezvousStreams
     store: StoreService
     health: Health
-    leads: Callable[[], None] = lambda: None  # called when this daemon starts to serve as one of several
+    leads: Callable[[], None] = lambda: None  # called when a daemon with stored state starts to serve
     on_etcd_call: Callable[[str, str, float], None] = lambda *_: None  # see EtcdClient
+    state_folder: str = ""  # of the local backend
 
 
 async def serve_terms(config: Config, services: Services, address: str) -> None:
@@ -54,6 +57,12 @@ async def serve_terms(config: Config, services: Services, address: str) -> None:
     leads."""
     if config.backend == "memory":
         async with _serving(services, Engine(MemoryBackend(), config.timing, config.limits), None) as engine:
+            await engine.run()
+    elif config.backend == "local":
+        engine = Engine(MemoryBackend(), config.timing, config.limits)
+        term = LocalTerm(services.state_folder, engine, services.leader_gate)
+        async with term.kept(), _serving(services, engine, term.stores):
+            services.leads()
             await engine.run()
     elif config.backend == "etcd":
         await serve_elected(config, services, EtcdArbiter(config.etcd, address, services.on_etcd_call), address)
@@ -113,7 +122,10 @@ async def _serve_term(config: Config, services: Services, arbiter: Arbiter, addr
         engine.cordons = Cordons(stores, storage.stores("formats"))
         await engine.cordons.load()
         storage.check()
-        async with tenure.kept(), histories.kept(uids), _serving(services, engine, stores):
+        accounts = KeptAccounts(services.leader_gate.accounts, storage.stores("accounts"))
+        # A daemon that moves leaves nothing of its job behind.
+        keeping_accounts = nullcontext() if config.moves else accounts.kept()
+        async with tenure.kept(), histories.kept(uids), keeping_accounts, _serving(services, engine, stores):
             services.leads()
             await tenure.serve()
 

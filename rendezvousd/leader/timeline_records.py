@@ -2,6 +2,7 @@
 
     state       the version, the findings, and the name of the job's token
     points      the steps over time
+    last-words  the lines of failed workers, and the path of the report
     <number>    how this round began and ended
 
 They have their own store, because each further record of a history has events.
@@ -14,11 +15,11 @@ from collections.abc import Mapping
 import msgspec
 
 from rendezvousd.core.findings import Findings
-from rendezvousd.engine.history import JobHistory
+from rendezvousd.engine.history import JobHistory, LastWords
 from rendezvousd.engine.timeline import GAP_S, RoundRecord, Timeline
 
-STATE, POINTS = "state", "points"
-VERSION = (1, 0)  # major and minor, by the rules of core/records.py
+STATE, POINTS, LAST_WORDS = "state", "points", "last-words"
+VERSION = (1, 1)  # major and minor, by the rules of core/records.py
 
 
 class Versioned(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,6 +52,7 @@ def dump(history: JobHistory) -> dict[str, bytes]:
     timeline = history.timeline
     records = {str(number): msgspec.json.encode(record) for number, record in timeline.rounds.items()}
     records[POINTS] = msgspec.json.encode(Points(timeline.points, timeline.gap_s))
+    records[LAST_WORDS] = msgspec.json.encode(history.last_words)
     return records | newest(history)
 
 
@@ -60,5 +62,6 @@ def load(records: Mapping[str, bytes], history: JobHistory) -> None:
     points = msgspec.json.decode(records.get(POINTS, b"{}"), type=Points)
     numbers = sorted(int(name) for name in records if name.isdigit())
     rounds = {number: msgspec.json.decode(records[str(number)], type=RoundRecord) for number in numbers}
+    history.last_words = msgspec.json.decode(records.get(LAST_WORDS, b"{}"), type=LastWords)
     history.timeline = Timeline(points=points.points, rounds=rounds, gap_s=points.gap_s)
     history.findings, history.token = state.findings, state.token

@@ -499,6 +499,8 @@ def _recap(recap: pb.Recap) -> Recap:
     return Recap(
         ran_s=min(recap.ran_ms / 1000, DURATION_MAX_S),
         step=min(recap.step, NUMBER_MAX) if recap.HasField("step") else None,
+        counted_step=min(recap.counted_step, NUMBER_MAX),
+        counts_from_round=recap.counts_from_round,
         training=recap.training,
         has_resumed=recap.has_resumed,
         unfit=cut(recap.unfit, RESCUE_BYTES, one_line=True),

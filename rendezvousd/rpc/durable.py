@@ -11,7 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 
 from rendezvousd.common import aio
-from rendezvousd.core.errors import LimitExceeded, Refusal, StillLearning
+from rendezvousd.core.errors import LimitExceeded, NotStored, Refusal, StillLearning
 from rendezvousd.core.kv import shown
 from rendezvousd.core.kv_journal import Batch, Journal
 from rendezvousd.rpc.waiters import Waiters
@@ -31,11 +31,11 @@ class Durable:
         *,
         records_max: int,
         bytes_max: int,
-        refused: Callable[[bool], None] = lambda _alone: None,
+        refused: Callable[[bool], None] = lambda _is_explained: None,
         check_space: Callable[[], None] = lambda: None,
     ) -> None:
         """`refused` is called when the backend refuses changes, and the namespace has ended. Its argument is
-        True if it was a single change. `check_space` raises a Refusal for waiting callers if the backend is full."""
+        False if smaller batches may help. `check_space` raises a Refusal for waiting callers if the backend is full."""
         self._check_space = check_space
         self._journal = journal
         self._write = write
@@ -45,8 +45,8 @@ class Durable:
         self._writing: asyncio.Task[None] | None = None
         self._waiters = Waiters()
         self._on_refused = refused
-        self._culprit = 0  # number of the refused change
-        self._why = ""
+        self._culprits = range(0)  # the numbers of the refused changes
+        self._why: Refusal = LimitExceeded()
 
     @property
     def number(self) -> int:
@@ -65,8 +65,8 @@ class Durable:
             except TimeoutError:
                 self._check_space()
             except StillLearning:
-                if since is not None and since < self._culprit <= number:
-                    raise LimitExceeded(self._why) from None
+                if since is not None and max(since + 1, self._culprits.start) < min(number + 1, self._culprits.stop):
+                    raise type(self._why)(*self._why.args) from None
                 raise
 
     def end(self, why: Refusal) -> None:
@@ -87,6 +87,9 @@ class Durable:
         batch = self._journal.take(records_max=self._records_max, bytes_max=self._bytes_max)
         try:
             await self._write(batch.records)
+        except NotStored as refusal:
+            self._culprits, self._why = range(self._written + 1, batch.end + 1), refusal
+            self._load_again(is_explained=True)
         except Refusal as refusal:
             self._waiters.end(refusal)  # the namespace has ended, because it differs from what is written
         except Exception as error:  # noqa: BLE001 -- it is logged there
@@ -102,12 +105,15 @@ class Durable:
         size = sum(len(data or b"") for data in batch.records.values())
         log.error("%d changes of a job's store cannot be written (%d bytes; %s): %s", batch.changes, size, names, error)
         if alone:
-            self._culprit = batch.end
-            self._why = (
+            self._culprits = range(batch.end, batch.end + 1)
+            self._why = LimitExceeded(
                 f"this cannot be stored ({size} bytes; {names}): {error}. Raise etcd's --max-request-bytes, or "
                 "lower the daemons' --max-store-value-bytes"
             )
+        self._load_again(is_explained=alone)
+
+    def _load_again(self, *, is_explained: bool) -> None:
         self._waiters.end(
             StillLearning("a change in this job's store was refused, and the store is being loaded again")
         )
-        self._on_refused(alone)
+        self._on_refused(is_explained)

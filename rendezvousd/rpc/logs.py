@@ -1,24 +1,36 @@
 """GetLogs and SendLogs: pass an operator's request for lines to the launchers, and their replies back.
 
-The daemon keeps no line, and its core knows nothing of this.
+The daemon keeps only the last lines of the workers that have failed last. Its core knows nothing of this.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import secrets
+from functools import partial
+from itertools import islice
+from typing import TypeAlias
 
-from rendezvousd.core.errors import BadRequest
+from rendezvousd.common.explanations import not_yours
+from rendezvousd.core.errors import BadRequest, Forbidden
+from rendezvousd.core.history import JobEventKind
 from rendezvousd.core.model import Job, Node
 from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.rpc.join import JoinStream
+from rendezvousd.rpc.own_jobs import CALLER
 from rendezvousd.rpc.status import Context, refusals
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 REPLY_S = 3.0
 NODES_MAX = 64  # that one call asks
 REPLY_BYTES = 256 << 10  # of the lines of one node
+KEPT_RANKS = 4
+KEPT_BYTES = 16 << 10  # of each, for the two rounds that a launcher has
+
+Reply: TypeAlias = "asyncio.Future[pb.SendLogsRequest]"
 
 
 class LogCalls:
@@ -26,14 +38,42 @@ class LogCalls:
 
     def __init__(self, leader_gate: LeaderGate) -> None:
         self._leader_gate = leader_gate
-        self._waiting: dict[tuple[str, str], asyncio.Future[pb.SendLogsRequest]] = {}  # by run id and request id
+        self._waiting: dict[tuple[str, str], Reply] = {}  # by run id and request id
+        self._collecting: set[asyncio.Task[None]] = set()
+        leader_gate.on_open.append(lambda engine: engine.history.on_event.append(partial(self._note, engine)))
 
     async def get_logs(self, request: pb.GetLogsRequest, context: Context) -> pb.GetLogsReply:
         async with refusals(context):
             engine = self._leader_gate.engine
-            nodes = _to_ask(engine.job_entry(request.run_id).job, request.rank if request.HasField("rank") else None)
+            if request.run_id not in engine.job_entries and (accounts := self._leader_gate.accounts.of(request.run_id)):
+                if not CALLER.get().owns(accounts[0].users):
+                    raise Forbidden(not_yours(request.run_id))
+                return _kept(accounts[0].lines, request)
+            job = engine.job_entry(request.run_id).job
+            if job.ending is not None or not job.nodes:
+                kept = _kept(engine.history.last_words(job).lines, request)
+                if kept.nodes and not request.after:
+                    return kept
+            nodes = _to_ask(job, request.rank if request.HasField("rank") else None)
             found = await asyncio.gather(*(self._ask(engine, node, request) for node in nodes))
             return pb.GetLogsReply(nodes=found)
+
+    def _note(self, engine: Engine, recorded: Recorded) -> None:
+        """Ask for the lines of failed workers. The request goes out with the change, so no launcher has exited."""
+        if recorded.event.kind is not JobEventKind.ROUND_BROKE:
+            return
+        job = engine.job_entries[recorded.run_id].job
+        number = recorded.event.round
+        requests = contextlib.ExitStack()
+        asked = [
+            (node, self._request(engine, node, pb.GetLogsRequest(run_id=job.run_id, rank=rank), KEPT_BYTES, requests))
+            for node, rank in _failed(job, number)
+        ]
+        if asked:
+            task = asyncio.create_task(_collect(engine, job, number, asked))
+            self._collecting.add(task)
+            task.add_done_callback(self._collecting.discard)
+            task.add_done_callback(lambda _: requests.close())
 
     async def send_logs(self, request: pb.SendLogsRequest, _context: Context) -> pb.SendLogsReply:
         reply = self._waiting.get((request.run_id, request.request_id))
@@ -42,23 +82,60 @@ class LogCalls:
         return pb.SendLogsReply()
 
     async def _ask(self, engine: Engine, node: Node, request: pb.GetLogsRequest) -> pb.NodeLogs:
-        found = pb.NodeLogs(node_name=node.name, service=node.spec.role if node.spec.is_service else "")
+        with contextlib.ExitStack() as requests:
+            return await _lines(node, self._request(engine, node, request, REPLY_BYTES, requests))
+
+    def _request(
+        self, engine: Engine, node: Node, request: pb.GetLogsRequest, bytes_max: int, scope: contextlib.ExitStack
+    ) -> Reply | None:
+        """Ask a node until `scope` is closed, and return its future reply. None: it has no stream."""
         lease = engine.leases.get(request.run_id, node.uid)
         if lease is None or not isinstance(lease.stream, JoinStream):
-            return found
-        bytes_max = min(REPLY_BYTES, engine.limits.message_bytes // 2)
+            return None
+        bytes_max = min(bytes_max, engine.limits.message_bytes // 2)
         asked = pb.LogsWanted(request_id=secrets.token_hex(16), request=request, bytes_max=bytes_max)
         key = request.run_id, asked.request_id
         reply = self._waiting[key] = asyncio.get_running_loop().create_future()
-        try:
-            with lease.stream.sending(pb.DesiredState(logs_wanted=[asked]).SerializeToString()):
-                await asyncio.wait([reply], timeout=REPLY_S)
-        finally:
-            del self._waiting[key]
-        if reply.done():
-            found.has_replied = True
-            found.workers.extend(reply.result().workers)
-        return found
+        scope.callback(self._waiting.pop, key)
+        scope.enter_context(lease.stream.sending(pb.DesiredState(logs_wanted=[asked]).SerializeToString()))
+        return reply
+
+
+async def _lines(node: Node, reply: Reply | None) -> pb.NodeLogs:
+    found = pb.NodeLogs(node_name=node.name, service=node.spec.role if node.spec.is_service else "")
+    if reply is not None and (await asyncio.wait([reply], timeout=REPLY_S))[0]:
+        found.has_replied = True
+        found.workers.extend(reply.result().workers)
+    return found
+
+
+def _failed(job: Job, number: int) -> list[tuple[Node, int]]:
+    """Return the first workers that have failed or hung in this round, each with its node. The root cause is first."""
+    causes = job.round.causes if job.round is not None and job.round.number == number else (job.last_cause,)
+    workers = [(cause.uid, cause.failure.rank) for cause in causes if cause is not None and cause.failure is not None]
+    if workers:  # a round has only the likeliest causes, and loses them when the next one is sealed
+        groups = ((node.uid, node.worker_group) for node in job.nodes.values())
+        ended = ((uid, group) for uid, group in groups if group is not None and group.round == number)
+        workers += islice(((uid, failure.rank) for uid, group in ended for failure in group.failures), KEPT_RANKS)
+    return [(job.nodes[uid], rank) for uid, rank in dict.fromkeys(workers) if uid in job.nodes][:KEPT_RANKS]
+
+
+async def _collect(engine: Engine, job: Job, number: int, asked: list[tuple[Node, Reply | None]]) -> None:
+    """Keep the lines of this round from these replies."""
+    kept = pb.GetLogsReply(is_kept=True)
+    for found in await asyncio.gather(*(_lines(node, reply) for node, reply in asked)):
+        workers = [worker for worker in found.workers if worker.round == number][-1:]
+        if workers and workers[0].ByteSize() <= 2 * KEPT_BYTES:
+            kept.nodes.add(node_name=found.node_name, has_replied=True, service=found.service, workers=workers)
+    if kept.nodes:
+        engine.history.add_last_words(job, lines=kept.SerializeToString())
+
+
+def _kept(lines: bytes, request: pb.GetLogsRequest) -> pb.GetLogsReply:
+    """Return the part of the kept lines that a request asks for."""
+    nodes = () if request.after else pb.GetLogsReply.FromString(lines).nodes
+    wanted = (node for node in nodes if not request.HasField("rank") or node.workers[0].rank == request.rank)
+    return pb.GetLogsReply(nodes=wanted, is_kept=True)
 
 
 def _to_ask(job: Job, rank: int | None) -> list[Node]:

@@ -147,7 +147,7 @@ class OperatorService:
                 who = _caller(context)
                 await engine.cordons.add(request.host, f"{reason}, by {who}" if reason else f"by {who}")
             lifted_ms = {host: int((engine.now() - at) * 1000) for host, at in engine.cordons.lifted_at.items()}
-            return pb.CordonReply(hosts=engine.cordons.hosts, durable=engine.shared is not None, lifted_ms=lifted_ms)
+            return pb.CordonReply(hosts=engine.cordons.hosts, durable=engine.is_durable, lifted_ms=lifted_ms)
 
     async def get_stacks(self, request: pb.GetStacksRequest, context: Context) -> pb.GetStacksReply:
         async with refusals(context):

@@ -20,6 +20,7 @@ CODES: dict[type[errors.Refusal], grpc.StatusCode] = {
     errors.NotServed: grpc.StatusCode.UNAVAILABLE,
     errors.NoSuchJob: grpc.StatusCode.NOT_FOUND,
     errors.NoRoom: grpc.StatusCode.UNAVAILABLE,
+    errors.NotStored: grpc.StatusCode.FAILED_PRECONDITION,
     errors.NoSuchNode: grpc.StatusCode.NOT_FOUND,
     errors.NotRunning: grpc.StatusCode.FAILED_PRECONDITION,
     errors.LimitExceeded: grpc.StatusCode.RESOURCE_EXHAUSTED,

@@ -21,8 +21,19 @@ from rendezvousd.backends.base import Stores
 from rendezvousd.common import aio
 from rendezvousd.common.calls import POSITION_KEY, STORE, serialize
 from rendezvousd.common.model import JobUid
-from rendezvousd.core.errors import NotLeader, NotServed, QueueEmpty, Refusal, RoundOver, StillLearning, WaitTimedOut
+from rendezvousd.core.errors import (
+    NotLeader,
+    NotServed,
+    QueueEmpty,
+    Refusal,
+    RoundOver,
+    StillLearning,
+    StoreLost,
+    WaitTimedOut,
+)
+from rendezvousd.core.events import StoreFilled, StoreFoundEmpty
 from rendezvousd.core.kv import DEFAULT_LIMITS, KvLimits, Namespace, shown
+from rendezvousd.core.rules import store_loss
 from rendezvousd.rpc.durable import Durable
 from rendezvousd.rpc.status import Context, refusals
 from rendezvousd.rpc.store_writes import StoreWrites
@@ -47,6 +58,12 @@ class Scopes(Protocol):
     def check_lead(self) -> None:
         """Return if this daemon may answer. Raises NotLeader."""
 
+    def has_store(self, run_id: str) -> bool:
+        """Return whether the job has had keys in its own store, also under an earlier daemon."""
+
+    async def apply(self, run_id: str, event: StoreFilled | StoreFoundEmpty) -> None:
+        """See Engine.apply."""
+
 
 class StoreCounts(NamedTuple):
     """The content of all stores together."""
@@ -68,6 +85,7 @@ class Space:
     popping: set[str] = field(default_factory=set)  # op ids of pops that wait for an item
     durable: Durable | None = None
     writes: StoreWrites | None = None  # set with `durable`
+    was_filled: bool = False  # it has had keys
 
     def end(self, why: Refusal) -> None:
         if self.durable is not None:
@@ -147,20 +165,33 @@ class StoreService:
         Everything that the call changed or read is durable when this ends."""
         async with refusals(context):
             space = await self._space(scope)
+            await self._check_keys(scope, space)
             if space.writes is not None:
                 space.writes.check_position(scope.position)
                 if changes:
                     space.writes.check_space()
                     space.writes.check_rate()
-            since = space.durable.number if space.durable is not None else None
+            since = space.durable.number if space.durable is not None and changes else None
             try:
                 yield space
             except Refusal:
                 await self._settled(space, since)  # a refusal is an answer too
                 raise
+            fills = changes and not scope.round_uid and space.kv.bytes_held > 0
+            space.was_filled |= fills
             await self._settled(space, since)
+            if fills and not self._scopes.has_store(scope.run_id):
+                await self._scopes.apply(scope.run_id, StoreFilled())
             if space.writes is not None and scope.HasField("position"):
                 context.set_trailing_metadata(((POSITION_KEY, space.writes.position),))
+
+    async def _check_keys(self, scope: pb.Scope, space: Space) -> None:
+        """Raises StoreLost if this is a job's own store, and it lacks the keys that an earlier daemon had."""
+        if scope.round_uid or space.was_filled or not self._scopes.has_store(scope.run_id):
+            return
+        if scope.generation:  # only workers name one, and an operator's look must not end a job
+            await self._scopes.apply(scope.run_id, StoreFoundEmpty())
+        raise StoreLost(store_loss.LOST)
 
     async def _space(self, scope: pb.Scope) -> Space:
         self._scopes.check(scope.run_id, scope.job_uid, scope.round_uid, scope.generation)
@@ -190,7 +221,7 @@ class StoreService:
                 log.error("%s", text, extra={"run_id": scope.run_id})  # noqa: TRY400 -- it is no bug
                 raise NotServed(text) from error
             assert kv.journal is not None
-            space = self._spaces[job_uid, ""] = Space(kv, writes=writes)
+            space = self._spaces[job_uid, ""] = Space(kv, writes=writes, was_filled=bool(records))
             space.durable = Durable(
                 kv.journal,
                 writes.write,
@@ -200,10 +231,10 @@ class StoreService:
                 refused=functools.partial(self._refused, stores, job_uid, space),
             )
 
-    def _refused(self, stores: Stores, job_uid: JobUid, space: Space, alone: bool) -> None:
+    def _refused(self, stores: Stores, job_uid: JobUid, space: Space, is_explained: bool) -> None:
         """End the namespace, so that it is loaded again. If several changes were refused together, the next ones are
         written in smaller batches, because it is unknown which of them was too large."""
-        if not alone:
+        if not is_explained:
             stores.bytes_max = max(1, stores.bytes_max // 2)
         if self._spaces.get((job_uid, "")) is space:
             del self._spaces[job_uid, ""]

@@ -17,15 +17,15 @@ from weakref import WeakKeyDictionary
 
 from immutables import Map
 
-from rendezvousd.common.model import Progress
+from rendezvousd.common.model import Progress, WorkerGroupPhase
 from rendezvousd.common.vitals import Description
 from rendezvousd.core import avoidable, shape
 from rendezvousd.core.assignment import next_decision
 from rendezvousd.core.explain import WaitsFor, about_for_operator, busy_worker, explain_spare, growth_needs, waits_for
-from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Seat
+from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Round, Seat
 from rendezvousd.core.oddities import oddities
 from rendezvousd.core.progress import Straggler, straggler
-from rendezvousd.core.rules import alerts, growth, trainings, verdicts
+from rendezvousd.core.rules import alerts, growth, recurring, trainings, verdicts
 from rendezvousd.core.users import TRUSTED, Caller
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.cordons import explain as explain_cordons
@@ -210,7 +210,7 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         target_nodes=job.spec.target_nodes,
         needs=[pb.Need(service=need.service, count=need.count) for need in job.lineup.needs],
         # The instants of a job begin again with each daemon, and its history does not.
-        age_ms=int(max(now - job.began_at, sum(spent.values())) * 1000),
+        age_ms=int(max((now if job.ending is None else job.ending.at) - job.began_at, sum(spent.values())) * 1000),
         node_count=len(job.nodes),
         service_count=sum(node.spec.is_service for node in job.nodes.values()) if job.parts else 0,
         busy=busy_worker(job),
@@ -218,6 +218,8 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         - shape.usable(job) // job.spec.unit * job.spec.unit,
         went_back=job.work.went_back,
         rescue_from=trainings.rescue_from(job),
+        recurring_error=_recurring_error(job),
+        report=engine.history.last_words(job).report,
         outage=verdicts.describe_outage(job, now, _reported_step(engine, job)),
         alerts=alerts_pb(alerts.standing(job)),
         steps_measured=engine.history.is_measured(job),
@@ -232,7 +234,7 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         view.break_cause.CopyFrom(cause)
     if job.ending is not None:
         view.ended.CopyFrom(ended_pb(job.ending))
-        view.ended_unix_ms = int((engine.history.unix() - (now - job.ending.at)) * 1000)
+        view.ended_unix_ms = int(engine.history.ended_unix_s(job) * 1000)
     if (reason := waits_for(job)) is not None:
         view.waits_for = WAIT_NUMBERS[reason]
         view.left_ms = waiting_pb(next_decision(job, now)).left_ms
@@ -245,6 +247,12 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         number = CAUSES[kind] if kind is not None else pb.CAUSE_KIND_UNSPECIFIED
         view.time_spent.add(activity=ACTIVITY_NUMBERS[activity], cause=number, ms=int(seconds * 1000))
     return view
+
+
+def _recurring_error(job: Job) -> str:
+    streak = job.work.streak
+    error = recurring.describe(streak)
+    return "; ".join(filter(None, (error, recurring.describe_tries(streak)))) if error else ""
 
 
 def _reported_step(engine: Engine, job: Job) -> int | None:
@@ -288,10 +296,16 @@ def _nodes_view(
                 continue
             shown.group_rank = rank
             shown.first_rank = seat.first_rank
-            if progress is not None:
+            if progress is not None and not _is_of_last_round(job.running, node):
                 found[rank] = progress
                 shown.progress.CopyFrom(progress_pb(progress, silent_s))
     return view
+
+
+def _is_of_last_round(round_: Round, node: Node) -> bool:
+    """Return whether the progress in a member's heartbeats is still that of its earlier workers."""
+    group = node.worker_group
+    return group is not None and (group.round_uid != round_.uid or group.phase is WorkerGroupPhase.STARTING)
 
 
 def _describe(view: pb.JobView, nodes: list[Node], odd: Mapping[str, str], known: dict[Description, int]) -> None:

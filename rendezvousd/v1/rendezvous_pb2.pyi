@@ -1320,6 +1320,8 @@ class Recap(google.protobuf.message.Message):
     NO_PROGRESS_RESTARTS_FIELD_NUMBER: builtins.int
     RESIZE_COST_S_FIELD_NUMBER: builtins.int
     BLAMES_SLOTS_FIELD_NUMBER: builtins.int
+    COUNTED_STEP_FIELD_NUMBER: builtins.int
+    COUNTS_FROM_ROUND_FIELD_NUMBER: builtins.int
     ran_ms: builtins.int
     step: builtins.int
     """the last finished one"""
@@ -1341,6 +1343,10 @@ class Recap(google.protobuf.message.Message):
     """of training that a round of another size would lose; 0: the snapshot fits any size"""
     blames_slots: builtins.bool
     """the slots of --rescue may be why a worker was killed, and are freed now"""
+    counted_step: builtins.int
+    """without `step`: the last finished one by the optimizer's own count; 0: none is known"""
+    counts_from_round: builtins.bool
+    """the optimizer has no count, so `counted_step` has the steps of this round"""
     def __init__(
         self,
         *,
@@ -1355,9 +1361,11 @@ class Recap(google.protobuf.message.Message):
         no_progress_restarts: builtins.int = ...,
         resize_cost_s: builtins.int = ...,
         blames_slots: builtins.bool = ...,
+        counted_step: builtins.int = ...,
+        counts_from_round: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_outage_timeout_ms", b"_outage_timeout_ms", "_step", b"_step", "outage_timeout_ms", b"outage_timeout_ms", "step", b"step"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_outage_timeout_ms", b"_outage_timeout_ms", "_step", b"_step", "blames_slots", b"blames_slots", "has_resumed", b"has_resumed", "is_stranded", b"is_stranded", "late_error", b"late_error", "no_progress_restarts", b"no_progress_restarts", "outage_timeout_ms", b"outage_timeout_ms", "ran_ms", b"ran_ms", "resize_cost_s", b"resize_cost_s", "step", b"step", "training", b"training", "unfit", b"unfit"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_outage_timeout_ms", b"_outage_timeout_ms", "_step", b"_step", "blames_slots", b"blames_slots", "counted_step", b"counted_step", "counts_from_round", b"counts_from_round", "has_resumed", b"has_resumed", "is_stranded", b"is_stranded", "late_error", b"late_error", "no_progress_restarts", b"no_progress_restarts", "outage_timeout_ms", b"outage_timeout_ms", "ran_ms", b"ran_ms", "resize_cost_s", b"resize_cost_s", "step", b"step", "training", b"training", "unfit", b"unfit"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_outage_timeout_ms", b"_outage_timeout_ms"]) -> typing.Literal["outage_timeout_ms"] | None: ...
     @typing.overload
@@ -3051,10 +3059,13 @@ class Decisions(google.protobuf.message.Message):
     STEERED_FIELD_NUMBER: builtins.int
     REMOVALS_FIELD_NUMBER: builtins.int
     CLOSED_FIELD_NUMBER: builtins.int
+    HAS_STORE_FIELD_NUMBER: builtins.int
     number: builtins.int
     """it grows with each decision"""
     closed: builtins.str
     """who has closed the job before this one and why, for people"""
+    has_store: builtins.bool
+    """the job has written to its own store. A daemon that lacks these keys ends the job that opens it"""
     @property
     def steered(self) -> global___Steered: ...
     @property
@@ -3068,9 +3079,10 @@ class Decisions(google.protobuf.message.Message):
         steered: global___Steered | None = ...,
         removals: collections.abc.Iterable[global___Removal] | None = ...,
         closed: builtins.str = ...,
+        has_store: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["steered", b"steered"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["closed", b"closed", "number", b"number", "removals", b"removals", "steered", b"steered"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["closed", b"closed", "has_store", b"has_store", "number", b"number", "removals", b"removals", "steered", b"steered"]) -> None: ...
 
 global___Decisions = Decisions
 
@@ -3649,7 +3661,7 @@ class DaemonView(google.protobuf.message.Message):
     """as in DesiredState"""
     version: builtins.str
     backend: builtins.str
-    """"memory" or "etcd" """
+    """"local", "memory", "etcd" or "folder" """
     leads: builtins.bool
     """it serves nodes; otherwise another daemon on the same backend does, or none"""
     leader: builtins.str
@@ -4094,14 +4106,18 @@ class GetLogsReply(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     NODES_FIELD_NUMBER: builtins.int
+    IS_KEPT_FIELD_NUMBER: builtins.int
+    is_kept: builtins.bool
+    """the job has ended or has no node, and these are the last lines of the workers that have failed last"""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeLogs]: ...
     def __init__(
         self,
         *,
         nodes: collections.abc.Iterable[global___NodeLogs] | None = ...,
+        is_kept: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["nodes", b"nodes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["is_kept", b"is_kept", "nodes", b"nodes"]) -> None: ...
 
 global___GetLogsReply = GetLogsReply
 
@@ -4557,18 +4573,22 @@ class ClaimReportRequest(google.protobuf.message.Message):
     RUN_ID_FIELD_NUMBER: builtins.int
     NODE_UID_FIELD_NUMBER: builtins.int
     UPTIME_MS_FIELD_NUMBER: builtins.int
+    PATH_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     node_uid: builtins.str
     uptime_ms: builtins.int
     """how long this node has been in the job, which may be older than the daemon"""
+    path: builtins.str
+    """not empty: this is no claim, and the node has written the report there"""
     def __init__(
         self,
         *,
         run_id: builtins.str = ...,
         node_uid: builtins.str = ...,
         uptime_ms: builtins.int = ...,
+        path: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["node_uid", b"node_uid", "run_id", b"run_id", "uptime_ms", b"uptime_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["node_uid", b"node_uid", "path", b"path", "run_id", b"run_id", "uptime_ms", b"uptime_ms"]) -> None: ...
 
 global___ClaimReportRequest = ClaimReportRequest
 
@@ -4676,6 +4696,8 @@ class JobView(google.protobuf.message.Message):
     GROWTH_NEEDS_FIELD_NUMBER: builtins.int
     COMMANDS_FIELD_NUMBER: builtins.int
     ENDED_UNIX_MS_FIELD_NUMBER: builtins.int
+    RECURRING_ERROR_FIELD_NUMBER: builtins.int
+    REPORT_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     job_uid: builtins.str
     phase: global___JobPhase.ValueType
@@ -4721,6 +4743,10 @@ class JobView(google.protobuf.message.Message):
     """for people: what spares lack to join the round; empty: nothing"""
     ended_unix_ms: builtins.int
     """0: it has not ended"""
+    recurring_error: builtins.str
+    """for people: the error of the script that has broken the last round, and has come on several hosts"""
+    report: builtins.str
+    """for people: the path of the job's report, with its node; empty: no node has written one"""
     @property
     def watermark(self) -> global___JobWatermark: ...
     @property
@@ -4814,9 +4840,11 @@ class JobView(google.protobuf.message.Message):
         growth_needs: builtins.str = ...,
         commands: collections.abc.Iterable[global___Command] | None = ...,
         ended_unix_ms: builtins.int = ...,
+        recurring_error: builtins.str = ...,
+        report: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["break_cause", b"break_cause", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["advice", b"advice", "age_ms", b"age_ms", "alerts", b"alerts", "break_cause", b"break_cause", "busy", b"busy", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "ended_unix_ms", b"ended_unix_ms", "explain", b"explain", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["advice", b"advice", "age_ms", b"age_ms", "alerts", b"alerts", "break_cause", b"break_cause", "busy", b"busy", "commands", b"commands", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "ended_unix_ms", b"ended_unix_ms", "explain", b"explain", "explain_kind", b"explain_kind", "growth_needs", b"growth_needs", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "needs", b"needs", "node_count", b"node_count", "nodes", b"nodes", "outage", b"outage", "phase", b"phase", "recurring_error", b"recurring_error", "report", b"report", "rescue_from", b"rescue_from", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "service_count", b"service_count", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
 
 global___JobView = JobView
 

@@ -161,6 +161,7 @@ def read_decisions(message: pb.Decisions) -> Decisions:
         steered=steered if message.HasField("steered") else None,
         removals=tuple(Removal(node_name=bounded(gone.node_name), text=bounded(gone.text)) for gone in removals),
         closed=bounded(message.closed),
+        has_store=message.has_store,
     )
 
 

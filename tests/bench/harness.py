@@ -70,7 +70,8 @@ class Scenario:
         """Start `command` in its own session. Its output goes to a file in the scenario's folder."""
         log = self.folder / f"{name}.log"
         env = {name: value for name, value in os.environ.items() if not name.startswith(("PET_", "TORCHELASTIC_"))}
-        env |= {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": "1"} | (extra_env or {})
+        env |= {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": "1", "XDG_STATE_HOME": str(self.folder / "state")}
+        env |= extra_env or {}
         with log.open("ab") as file:
             process = subprocess.Popen(
                 command,

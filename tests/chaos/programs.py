@@ -46,6 +46,7 @@ class Program:
         self.log = directory / f"{name}.log"
         self.command = list(command)
         self.env = {key: value for key, value in os.environ.items() if not key.startswith(("ETCD_", "PET_"))}
+        self.env["XDG_STATE_HOME"] = str(directory / f"{name}-state")
 
     def start(self) -> None:
         """Start it, or start it again."""

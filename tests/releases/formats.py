@@ -5,6 +5,7 @@ import msgspec
 from rendezvousd.core import records
 from rendezvousd.leader import kept_history, timeline_records
 
+LAST_WORDS = [timeline_records.LastWords] if timeline_records.VERSION > (1, 0) else []
 FORMATS = {
     "record": (
         [records.StoredHead, *records.LISTS.values(), *records.SINGLES.values()],
@@ -12,7 +13,7 @@ FORMATS = {
     ),
     "history": ([kept_history.State, kept_history.Events], kept_history.VERSION),
     "timeline": (
-        [timeline_records.State, timeline_records.Points, timeline_records.RoundRecord],
+        [timeline_records.State, timeline_records.Points, timeline_records.RoundRecord, *LAST_WORDS],
         timeline_records.VERSION,
     ),
 }

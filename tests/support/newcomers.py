@@ -11,8 +11,8 @@ from tests.support.installed import run
 OLD = ("protobuf==4.24.4", "grpcio==1.62.3")  # the lower limits
 SERVES = """
 import subprocess, sys, grpc
-daemon = subprocess.Popen([sys.executable, "-m", "rendezvousd", "--listen=127.0.0.1:0"], stdout=subprocess.PIPE,
-                          stderr=subprocess.STDOUT, text=True)
+daemon = subprocess.Popen([sys.executable, "-m", "rendezvousd", "--listen=127.0.0.1:0", "--backend=memory"],
+                          stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 try:
     line = next(line for line in daemon.stdout if "serves on" in line)
     channel = grpc.insecure_channel(line.partition("serves on ")[2].split()[0])
@@ -60,7 +60,7 @@ def _packages(uv, python):
 def _check_tool(uv, wheel, directory):
     env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     env |= {"UV_TOOL_DIR": str(directory / "tools"), "UV_TOOL_BIN_DIR": str(directory / "bin")}
-    command = [uv, "tool", "install", "--quiet", "--python", sys.executable, f"{wheel}[stacks]"]
+    command = [uv, "tool", "install", "--quiet", "--python", sys.executable, f"{wheel}[stacks,http]"]
     subprocess.run(command, env=env, check=True)
     python = users_python.create(directory / "user")
     (directory / "train.py").write_text(TRAIN)

@@ -16,6 +16,7 @@ from rdzv.operator.durations import duration
 from rdzv.operator.records import Diagnosis, Event, Job, Node
 from rdzv.operator.safe_text import argument
 from rdzv.operator.topics import CAUSES, REMEDIES, Topic, remedy
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
 from rendezvousd.common.explanations import About
 from rendezvousd.common.hosts import IS_BAD, MAY_BE_BAD
 from rendezvousd.common.text import first_few, listed
@@ -27,6 +28,7 @@ QUICK_S = 120.0
 # A round that has run this long has shown that its nodes reach each other (s).
 CONNECTED_S = 20.0
 TOGETHER_S = 120.0  # a launcher that was refused this long before a job began may belong to it
+STEP_S, STEPS_LATE = 10.0, 3  # a step is late after this time, and after this many usual steps
 TRACEBACK_LINES = 4
 _AFTER_TRY = "; outage: "  # in the cause of a round that was a try
 
@@ -76,10 +78,23 @@ class Facts:
 def why_job(facts: Facts) -> Diagnosis:
     """Return why a job is in its state."""
     found = next(found for rule in RULES if (found := rule(facts)) is not None)
+    if facts.job.recurring_error and found.topic in (Topic.WORKER, Topic.OUTAGE):
+        found = _with_recurring_error(found, facts.job)
     standings = first_few([node.oddity for node in facts.nodes if _has_standing(node.oddity)], "hosts may be bad")
     alerts = [text for text in facts.job.alerts.values() if not (standings and _has_standing(text))]
-    more = (sentence(text) for text in (facts.job.went_back, *alerts, *standings) if text)
+    trouble = facts.trouble if facts.backend == "local" else ""  # it stops no job
+    report = f"its report is {facts.job.report}" if facts.job.report else ""
+    more = (sentence(text) for text in (facts.job.went_back, *alerts, *standings, trouble, report) if text)
     return replace(found, text=" ".join((found.text, *more)))
+
+
+def _with_recurring_error(found: Diagnosis, job: Job) -> Diagnosis:
+    text = found.text if job.recurring_error in found.text else f"{found.text} {sentence(job.recurring_error)}"
+    todo = "Look at the data and the code of this step."
+    todo += (
+        " Then start the job again." if job.state == "failed" else f" To end the job: rdzvctl close {argument(job.id)}"
+    )
+    return replace(found, text=text, todo=todo)
 
 
 def why_node(facts: Facts, name: str) -> Diagnosis:
@@ -150,6 +165,11 @@ def _cause_of_end(facts: Facts) -> Diagnosis | None:
             return _options(f"{job.id} has failed: {cause.text}", refused[0])
         if cause.kind == "join-timeout" and (token := _refused_token(f"{job.id} has failed: {cause.text}.", facts)):
             return token
+        if cause.kind == "store-lost" and job.exit_code == DO_NOT_RUN_AGAIN:
+            todo = (
+                "Use a standing daemon that keeps its state, as plain `rendezvousd` does. A new job has an empty store."
+            )
+            return Diagnosis(topic=Topic.DAEMON, text=f"{job.id} has failed: {cause.text}.", todo=todo)
         todo = f"{remedy(CAUSES[cause.kind], job=job.id, node=cause.node)} Then start the job again."
         text = f"{job.id} has failed: {cause.text}{_each_time(facts)}."
         return Diagnosis(topic=CAUSES[cause.kind], text=text, todo=todo, details=_tail(cause.traceback))
@@ -157,7 +177,7 @@ def _cause_of_end(facts: Facts) -> Diagnosis | None:
 
 
 def _backend(facts: Facts) -> Diagnosis | None:
-    if not facts.trouble:
+    if not facts.trouble or facts.backend == "local":
         return None
     job = facts.job
     effect = "cannot restart its workers or end" if job.state == "running" else "cannot start a round"
@@ -371,9 +391,24 @@ def _running(facts: Facts) -> Diagnosis:
     for state, topic in (("cooling down", Topic.SITS_OUT), ("spare", Topic.JOINS)):
         if state in states:
             return Diagnosis(topic=topic, text=text, todo=remedy(topic, job=job.id))
+    return _trains(facts, text)
+
+
+def _trains(facts: Facts, text: str) -> Diagnosis:
+    job = facts.job
+    if makes_steps := _makes_steps(facts):
+        text += " It makes steps." if job.alerts else " It makes steps, and is well."
     if job.last_break is not None:
         text += f" The previous round broke because {job.last_break.text.partition(_AFTER_TRY)[0]}."
-    return Diagnosis(topic=Topic.RUNNING, text=text, todo=_while_running(job))
+    return Diagnosis(topic=Topic.RUNNING, text=text, todo="" if makes_steps else _while_running(job))
+
+
+def _makes_steps(facts: Facts) -> bool:
+    """Return whether each node that has finished steps has finished one lately."""
+    reports = [node.progress for node in facts.nodes if node.progress is not None and node.state == "running"]
+    stepping = [report for report in reports if report.step is not None or report.counted_steps]
+    is_recent = all(report.idle_s < max(STEP_S, STEPS_LATE * report.step_s) for report in stepping)
+    return bool(stepping) and is_recent and not facts.job.alerts.keys() & {WAIT, SERVICE_STATE}
 
 
 def _while_running(job: Job) -> str:
@@ -510,7 +545,8 @@ def _each_time(facts: Facts) -> str:
     rounds = list(quick)
     if len(rounds) < 2:
         return ""
-    where = f", always on {rounds[0].node}" if len({it.node for it in rounds}) == 1 and facts.job.max_nodes > 1 else ""
+    is_one_host = len({it.node for it in rounds}) == 1 and facts.job.max_nodes > 1 and not facts.job.recurring_error
+    where = f", always on {rounds[0].node}" if is_one_host else ""
     return f" ({len(rounds)} rounds in a row broke soon after their start{where})"
 
 

@@ -1,4 +1,4 @@
-"""`rdzvctl logs`: the last lines of the workers, as their launchers keep them."""
+"""`rdzvctl logs`: the last lines of the workers, as their launchers keep them, or the daemon after a failure."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ TAB_COLUMNS = 8
 def logs(client: Client, options: Namespace, _: Printer) -> None:
     job = last_job(client, options.job)
     reader = _Reader(client, job.id, options.rank)
-    nodes = reader.read() if job.node_count else []
+    nodes = reader.read()
     workers = _in_order(nodes)
     if not workers and not (options.follow and job.state in ("waiting", "running")):
         raise _nothing(job.id, options.rank, nodes)
     is_several = len({worker.rank for _, worker in workers}) > 1
     for node, worker in workers:
         lines = [*worker.lines, *(() if options.follow else worker.unfinished)]
-        if is_several and not node.service and len(lines) > LINES_OF_SEVERAL:
+        if is_several and not node.service and not reader.is_kept and len(lines) > LINES_OF_SEVERAL:
             lines = [f"... [--rank={worker.rank} shows more] ...", *_with_error(lines)]
         reader.show(node, worker, lines)
     while options.follow and reader.has_job:
@@ -53,11 +53,15 @@ class _Reader:
         self._cursors: dict[str, list[pb.LogCursor]] = {}  # by node
         self._notes: set[str] = set()
         self.has_job = True
+        self.is_kept = False  # the lines are those that the daemon has kept of failed workers
 
     def read(self) -> list[pb.NodeLogs]:
         after = [cursor for cursors in self._cursors.values() for cursor in cursors]
         request = pb.GetLogsRequest(run_id=self._run_id, rank=self._rank, after=after)
-        nodes = list(self._client.call("GetLogs", request, pb.GetLogsReply).nodes)
+        reply = self._client.call("GetLogs", request, pb.GetLogsReply)
+        nodes, self.is_kept = list(reply.nodes), reply.is_kept
+        if reply.is_kept and nodes:
+            self._note("the daemon has kept only the last lines of the ranks that failed; --log-dir keeps all")
         replied = [node for node in nodes if node.has_replied]
         self._cursors |= {node.node_name: [] for node in replied}
         for node in replied:
@@ -103,4 +107,7 @@ def _nothing(run_id: str, rank: int | None, nodes: list[pb.NodeLogs]) -> Failure
     if nodes and all(node.has_replied for node in nodes):
         which = "no worker" if rank is None else f"no worker with rank {rank}"
         return Failure(ExitCode.NOT_FOUND, f"{run_id} has had {which} in its last two rounds")
-    return Failure(ExitCode.FAILED, f"no launcher of {run_id} has sent lines. They end with it; --log-dir keeps them")
+    return Failure(
+        ExitCode.FAILED,
+        f"no launcher of {run_id} has sent lines. They end with it, unless a rank failed; --log-dir keeps them",
+    )

@@ -187,6 +187,8 @@ class Job(Struct, kw_only=True):
     explain_kind: str = "other"  # what `explain` is about, as in the protocol
     growth_needs: str = ""  # what spares lack to join the round
     ended_unix_s: float | None = None  # null: it has not ended
+    recurring_error: str = ""  # of the script, if it has broken the last round and has come on several hosts
+    report: str = ""  # the path of its report, and the node that has written it
 
     @property
     def trainer_count(self) -> int:
@@ -311,6 +313,8 @@ def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
         went_back=view.went_back,
         outage=view.outage,
         rescue_from=view.rescue_from,
+        recurring_error=view.recurring_error,
+        report=view.report,
         alerts={it.kind: it.text for it in view.alerts},
         left_over=view.left_over,
         goodput_is_upper_bound=not view.steps_measured,

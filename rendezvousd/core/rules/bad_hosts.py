@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from functools import reduce
 
 from msgspec.structs import replace
@@ -164,6 +164,14 @@ def with_pause(job: Job, node: Node, now: float) -> Node:
         if fault.pause and now < until_at:
             node = replace(node, cooling_until_at=until_at, sits_out=SitOut.after(fault))
     return node
+
+
+def end_pauses_of(job: Job, hosts: Container[Host], now: float) -> Job:
+    """Return the job in which these hosts no longer sit out for failed workers."""
+    for node in list(job.nodes.values()):
+        if node.cooling_until_at is not None and node.sits_out is not SitOut.UNREACHABLE and node.key in hosts:
+            job = update_node(job, replace(node, cooling_until_at=None), now)
+    return job
 
 
 def end_pauses(job: Job, now: float) -> Job:

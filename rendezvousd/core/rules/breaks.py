@@ -14,7 +14,7 @@ from rendezvousd.core import culprits
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.ledger import MOST_NODES, PASSING_NAN, Fault, Host, Kind, Ledger, Outlasted, Standing
 from rendezvousd.core.model import Cause, CauseKind, Job, NodeUid, Round, Seat
-from rendezvousd.core.rules import alerts, bad_hosts
+from rendezvousd.core.rules import alerts, bad_hosts, recurring
 from rendezvousd.core.standing import ROW_S, TABLE
 from rendezvousd.core.streak import RoundEnd
 
@@ -38,6 +38,9 @@ def enter(job: Job, round_: Round, end: RoundEnd, now: float, *, was_try: bool =
         uids = {_host_of(job, round_, uid): uid for uid in culprits.to_blame(job, round_)}
         entered = (fault for fault in job.hosts.faults if fault.round == round_.number and fault.host in uids)
         return Entry(job.hosts, {uids[fault.host]: fault for fault in entered}, {})
+    if (sighting := recurring.of_round(job.work.streak.sightings, round_.number)) is not None:
+        ledger, cleared = recurring.excuse(_with_seats(job, round_, end, job.hosts.aged(now), []), sighting)
+        return Entry(ledger, {}, cleared)
     is_fault = culprits.is_fault(job, round_)
     blamed = culprits.to_blame(job, round_) if is_fault else {}
     ledger = job.hosts.aged(now)

@@ -20,6 +20,10 @@ def note_removal(job: Job, node: Node, by: str, reason: str) -> Job:
     return _with(job, removals=(*others, removal)[-REMOVALS_KEPT:])
 
 
+def note_store(job: Job) -> Job:
+    return job if job.work.decisions.has_store else _with(job, has_store=True)
+
+
 def inherit(job: Job, old: Job) -> Job:
     """Return a new job with what its launchers must know of the job before it."""
     cause = None if old.ending is None else old.ending.cause
@@ -36,11 +40,14 @@ def adopt(job: Job, report: NodeReport, limits: Limits) -> Job:
     Why: A job outlives a daemon without memory, and would otherwise fail at its old `--max-restarts`.
     Checked in tests/daemon/sim/test_decisions.py.
     """
-    if report.work is None or report.work.decisions.number <= job.work.decisions.number:
+    if report.work is None or report.watermark.job_uid != job.uid or report.uid not in job.nodes:
         return job
-    if report.watermark.job_uid != job.uid or report.uid not in job.nodes or job.lineup.awaits_options:
+    if job.lineup.awaits_options:
         return job
     kept = report.work.decisions
+    if kept.number <= job.work.decisions.number:
+        return note_store(job) if kept.has_store else job
+    kept = replace(kept, has_store=kept.has_store or job.work.decisions.has_store)
     steered = kept.steered
     if job.submitted is not None and not job.work.has_learned_options:
         kept = replace(kept, steered=_steered(job))

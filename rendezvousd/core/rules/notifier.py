@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rendezvousd.common.hosts import REPORTS_END, Hosts, LostHost, host_of
+from rendezvousd.common.notices import OUTAGE_S
 from rendezvousd.core.model import Job, Loss, Node, NodeReport, NodeUid
 from rendezvousd.core.rules import verdicts
 
@@ -54,15 +55,24 @@ def note_loss(job: Job, node: Node, why: str, now: float) -> Job:
 
 
 def for_nodes(job: Job, now: float) -> Hosts:
-    hosts = Hosts(bad=tuple(case.verdict for case in job.hosts.cases), cleared=job.hosts.cleared)
     if not job.work.notifier:
-        return hosts
-    lost = tuple(_lost_host(loss) for loss in job.losses if now - loss.at < LOSS_SHOWN_S)
-    outage = verdicts.describe_outage(job, now) if job.work.retry_at is not None else ""
+        return Hosts(bad=tuple(case.verdict for case in job.hosts.cases), cleared=job.hosts.cleared)
     has_others = any(node.uid != job.work.notifier and node.leaving is None for node in job.nodes.values())
     has_others = has_others or job.work.end_reporter not in ("", job.work.notifier)
-    hosts = replace(hosts, silent=_silent_machines(job))
-    return replace(hosts, notifier_uid=job.work.notifier, has_others=has_others, lost=lost, outage=outage)
+    return replace(for_messages(job, now), notifier_uid=job.work.notifier, has_others=has_others)
+
+
+def for_messages(job: Job, now: float) -> Hosts:
+    """Return what a command of `--on-event` must know about the hosts."""
+    streak = job.work.streak
+    lasts = streak.outage is not None and streak.age_s - streak.outage.began_s >= OUTAGE_S
+    return Hosts(
+        bad=tuple(case.verdict for case in job.hosts.cases),
+        cleared=job.hosts.cleared,
+        lost=tuple(_lost_host(loss) for loss in job.losses if now - loss.at < LOSS_SHOWN_S),
+        outage=verdicts.describe_outage(job, now) if job.work.retry_at is not None and lasts else "",
+        silent=_silent_machines(job),
+    )
 
 
 def _silent_machines(job: Job) -> tuple[str, ...]:

@@ -55,6 +55,19 @@ def begin(job: Job, watermark: JobWatermark, now: float) -> Job:
     return recompute(replace(job, recovering=recovery), now)
 
 
+def with_record(job: Job, stored: Job) -> Job:
+    """Return a job that a returning node has founded again, with the parts of its record that cannot be stale.
+
+    Rule "Local state": The default backend takes the state of a live job only from its nodes. From its own record it
+    takes the job's past.
+    Why: The job may have gone on while the state folder could not be written, and no mark can be left on that disk.
+    Checked in tests/daemon/wire/test_local_backend.py.
+    """
+    is_same_round = stored.round is not None and stored.round.uid == job.watermark.round_uid
+    last_cause = stored.last_cause if is_same_round else None
+    return replace(job, gone=stored.gone, departures=stored.departures, last_cause=last_cause)
+
+
 def is_sole_member(report: NodeReport) -> bool:
     """Return whether the node is the only member of the last round that it knows, and its workers run or have
     succeeded."""

@@ -15,7 +15,7 @@ from rendezvousd.core.counts import recompute, update_node
 from rendezvousd.core.culprits import CAUSES_MAX, hopeless
 from rendezvousd.core.exit_text import timeout_in
 from rendezvousd.core.model import Cause, CauseKind, Ending, Job, MembershipEnd, Node, NodeUid, PeerCheck, Round, SitOut
-from rendezvousd.core.rules import alerts, bad_hosts, pauses
+from rendezvousd.core.rules import alerts, bad_hosts, pauses, recurring
 from rendezvousd.core.rules.growth import backoff_after
 from rendezvousd.core.rules.ruling import Ruling, Why, rule
 
@@ -138,6 +138,8 @@ def _apply(job: Job, round_: Round, ruling: Ruling, now: float) -> Job:
     final = replace(round_, final=True, causes=(replace(cause, note=note), *others))
     job = replace(job, round=final, backoff=backoff, apart_at=_apart_at(job, round_))
     job = bad_hosts.review(job, ruling.ledger, now, ruling.refuted)
+    if recurring.of_round(job.work.streak.sightings, round_.number) is not None:
+        job = bad_hosts.end_pauses_of(job, ruling.refuted, now)
     for pause in ruling.pauses:
         node = job.nodes[pause.uid]
         if pause.why is SitOut.UNREACHABLE:

@@ -13,7 +13,7 @@ from rendezvousd.core import culprits, shape
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.ledger import Host, Kind, Ledger
 from rendezvousd.core.model import Cause, CauseKind, Job, NodeUid, Round, SitOut
-from rendezvousd.core.rules import bad_hosts, breaks, health, typos, verdicts
+from rendezvousd.core.rules import bad_hosts, breaks, health, recurring, typos, verdicts
 from rendezvousd.core.standing import must_sit_out, pauses_in_row, standing
 
 
@@ -61,7 +61,11 @@ def rule(job: Job, round_: Round, now: float) -> Ruling:
     The budget belongs to the job. torchrun counts restarts on each node, so its nodes can disagree.
     """
     cause = round_.causes[0]
+    sightings = recurring.note(job, round_)
+    job = replace(job, work=replace(job.work, streak=replace(job.work.streak, sightings=sightings)))
     end = verdicts.round_end(job, round_)
+    if recurring.of_round(sightings, round_.number) is not None:
+        end = replace(end, has_spare=False)
     entry = breaks.enter(job, round_, end, now)
     may_shrink = not end.has_spare and not any(culprits.is_stranded(job, round_, uid) for uid in entry.faults)
     may_shrink = may_shrink and not _is_needed(job, set(entry.faults))
@@ -84,10 +88,21 @@ def rule(job: Job, round_: Round, now: float) -> Ruling:
         refuted=entry.refuted,
         trying=trying,
         pauses=_unreachable(job, round_) if cause.kind is CauseKind.NETWORK else pauses,
-        ending=cause if why is Why.FAILURE and is_last else None,
+        ending=_with_past(cause, trying) if why is Why.FAILURE and is_last else None,
         note=_note(job, pauses) or (trying.note if trying is not None else ""),
     )
     return _after_typo(job, round_, ruling) if why is Why.FAILURE and not is_last else ruling
+
+
+def _with_past(cause: Cause, trying: verdicts.Trying | None) -> Cause:
+    """Return the cause that ends a job, with what the rounds before have shown."""
+    if trying is None:
+        return cause
+    streak = trying.streak
+    error = recurring.describe(streak)
+    has_waited = error or (streak.outage is not None and streak.outage.tries)
+    tries = recurring.describe_tries(streak) if has_waited else ""
+    return replace(cause, text="; ".join(filter(None, (cause.text, error, tries))))
 
 
 def _after_typo(job: Job, round_: Round, ruling: Ruling) -> Ruling:

@@ -60,7 +60,7 @@ def decide(job: Job, round_: Round, end: RoundEnd, now: float) -> Trying | None:
     elif own is not None and job.spec.max_restarts:
         limit_s = outages.timeout_s(own.outage_timeout_s, streak.trained_s)
     waiting = outages.decide(streak.outage, end, streak.age_s, limit_s)
-    streak = replace(streak, outage=waiting.outage)
+    streak = replace(streak, outage=waiting.outage, tries=streak.tries + waiting.was_try)
     resuming = resumes.decide(streak, of_trainer, was_try=waiting.was_try, wait_s=limit_s)
     streak = replace(streak, trial=resuming.trial, error=end.error, was_free=waiting.was_try or resuming.is_free)
     if resuming.trial.resume is Resume.SET_ASIDE:
@@ -77,6 +77,7 @@ def without_outage(trying: Trying) -> Trying:
     """Return how the job goes on after a failed start of a host. That is free, and is shown as no outage."""
     outage = trying.streak.outage
     streak = replace(trying.streak, was_free=True, outage=outage and replace(outage, tries=0))
+    streak = replace(streak, tries=streak.tries - trying.was_try)
     return Trying(streak=streak, tries_spare=trying.tries_spare)
 
 

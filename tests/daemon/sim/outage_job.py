@@ -261,7 +261,7 @@ class OutageJob:
 
     def _tell(self, node, fact):
         node.agent, given = agents.step(node.agent, fact, self.now)
-        node.seen, found = events.find(node.seen, node.agent)
+        node.seen, found = events.find(node.seen, node.agent, self.now)
         if node.agent.hosts.notifier_uid == node.name:
             node.notified += found
         self._execute(node, given)

@@ -63,7 +63,8 @@ def test_suspicion_fades_while_the_host_trains_well(rounds):
     assert standings(job) == {"b": False}
     for _ in range(rounds):
         job.fail("", STALE, 40 // rounds)
-    assert events(job, "alert")[-1] == "host gpu-b (node b) is cleared: it has trained well since its faults"
+    assert len(events(job, "alert")) == 1, "only the suspicion needs a person"
+    assert job.job.vitals.alerts[-1].text == "host gpu-b (node b) is cleared: it has trained well since its faults"
     job.add("s")
     job.fail("a", SEGFAULT, 1)
     assert job.roster() == ["a", "b"]

@@ -44,5 +44,5 @@ def test_a_job_is_scaled_its_nodes_are_drained_and_a_host_is_cordoned(tmp_path: 
             assert (await rdzvctl("uncordon", "gpu-1")).code == 0
             assert (await rdzvctl("cordon")).out == "No host is cordoned.\n"
 
-    with daemon(tmp_path) as served:
+    with daemon(tmp_path, "--backend=memory") as served:
         asyncio.run(story(served.endpoint))

@@ -103,7 +103,7 @@ def test_it_informs_its_nodes_when_it_stops_and_exits_with_0(tmp_path: Path, num
 
 def test_it_prints_one_line_when_it_serves(tmp_path: Path) -> None:
     with daemon(tmp_path, forked=False) as served:
-        assert served.text().strip().endswith(f"serves on {served.endpoint} (memory)")
+        assert served.text().strip().endswith(f"serves on {served.endpoint} (local)")
         assert len(served.text().splitlines()) == 1
 
 

@@ -272,7 +272,7 @@ def test_a_job_grows_beyond_the_size_that_its_nodes_were_started_with(tmp_path: 
 def test_a_cordoned_host_is_kept_out_but_its_nodes_stay(tmp_path: Any) -> None:
     async def story(ask: Operator, a: WireNode, b: WireNode) -> None:
         reply = await ask.call("Cordon", pb.CordonRequest(host="gpu-1", reason="new disk"), pb.CordonReply)
-        assert (list(reply.hosts), reply.durable) == (["gpu-1"], False)
+        assert (list(reply.hosts), reply.durable) == (["gpu-1"], True)
         async with cast(ask.endpoint) as make:
             late, other = make("job", "late", "1:2", host="gpu-1"), make("job", "other", "1:2", host="gpu-2")
             await late.open()

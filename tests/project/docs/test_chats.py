@@ -9,8 +9,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from rdzv.node.agent.events import END, Event
-from rdzv.node.launcher.events.command import message
+from rendezvousd.common.notices import END, Event, message
 from tests.support import needs
 from tests.support.paths import ROOT
 

@@ -69,6 +69,12 @@ class StoreDaemon:
             raise NotLeader(self._away)
         self.rounds.check(run_id, job_uid, round_uid, generation)
 
+    def has_store(self, run_id: str) -> bool:
+        return False
+
+    async def apply(self, run_id: str, event: object) -> None:
+        pass
+
     def check_lead(self) -> None:
         if self._away:
             raise NotLeader(self._away)

@@ -309,6 +309,8 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
     is_stranded: bool = False  # as in Recap
     late_error: int = 0  # the same
     resize_cost_s: int = 0  # the same
+    counted_step: int = 0  # the same
+    counts_from_round: bool = False  # the same
     blames_slots: bool = False  # the same
     has_begun: bool = False  # a worker has come to its steps; known only if the job has made some before
 

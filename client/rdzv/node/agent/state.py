@@ -332,6 +332,8 @@ def _recap(agent: Agent, group: WorkerGroup) -> Recap:
         unfit=agent.rescue.unfit,
         is_stranded=group.is_stranded,
         late_error=group.late_error,
+        counted_step=group.counted_step,
+        counts_from_round=group.counts_from_round,
         resize_cost_s=group.resize_cost_s,
         blames_slots=group.blames_slots,
         no_progress_restarts=min(agent.config.no_progress_restarts, 2**32 - 1),

@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from typing import NamedTuple
 
 from rdzv.node.cli.arguments import CommandLine, Given, UsageError
+from rendezvousd.common.extras import install_command
 
 LATEST = "latest"
 _URL = re.compile(r"(s3|gs|az)://[\w.-]+(/[^/\s]+)*")
@@ -97,5 +98,5 @@ def _url(given: Given) -> str:
     if not _URL.fullmatch(url):
         given.refuse("expected a folder, or s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH")
     if find_spec("obstore") is None:
-        given.refuse("a bucket needs obstore: pip install 'rendezvousd[bucket]'")
+        given.refuse(f"a bucket needs obstore: {install_command('bucket')}")
     return url

@@ -203,14 +203,16 @@ class Session:
                 await self._progress.wait_for(lambda: self._acknowledged >= wanted or not (self._open or waits))
         return self._acknowledged >= wanted
 
-    async def claim_report(self, uptime_s: float) -> bytes:
-        """Return the job's page if this node has to write its report. Empty: it need not, or no daemon has replied."""
+    async def claim_report(self, uptime_s: float, path: str = "") -> bytes:
+        """Return the job's page if this node has to write its report. Empty: it need not, or no daemon has replied.
+        With a `path`, notify the daemon that the report is there."""
         if self._leader.endpoint is None:
             return b""
         request = pb.ClaimReportRequest(
             run_id=self._identity.run_id,
             node_uid=self._identity.node_uid,
             uptime_ms=int(uptime_s * 1000),
+            path=path,
         )
         with suppress(grpc.aio.AioRpcError, credentials.CredentialsError, OSError, TimeoutError):
             async with aio.timeout(CLAIM_S), await self._channel_to(self._leader.endpoint) as channel:

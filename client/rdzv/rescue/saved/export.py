@@ -21,6 +21,7 @@ from rdzv.rescue.saved.shards import SavedShard, Source
 from rdzv.rescue.storage.core.manifest import Part
 from rdzv.rescue.worker.tensor_keys import OTHER, WEIGHT
 from rdzv.state.errors import Refused
+from rendezvousd.common.extras import install_command
 from rendezvousd.common.whole_files import write_whole
 
 if TYPE_CHECKING:
@@ -205,4 +206,4 @@ def _require_free(target: Path) -> None:
 
 def _require_torch() -> None:
     if find_spec("torch") is None:
-        raise Refused("this export needs torch: pip install 'rendezvousd[torch]'")
+        raise Refused(f"this export needs torch: {install_command('torch')}")

@@ -52,6 +52,12 @@ class Everything:
     def check(self, run_id: str, job_uid: str, round_uid: str, generation: str) -> None:
         pass
 
+    def has_store(self, run_id: str) -> bool:
+        return False
+
+    async def apply(self, run_id: str, event: object) -> None:
+        pass
+
     def check_lead(self) -> None:
         pass
 

@@ -18,6 +18,6 @@ def test_each_silent_host_is_named_once():
     named = []
     for silent in (("b",), ("b",), ("b", "c"), ("c",)):
         desired = replace(agent.desired_state, work=JobWork(hosts=Hosts(silent=silent)))
-        seen, found = events.find(seen, replace(agent, desired_state=desired))
+        seen, found = events.find(seen, replace(agent, desired_state=desired), 0.0)
         named += [(event.text, event.hosts) for event in found]
     assert named == [("node b is silent", ("b",)), ("host c is silent", ("c",))]

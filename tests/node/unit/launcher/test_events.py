@@ -7,11 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from rdzv.node.agent.events import ALERT, BAD_HOST, LOST_HOST, Event, Queue
 from rdzv.node.cli.scheduler import scheduler_host
 from rdzv.node.launcher.events import hosts_file
 from rdzv.node.launcher.events.bad_hosts import BadHostsFile
-from rdzv.node.launcher.events.command import message
+from rendezvousd.common.notices import ALERT, BAD_HOST, LOST_HOST, Event, Queue, message
 
 NOON = 1769860800.0  # of 2026-01-31
 EDITED = "# our list\n\n  gpu1\t2026-01-31T11:00:00Z  Lüfter\ngpu2 2026-01-30 12:30+01:00 old\ngpu3 always hot\ngpu4"

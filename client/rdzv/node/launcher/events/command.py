@@ -3,23 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 
 from rdzv.compat.swallowed import suppress
-from rdzv.node.agent.events import END, Event, Queue
 from rdzv.node.launcher.shell_command import ShellCommand
 from rdzv.node.processes.supervisor import Supervisor
 from rendezvousd.common import aio
-from rendezvousd.common.redaction import secret_values, without_secrets
-from rendezvousd.common.text import cut, one_line
-
-LIMIT_S = 30.0
-TEXT_BYTES = 1800
-# A chat takes these for mentions and links, and the text may quote a worker's output.
-_MARKUP = re.compile(r"<(?=[!@#]|\w+:)|@(?=(?:all|channel|everyone|here)\b)")
-_ZERO_WIDTH_SPACE = "\u200b"
+from rendezvousd.common.notices import END, LIMIT_S, Event, Queue, message
+from rendezvousd.common.redaction import secret_values
 
 
 class EventCommand:
@@ -62,22 +53,3 @@ class EventCommand:
             self._warn(f"--on-event is too slow, so the event {event.kind} is dropped")
         elif failure := await self.shell.run(*message(event, self.run_id, self._secrets)):
             self._warn(f"{failure} (event {event.kind})")
-
-
-def message(event: Event, run_id: str, secrets: Sequence[str] = ()) -> tuple[dict[str, str], bytes]:
-    """Return the variables and the standard input of the command."""
-    text = f"{run_id}: {without_secrets(event.text, secrets)}"
-    text = cut(one_line(text.replace("\n", " ")), TEXT_BYTES).replace("\n", " ")
-    fields = {
-        "kind": event.kind,
-        "job": one_line(run_id),
-        "host": one_line(",".join(event.hosts)),
-        "count": event.count,
-        "exit_code": event.exit_code,
-        "text": text,
-    }
-    variables = {
-        f"RENDEZVOUSD_EVENT_{name.upper()}": "" if value is None else str(value) for name, value in fields.items()
-    }
-    fields["text"] = _MARKUP.sub(rf"\g<0>{_ZERO_WIDTH_SPACE}", text)
-    return variables, json.dumps(fields).encode() + b"\n"

@@ -54,7 +54,7 @@ class Notifier:
             self._tasks.create_task(self._file.write())
         if self._command is not None:
             self._command.run_id = agent.desired_state.run_id or self._options.run_id
-            self._seen, found = events.find(self._seen, agent)
+            self._seen, found = events.find(self._seen, agent, asyncio.get_running_loop().time())
             for event in found if is_notifier else ():
                 self._command.put(event)
 

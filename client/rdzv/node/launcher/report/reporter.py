@@ -39,6 +39,7 @@ class Reporter:
         self._is_wanted = options.log_dir != os.devnull and not options.rehearse and not options.self_test
         self._is_writer = False
         self._page = b""  # empty: there is no daemon
+        self._session: Session | None = None  # of the daemon that has sent the page
 
     async def claim(self, agent: Agent, end: Exit, session: Session) -> None:
         """Find out whether this node writes the report. The daemon chooses one node."""
@@ -53,6 +54,7 @@ class Reporter:
         elif has_ended_badly or agent.watermark.round > 1:  # the job may be older than this node
             self._page = await session.claim_report(uptime_s)
             self._is_writer = bool(self._page)
+            self._session = session
 
     async def write(self, agent: Agent, end: Exit, notes: Sequence[str]) -> list[str]:
         """Return the line for the console, if this node is the writer. `notes`: the lines about the job's rescues."""
@@ -64,6 +66,8 @@ class Reporter:
             path = await run_blocking(write, within_s=WRITE_S)
         except Exception as error:  # noqa: BLE001  a daemon of another release may send another page
             return [f"cannot write the job's report: {messages.problem(error) or 'the file system does not respond'}"]
+        if self._session is not None and not state.hosted_by:  # a hosted daemon ends with its job
+            await self._session.claim_report(0.0, one_line(os.path.abspath(path)))  # noqa: ASYNC240
         return [f"report: {one_line(path)}"]
 
     def _write(self, run_id: str, job_uid: str, end: Exit, notes: Sequence[str]) -> str:

@@ -431,6 +431,13 @@ class Pages:
         """Return that of the first worker. None: it has none."""
         return self._pages[0].optimizer_count if self._pages else None
 
+    def counted(self) -> tuple[int, bool]:
+        """Return the last step of the slowest worker, and whether that number begins at 0 in each round."""
+        own = [count.reached for page in self._pages if (count := page.optimizer_count) is not None]
+        if own:
+            return max(0, min(own)), False
+        return min((page.count for page in self._pages if page.count), default=0), True
+
     def has_trained(self) -> bool:
         """Return whether the workers have made enough steps that an optimizer's own count would have been read."""
         return any(page.count >= FIRST_STEPS for page in self._pages)

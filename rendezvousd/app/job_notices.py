@@ -1,0 +1,83 @@
+"""Find the events of all jobs that need a person, for the daemon's --on-event (One message)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from rendezvousd.common import notices
+from rendezvousd.common.notices import BAD_HOST, END, LOST_HOST, Event
+from rendezvousd.common.trainings import how_to_continue
+from rendezvousd.core.history import JobEventKind
+from rendezvousd.core.model import CauseKind, Job
+from rendezvousd.core.rules import notifier, trainings
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.history import Recorded
+
+
+@dataclass(slots=True)
+class _Known:
+    seen: notices.Seen = field(default_factory=notices.Seen)
+    outage_began_s: float | None = None  # of the last outage that has had its message
+    recorded: list[Recorded] = field(default_factory=list)  # since the last change
+
+
+class JobNotices:
+    """Follows one engine. The history shows what an earlier daemon has already sent."""
+
+    def __init__(self, engine: Engine, put: Callable[[str, Event], None]) -> None:
+        """`put` is called with a run id and its event."""
+        self._engine = engine
+        self._put = put
+        self._known: dict[str, _Known] = {}  # by job uid
+        engine.history.on_event.append(self._note)
+        engine.on_change.append(self._follow)
+        engine.on_forget.append(self._forget)
+
+    def _note(self, recorded: Recorded) -> None:
+        job_entry = self._engine.job_entries.get(recorded.run_id)
+        if job_entry is not None and job_entry.job.uid == recorded.job_uid:
+            self._known.setdefault(recorded.job_uid, _Known()).recorded.append(recorded)
+        elif recorded.event.kind is JobEventKind.JOB_ENDED:  # a stored job whose nodes have not returned
+            self._put(recorded.run_id, Event(END, (recorded.event.text,)))
+
+    def _forget(self, job: Job) -> None:
+        self._known.pop(job.uid, None)
+
+    def _follow(self, job: Job) -> None:
+        for event in self._find(job, self._known.setdefault(job.uid, _Known())):
+            self._put(job.run_id, event)
+
+    def _find(self, job: Job, known: _Known) -> list[Event]:
+        happened = [recorded.event for recorded in known.recorded]
+        known.recorded.clear()
+        now = self._engine.now()
+        hosts = notifier.for_messages(job, now)
+        raised = {event.text for event in happened if event.kind is JobEventKind.ALERT}
+        alerts = [alert for alert in job.vitals.alerts if alert.text in raised]
+        known.seen, found = notices.find(known.seen, hosts, alerts, now)
+        # A verdict that nodes have returned to this daemon has no alert.
+        events = [event for event in found if event.kind != BAD_HOST or event.text in raised]
+        losses = (event for event in happened if event.kind is JobEventKind.ROUND_BROKE)
+        # Without a name, the node has died while no daemon ran.
+        events += (
+            Event(LOST_HOST, (loss.text,)) for loss in losses if loss.cause is CauseKind.NODE_LOST and not loss.node
+        )
+        outage = job.work.streak.outage
+        if hosts.outage and outage is not None and outage.began_s != known.outage_began_s:
+            known.outage_began_s = outage.began_s
+            cause = None if job.round is None else job.round.cause
+            output = "" if cause is None or cause.failure is None else cause.failure.text
+            events.append(
+                notices.of_outage(hosts.outage if cause is None else notices.with_exception(cause.text, output))
+            )
+        return events + [_end(job, event.text) for event in happened if event.kind is JobEventKind.JOB_ENDED]
+
+
+def _end(job: Job, text: str) -> Event:
+    assert job.ending is not None
+    cause = job.ending.cause
+    if cause is not None and cause.kind is not CauseKind.WORKER_HUNG and cause.failure is not None:
+        text = notices.with_exception(text, cause.failure.text)
+    hint = how_to_continue(trainings.rescue_from(job)) if job.ending.exit_code else ""
+    return Event(END, (f"{text}. {hint}" if hint else text,), exit_code=job.ending.exit_code)

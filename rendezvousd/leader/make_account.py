@@ -1,0 +1,62 @@
+"""Make the account of a job that is over, and its page."""
+
+from __future__ import annotations
+
+import zlib
+from typing import Any
+
+from rendezvousd.common.text import cut, headline
+from rendezvousd.core.model import Job
+from rendezvousd.engine.accounts import Account
+from rendezvousd.engine.actor import Engine
+from rendezvousd.http import rounds, shown
+from rendezvousd.rpc.events import event_pb
+from rendezvousd.rpc.views import last_view
+from rendezvousd.v1 import rendezvous_pb2 as pb
+
+EXCEPTION_BYTES = 300  # in a list of jobs
+
+
+def account_of(engine: Engine, job: Job, why_over: str = "", ended_unix_s: float = 0.0) -> Account:
+    """Return the account of a job. The last two arguments are for a job without an outcome."""
+    view = last_view(engine, job)
+    if job.ending is None:
+        _mark_over(view, why_over)
+        view.ended_unix_ms = int(ended_unix_s * 1000)
+    events = map(event_pb, engine.history.of(job))
+    message = pb.Account(job=view, events=events, ended_unix_ms=view.ended_unix_ms)
+    timeline = engine.history.timeline(job)
+    causes = {number: rounds.details(timeline, str(number), with_stacks=True) for number in timeline.rounds}
+    page = page_of(engine, job, view)
+    for field in ("nodes", "descriptions", "break_cause"):
+        view.ClearField(field)
+    if view.ended.root_cause.HasField("failure"):
+        exception = cut(headline(view.ended.root_cause.failure.text), EXCEPTION_BYTES)
+        view.ended.root_cause.failure.CopyFrom(pb.Failure(text=exception))
+    return Account(
+        run_id=job.run_id,
+        job_uid=job.uid,
+        ended_unix_s=view.ended_unix_ms / 1000,
+        summary=view.SerializeToString(),
+        message=zlib.compress(message.SerializeToString()),
+        page=zlib.compress(page),
+        causes=zlib.compress(shown.encode(causes)),
+        lines=engine.history.last_words(job).lines,
+        users=job.users,
+    )
+
+
+def _mark_over(view: pb.JobView, why: str) -> None:
+    view.phase = pb.JOB_ENDED
+    view.ended.outcome = pb.OUTCOME_CLOSED
+    view.explain = why
+    if view.break_cause.text:
+        view.explain += f"; the last round broke because {view.break_cause.text}"
+    view.ClearField("waits_for")
+    view.ClearField("left_ms")
+
+
+def page_of(engine: Engine, job: Job, view: pb.JobView, **more: Any) -> bytes:
+    history = engine.history
+    more |= shown.beyond_view(job, history)
+    return shown.job_with_nodes(view.SerializeToString(), history.time_spent(job), history.of(job), more)

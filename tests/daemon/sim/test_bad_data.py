@@ -1,0 +1,47 @@
+"""An error of the script that comes at one step on two hosts blames neither (Bad data)."""
+
+import pytest
+
+from tests.daemon.sim.outage_job import OutageJob
+
+TRACEBACK = 'Traceback (most recent call last):\n  File "t.py", line 9\n'
+CORRUPT = f"{TRACEBACK}OSError: part 25 of the corpus ends too early"
+
+
+def last_rank_fails(error, step_of_round):
+    def fault(round_):
+        round_.culprit = job.job.running.seats[-1].name
+        return error if round_.step >= step_of_round(job.job.running.number) else None
+
+    job = OutageJob("ab", (1, 2), restarts=3, steps=10**6, rescue=False, on_event="true", bad_hosts_file="bad")
+    job.run(fault)
+    return job
+
+
+def blames(job):
+    return [alert.text for alert in job.job.vitals.alerts if "may be bad" in alert.text]
+
+
+@pytest.mark.parametrize("step", [24, 1024])
+def test_bad_data_is_named_with_its_step_its_rounds_and_its_hosts(step):
+    job = last_rank_fails(CORRUPT, lambda _: step)
+    text = job.job.ending.cause.text
+    assert f"the same error has come at step {step + 1} in rounds 1, 2, 3 and " in text
+    assert "on b, a, so no host is the cause: OSError: part 25" in text
+    assert ("went to waiting for an outage" in text) == (step == 1024)
+    assert (job.job.hosts.cases, len(job.job.round.seats), len(blames(job)) <= 1) == ((), 2, True)
+
+
+@pytest.mark.parametrize(
+    ("error", "step_of_round"),
+    [
+        (f"{TRACEBACK}RuntimeError: CUDA error: an illegal memory access", lambda _: 24),
+        (f"{TRACEBACK}ConnectionResetError: by peer", lambda _: 24),
+        (CORRUPT, lambda number: 24 + 7 * number),
+        (CORRUPT, lambda _: 0),
+    ],
+)
+def test_errors_of_a_gpu_or_the_network_and_at_other_steps_still_count(error, step_of_round):
+    job = last_rank_fails(error, step_of_round)
+    assert "the same error" not in job.job.ending.cause.text
+    assert job.job.hosts.faults

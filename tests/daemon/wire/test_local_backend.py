@@ -1,0 +1,202 @@
+"""What the default backend keeps through a restart of the daemon, and what it does without its folder."""
+
+import asyncio
+import json
+import os
+import shutil
+import socket
+import sqlite3
+from pathlib import Path
+
+import grpc
+import pytest
+
+from rendezvousd.backends import local_file
+from rendezvousd.backends.local_state import LocalTables
+from rendezvousd.common.calls import STORE
+from rendezvousd.config.load import load
+from rendezvousd.core.errors import NotStored
+from rendezvousd.v1 import rendezvous_pb2 as pb
+from rendezvousd.v1 import store_pb2
+from tests.daemon.wire.test_ended_jobs import fail
+from tests.support.daemon import daemon
+from tests.support.e2e.harness import until
+from tests.support.etcd import etcd
+from tests.support.ports import free_port
+from tests.support.wire.ctl import Rdzvctl, play, started
+from tests.support.wire.node import cast
+
+
+@pytest.fixture
+def listen():
+    return f"127.0.0.1:{free_port()}"
+
+
+def folder_of(listen):
+    name = f"{socket.gethostname()}_{listen.partition(':')[2]}"
+    return Path(os.environ["XDG_STATE_HOME"], "rendezvousd", "daemons", name)
+
+
+def test_a_hosted_daemon_keeps_memory():
+    assert (load([], {}).backend, load(["--only-job=job"], {}).backend) == ("local", "memory")
+
+
+def test_cordons_outlive_a_kill_and_belong_to_one_daemon(tmp_path, listen):
+    with daemon(tmp_path, listen=listen) as served, daemon(tmp_path) as other:
+        assert Rdzvctl(listen).run("cordon", "gpu-1").code == 0
+        assert "gpu-1" not in Rdzvctl(other.endpoint).run("cordon").out
+        served.process.kill()
+    with daemon(tmp_path, listen=listen):
+        assert "gpu-1" in Rdzvctl(listen).run("cordon").out
+    assert list(folder_of(listen).parent.iterdir()) == [folder_of(listen)], "a daemon without state leaves nothing"
+    assert {path.stat().st_mode & 0o077 for path in (folder_of(listen), *folder_of(listen).iterdir())} == {0}
+
+
+@pytest.mark.parametrize("backend", ["local", "folder", "etcd"])
+def test_an_ended_job_keeps_its_story_and_its_end_time(tmp_path, listen, backend, request):
+    options = [f"--backend={backend}", "--max-jobs=1"]
+    if backend == "folder":
+        options += [f"--folder={tmp_path}/jobs", "--trust-folder"]
+    if backend == "etcd":
+        scope = etcd(tmp_path)
+        options.append(f"--etcd-endpoints={','.join(scope.__enter__().endpoints)}")
+        request.addfinalizer(lambda: scope.__exit__(None, None, None))
+    ends = []
+
+    async def look(rdzvctl):
+        await rdzvctl.shows("ValueError: row 17", "why", "night")
+        ends.append(json.loads((await rdzvctl("status", "night", "-o", "json")).out)["ended_unix_s"])
+        assert (await rdzvctl("events", "night")).out.count("the job failed") == 1
+
+    async def first(rdzvctl, make):
+        await started(node := make("night", "a", "1"))
+        await fail(node, "ValueError: row 17")
+        await look(rdzvctl)
+
+    async def second(rdzvctl, make):
+        await look(rdzvctl)
+        await make("next", "b", "1").open()  # it takes the room of the ended job
+        await rdzvctl.shows("Ended earlier: night", "jobs")
+
+    for story in (first, second, lambda rdzvctl, _: look(rdzvctl)):
+        with daemon(tmp_path, *options, listen=listen) as served:
+            until(lambda: "serves on" in served.text(), "it leads")
+            play(served, story)
+    assert len(set(ends)) == 1
+
+
+def test_a_stored_job_whose_nodes_stay_away_has_no_outcome_and_one_message(tmp_path, listen):
+    events = tmp_path / "events"
+    options = ["--join-timeout=1", "--recovery=0.1", f"--on-event=cat >>{events}"]
+
+    async def before():
+        async with cast(listen) as make:
+            with daemon(tmp_path, *options, listen=listen):
+                await started(make("night", "a", "1"))
+
+    async def after(rdzvctl, _):
+        await rdzvctl.shows("its outcome is unknown", "why", "night")
+        while not (events.exists() and events.read_text()):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+    asyncio.run(before())
+    with daemon(tmp_path, *options, listen=listen) as served:
+        play(served, after)
+    assert [json.loads(line)["kind"] for line in events.read_text().splitlines()] == ["end"]
+
+
+@pytest.mark.parametrize("damage", ["no folder", "no database", "newer"])
+def test_without_its_state_a_daemon_runs_jobs_and_fails_only_writes(tmp_path, listen, damage):
+    path = folder_of(listen) / local_file.NAME
+    if damage == "no folder":
+        Path(os.environ["XDG_STATE_HOME"]).write_text("")
+    else:
+        path.parent.mkdir(parents=True)
+        path.write_bytes(b"x" * 4096 * (damage == "no database"))
+    if damage == "newer":
+        sqlite3.connect(path).execute("PRAGMA user_version = 2").connection.close()
+    before = path.read_bytes() if path.exists() else None
+
+    async def story(rdzvctl, make):
+        await started(node := make("job", "a", "1", max_restarts=1))
+        await node.hold(pb.FAILED, 0, pb.Failure(exit_code=1))
+        await node.stopped()
+        await node.assigned(2)
+        for command in (("cordon", "gpu-1"), ("store", "job", "set", "key", "1")):
+            ended = await rdzvctl(*command)
+            assert (ended.code, "cannot be written" in ended.error) == (1, True), ended
+        assert (await rdzvctl("store", "job", "ls")).code == 0
+        why = (await rdzvctl("why", "job")).out
+        assert ("job runs" in why, "cannot be written" in " ".join(why.split())) == (True, True)
+
+    with daemon(tmp_path, listen=listen) as served:
+        play(served, story)
+        assert served.text().count("Jobs run and restart") == 1
+    assert before == (path.read_bytes() if path.exists() else None)
+
+
+def test_a_failed_write_changes_nothing_and_a_removed_folder_is_written_again(tmp_path):
+    folder = tmp_path / "state"
+
+    async def scene():
+        tables, twin = LocalTables(str(folder)), LocalTables(str(folder))
+        await tables.commit({"store": {"a": b"1"}})
+        await twin.commit({"store": {"a": b"twin"}})
+        assert twin.folder == f"{folder}.2"
+        shutil.rmtree(folder)
+        await tables.write({"history": {"b": b"2"}})
+        with pytest.raises(NotStored):
+            await tables.commit({"store": {"a": b"3"}})
+        assert await tables.read("store") == {"a": b"1"}
+        await tables.close()
+        await twin.close()
+
+    asyncio.run(scene())
+    file = local_file.LocalFile(str(folder))
+    assert file.open() == {"store": {"a": b"1"}, "history": {"b": b"2"}}
+    file.close()
+
+
+async def add(node, listen):
+    scope = store_pb2.Scope(
+        run_id="job", job_uid=node.desired_state.job_uid, generation=node.desired_state.assigned.store_generation
+    )
+    async with grpc.aio.insecure_channel(listen) as channel:
+        call = channel.unary_unary(
+            f"/{STORE}/Add", store_pb2.AddRequest.SerializeToString, store_pb2.AddReply.FromString
+        )
+        return (await call(store_pb2.AddRequest(scope=scope, key="next", amount=1))).sum
+
+
+@pytest.mark.parametrize(
+    ("backend", "writes", "wanted"), [("local", 1, 2), ("memory", 0, 1), ("memory", 1, None), ("removed", 1, None)]
+)
+def test_a_store_outlives_a_kill_or_its_job_ends_with_92(tmp_path, listen, backend, writes, wanted):
+    options = ["--backend=memory"] if backend == "memory" else []
+
+    async def scene():
+        async with cast(listen) as make:
+            with daemon(tmp_path, *options, listen=listen) as served:
+                await started(node := make("job", "a", "1"))
+                if writes:
+                    await add(node, listen)
+                    await node.until(lambda state: state.work.decisions.has_store)
+                served.process.kill()
+            node.state.work.decisions.CopyFrom(node.desired_state.work.decisions)
+            term = node.desired_state.term
+            if backend == "removed":
+                shutil.rmtree(folder_of(listen))
+            with daemon(tmp_path, *options, listen=listen):
+                await node.ended()
+                await node.open()
+                await node.until(lambda state: state.term != term and state.HasField("assigned"))
+                if wanted:
+                    assert await add(node, listen) == wanted
+                    return
+                assert (await Rdzvctl(listen)("store", "job", "ls")).code == 1
+                assert "job runs" in (await Rdzvctl(listen)("why")).out, "a look ends no job"
+                with pytest.raises(grpc.aio.AioRpcError, match="has lost its content"):
+                    await add(node, listen)
+                await node.until(lambda state: state.ended.exit_code == 92)
+
+    asyncio.run(scene())
