@@ -13,13 +13,15 @@ from rendezvousd.rpc.tokens import Grant, Tokens
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 COOKIE = "rendezvousd"
-# A function that returns whether the token of an open request is still valid. Missing if the daemon has no tokens.
-STILL_ALLOWED = "still_allowed"
-JOBS = "jobs"  # the pattern of the token for run ids; missing in the same case
+JOBS = "jobs"  # the pattern of the token for run ids; missing if the daemon has no tokens
 IS_OPERATOR = "is_operator"  # missing in the same case
-OPEN = ("/healthz", "/readyz", "/login", "/static/")  # probes have no token, and the form needs its style
+HAS_COOKIE = "has_cookie"  # the same
+OPEN = ("/healthz", "/readyz", "/login", "/logout", "/static/")  # probes have no token, and the form needs its style
 SEES = frozenset({"reader", "operator"})
 FORM = Path(__file__).with_name("static") / "login.html"
+INVALID = "This token is not valid, or has neither the role reader nor operator."
+REVOKED = "Your token is no longer valid. It may have been revoked."
+NOT_IN_ADDRESS = "An address may have only a token with no other role than reader. Enter this token here."
 
 
 def protected(tokens: Tokens) -> Middleware:
@@ -38,9 +40,9 @@ def protected(tokens: Tokens) -> Middleware:
             raise web.HTTPUnauthorized(text="a token with the role reader or operator is required\n")
         if not _covers(request, grant):
             raise web.HTTPForbidden(text=f"Token {grant.token.name} is not for this job.\n")
-        jobs = request[JOBS] = grant.token.jobs
+        request[JOBS] = grant.token.jobs
         request[IS_OPERATOR] = "operator" in grant.roles
-        request[STILL_ALLOWED] = lambda: (now := _find(tokens, given)) is not None and now.token.jobs == jobs
+        request[HAS_COOKIE] = scheme.lower() != "bearer"
         return await handler(request)
 
     return check
@@ -59,24 +61,35 @@ def _covers(request: web.Request, grant: Grant) -> bool:
 
 
 def routes(tokens: Tokens) -> list[web.RouteDef]:
-    """Return the routes of the login form."""
-    refused = FORM.read_text().replace(" hidden>", ">")
+    """Return the routes of the login form. A browser keeps the part after # through the form and each redirect."""
+    html = FORM.read_text()
+
+    def refuse(why: str) -> web.StreamResponse:
+        return web.Response(text=html.replace(" hidden></p>", f">{why}</p>"), content_type="text/html", status=401)
 
     async def form(request: web.Request) -> web.StreamResponse:
         """An address may have the token of a reader. Others stay out of the history of a browser."""
-        given = request.query.get("token", "")
-        grant = _find(tokens, given)
-        return admit(request, given) if grant is not None and grant.roles == {"reader"} else web.FileResponse(FORM)
+        if given := request.query.get("token", ""):
+            grant = _find(tokens, given)
+            if grant is not None and grant.roles == {"reader"}:
+                return admit(request, given)
+            return refuse(INVALID if grant is None else NOT_IN_ADDRESS)
+        cookie = request.cookies.get(COOKIE, "")
+        return refuse(REVOKED) if cookie and _find(tokens, cookie) is None else web.FileResponse(FORM)
 
     async def log_in(request: web.Request) -> web.StreamResponse:
         given = str((await request.post()).get("token", "")).strip()
-        if _find(tokens, given) is None:
-            return web.Response(text=refused, content_type="text/html", status=401)
-        return admit(request, given)
+        return refuse(INVALID) if _find(tokens, given) is None else admit(request, given)
+
+    async def log_out(_: web.Request) -> web.StreamResponse:
+        reply = web.HTTPSeeOther("/login")
+        reply.del_cookie(COOKIE)
+        return reply
 
     def admit(request: web.Request, given: str) -> web.StreamResponse:
         reply = web.HTTPSeeOther("/")
-        reply.set_cookie(COOKIE, given, httponly=True, samesite="Strict", secure=request.secure)
+        # Lax lets a link from another site in. Such a site can read no reply, and no page changes a job.
+        reply.set_cookie(COOKIE, given, httponly=True, samesite="Lax", secure=request.secure)
         return reply
 
-    return [web.get("/login", form), web.post("/login", log_in)]
+    return [web.get("/login", form), web.post("/login", log_in), web.post("/logout", log_out)]

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import socket
 import ssl
+import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -16,15 +17,17 @@ from aiohttp import web
 
 from rendezvousd.common import aio
 from rendezvousd.common.explanations import not_yours
+from rendezvousd.common.hints import job_tag
 from rendezvousd.config.load import Address, CannotListen
 from rendezvousd.core.errors import Forbidden, NoSuchJob, NotLeader, Refusal
 from rendezvousd.core.model import Job
 from rendezvousd.core.users import Caller
 from rendezvousd.engine.accounts import LISTED_MAX, Account
 from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.http import rounds, shown
-from rendezvousd.http.login import IS_OPERATOR, JOBS, STILL_ALLOWED, protected, routes
+from rendezvousd.http.login import HAS_COOKIE, IS_OPERATOR, JOBS, protected, routes
 from rendezvousd.http.metrics import CONTENT_TYPE, Metrics
 from rendezvousd.http.visitors import caller_of, local_only
 from rendezvousd.rpc.callers import Callers
@@ -33,10 +36,7 @@ from rendezvousd.rpc.tokens import Tokens
 from rendezvousd.rpc.views import Views
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
-STREAM = "/api/stream"
 STATIC = Path(__file__).with_name("static")
-REFRESH_S = 1.0  # between two states that a page receives
-STREAMS_MAX = 256  # open pages
 # How long a state is used for all pages: the least time, and more for each node, which costs about 30 us each time. If
 # the job itself has not changed, only the times of its last reports are old then.
 FRESH_S, FRESH_NODE_S, UNCHANGED_NODE_S = 0.5, 0.0004, 0.0015
@@ -44,7 +44,7 @@ CLOSE_S = 0.5
 # Connections without a request that stay open, and how often they are counted. More of them would take the open files
 # that nodes and etcd need.
 IDLE_MAX, IDLE_LOOK_S = 64, 1.0
-REQUEST_S = 30.0  # for a request with its body, except for a stream
+REQUEST_S = 30.0  # for a request with its body
 HEADERS = {
     # The page loads nothing from other hosts, and other sites cannot show it in a frame.
     "Content-Security-Policy": "default-src 'self'; frame-ancestors 'none'",
@@ -91,7 +91,6 @@ async def serving(
         finally:
             closing.cancel()
     finally:
-        pages.close()
         await runner.cleanup()
 
 
@@ -106,7 +105,8 @@ class Kept:
     stale_at: float
 
     def is_fresh(self, engine: Engine, job: Job | None, now: float) -> bool:
-        return self.engine is engine and now < (self.stale_at if job is self.job else self.rests_until)
+        is_same_job = job is None or self.job is None or job.uid == self.job.uid
+        return self.engine is engine and is_same_job and now < (self.stale_at if job is self.job else self.rests_until)
 
 
 class Pages:
@@ -119,9 +119,7 @@ class Pages:
         self._views: Views | None = None
         self._kept: dict[tuple[str, str, Caller], Kept] = {}  # by run id, or by the pattern of a list
         self._making = asyncio.Lock()
-        self._streams = 0
         self._busy: set[Any] = set()  # connections with a request
-        self._closing = asyncio.Event()
 
     def app(self) -> web.Application:
         app = web.Application(middlewares=[self._bound, _answer_refusals])
@@ -135,7 +133,6 @@ class Pages:
             [
                 web.get("/", self.page),
                 web.get("/static/{name}", self.static),
-                web.get(STREAM, self.stream),
                 web.get("/api/job", self.job),
                 web.get("/api/ended", self.ended),
                 web.get("/api/round", self.round),
@@ -145,10 +142,6 @@ class Pages:
             ]
         )
         return app
-
-    def close(self) -> None:
-        """End all streams."""
-        self._closing.set()
 
     async def close_idle_connections(self, runner: web.AppRunner) -> None:
         """Close the oldest connections without a request if there are many, until cancelled."""
@@ -163,7 +156,7 @@ class Pages:
         """Answer a request within its time."""
         self._busy.add(request.protocol)
         try:
-            async with aio.timeout(None if request.path == STREAM else REQUEST_S):
+            async with aio.timeout(REQUEST_S):
                 return await handler(request)
         except TimeoutError:
             raise web.HTTPRequestTimeout from None
@@ -192,8 +185,14 @@ class Pages:
         return web.Response(text=f"{gate.explain()}\n", status=200 if gate.leads or gate.leader else 503)
 
     async def job(self, request: web.Request) -> web.StreamResponse:
-        """Reply with the state of the job `id`, or of all jobs without one."""
-        return web.Response(body=await self._state(request), content_type="application/json")
+        """Reply with the state of the job `id`, or of all jobs without one. An open page asks each second. A stream
+        would hold one of the browser's six connections."""
+        body = await self._state(request)
+        tag = f'"{len(body):x}-{zlib.crc32(body):x}"'
+        headers = {"ETag": tag, "Cache-Control": "private, no-cache"}
+        if request.headers.get("If-None-Match") == tag:
+            return web.Response(status=304, headers=headers)
+        return web.Response(body=body, content_type="application/json", headers=headers)
 
     async def ended(self, request: web.Request) -> web.StreamResponse:
         """Reply with all ended jobs of the token. The state of all jobs has only the latest ones."""
@@ -217,57 +216,30 @@ class Pages:
             found = rounds.details(timeline, number, with_stacks=with_stacks)
         return web.Response(body=shown.encode(found), content_type="application/json")
 
-    async def stream(self, request: web.Request) -> web.StreamResponse:
-        """Send the state of the job `id`, or of all jobs, each time that it has changed (server-sent events)."""
-        if self._streams >= STREAMS_MAX:
-            raise web.HTTPServiceUnavailable(text=f"{STREAMS_MAX} pages are open, which is the limit\n")
-        reply = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
-        await reply.prepare(request)
-        self._streams += 1
-        last, is_allowed = b"", request.get(STILL_ALLOWED, lambda: True)
-        try:
-            while not self._closing.is_set() and is_allowed():
-                try:
-                    data = await self._state(request)
-                except Refusal as refusal:
-                    data = shown.encode({"problem": str(refusal), "leader": self._leader_gate.leader})
-                # a comment shows the page that the daemon is alive
-                await reply.write(b": alive\n\n" if data == last else b"data: " + data + b"\n\n")
-                last = data
-                with contextlib.suppress(TimeoutError):
-                    async with aio.timeout(REFRESH_S):
-                        await self._closing.wait()
-        except ConnectionError:
-            pass  # the page was closed
-        finally:
-            self._streams -= 1
-        return reply
-
     def _account(self, request: web.Request) -> Account | None:
-        """Return the account of the job `id` with this `uid`, or else its newest one. None: the request is for the
-        engine. Raises NotLeader, NoSuchJob, Forbidden."""
-        run_id = request.query.get("id", "")
-        uid = request.query.get("uid", "")
+        """Return the account of the job `id` with this `uid` or tag, or else its newest one. None: the request is for
+        the engine. Raises NotLeader, NoSuchJob, Forbidden."""
+        run_id, uid = request.query.get("id", ""), request.query.get("uid", "")
         engine = self._leader_gate.engine
         served = engine.job_entries.get(run_id)
-        if (
-            not run_id
-            or (served is not None and uid in ("", served.job.uid))
-            or (not uid and run_id in engine.unserved)
-        ):
+        is_served = _is_meant(served.job.uid, uid) if served is not None else not uid and run_id in engine.unserved
+        if is_served or not run_id:
             return None
-        found = next(
-            (account for account in self._leader_gate.accounts.of(run_id) if uid in ("", account.job_uid)), None
-        )
+        accounts = self._leader_gate.accounts.of(run_id)
+        found = next((account for account in accounts if _is_meant(account.job_uid, uid)), None)
         if found is None and uid:
-            raise NoSuchJob("this daemon no longer has the account of this job")
+            if served is not None:
+                _own(caller_of(request), served.job)
+            raise NoSuchJob("this daemon has no record of this run of the job")
         return None if found is None else _own(caller_of(request), found)
 
     async def _state(self, request: web.Request) -> bytes:
         """Return one job with its nodes and events, or all jobs of the token. Raises Refusal."""
         run_id, caller = request.query.get("id", ""), caller_of(request)
         if (account := self._account(request)) is not None:
-            return await asyncio.to_thread(shown.kept_job, account, self._leader_gate.accounts.of(run_id), caller)
+            same_id = self._leader_gate.accounts.of(run_id)
+            has_later = run_id in self._leader_gate.engine.job_entries or same_id[0] is not account
+            return await asyncio.to_thread(shown.kept_job, account, same_id, caller, has_later=has_later)
         pattern = "" if run_id else request.get(JOBS, "*")
         engine, now = self._leader_gate.engine, asyncio.get_running_loop().time
         async with self._making:  # one page makes it, and the others use it
@@ -279,7 +251,10 @@ class Pages:
                 rests_until = made_at + max(FRESH_S, nodes * FRESH_NODE_S)
                 stale_at = made_at + max(FRESH_S, nodes * UNCHANGED_NODE_S)
                 kept = self._kept[run_id, pattern, caller] = Kept(engine, job, data, rests_until, stale_at)
-            return kept.data
+        # Another run may have replaced the job while this request waited.
+        if job is not None and not _is_meant(job.uid, request.query.get("uid", "")):
+            return await self._state(request)
+        return kept.data
 
     async def _make(self, engine: Engine, run_id: str, pattern: str, caller: Caller) -> bytes:
         if self._views is None or self._views.engine is not engine:
@@ -287,17 +262,28 @@ class Pages:
         if not run_id:
             jobs = pb.ListJobsReply.FromString(await self._views.jobs(lambda it: fnmatchcase(it, pattern), caller)).jobs
             ended = shown.summaries(self._accounts_of(pattern)[:LISTED_MAX], caller)
-            return shown.encode(
-                {"jobs": [shown.job(view) for view in jobs], "ended": ended, "daemon": self._leader_gate.explain()}
-            )
+            rows = [shown.job(view, _events_of(engine, view) if view.alerts else ()) for view in jobs]
+            count = sum(view.phase != pb.JOB_PHASE_UNSPECIFIED for view in jobs)
+            daemon = "; ".join(filter(None, (f"serves {count} job{'s' * (count != 1)}", self._leader_gate.trouble)))
+            return shown.encode({"jobs": rows, "ended": ended, "daemon": daemon})
         job_entry = engine.job_entry(run_id)
         view = await self._views.job_for(caller, job_entry)
         _own(caller, job_entry.job)
         spent, events = engine.history.time_spent(job_entry.job), engine.history.of(job_entry.job)
         more = shown.beyond_view(job_entry.job, engine.history)
+        more["daemon"] = self._leader_gate.trouble
         more["earlier"] = shown.summaries(self._leader_gate.accounts.of(run_id), caller)
         # in a thread, because nodes must not wait while thousands of rows are made
         return await asyncio.to_thread(shown.job_with_nodes, view, spent, events, more)
+
+
+def _is_meant(job_uid: str, asked: str) -> bool:
+    return asked in ("", job_uid, job_tag(job_uid))
+
+
+def _events_of(engine: Engine, view: pb.JobView) -> list[Recorded]:
+    job_entry = engine.job_entries.get(view.run_id)
+    return [] if job_entry is None else engine.history.of(job_entry.job)
 
 
 def _own(caller: Caller, job: Owned) -> Owned:
@@ -316,5 +302,7 @@ async def _answer_refusals(request: web.Request, handler: Handler) -> web.Stream
         return web.json_response({"problem": str(refusal)}, status=status)
 
 
-async def _add_headers(_: web.Request, response: Any) -> None:
+async def _add_headers(request: web.Request, response: Any) -> None:
+    if request.get(HAS_COOKIE):
+        response.headers["Rendezvousd-Login"] = "cookie"  # the page then offers to log out
     response.headers.update({name: value for name, value in HEADERS.items() if name not in response.headers})

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import msgspec
 
+from rendezvousd.common.hints import job_tag
 from rendezvousd.common.redaction import without_secrets
 from rendezvousd.common.risk import interval_text, loss_text
 from rendezvousd.common.services import part_text
@@ -27,13 +28,14 @@ DESCRIPTIONS_MAX = 6
 PHASES = {pb.JOB_GATHERING: "waiting", pb.JOB_RUNNING: "running", pb.JOB_ENDED: "ended"}
 
 
-def job(view: pb.JobView) -> dict[str, Any]:
-    """Return a job without its nodes."""
+def job(view: pb.JobView, recorded: Sequence[Recorded] = ()) -> dict[str, Any]:
+    """Return a job without its nodes. Its events give the times of its alerts."""
     ended = OUTCOME_NAMES.get(view.ended.outcome, "ended") if view.HasField("ended") else ""
     has_steps = any(part.activity == pb.ACTIVITY_SETTING_UP for part in view.time_spent)
     return {
         "id": view.run_id,
         "uid": view.job_uid,
+        "tag": job_tag(view.job_uid) if view.job_uid else "",  # for links, because the uid opens the job's store
         "phase": ended or PHASES.get(view.phase, "not served"),
         "explain": view.explain,
         "toContinue": how_to_continue(view.rescue_from),
@@ -48,7 +50,7 @@ def job(view: pb.JobView) -> dict[str, Any]:
         "roundAge": view.round_age_ms / 1000,
         "cause": view.break_cause.text,
         "exception": headline(view.ended.root_cause.failure.text) if _is_exception(view.ended.root_cause) else "",
-        "alerts": _alerts(view),
+        "alerts": _alerts(view, recorded),
         "stepsMeasured": view.steps_measured,
         "stepsCounted": has_steps and not view.steps_measured,
         "upperBound": "" if view.steps_measured else upper_bound(has_steps=has_steps),
@@ -61,17 +63,19 @@ def _is_exception(cause: pb.BreakCause) -> bool:
     return cause.kind == pb.WORKER_FAILED
 
 
-def _alerts(view: pb.JobView) -> list[list[str]]:
-    rows = [[alert.kind, alert.text] for alert in view.alerts]
+def _alerts(view: pb.JobView, recorded: Sequence[Recorded]) -> list[list[Any]]:
+    """Return a row for each alert: its kind, its text, and the Unix time at which the text was true, if known."""
+    times = {old.event.text: round(old.unix_s, 3) for old in recorded if old.event.alert}
+    rows: list[list[Any]] = [[alert.kind, alert.text, times.get(alert.text)] for alert in view.alerts]
     return [["outage", view.outage], *rows] if view.outage else rows
 
 
-def job_with_nodes(data: bytes, time_spent: Spent, recorded: Iterable[Recorded], more: dict[str, Any]) -> bytes:
+def job_with_nodes(data: bytes, time_spent: Spent, recorded: Sequence[Recorded], more: dict[str, Any]) -> bytes:
     """Return a job with everything that its page shows. `data`: a JobView."""
     view = pb.JobView.FromString(data)
     return encode(
         {
-            "job": job(view),
+            "job": job(view, recorded),
             "progress": progress(view),
             "nodes": nodes(view),
             "roles": roles(view),
@@ -109,10 +113,11 @@ def summaries(accounts: Iterable[Account], caller: Caller) -> list[dict[str, Any
     return [job(pb.JobView.FromString(summary_for(caller, account))) for account in accounts]
 
 
-def kept_job(account: Account, same_id: Iterable[Account], caller: Caller) -> bytes:
-    """Return the page of an account."""
+def kept_job(account: Account, same_id: Iterable[Account], caller: Caller, *, has_later: bool = False) -> bytes:
+    """Return the page of an account. `has_later`: another job has got its run id since."""
     earlier = (other for other in same_id if other.ended_unix_s < account.ended_unix_s)
-    return encode(msgspec.json.decode(zlib.decompress(account.page)) | {"earlier": summaries(earlier, caller)})
+    more = {"earlier": summaries(earlier, caller), "hasLater": has_later}
+    return encode(msgspec.json.decode(zlib.decompress(account.page)) | more)
 
 
 def nodes(view: pb.JobView) -> list[list[Any]]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import sys
 from collections.abc import Sequence
 
@@ -83,11 +84,10 @@ async def _read(call: grpc.aio.UnaryStreamCall, past: int, ready: asyncio.Barrie
 
 
 async def _open_page(http: aiohttp.ClientSession, port: int, ready: asyncio.Barrier) -> None:
-    async with http.get(f"http://127.0.0.1:{port}/api/stream?id={JOB}", timeout=aiohttp.ClientTimeout()) as reply:
-        await reply.content.readany()
-        await ready.wait()
-        async for _ in reply.content.iter_any():
-            pass
+    for turn in itertools.count():
+        async with http.get(f"http://127.0.0.1:{port}/api/job?id={JOB}") as reply:
+            await reply.read()
+        await (asyncio.sleep(1) if turn else ready.wait())
 
 
 if __name__ == "__main__":

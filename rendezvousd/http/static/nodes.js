@@ -1,6 +1,7 @@
 // The nodes of a job: a square for each, and a table that shows one page of them.
 
-import { $, colour, duration, element, marked, row, showLegend } from "./parts.js";
+import { $, colour, duration, element, keyed, marked, row, showLegend } from "./parts.js";
+import { setText, update } from "./update.js";
 
 const PAGE_ROWS = 25;
 const FINE = new Set(["running", "succeeded", "ended"]);
@@ -23,6 +24,7 @@ export function showNodes(rows, events, faults, odd, partners, roles = []) {
     const counts = kind === "round broke" && ["worker failed", "worker hung", "node lost", "network", "hardware"].includes(cause);
     if (counts && name) failures.set(name, (failures.get(name) ?? 0) + 1);
   }
+  const chosenName = nodes[chosen]?.name;
   nodes = rows.map(([name, state, first, last, stateS, silentS, address, training], at) => {
     const fault = Object.hasOwn(faults, name) ? faults[name].unfit || faults[name].warning : "";
     const oddity = Object.hasOwn(odd, name) ? odd[name] : "";
@@ -30,6 +32,7 @@ export function showNodes(rows, events, faults, odd, partners, roles = []) {
     const look = oddity && state === "running" ? "slow or odd" : state;
     return { name, role: roles[at] ?? "", state, look, first, last, stateS, silentS, address, training, health, failures: failures.get(name) ?? 0 };
   });
+  if (nodes[chosen]?.name !== chosenName) chosen = nodes.findIndex(({ name }) => name === chosenName);
   const counts = new Map();
   for (const { look } of nodes) counts.set(look, (counts.get(look) ?? 0) + 1);
   const texts = [...counts].map(([state, count]) => [state, `${count} ${state}`]);
@@ -76,14 +79,14 @@ function showTable() {
   const pages = Math.max(1, Math.ceil(found.length / PAGE_ROWS));
   page = Math.min(page, pages - 1);
   const part = found.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS);
-  $("node-table").tBodies[0].replaceChildren(...part.map((node) => row(
+  update($("node-table").tBodies[0], part.map((node) => keyed(node.name, row(
     node.name, ...($("role-title").hidden ? [] : [node.role]),
     ranks(node), marked(node.look, node.state), duration(node.stateS), node.health || "no fault known",
     `${node.failures}`, node.training, `${node.silentS} s ago`, node.address,
     ...(partnerOf.size ? [partnerOf.get(node.name) ?? ""] : []),
-  )));
+  ))));
   const count = found.length ? `${page * PAGE_ROWS + 1} to ${page * PAGE_ROWS + part.length} of ${found.length}` : noneFound();
-  if ($("found").textContent !== count) $("found").textContent = count;
+  setText($("found"), count);
   $("earlier").hidden = $("later").hidden = pages === 1;
   $("earlier").disabled = page === 0;
   $("later").disabled = page === pages - 1;
@@ -131,7 +134,7 @@ function describe(node) {
 }
 
 function showChosen() {
-  $("node").textContent = describe(nodes[chosen]);
+  setText($("node"), describe(nodes[chosen]));
 }
 
 function choose(at) {

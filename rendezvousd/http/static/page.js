@@ -1,44 +1,59 @@
-// One page for all jobs (#) and one for each job (#JOB, or #JOB?uid=UID for an ended one). The daemon sends the whole
-// state after each change.
+// One page for all jobs (#, or #?search=WORDS&state=STATE) and one for each run of a job (#JOB?uid=TAG). #JOB opens the
+// newest run, and the address then names that one.
 
-import { alertItems, linkTo, showJobs, tone } from "./jobs.js";
+import { follow } from "./connection.js";
+import { addressOf, alertItems, linkTo, setFilter, showJobs, tone } from "./jobs.js";
 import { resetNodes, showDescriptions, showNodes } from "./nodes.js";
-import { $, duration, element, fillBar, isNew, moment, row, saved, showLegend } from "./parts.js";
+import { $, duration, element, fillBar, isNew, keyed, moment, saved, showLegend } from "./parts.js";
 import { showPlot } from "./plot.js";
 import { resetRounds, showRounds } from "./rounds.js";
+import { setText, update } from "./update.js";
 
 const EVENTS_SHOWN = 200;
+const TOGETHER_S = 2; // events of nodes within this time share a line
+const PLANNED = ["growth", "operator", "restart requested", "node removed"];
 
-// ---------------------------------------------------------------------------------------------------- connection
+// ------------------------------------------------------------------------------------------------------- address
 
-let stream = null;
-let heardAt = 0;
+function decoded(text) {
+  try {
+    return decodeURIComponent(text);
+  } catch {
+    return text; // an id with a percent sign, typed by hand
+  }
+}
 
-function connect() {
-  const [job, uid = ""] = location.hash.slice(1).split("?uid=").map(decodeURIComponent);
-  stream?.close();
-  stream = new EventSource(`/api/stream?${new URLSearchParams({ id: job, uid })}`);
-  stream.onmessage = (message) => {
-    heardAt = Date.now();
-    const state = JSON.parse(message.data);
-    $("stale").hidden = !state.problem;
-    if (state.problem) $("stale").textContent = state.problem + (state.leader ? ` (the leader: ${state.leader})` : "");
-    else if (state.job) showJob(state);
+function open() {
+  const [, name, rest = ""] = /^#?([^?]*)(?:\?(.*))?$/.exec(location.hash);
+  const options = new URLSearchParams(rest);
+  const query = { id: decoded(name), uid: options.get("uid") ?? "" };
+  let isFirst = true;
+  const clear = (status) => {
+    $("jobs").hidden = $("job").hidden = true;
+    $("newest").hidden = !(status === 404 && query.uid);
+    setText($("daemon"), "");
+    document.title = "rendezvousd";
+  };
+  clear();
+  resetNodes();
+  resetRounds();
+  if (!query.id) setFilter(options);
+  $("newest-link").href = addressOf({ id: query.id });
+  follow(query, (state) => {
+    setText($("daemon"), state.daemon ?? "");
+    $("newest").hidden = !state.hasLater;
+    if (state.job) showJob(state);
     else showJobs(state);
-  };
-  stream.onopen = () => { heardAt = Date.now(); $("stale").hidden = true; };
-  stream.onerror = () => {
-    const since = heardAt ? `What you see is from ${new Date(heardAt).toLocaleTimeString()}.` : "";
-    $("stale").textContent = `The daemon does not answer. ${since}`;
-    $("stale").hidden = false;
-    // closed for good: the token may have been removed, or is not for this job
-    if (stream.readyState === EventSource.CLOSED) {
-      fetch(`/api/job?id=${encodeURIComponent(job)}`).then(async (reply) => {
-        if (reply.status === 401) location.assign("/login");
-        if (reply.status === 403) $("stale").textContent = await reply.text();
-      });
+    if (state.job?.tag && query.uid !== state.job.tag) {
+      query.uid = state.job.tag;
+      history.replaceState(null, "", addressOf(state.job));
     }
-  };
+    if (isFirst) {
+      scrollTo(0, 0);
+      if (state.job) $("job-head").focus({ preventScroll: true });
+    }
+    isFirst = false;
+  }, clear);
 }
 
 // ------------------------------------------------------------------------------------------------------- one job
@@ -47,13 +62,13 @@ function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, 
   $("jobs").hidden = true;
   $("job").hidden = false;
   document.title = `${job.phase}: ${job.id}`;
-  $("job-title").textContent = job.id;
-  $("job-state").textContent = job.phase;
+  setText($("job-title"), job.id);
+  setText($("job-state"), job.phase);
   $("job-state").className = `state ${tone(job.phase)}`;
-  if ($("explain").textContent !== job.explain) $("explain").textContent = job.explain;
-  if (isNew("to-continue", job.toContinue ?? "")) $("to-continue").textContent = job.toContinue ?? "";
+  setText($("explain"), job.explain);
+  setText($("to-continue"), job.toContinue ?? "");
   $("to-continue").hidden = !job.toContinue;
-  if (isNew("alerts", job.alerts)) $("alerts").replaceChildren(...alertItems(job));
+  update($("alerts"), alertItems(job));
   $("alerts").hidden = !$("alerts").children.length;
   const isLive = ["waiting", "running"].includes(job.phase);
   const trainers = rows.filter((_, at) => !roles[at]?.startsWith("service "));
@@ -66,7 +81,7 @@ function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, 
   });
   showSpent(spent);
   $("upper-bound").hidden = job.stepsMeasured;
-  $("upper-bound").textContent = job.upperBound ?? "The goodput is an upper bound.";
+  setText($("upper-bound"), job.upperBound ?? "The goodput is an upper bound.");
   showPlot(timeline, now, job.stepsCounted);
   showRounds(job.id, job.uid, timeline.rounds);
   showNodes(rows, events, health, odd, partners, roles);
@@ -77,10 +92,10 @@ function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, 
 
 function showEarlier(jobs) {
   $("same-id").hidden = !jobs.length;
-  $("same-id-list").replaceChildren(...jobs.map((job) => {
+  update($("same-id-list"), jobs.map((job) => {
     const item = element("li");
     item.append(linkTo(job, moment(job.endedAt)), ` ${job.explain}`);
-    return item;
+    return keyed(job.uid, item);
   }));
 }
 
@@ -102,10 +117,10 @@ const sum = (rows) => rows.reduce((total, [, , seconds]) => total + seconds, 0);
 const percent = (rows, activity) => `${(100 * sum(rows.filter(([it]) => it === activity)) / (sum(rows) || 1)).toFixed(1)} %`;
 
 function showFacts(facts) {
-  $("facts").replaceChildren(...Object.entries(facts).map(([name, value]) => {
+  update($("facts"), Object.entries(facts).map(([name, value]) => {
     const pair = document.createElement("div");
     pair.append(element("dt", name), element("dd", value));
-    return pair;
+    return keyed(name, pair);
   }));
 }
 
@@ -123,24 +138,25 @@ function showSpent(rows) {
 // Many nodes may join or be lost at the same time: show them on one line.
 function folded(events) {
   const found = [];
-  for (const event of events) {
+  for (const [seq, at, kind, , text, cause] of events) {
     const before = found.at(-1);
-    if (event[2].startsWith("node ") && before?.kind === event[2]) before.count += 1;
-    else found.push({ at: event[1], kind: event[2], text: event[4], count: 1 });
+    if (kind.startsWith("node ") && before?.kind === kind && at < before.at + TOGETHER_S) before.count += 1;
+    else found.push({ seq, at, kind, text, cause, count: 1 });
   }
   return found;
 }
 
 function showEvents(events) {
   const last = folded(events).slice(-EVENTS_SHOWN).reverse();
-  $("events").replaceChildren(...last.map(({ at, kind, text: first, count }) => {
-    const text = count > 1 ? `${first}, and ${count - 1} more` : first;
+  update($("events"), last.map(({ seq, at, kind, text: first, cause, count }) => {
+    const isPlanned = kind === "round broke" && PLANNED.includes(cause);
+    const text = count > 1 ? `${first}, and ${count - 1} more` : isPlanned ? first.replace(" broke:", " ended as planned:") : first;
     const item = document.createElement("li");
     const time = element("time", moment(at));
     time.dateTime = new Date(at * 1000).toISOString();
-    const bad = ["round broke", "node lost", "node refused", "went back"].includes(kind);
+    const bad = !isPlanned && ["round broke", "node lost", "node refused", "went back"].includes(kind);
     item.append(time, element("span", text, bad ? "bad" : ""));
-    return item;
+    return keyed(seq, item);
   }));
 }
 
@@ -148,10 +164,6 @@ if (saved) {
   showJob(saved);
   window.addEventListener("resize", () => showPlot(saved.timeline, saved.now, saved.job.stepsCounted));
 } else {
-  window.addEventListener("hashchange", () => {
-    resetNodes();
-    resetRounds();
-    connect();
-  });
-  connect();
+  window.addEventListener("hashchange", open);
+  open();
 }

@@ -1,5 +1,7 @@
 // Pieces that all parts of the page use. Text from the daemon is always set as text, never as markup.
 
+import { update } from "./update.js";
+
 export const $ = (id) => document.getElementById(id);
 
 // No two names of one legend have the same colour. Each is visible on both backgrounds.
@@ -33,11 +35,17 @@ export function element(tag, text = "", className = "") {
   return made;
 }
 
+// See `update`.
+export function keyed(key, made) {
+  made.dataset.key = key;
+  return made;
+}
+
 export const row = (...cells) => {
   const made = document.createElement("tr");
   for (const cell of cells) {
     const td = document.createElement("td");
-    td.append(cell);
+    if (cell !== "") td.append(cell);
     made.append(td);
   }
   return made;
@@ -68,10 +76,10 @@ export function marked(name, text = name) {
 
 // `items`: pairs of a name and its text.
 export function showLegend(list, items) {
-  list.replaceChildren(...items.map(([name, text]) => {
+  update(list, items.map(([name, text]) => {
     const item = element("li");
     item.append(marked(name, text));
-    return item;
+    return keyed(name, item);
   }));
 }
 
@@ -85,7 +93,7 @@ export function fillBar(bar, parts) {
   }));
 }
 
-// Return whether `value` differs from the last one of this key. A part that is not drawn again keeps the selection.
+// Return whether `value` differs from the last one of this key. A large part is drawn again only then.
 const shown = new Map();
 export function isNew(key, value) {
   const text = JSON.stringify(value);

@@ -1,6 +1,7 @@
 // The step over time: a line for each round, the pauses between rounds, and the steps that a round has lost.
 
 import { $, clock, colour, showLegend } from "./parts.js";
+import { update } from "./update.js";
 
 const HEIGHT = 210, LEFT = 62, RIGHT = 12, TOP = 20, BOTTOM = 24;
 const LABEL_WIDTH = 64;  // of a round's number
@@ -34,7 +35,7 @@ export function showPlot({ points, rounds }, now, isCounted) {
   const x = (at) => LEFT + ((at - begin) / (end - begin)) * (width - LEFT - RIGHT);
   const y = (step) => HEIGHT - BOTTOM - ((step - low) / (high - low)) * (HEIGHT - TOP - BOTTOM);
   plot.setAttribute("height", HEIGHT);
-  plot.replaceChildren(...axes({ x, y, width, begin, end, low, high }), ...pauses(rounds, x, width), ...lines(points, rounds, x, y), ...losses(rounds, x, y));
+  update(plot, [...axes({ x, y, width, begin, end, low, high }), ...pauses(rounds, x, width), ...lines(points, rounds, x, y), ...losses(rounds, x, y)]);
   const lost = rounds.reduce((sum, { wentBack }) => sum + (wentBack ? wentBack[0] - wentBack[1] : 0), 0);
   plot.ariaLabel = `The step over time, from ${points[0][2]} to ${points.at(-1)[2]}.${isCounted ? "" : ` ${lost} steps were lost.`}`;
   const step = ["step", isCounted ? "steps, counted from 0 in each round" : "step"];

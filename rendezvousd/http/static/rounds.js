@@ -1,6 +1,7 @@
 // The table of rounds, and the root cause of the chosen one: its traceback, or the stacks of its hang.
 
-import { $, duration, element, fillBar, isNew, moment, row, saved, short, showLegend } from "./parts.js";
+import { $, duration, element, fillBar, isNew, keyed, moment, row, saved, short, showLegend } from "./parts.js";
+import { update } from "./update.js";
 
 const PHASES = ["stop", "rendezvous", "start", "imports", "first step"];
 const RANKS_NAMED = 8;
@@ -26,7 +27,7 @@ const sum = (values) => values.reduce((a, b) => a + b, 0);
 function showTable() {
   const longest = Math.max(0.001, ...rounds.map((it) => sum(seconds(it))));
   showLegend($("phase-legend"), PHASES.map((name) => [name, name]));
-  $("round-table").tBodies[0].replaceChildren(...rounds.toReversed().map((round) => {
+  update($("round-table").tBodies[0], rounds.toReversed().map((round) => {
     const { number, from, to, cause, failed, wentBack, rescue } = round;
     const why = element(failed ? "button" : "span", cause || (to === null ? "(still running)" : "the job has ended"), failed ? "link" : "");
     why.addEventListener("click", () => {
@@ -39,7 +40,7 @@ function showTable() {
     made.cells[5].className = "why";
     made.cells[2].append(...resumeOf(round));
     if (rescue) made.cells[5].append(element("div", rescue));
-    return made;
+    return keyed(`${uid} ${number} ${failed}`, made);
   }));
 }
 
@@ -72,7 +73,11 @@ async function showCause() {
   const round = rounds.findLast((it) => it.failed && [null, it.number].includes(chosen));
   $("cause").hidden = !round;
   if (!isNew("cause", [job, uid, round?.number, round?.cause]) || !round) return;
+  const asked = uid;
+  $("verdict").replaceChildren();
+  $("evidence").replaceChildren();
   const details = await detailsOf(round.number);
+  if (asked !== uid) return; // another job is open by now
   if (!details) {
     isNew("cause", null);  // the next state tries again
     return;

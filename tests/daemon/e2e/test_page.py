@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import subprocess
 import sys
@@ -162,8 +161,7 @@ def test_the_table_of_ten_thousand_nodes_is_searched_and_shows_trouble_first(bro
     state["blamed"] = [[row[0], True] for row in rows if row[1] == "spare"]
     with daemon(tmp_path, f"--http=127.0.0.1:{port}"):
         page = browser.new_page(bypass_csp=True)
-        body = f"data: {json.dumps(state)}\n\n"
-        page.route("**/api/stream*", lambda route: route.fulfill(body=body, content_type="text/event-stream"))
+        page.route("**/api/job*", lambda route: route.fulfill(json=state))
         page.goto(f"http://127.0.0.1:{port}/#big")
         page.get_by_text("1 to 25 of 10000").wait_for()
         assert page.locator("#facts dd").first.inner_text().endswith("of 1, 1 bad host")
@@ -185,8 +183,7 @@ def test_two_thousand_jobs_are_filtered_and_come_in_pages(browser, tmp_path):
     state = {"jobs": [job | {"id": "live", "uid": "u", "phase": "running"}], "ended": ended[:100], "daemon": ""}
     with daemon(tmp_path, f"--http=127.0.0.1:{port}"):
         page = browser.new_page(bypass_csp=True)
-        body = f"data: {json.dumps(state)}\n\n"
-        page.route("**/api/stream*", lambda route: route.fulfill(body=body, content_type="text/event-stream"))
+        page.route("**/api/job*", lambda route: route.fulfill(json=state))
         page.route("**/api/ended", lambda route: route.fulfill(json=ended))
         page.goto(f"http://127.0.0.1:{port}/")
         page.get_by_text("1 to 50 of 2001").wait_for()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import http.client
 import json
 import re
 import socket
@@ -12,7 +11,6 @@ import ssl
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import grpc
 import pytest
@@ -68,7 +66,6 @@ def _look(port: int) -> None:
     assert [row[:4] for row in state["nodes"]] == [["a", "running", 0, 1], ["b", "running", 2, 2]]
     assert [event[2] for event in state["events"]][-3:] == ["round formed", "round broke", "round formed"]
     assert json.loads(get(port, "/api/job")[1])["jobs"][0]["id"] == "job"
-    assert first_event(port, "/api/stream?id=job")["job"]["id"] == "job"
     found = samples(port)
     assert found["rendezvousd_jobs{state=running}"] == 1
     assert found["rendezvousd_nodes{state=running}"] == 2
@@ -83,17 +80,6 @@ def _look(port: int) -> None:
     numbers = [found[f"rendezvousd_job_{name}{{run_id=job,token=}}"] for name in ("nodes", "round", "restarts_used")]
     assert numbers == [2, 2, 1]
     assert not any({"a", "b"} & set(re.findall(r"=([^,}]*)", name)) for name in found), "no label names a node"
-
-
-def first_event(port: int, path: str) -> Any:
-    """Return the first state that a page receives."""
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
-    connection.request("GET", path)
-    reply = connection.getresponse()
-    while not (line := reply.readline()).startswith(b"data: "):
-        assert line, "the stream has ended"
-    connection.close()
-    return json.loads(line.removeprefix(b"data: "))
 
 
 def test_a_job_is_shown_and_counted(tmp_path: Path) -> None:
@@ -122,17 +108,12 @@ def test_the_address_of_all_interfaces_is_reached_by_ipv4(tmp_path: Path) -> Non
 def test_few_connections_without_a_request_stay_open(tmp_path: Path) -> None:
     port, more = free_port(), 20
     with daemon(tmp_path, f"--http=127.0.0.1:{port}"), contextlib.ExitStack() as stack:
-        page = stack.enter_context(contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)))
-        page.request("GET", "/api/stream")
-        reply = page.getresponse()
         silent = [
             stack.enter_context(socket.create_connection(("127.0.0.1", port), 60)) for _ in range(IDLE_MAX + more)
         ]
         until(lambda: sum(map(is_closed, silent)) == more, "the oldest ones are closed")
         assert not is_closed(silent[-1])
         assert get(port, "/healthz") == (200, "ok\n")
-        for _ in range(6):
-            assert reply.readline(), "an open page stays connected"
 
 
 def test_the_page_uses_a_new_certificate_without_a_restart(tmp_path: Path) -> None:
@@ -168,4 +149,4 @@ def test_a_port_in_use_and_a_missing_package_are_usage_errors(tmp_path: Path) ->
     hidden = "import sys; sys.modules['aiohttp'] = None; from rendezvousd.cli import main; main()"
     command = [sys.executable, "-c", hidden, "--listen=127.0.0.1:0", "--http=127.0.0.1:0"]
     failed = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (failed.returncode, "pip install aiohttp prometheus-client" in failed.stderr) == (2, True)
+    assert (failed.returncode, " 'rendezvousd[http]'" in failed.stderr) == (2, True)

@@ -124,7 +124,7 @@ def test_another_user_sees_only_the_state_of_a_job(tmp_path, options):
             assert "private-node" in (await reader.rdzvctl("events", "job")).out
             assert "private-node" in (await reader.get("/api/job?id=job"))[1]
         assert (await bob.get("/api/job?id=job"))[0] == 403
-        assert "another user" in (await bob.get("/api/stream?id=job"))[1]
+        assert "another user" in (await bob.get("/api/job?id=job&uid=0123"))[1]
         assert (await alice.rdzvctl("cordon", "host")).code == 1
         assert (await root.rdzvctl("cordon", "host")).code == 0
         assert (await owner.rdzvctl("close", "job", "--yes")).code == 0
